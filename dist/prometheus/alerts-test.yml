@@ -23,6 +23,7 @@ tests:
       - { series: 'weft_kernel_operations_failed_total{job="weft", instance="b"}', values: 0+1x60 }
       - { series: 'weft_repairs_total{job="weft", instance="b", fault="missing"}', values: 0+1x60 }
       - { series: 'weft_tunnel_up{job="weft", instance="b", peer="a"}', values: 0x60 }
+      - { series: 'weft_cluster_limit_used_ratio{job="weft", limit="records"}', values: 0.8x60 }
       - { series: 'weft_service_backends{job="weft", service="web", state="healthy"}', values: 0x60 }
       - { series: 'weft_alarms{job="weft", instance="b"}', values: 1x60 }
       - { series: 'weft_address_conflicts{job="weft", instance="b"}', values: 0x60 }
@@ -40,6 +41,7 @@ tests:
           - { labels: '{alertname="WeftServiceDown"}', value: 1 }
           - { labels: '{alertname="WeftPoolNearlyFull"}', value: 2 }
           - { labels: '{alertname="WeftKernelRefuses"}', value: 1 }
+          - { labels: '{alertname="WeftClusterNearlyFull"}', value: 1 }
           - { labels: '{alertname="WeftRepairs"}', value: 1 }
           - { labels: '{alertname="WeftLookNeeded"}', value: 1 }
 

@@ -94,6 +94,15 @@ groups:
             A full pool prevents new containers from attaching. `weft ipam ls` shows usage per node.
             Delete unused endpoints (`weft endpoint ls`), or move containers to a larger network.
 
+      - alert: WeftClusterNearlyFull
+        expr: max by (limit) (weft_cluster_limit_used_ratio{job="weft"}) >= 0.8
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: The cluster has used 80% of its limit on {{ $labels.limit }}
+          description: Run `weft doctor` on any node (check `cluster limits`) to see the fix.
+
       - alert: WeftKernelRefuses
         expr: increase(weft_kernel_operations_failed_total{job="weft"}[10m]) > 0
         for: 10m

@@ -84,6 +84,12 @@ impl Allocation {
     }
 }
 
+/// Returns whether an address's record only marks the address as released.
+#[doc(hidden)]
+pub fn is_released(state: &[u8]) -> bool {
+    Allocation::decode(state).is_ok_and(|allocation| allocation.held().is_none())
+}
+
 /// Merges two states of the record for an address without an endpoint, such as a gateway. The later
 /// state wins. Returns `None` if `incoming` changes nothing.
 ///

@@ -74,6 +74,8 @@ mod record;
 mod request;
 mod space;
 
+#[doc(hidden)]
+pub use allocation::is_released;
 pub use allocation::join_allocations;
 #[cfg(not(weft_program_only))]
 pub use compat::*;

@@ -14,6 +14,9 @@ use crate::ranges::{Change, Mark, encode_marks, merge};
 use crate::record::{Bound, Cursor, Key};
 use crate::space::Space;
 
+/// The number of released addresses with a record at which a node starts to reuse them.
+const RELEASED_MAX: usize = 1024;
+
 /// The reason for a reuse delay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cause {
@@ -160,6 +163,16 @@ impl Pool {
             Some(c) => self.free.first_in(c + 1, high).or_else(|| self.free.first_in(low, c)),
             None => self.free.first_in(low, high),
         }
+    }
+
+    /// The next free address that already has a cluster-wide record, if there are enough of them.
+    /// Sequential allocation would otherwise leave a record for each address of a large subnet.
+    pub(crate) fn next_released(&self, (low, high): (u128, u128)) -> Option<u128> {
+        let known = self.allocations.range(low..=high).map(|(at, _)| *at);
+        let free: Vec<u128> = known.filter(|at| self.is_free(*at)).collect();
+        let free = Some(free).filter(|free| free.len() >= RELEASED_MAX)?;
+        let is_next = |at: &&u128| self.cursor.is_none_or(|cursor| **at > cursor.at);
+        free.iter().find(is_next).or(free.first()).copied()
     }
 
     pub(crate) fn free_total(&self) -> u128 {

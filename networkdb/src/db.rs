@@ -35,11 +35,12 @@ use crate::db::fence::Fence;
 use crate::db::leave::Leave;
 use crate::db::lockout::Lockout;
 use crate::db::source_addresses::SourceAddresses;
+use crate::facts::archive::PageJoin;
 use crate::facts::{FactKind, Join};
 use crate::keys::{Keyring, RING_SUBJECT, RingJoin, UseJoin};
 use crate::membership::Membership;
 use crate::membership::dialer::{Dialer, Target};
-use crate::membership::identity::{Identity, NAME_MAX};
+use crate::membership::identity::{FIRST_RENEWAL, Identity, NAME_MAX};
 use crate::membership::probing::Probing;
 use crate::membership::removed_nodes::Gone;
 use crate::membership::roster::Roster;
@@ -232,10 +233,10 @@ impl NetworkDb {
     /// Passes the restored state to the components, and schedules a hello to every known peer.
     fn start(&mut self, now: Instant) {
         let own = self.config.node;
-        let kinds = [FactKind::DEFINITION, FactKind::DELETED];
+        let kinds = [FactKind::DEFINITION, FactKind::ARCHIVED_NETWORKS, FactKind::DELETED];
         for kind in kinds {
             for (subject, value) in self.sync.facts(kind) {
-                let _ = self.definitions.on_fact(kind, subject, value);
+                self.definitions.on_fact(kind, subject, value);
             }
         }
         for kind in [FactKind::LEFT, FactKind::FORGOTTEN] {
@@ -437,7 +438,7 @@ impl NetworkDb {
         self.settle(now);
         let streams: Vec<_> = self.streams.ids().collect();
         for stream in streams {
-            let _ = self.streams.remove(stream);
+            self.streams.remove(stream);
             self.outputs.push_back(Output::CloseStream { stream });
         }
     }
@@ -448,7 +449,8 @@ fn own_identity(config: &Config) -> Identity {
     while name.len() > NAME_MAX {
         name.pop();
     }
-    Identity { node: config.node, boot: config.boot, renewal: 0, addr: config.advertise, name }
+    let renewal = FIRST_RENEWAL;
+    Identity { node: config.node, boot: config.boot, renewal, addr: config.advertise, name }
 }
 
 /// Returns the caller's merge functions plus those for this crate's kinds of cluster-wide records.
@@ -458,6 +460,9 @@ fn joins(config: &mut Config) -> BTreeMap<FactKind, Box<dyn Join>> {
     joins.insert(FactKind::DELETED, Box::new(DeletedJoin));
     joins.insert(FactKind::LEFT, Box::new(GoneJoin));
     joins.insert(FactKind::FORGOTTEN, Box::new(GoneJoin));
+    joins.insert(FactKind::ARCHIVING, Box::new(GoneJoin));
+    joins.insert(FactKind::ARCHIVED_NETWORKS, Box::new(PageJoin::Networks));
+    joins.insert(FactKind::ARCHIVED_RECORDS, Box::new(PageJoin::Records));
     joins.insert(FactKind::KEYS, Box::new(RingJoin));
     joins.insert(FactKind::KEY_USE, Box::new(UseJoin));
     joins

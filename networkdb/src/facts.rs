@@ -1,10 +1,12 @@
 //! Facts: durable, rarely changing records that every node stores.
 
+#[doc(hidden)]
+pub mod archive;
 pub(crate) mod removed_nodes;
 pub(crate) mod store;
 
 use serde::{Deserialize, Serialize};
-use weft_api::NetworkId;
+use weft_api::{NetworkId, NodeId};
 
 /// The kind of a cluster-wide record (fact). The numbers are part of the wire and disk formats, so
 /// never change or reuse a number.
@@ -37,6 +39,25 @@ impl FactKind {
     pub const ACCESS: Self = Self(13);
     /// A network policy; the record's key is the network's id, then the policy's name.
     pub const POLICY: Self = Self(14);
+    /// Marks a cluster that archives its removal markers (ADR 74). The record's key is empty.
+    #[doc(hidden)]
+    pub const ARCHIVING: Self = Self(20);
+    /// A page of the archive that replaces [`Self::DELETED`] records.
+    #[doc(hidden)]
+    pub const ARCHIVED_NETWORKS: Self = Self(21);
+    /// A page of the archive that replaces the markers of a network's removed records.
+    #[doc(hidden)]
+    pub const ARCHIVED_RECORDS: Self = Self(22);
+
+    /// The kinds that a full cluster must still store. Other limits bound their number.
+    pub(crate) const UNLIMITED: [Self; 6] = [
+        Self::DELETED,
+        Self::KEYS,
+        Self::KEY_USE,
+        Self::ARCHIVING,
+        Self::ARCHIVED_NETWORKS,
+        Self::ARCHIVED_RECORDS,
+    ];
 
     /// The record types that store address ownership. When `weft forget` removes a node, its peers
     /// send records of these types to the node that takes over its addresses.
@@ -84,6 +105,25 @@ pub trait Join: Send + std::marker::Sync {
     /// Returns the key prefix that is shared by all cluster-wide records of this kind that belong
     /// to the network. The default is `None`: there is no such prefix.
     fn parts(&self, _network: NetworkId) -> Option<Vec<u8>> {
+        None
+    }
+
+    /// Returns the node that a record describes. The record is obsolete once that node is removed.
+    #[doc(hidden)]
+    fn node(&self, _subject: &[u8]) -> Option<NodeId> {
+        None
+    }
+
+    /// Returns whether a state only marks the record as removed.
+    #[doc(hidden)]
+    fn is_removal(&self, _state: &[u8]) -> bool {
+        false
+    }
+
+    /// Returns a number that rises with each edit. A removal marker is archived only if it has a
+    /// version and belongs to a network.
+    #[doc(hidden)]
+    fn version(&self, _state: &[u8]) -> Option<u64> {
         None
     }
 }

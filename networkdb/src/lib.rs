@@ -75,6 +75,8 @@ pub use config::{Config, Limits, Timing};
 pub use db::{KeyRole, KeyStatus, NetworkDb, RetireError};
 #[doc(hidden)]
 pub use db::{is_own_record, readmission_key};
+#[doc(hidden)]
+pub use facts::store::Store as RecordStore;
 pub use facts::{FactError, FactKind, Join, JoinError, Joined};
 pub use keys::{Fingerprint, Key, KeyRing};
 pub use membership::eviction::{Eviction, EvictionStep};
@@ -97,3 +99,7 @@ pub const SWARM_NETWORK_OPTION: &str = "weft.swarm.network";
 /// The option that marks a network that is created and deleted on behalf of container engines.
 #[doc(hidden)]
 pub const MADE_BY_OPTION: &str = "weft.made_by";
+
+/// The `what` of the [`ClaimError::Invalid`] that refuses a network in a full cluster.
+#[doc(hidden)]
+pub const RECORDS_FULL: &str = "the cluster has reached its limit of cluster-wide records";

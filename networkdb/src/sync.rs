@@ -17,6 +17,7 @@
 //! 9. Nodes compare hashes, and send only the differences.
 //! 10. In large groups, some receivers get only the head, and pull the records that do not arrive.
 
+mod archiving;
 mod attachment;
 mod confirm;
 mod counting;
@@ -66,14 +67,15 @@ const COLLECTIONS: u32 = 8;
 /// One node's replicated state, and the protocol that synchronises it with its peers.
 pub struct Sync {
     node: NodeId,
-    limits: Limits,
+    pub(crate) limits: Limits,
     timing: Timing,
     peers: Peers,
     /// The logs that this node stores, by network: all nodes' attachment logs, all logs of attached
     /// networks, and this node's own logs of networks that it has detached from.
     replicas: SortedMap<NetworkId, Replica>,
     attached: SortedMap<NetworkId, BTreeSet<NodeId>>,
-    facts: Store,
+    pub(crate) facts: Store,
+    archiver: archiving::Archiver,
     watches: Watches,
     queue: push::Queue,
     /// The networks whose logs are being compared with a peer. Each has that peer, and the time
@@ -121,6 +123,7 @@ impl Sync {
             replicas: SortedMap::from([(ATTACHMENTS, Replica::new(ATTACHMENTS))]),
             attached: SortedMap::new(),
             facts: Store::new(joins),
+            archiver: archiving::Archiver::default(),
             watches: Watches::default(),
             queue: push::Queue::default(),
             exchanges: SortedMap::new(),
@@ -287,6 +290,8 @@ impl Sync {
 
     /// Returns the next output. Call it until it returns `None`.
     pub fn poll_output(&mut self) -> Option<Output> {
+        let removals = self.facts.drop_of_removed_nodes(&self.limits);
+        self.outputs.extend(removals.into_iter().map(Output::Persist));
         self.outputs.pop_front()
     }
 
@@ -321,6 +326,9 @@ impl Sync {
             }
         }
         self.drop_deleted_logs();
+        for page in self.archiver.take_due(&self.facts) {
+            self.put_decided(page.kind, &page.subject, &page.state, now);
+        }
     }
 
     /// Drops a deleted network's logs once all their tombstones have been dropped. These logs

@@ -2,7 +2,7 @@
 //! which services have ports on every host (published services). See ADR 41.
 //!
 //! The records have the kind [`FactKind::ACCESS`]. The highest version wins, and a removed record
-//! stays as a version without a value until its network is deleted.
+//! stays as a version without a value until it is archived (ADR 74).
 
 #[doc(hidden)]
 pub mod declarations;
@@ -29,7 +29,8 @@ use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::SortedMap;
 use weft_networkdb::{FactError, FactKind, Join, JoinError, Joined};
 
-use crate::{Node, release};
+use crate::policies::perimeter;
+use crate::{Node, limits, release};
 
 pub use desired::desired;
 
@@ -43,6 +44,17 @@ const EXPOSURE: u8 = b'h';
 /// The byte that marks a record as that of a published service. The record's key is the network's
 /// id, this byte, and a [`record_key`].
 const SERVICE: u8 = b's';
+/// The tags of the records that create something, and that a full cluster therefore refuses.
+const LIMITED: [u8; 4] = [EXPOSURE, SERVICE, declarations::SETTINGS, locality::TAG];
+/// The tags of the records whose key starts with the id of the node that they describe.
+const OF_NODES: [u8; 6] = [
+    EXPOSURE,
+    waiting::DECLARATION,
+    port_edits::EDIT,
+    lost_ports::CLOSED,
+    perimeter::ADDRESSES,
+    perimeter::PORTS,
+];
 const FACT_BYTES_MAX: usize = 16 << 10;
 
 /// The record that a network is exposed to the programs on one host.
@@ -94,6 +106,19 @@ impl Join for AccessJoin {
     fn parts(&self, network: NetworkId) -> Option<Vec<u8>> {
         Some(network.as_bytes().to_vec())
     }
+
+    fn node(&self, subject: &[u8]) -> Option<NodeId> {
+        let (tag, key) = subject.get(size_of::<NetworkId>()..)?.split_first()?;
+        key.first_chunk().filter(|_| OF_NODES.contains(tag)).copied().map(NodeId::from_bytes)
+    }
+
+    fn is_removal(&self, state: &[u8]) -> bool {
+        state.ends_with(br#","value":null}"#)
+    }
+
+    fn version(&self, state: &[u8]) -> Option<u64> {
+        version(state).ok()
+    }
 }
 
 /// Returns whether a network's name has the form of an engine's or a Swarm's id, which the next
@@ -144,7 +169,11 @@ pub(crate) fn write<T: Serialize>(
     value: Option<T>,
     now: Instant,
 ) -> Result<(), FactError> {
+    let is_limited = value.is_some() && LIMITED.contains(&key.1);
     let Some((subject, state)) = next_version(node, key, value) else { return Ok(()) };
+    if is_limited && !node.db().records().has_value(FactKind::ACCESS, &subject) {
+        limits::check_room(node)?;
+    }
     node.with_db(now, |db| db.put_fact(FactKind::ACCESS, &subject, &state, now))
 }
 
@@ -162,9 +191,22 @@ pub(crate) fn next_version<T: Serialize>(
     if current.is_none() && value.is_none() {
         return None;
     }
+    let current = current.max(node.db().records().removed_version(FactKind::ACCESS, &subject));
     let version = current.unwrap_or_default().saturating_add(1).max(node.db().lamport());
     let state = serde_json::to_vec(&State { version, value }).expect("all keys are text");
     Some((subject, state))
+}
+
+/// Returns the removals of this node's records about published ports that have been archived.
+pub(crate) fn unused_records(node: &Node) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
+    [port_edits::EDIT, lost_ports::CLOSED].into_iter().flat_map(move |tag| {
+        records::<IgnoredAny>(node, tag).filter_map(move |(network, key, _)| {
+            let service = key.strip_prefix(node.id().as_bytes())?;
+            let ports = [network.as_bytes(), &[SERVICE][..], service].concat();
+            let is_unused = node.db().fact(FactKind::ACCESS, &ports).is_none();
+            is_unused.then(|| next_version(node, (network, tag, key), None::<()>))?
+        })
+    })
 }
 
 /// Lists which members expose which networks.
@@ -240,9 +282,11 @@ pub fn set_published(
     now: Instant,
 ) -> Result<(), FactError> {
     let name = name.to_ascii_lowercase();
-    // The history serves only events, so a limit on it must not keep a port open.
-    let _ = port_edits::record(node, (network, name.as_bytes()), published.as_ref(), now);
-    write(node, (network, SERVICE, name.as_bytes()), published, now)
+    let key = (network, SERVICE, name.as_bytes());
+    let edit = port_edits::next(node, (network, name.as_bytes()), published.as_ref());
+    write(node, key, published, now)?;
+    let Some((subject, state)) = edit else { return Ok(()) };
+    node.with_db(now, |db| db.put_fact(FactKind::ACCESS, &subject, &state, now))
 }
 
 /// Ends all exposures and published services of a network, so that it can be deleted. The

@@ -11,10 +11,11 @@ use ipnetwork::IpNetwork;
 use weft_api::control::{NetworkCreate, SubnetRequest};
 use weft_api::{Definition, NetworkId, Stamp, Subnet, Vni};
 use weft_ipam::{Block, BlockWant, Granted, ReturnReason};
-use weft_networkdb::{Origin, Outcome};
+use weft_networkdb::{ClaimError, Origin, Outcome, RECORDS_FULL};
 
 use crate::endpoints::{Call, Refusal, Reply, Requester};
 use crate::host_routes::{self, Reach};
+use crate::limits;
 use crate::node::Node;
 
 /// A network definition that is being filled in, with the blocks (pools and VNIs) allocated for it.
@@ -77,6 +78,10 @@ impl Node {
         now: Instant,
     ) {
         let existing = self.db.definition_by_name(&request.name).cloned();
+        if existing.is_none() && limits::check_room(self).is_err() {
+            let error = ClaimError::Invalid { name: request.name, what: RECORDS_FULL };
+            return self.answer(Some(call), Err(Refusal::Claim(error)));
+        }
         let want = |v6| if v6 { BlockWant::Default6 } else { BlockWant::Default4 };
         let has_v6 = request.subnets.iter().any(|subnet| subnet.pool.is_ipv6());
         let subnets = request.subnets.into_iter();

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use weft_api::NetworkId;
+use weft_ipam::{is_released, join_allocations};
 use weft_networkdb::{Config, FactKind, Join, JoinError, Joined, Limits, Timing};
 
 use crate::NodeConfig;
@@ -30,8 +31,8 @@ pub(crate) fn ipam_kind(kind: FactKind) -> Option<weft_ipam::FactKind> {
 type JoinStates = fn(Option<&[u8]>, &[u8]) -> Result<Option<Vec<u8>>, weft_ipam::JoinError>;
 
 /// Wraps one of the address allocator's merge functions, so that the replicated database can call
-/// it.
-struct IpamJoin(JoinStates);
+/// it. The second function recognises removal markers.
+struct IpamJoin(JoinStates, fn(&[u8]) -> bool);
 
 impl Join for IpamJoin {
     fn join(&self, current: Option<&[u8]>, incoming: &[u8]) -> Result<Joined, JoinError> {
@@ -49,17 +50,23 @@ impl Join for IpamJoin {
     fn parts(&self, network: NetworkId) -> Option<Vec<u8>> {
         Some(weft_ipam::Space::subjects_of(network))
     }
+
+    fn is_removal(&self, state: &[u8]) -> bool {
+        (self.1)(state)
+    }
 }
 
 pub(crate) fn db_config(config: NodeConfig) -> Config {
     let joins: BTreeMap<FactKind, Box<dyn Join>> = BTreeMap::from([
-        (FactKind::RANGES, Box::new(IpamJoin(weft_ipam::join_ranges)) as Box<dyn Join>),
-        (FactKind::ALLOCATION, Box::new(IpamJoin(weft_ipam::join_allocations))),
+        (FactKind::RANGES, Box::new(IpamJoin(weft_ipam::join_ranges, |_| false)) as Box<dyn Join>),
+        (FactKind::ALLOCATION, Box::new(IpamJoin(join_allocations, is_released))),
         (FactKind::HOST_ROUTES, Box::new(HostRoutesJoin)),
         (FactKind::TUNNEL_END, Box::new(TunnelEndJoin)),
         (FactKind::ACCESS, Box::new(AccessJoin)),
         (FactKind::POLICY, Box::new(PolicyJoin)),
     ]);
+    let mut limits = Limits::default();
+    limits.sync.facts = crate::limits::STORED_MAX;
     Config {
         cluster: config.cluster,
         node: config.node,
@@ -69,7 +76,7 @@ pub(crate) fn db_config(config: NodeConfig) -> Config {
         keys: config.keys,
         seed: config.seed,
         joins,
-        limits: Limits::default(),
+        limits,
         timing: Timing::default(),
     }
 }

@@ -24,6 +24,8 @@ pub mod holders;
 pub mod host_routes;
 mod hostnames;
 mod joins;
+#[doc(hidden)]
+pub mod limits;
 mod node;
 mod orphans;
 #[doc(hidden)]

@@ -16,6 +16,7 @@ use crate::catalog::{Catalog, Tracker};
 use crate::definitions::Draft;
 use crate::effect::Effect;
 use crate::endpoints::{Due, Endpoints, Requester, is_own};
+use crate::limits::{self, RecordLimit};
 use crate::readmission::{self, Readmission};
 use crate::voting::{self, Voting};
 use crate::{counters, descriptions, joins, policies, services};
@@ -80,6 +81,7 @@ pub struct Node {
     pub(crate) readmission: Option<Readmission>,
     /// The stored endpoints may be from the time when this node was locked out.
     pub(crate) is_readmitted: bool,
+    pub(crate) record_limit: RecordLimit,
     /// A network or a reserved address has changed since the catalog's services were read.
     are_services_outdated: bool,
     is_locality_outdated: bool,
@@ -139,6 +141,7 @@ impl Node {
             voting,
             readmission: None,
             is_readmitted,
+            record_limit: RecordLimit::DEFAULT,
             are_services_outdated: true,
             is_locality_outdated: true,
             are_policies_outdated: true,
@@ -319,7 +322,10 @@ impl Node {
             self.exchange(now);
             if let Some(id) = self.endpoints.runnable.pop_front() {
                 self.advance(id, now);
-            } else if !self.withdraw_lost(now) && !self.repair_policies(now) {
+            } else if !self.withdraw_lost(now)
+                && !self.repair_policies(now)
+                && !limits::maintain(self, now)
+            {
                 break;
             }
         }
@@ -368,6 +374,7 @@ impl Node {
                 let Some(output) = readmission::filter(self, output) else { continue };
                 self.update_catalog(&output, now);
                 self.update_voting(&output, now);
+                self.record_limit.observe(&output);
                 self.handle_db_output(output, now);
             }
             while let Some(output) = self.ipam.poll_output() {
@@ -500,6 +507,11 @@ impl Node {
         let output = match output {
             Ip::Persist(write) => Effect::Persist(write),
             Ip::Fact { kind, subject, delta } => {
+                // A late transfer can concern a network that the allocator no longer remembers.
+                let network = weft_ipam::Space::network_of(&subject);
+                if let Some(network) = network.filter(|it| self.db.is_deleted(*it)) {
+                    return self.ipam.forget_network(network, now);
+                }
                 let kind = FactKind(kind as u8);
                 self.are_services_outdated = true;
                 match self.db.put_fact(kind, &subject, &delta, now) {

@@ -1,7 +1,7 @@
 //! Network policies as cluster-wide records (ADR 43).
 //!
 //! A record has the kind [`FactKind::POLICY`]. Its key is the network's id and the policy's name. A
-//! removed policy stays as an edit without a value until its network is deleted.
+//! removed policy stays as an edit without a value until it is archived (ADR 74).
 
 mod identity;
 mod members;
@@ -17,8 +17,8 @@ use weft_networkdb::{FactError, FactKind, MemberState};
 use weft_policy::{Policy, ScopedPolicy};
 
 use self::record::Record;
-use crate::Node;
 use crate::access::BY_NAME;
+use crate::{Node, limits};
 
 #[doc(hidden)]
 pub use identity::EngineLabels;
@@ -57,6 +57,12 @@ fn stored(node: &Node) -> impl Iterator<Item = (NetworkId, &str)> {
 
 fn stored_in<'a>(node: &'a Node, network: NetworkId, name: &str) -> Option<Record<'a>> {
     Record::decode(node.db().fact(FactKind::POLICY, &subject(network, name))?).ok()
+}
+
+/// Returns the earliest Lamport time of an edit that the archive does not override.
+fn archived_until(node: &Node, network: NetworkId, name: &str) -> u64 {
+    let removal = node.db().records().removed_version(FactKind::POLICY, &subject(network, name));
+    removal.unwrap_or_default()
 }
 
 fn has_icc_policy(network: &Definition) -> bool {
@@ -141,9 +147,16 @@ pub fn write(
         keys.extend(others.map(|id| (id, name.to_owned())));
         keys.push((BY_NAME, waiting::key(of, name)));
     }
+    let exists = |(id, key): &(NetworkId, String)| {
+        node.db().records().has_value(FactKind::POLICY, &subject(*id, key))
+    };
+    if policy.is_some() && !keys.iter().any(exists) {
+        limits::check_room(node)?;
+    }
     let json = policy.map(ScopedPolicy::to_record).unwrap_or_default();
     let current = keys.iter().filter_map(|(id, key)| stored_in(node, *id, key));
-    let earliest = Stamp { lamport: node.db().lamport(), node: node.id() };
+    let archived = keys.iter().map(|(id, key)| archived_until(node, *id, key).saturating_add(1));
+    let earliest = Stamp { lamport: archived.fold(node.db().lamport(), u64::max), node: node.id() };
     let edited = Record::after(current.reduce(Record::merge).as_ref(), earliest, &json);
     let (stamp, state) = (edited.version().stamp, edited.encode());
     node.with_db(now, |db| {

@@ -9,6 +9,7 @@ pub mod endpoints;
 pub mod engine;
 pub mod host;
 pub mod host_paths;
+pub mod limits;
 pub mod membership;
 pub mod merge;
 pub mod policy;

@@ -101,6 +101,13 @@ impl Ipam {
         }
     }
 
+    /// Frees the ids of the deleted networks that `keep` rejects. If one of these networks gets a
+    /// record again, the caller must repeat [`Self::forget_network`].
+    #[doc(hidden)]
+    pub fn retain_deleted(&mut self, keep: &dyn Fn(NetworkId) -> bool) {
+        self.deleted.retain(|network| keep(*network));
+    }
+
     /// Makes this node the first owner of each subnet whose addresses have no known owner. Only
     /// networks that this node created are considered, and those created by a removed member whose
     /// address ranges this node inherits.

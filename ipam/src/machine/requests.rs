@@ -249,7 +249,10 @@ impl Ipam {
                 return self.attempt_hold(space, first.ip(), kind, Terms::Exact);
             }
             (Want::First, _) => pool.first_free(dynamic.0, dynamic.1),
-            (Want::Serial, _) => pool.next_free(dynamic.0, dynamic.1),
+            (Want::Serial, Some(_)) => {
+                pool.next_released(dynamic).or_else(|| pool.next_free(dynamic.0, dynamic.1))
+            }
+            (Want::Serial, None) => pool.next_free(dynamic.0, dynamic.1),
         };
         match found {
             Some(at) => {

@@ -134,7 +134,8 @@ impl Claims {
         }
         match body {
             ClaimBody::Define { definition, .. } => {
-                conflict::violated_rule(body).map(|what| invalid(definition, what))
+                let is_full = (!view.has_room()).then_some(crate::RECORDS_FULL);
+                conflict::violated_rule(body).or(is_full).map(|what| invalid(definition, what))
             }
             ClaimBody::Delete(id) if view.is_defined(*id) && !view.is_deleted(*id) => None,
             ClaimBody::Delete(id) => Some(ClaimError::NoSuchNetwork(*id)),

@@ -5,7 +5,7 @@ use weft_api::{Definition, NetworkId, Vni};
 use weft_collections::{SortedMap, SortedSet};
 
 use super::{conflict, record};
-use crate::facts::{FactKind, Join, JoinError, Joined};
+use crate::facts::{FactKind, Join, JoinError, Joined, archive};
 
 /// The first byte of a cluster-wide record that marks a deletion.
 ///
@@ -68,8 +68,8 @@ impl Join for DeletedJoin {
     }
 }
 
-/// Merges the cluster-wide records that mark a node as departed or removed with `weft forget`.
-/// These records are written once and carry no data.
+/// Merges the cluster-wide records that are written once and carry no data, such as those that mark
+/// a node as departed or removed with `weft forget`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct GoneJoin;
 
@@ -94,10 +94,32 @@ fn decode(bytes: &[u8]) -> Result<Definition, JoinError> {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Definitions {
     defined: SortedMap<NetworkId, Definition>,
-    /// The deleted networks. Only their VNIs are kept.
+    /// The deleted networks that are not archived yet. Only their VNIs are kept.
     deleted: SortedMap<NetworkId, SortedSet<Vni>>,
     /// The VNIs of all deleted networks.
-    spent: SortedSet<Vni>,
+    spent: VniSet,
+}
+
+/// A set of VNIs. Nodes allocate consecutive VNIs, so each takes about two bits.
+#[derive(Debug, Clone, Default)]
+struct VniSet(SortedMap<u32, u64>);
+
+impl VniSet {
+    fn insert(&mut self, vni: Vni) {
+        *self.0.entry(vni.get() / u64::BITS).or_default() |= 1 << (vni.get() % u64::BITS);
+    }
+
+    fn contains(&self, vni: Vni) -> bool {
+        let word = self.0.get(&(vni.get() / u64::BITS));
+        word.is_some_and(|word| word >> (vni.get() % u64::BITS) & 1 == 1)
+    }
+
+    fn iter(&self) -> impl Iterator<Item = Vni> {
+        self.0.iter().flat_map(|(index, word)| {
+            let bits = (0..u64::BITS).filter(move |bit| word >> bit & 1 == 1);
+            bits.filter_map(move |bit| Vni::new(index * u64::BITS + bit).ok())
+        })
+    }
 }
 
 /// The effect of a cluster-wide record on [`Definitions`].
@@ -116,6 +138,12 @@ impl Definitions {
     /// Applies the merged value of a cluster-wide record. A network definition that arrives after
     /// the network's deletion is ignored, because a deleted id is never reused.
     pub(crate) fn on_fact(&mut self, kind: FactKind, subject: &[u8], value: &[u8]) -> Change {
+        if kind == FactKind::ARCHIVED_NETWORKS {
+            for (id, vni) in archive::networks(value) {
+                self.deleted.remove(&id);
+                vni.into_iter().for_each(|vni| self.spent.insert(vni));
+            }
+        }
         let Ok(id) = subject.try_into().map(NetworkId::from_bytes) else { return Change::None };
         if kind == FactKind::DELETED {
             let is_new = !self.is_deleted(id);
@@ -123,7 +151,7 @@ impl Definitions {
             let vnis = self.deleted.entry(id).or_default();
             vnis.extend(known.map(|subnet| subnet.vni));
             vnis.extend(vnis_of(value).into_iter().flatten());
-            self.spent.extend(vnis.iter());
+            vnis.iter().for_each(|vni| self.spent.insert(*vni));
             return if is_new { Change::Deleted(id) } else { Change::None };
         }
         if kind != FactKind::DEFINITION {
@@ -146,12 +174,12 @@ impl Definitions {
     /// Lists the VNIs of all known networks, including deleted ones.
     pub(crate) fn vnis(&self) -> impl Iterator<Item = Vni> + '_ {
         let subnets = self.defined.values().flat_map(|definition| &definition.subnets);
-        subnets.map(|subnet| subnet.vni).chain(self.spent.iter().copied())
+        subnets.map(|subnet| subnet.vni).chain(self.spent.iter())
     }
 
     /// Returns whether a deleted network had the VNI.
     pub(crate) fn was_deleted_with(&self, vni: Vni) -> bool {
-        self.spent.contains(&vni)
+        self.spent.contains(vni)
     }
 
     /// Returns the record that marks a network as deleted, which lists all the network's known
@@ -167,12 +195,12 @@ impl Definitions {
         self.defined.get(&id)
     }
 
-    /// Returns whether the network was ever defined, even if it has been deleted since.
+    /// Returns whether the network exists, or is deleted and not archived yet.
     pub(crate) fn is_defined(&self, id: NetworkId) -> bool {
         self.defined.contains_key(&id) || self.is_deleted(id)
     }
 
-    /// Returns whether the network is recorded as deleted.
+    /// Returns whether the network is deleted and not archived yet.
     pub(crate) fn is_deleted(&self, id: NetworkId) -> bool {
         self.deleted.contains_key(&id)
     }

@@ -56,6 +56,9 @@ pub(crate) trait View {
     /// Returns whether the network is recorded as deleted.
     fn is_deleted(&self, network: NetworkId) -> bool;
 
+    /// Returns whether the limit on cluster-wide records allows another network.
+    fn has_room(&self) -> bool;
+
     /// Returns whether a deleted network had the VNI.
     fn was_deleted_with(&self, vni: Vni) -> bool;
 

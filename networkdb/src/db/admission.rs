@@ -14,7 +14,7 @@ use weft_collections::SortedMap;
 
 use crate::db::NetworkDb;
 use crate::membership::dialer::Target;
-use crate::membership::identity::{Identity, Record, contradicts};
+use crate::membership::identity::{FIRST_RENEWAL, Identity, Record, contradicts};
 use crate::membership::join::JoinMessage;
 use crate::output::{JoinRefusal, Output, RolledBackBy, StreamId};
 use crate::wire::Message;
@@ -58,6 +58,9 @@ pub(super) struct Admission {
     boot_rule: Option<BootRule>,
 }
 
+const CANNOT_READ_ARCHIVE: &str = "the cluster has archived its old records, and needs Weft 0.5.0 \
+    or later on every node; upgrade this host, then join again";
+
 /// A test that each peer's [`Boot`] must pass, and the refusal's text.
 type BootRule = (fn(Boot) -> bool, &'static str);
 
@@ -87,8 +90,13 @@ impl NetworkDb {
         self.admission.boot_rule = Some((accepts, reason));
     }
 
-    pub(super) fn refuses_boot(&self, boot: Boot) -> Option<&'static str> {
-        self.admission.boot_rule.and_then(|(accepts, reason)| (!accepts(boot)).then_some(reason))
+    /// Returns why a peer's release is too old for this cluster.
+    pub(super) fn refuses_release(&self, peer: &Identity) -> Option<&'static str> {
+        if peer.renewal < FIRST_RENEWAL && self.sync.facts.is_archiving() {
+            return Some(CANNOT_READ_ARCHIVE);
+        }
+        let (accepts, reason) = self.admission.boot_rule?;
+        (!accepts(peer.boot)).then_some(reason)
     }
 
     /// Returns whether this node started at a new address and has not ruled out being a clone.
@@ -226,7 +234,7 @@ impl NetworkDb {
     }
 
     pub(super) fn on_probe_reply(&mut self, stream: StreamId, reply: &[Record], now: Instant) {
-        let _ = self.streams.remove(stream);
+        self.streams.remove(stream);
         self.outputs.push_back(Output::CloseStream { stream });
         self.finish_probe(stream, Ok(reply), now);
     }

@@ -51,8 +51,8 @@ impl NetworkDb {
     #[doc(hidden)]
     pub fn record_removal(&mut self, node: NodeId, now: Instant) {
         if !self.membership.roster().is_gone(node) {
-            // The record is valid, and the store itself reports an exceeded limit.
-            let _ = self.put_fact(FactKind::FORGOTTEN, node.as_bytes(), &claims::TOMBSTONE, now);
+            self.sync.put_decided(FactKind::FORGOTTEN, node.as_bytes(), &claims::TOMBSTONE, now);
+            self.settle(now);
         }
     }
 

@@ -114,8 +114,7 @@ impl NetworkDb {
         if reach == Reach::Everyone && !missing.is_empty() {
             return Err(RetireError::Unconfirmed(missing));
         }
-        // Ignore the result: the record is valid and small, so storing it cannot fail.
-        let _ = self.sync.put_fact(FactKind::KEYS, RING_SUBJECT, &state, now);
+        self.sync.put_decided(FactKind::KEYS, RING_SUBJECT, &state, now);
         self.settle(now);
         Ok(())
     }
@@ -290,8 +289,7 @@ impl NetworkDb {
         let (rotation, key) = self.keyring.sealing();
         let state = UseState { rotation, key }.encode();
         let own = self.config.node;
-        // Ignore the result: the record is valid and small, so storing it cannot fail.
-        let _ = self.sync.put_fact(FactKind::KEY_USE, own.as_bytes(), &state, now);
+        self.sync.put_decided(FactKind::KEY_USE, own.as_bytes(), &state, now);
     }
 
     /// At startup, activates the stored keys, and deletes those that are neither active nor needed

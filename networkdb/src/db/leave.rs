@@ -10,7 +10,7 @@ use crate::db::NetworkDb;
 use crate::facts::FactKind;
 use crate::membership::join::JoinMessage;
 use crate::output::Output;
-use crate::sync::Carrier;
+use crate::sync::{self, Carrier};
 use crate::wire::Message;
 
 /// Interval between `Leaving` messages to a peer that has not acknowledged.
@@ -60,10 +60,12 @@ impl NetworkDb {
             return;
         }
         self.claims.leave();
-        // Store the cluster-wide record that this node has left, which cannot fail, but send the
+        // Store the cluster-wide record that this node has left, but send the
         // record only as the last step of leaving. A peer that receives the record drops this
         // node's pending proposals, and may need to request their outcome first.
-        let _ = self.sync.keep_fact(FactKind::LEFT, self.config.node.as_bytes(), &LEFT);
+        if self.sync.keep_fact(FactKind::LEFT, self.config.node.as_bytes(), &LEFT).is_err() {
+            self.sync.overflow(sync::Bound::Facts);
+        }
         let waiting: BTreeSet<NodeId> = self.membership.alive().map(|member| member.id).collect();
         let until = now + self.config.timing.leave_patience;
         self.leave = Leave::Notifying { again: now, until, waiting };
@@ -112,7 +114,9 @@ impl NetworkDb {
         // Store the cluster-wide record that the peer has left, but do not send it to other nodes;
         // only the departing peer does that. A node that receives the record stops querying the
         // departing peer, and some nodes may still need data from it.
-        let _ = self.sync.keep_fact(FactKind::LEFT, from.as_bytes(), &LEFT);
+        if self.sync.keep_fact(FactKind::LEFT, from.as_bytes(), &LEFT).is_err() {
+            return self.sync.overflow(sync::Bound::Facts);
+        }
         self.post(from, &Message::Join(JoinMessage::LeaveNoted), Carrier::Datagram, now);
     }
 

@@ -64,7 +64,7 @@ impl NetworkDb {
 
     /// Returns whether a network was deleted.
     pub fn is_deleted(&self, network: NetworkId) -> bool {
-        self.definitions.is_deleted(network)
+        self.sync.facts.is_deleted(network)
     }
 
     /// Returns whether a network refuses new hosts, because the other side of a partition

@@ -63,11 +63,15 @@ impl View for PartsView<'_> {
     }
 
     fn is_defined(&self, network: NetworkId) -> bool {
-        self.definitions.is_defined(network)
+        self.definitions.is_defined(network) || self.is_deleted(network)
     }
 
     fn is_deleted(&self, network: NetworkId) -> bool {
-        self.definitions.is_deleted(network)
+        self.sync.facts.is_deleted(network)
+    }
+
+    fn has_room(&self) -> bool {
+        self.sync.facts.counted() < self.sync.limits.facts
     }
 
     fn was_deleted_with(&self, vni: Vni) -> bool {
@@ -176,7 +180,7 @@ impl NetworkDb {
             }
             Change::Gone(_, gone) => {
                 self.dialer.drop_target(Target::Node(node));
-                let _ = self.streams.take_queue(node);
+                self.streams.take_queue(node);
                 let event = match gone {
                     Gone::Left => MemberEvent::Left(node),
                     Gone::Forgotten => {
@@ -255,7 +259,7 @@ impl NetworkDb {
                 // node that deleted the network may not have known all of them.
                 let whole = self.definitions.tombstone(id);
                 if whole != value {
-                    let _ = self.sync.put_fact(kind, &subject, &whole, now);
+                    self.sync.put_decided(kind, &subject, &whole, now);
                 }
                 self.outputs.push_back(Output::Deleted(id));
                 Some(id)
@@ -311,9 +315,7 @@ impl NetworkDb {
                     }
                     Ok(_) | Err(_) => value,
                 };
-                // Ignore the result of storing the cluster-wide record. An accepted proposal always
-                // produces a valid record, and the record store itself reports an exceeded limit.
-                let _ = self.sync.put_fact(kind, &subject, &value, now);
+                self.sync.put_decided(kind, &subject, &value, now);
             }
             claims::Output::Decided { id, outcome, asked } => {
                 self.outputs.push_back(Output::Claim { id, outcome, asked });

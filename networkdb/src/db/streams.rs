@@ -156,7 +156,7 @@ impl NetworkDb {
                 // This node dialled a removed node's address to notify it of its removal. The
                 // refusal shows that a different node has that address, so stop dialling it.
                 self.dialer.drop_target(Target::Forgotten(node));
-                let _ = self.streams.remove(stream);
+                self.streams.remove(stream);
                 self.outputs.push_back(Output::CloseStream { stream });
             }
             (
@@ -205,7 +205,7 @@ impl NetworkDb {
         if self.is_fenced(node) {
             return Err(JoinRefusal::Unreachable("an eviction is in progress".to_owned()));
         }
-        if let Some(reason) = self.refuses_boot(identity.boot) {
+        if let Some(reason) = self.refuses_release(identity) {
             return Err(JoinRefusal::Unreachable(reason.to_owned()));
         }
         match self.membership.roster().gone(node) {
@@ -321,7 +321,7 @@ impl NetworkDb {
         if self.is_fenced(node) {
             return self.drop_stream(stream, "an eviction is in progress", now);
         }
-        if let Some(reason) = self.refuses_boot(identity.boot) {
+        if let Some(reason) = self.refuses_release(&identity) {
             return self.drop_stream(stream, reason, now);
         }
         if self.keyring.lends_retired_key() {
@@ -337,7 +337,7 @@ impl NetworkDb {
         // datagram. That datagram's sender knows this node, yet this node's disk records no peer,
         // so the disk must have been rolled back.
         if self.never_had_peers() {
-            let _ = self.refuse_rolled_back(&identity);
+            self.refuse_rolled_back(&identity);
             return self.drop_stream(stream, "this node's disk was rolled back", now);
         }
         // A stream that was dialled to an already live peer is ordinary traffic, so its handshake
@@ -382,7 +382,7 @@ impl NetworkDb {
 
     fn on_refused(&mut self, stream: StreamId, target: Target, refusal: JoinRefusal, now: Instant) {
         self.counters.joins_refused += 1;
-        let _ = self.streams.remove(stream);
+        self.streams.remove(stream);
         self.outputs.push_back(Output::CloseStream { stream });
         // As in `on_forgotten_notice`, a removed node cannot remove this one.
         let is_from_removed = matches!(target, Target::Node(node) if self.is_forgotten(node));

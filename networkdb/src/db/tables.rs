@@ -28,7 +28,7 @@ impl NetworkDb {
         // A restarted node repeats its attachments. A peer may have sent it a pending deletion that
         // it has already refused, which must not keep it from restoring its containers.
         let is_barred = self.claims.is_barred(network) && !self.is_attached(network);
-        if self.definitions.is_deleted(network) || is_barred {
+        if self.is_deleted(network) || is_barred {
             return Err(TableError::Deleted(network));
         }
         self.with_sync(now, |sync| sync.attach(network, now))
@@ -145,6 +145,12 @@ impl NetworkDb {
         now: Instant,
     ) -> Result<(), FactError> {
         self.with_sync(now, |sync| sync.put_fact(kind, subject, delta, now))
+    }
+
+    /// Returns the store of cluster-wide records, to read its size and its archive.
+    #[doc(hidden)]
+    pub const fn records(&self) -> &crate::RecordStore {
+        &self.sync.facts
     }
 
     /// Returns a fact's state.

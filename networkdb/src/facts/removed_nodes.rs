@@ -7,9 +7,9 @@ use weft_collections::SortedSet;
 use super::FactKind;
 use crate::claims::TOMBSTONE;
 
-/// Maximum number of removed nodes: 262,144. Beyond it, nodes cannot be removed and stay listed as
-/// failed.
-pub(crate) const GONE_MAX: usize = 1 << 18;
+/// Maximum number of removed nodes: 2,097,152, so that one hash bucket of them fits in a frame.
+/// Beyond it, nodes cannot be removed and stay listed as failed.
+pub(crate) const GONE_MAX: usize = 1 << 21;
 
 type Id = [u8; 16];
 

@@ -1,14 +1,14 @@
 //! A node's copy of the cluster-wide records (facts), and their hashes.
 
-use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-use weft_api::{NetworkId, NodeId, Space, Write};
+use weft_api::{NetworkId, Space, Write};
 use weft_collections::SortedMap;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::removed_nodes::{GONE_MAX, Gone};
-use super::{FactError, FactKind, Join, Joined};
+use super::{FactError, FactKind, Join, Joined, archive};
+use crate::claims::TOMBSTONE;
 use crate::sync::Limits;
 use crate::sync::message::WireFact;
 
@@ -18,16 +18,54 @@ pub(crate) const BUCKETS: usize = 64;
 type Key = (FactKind, Box<[u8]>);
 
 /// All cluster-wide records (facts), with incrementally updated hashes.
-pub(crate) struct Store {
+pub struct Store {
     joins: BTreeMap<FactKind, Box<dyn Join>>,
     facts: SortedMap<Key, Box<[u8]>>,
+    /// The number of `facts` that are removal markers or of an unlimited kind.
+    unlimited: usize,
     gone: Gone,
+    /// A node was removed since the records of removed nodes were last dropped.
+    has_new_removal: bool,
     buckets: [u64; BUCKETS],
 }
 
 impl Store {
     pub(crate) fn new(joins: BTreeMap<FactKind, Box<dyn Join>>) -> Self {
-        Self { joins, facts: SortedMap::new(), gone: Gone::default(), buckets: [0; BUCKETS] }
+        Self {
+            joins,
+            facts: SortedMap::new(),
+            unlimited: 0,
+            gone: Gone::default(),
+            has_new_removal: false,
+            buckets: [0; BUCKETS],
+        }
+    }
+
+    /// Returns whether the cluster has switched to the archive, which release 0.4.0 cannot read.
+    pub fn is_archiving(&self) -> bool {
+        self.get(FactKind::ARCHIVING, &[]).is_some()
+    }
+
+    /// Returns the number of records that count against the limit. Release 0.4.0 counts all.
+    pub fn counted(&self) -> usize {
+        self.facts.len() - if self.is_archiving() { self.unlimited } else { 0 }
+    }
+
+    /// Returns the number of removed nodes, and its limit.
+    pub fn removed_nodes(&self) -> (usize, usize) {
+        (self.gone.len(), GONE_MAX)
+    }
+
+    /// Returns the version of a record's latest archived removal. An edit needs a higher version.
+    pub fn removed_version(&self, kind: FactKind, subject: &[u8]) -> Option<u64> {
+        let (network, key) = (self.network_of(kind, subject)?, key_hash(kind, subject));
+        let page = self.get(FactKind::ARCHIVED_RECORDS, &archive::record_page(network, key))?;
+        archive::removed_version(page, key)
+    }
+
+    /// Returns whether a record exists, and is no removal marker.
+    pub fn has_value(&self, kind: FactKind, subject: &[u8]) -> bool {
+        self.get(kind, subject).is_some_and(|state| !self.is_removal(kind, state))
     }
 
     /// Returns the hash of all cluster-wide records, which is the sum of the bucket hashes.
@@ -69,18 +107,16 @@ impl Store {
         let join = self.joins.get(kind).ok_or(FactError::Kind(*kind))?;
         bound("subject", subject.len(), limits.subject_bytes)?;
         bound("fact", state.len(), limits.fact_bytes)?;
-        if self.is_obsolete(*kind, subject, limits) {
+        if self.is_obsolete(*kind, subject, state, limits) {
             return Ok(None);
         }
         let current = self.get(*kind, subject);
-        // Deleting a known network drops the network's other cluster-wide records, so the deletion
-        // record is exempt from the limit on the number of records.
-        let makes_room =
-            *kind == FactKind::DELETED && self.get(FactKind::DEFINITION, subject).is_some();
         if current.is_none() && Gone::takes(*kind, subject, state) {
             bound("number of removed nodes", self.gone.len() + 1, GONE_MAX)?;
-        } else if current.is_none() && !makes_room {
-            bound("number of facts", self.facts.len() + 1, limits.facts)?;
+        } else if current.is_none() && !self.is_unlimited(*kind, state) {
+            // The limit was checked when the network was proposed, and its creation has succeeded.
+            let factor = if *kind == FactKind::DEFINITION { 2 } else { 1 };
+            bound("number of facts", self.counted() + 1, limits.facts.saturating_mul(factor))?;
         }
         match join.join(current, state)? {
             Joined::Unchanged => Ok(None),
@@ -93,77 +129,135 @@ impl Store {
         }
     }
 
-    /// Returns whether a cluster-wide record belongs to a deleted network or a removed node.
-    fn is_obsolete(&self, kind: FactKind, subject: &[u8], limits: &Limits) -> bool {
-        let of_gone = FactKind::OF_MEMBERS.contains(&kind) && self.gone.has(subject);
-        of_gone && self.gone.len() > limits.owners
-            || self.network_of(kind, subject).is_some_and(|network| self.is_deleted(network))
+    fn is_removal(&self, kind: FactKind, state: &[u8]) -> bool {
+        self.joins.get(&kind).is_some_and(|join| join.is_removal(state))
     }
 
-    /// Drops the cluster-wide records that a removed node published about itself, and returns the
-    /// disk writes.
-    ///
-    /// The records are dropped only once the number of removed nodes exceeds the node limit. Weft's
-    /// first release never drops them, so dropping them earlier would make old and new nodes
-    /// disagree forever about the hash of all records. Above the limit, nodes of the first release
-    /// admit no new nodes anyway.
-    pub(crate) fn drop_of_gone(&mut self, node: NodeId, limits: &Limits) -> Vec<Write> {
-        match self.gone.len().cmp(&(limits.owners + 1)) {
-            Ordering::Less => Vec::new(),
-            Ordering::Equal => self.drop_of_all_gone(limits),
-            Ordering::Greater => {
-                let facts = FactKind::OF_MEMBERS.map(|kind| (kind, Box::from(*node.as_bytes())));
-                self.remove_all(facts.into())
+    fn is_unlimited(&self, kind: FactKind, state: &[u8]) -> bool {
+        FactKind::UNLIMITED.contains(&kind) || self.is_removal(kind, state)
+    }
+
+    /// Returns whether a record belongs to a deleted network or a removed node, or is archived.
+    fn is_obsolete(&self, kind: FactKind, subject: &[u8], state: &[u8], limits: &Limits) -> bool {
+        self.is_of_removed_node(kind, subject, limits)
+            || self.network_of(kind, subject).is_some_and(|network| self.is_deleted(network))
+            || self.is_archived(kind, subject, state)
+    }
+
+    /// Older releases keep some of these records, and all nodes must agree on the hash of all
+    /// records. The first release keeps all of them, but admits no nodes above the node limit.
+    fn is_of_removed_node(&self, kind: FactKind, subject: &[u8], limits: &Limits) -> bool {
+        if FactKind::OF_MEMBERS.contains(&kind) {
+            return self.gone.has(subject)
+                && (self.gone.len() > limits.owners || self.is_archiving());
+        }
+        let node = self.joins.get(&kind).and_then(|join| join.node(subject));
+        node.is_some_and(|node| self.gone.has(node.as_bytes())) && self.is_archiving()
+    }
+
+    /// Returns whether the archive has this removal marker, or a later removal of the record.
+    fn is_archived(&self, kind: FactKind, subject: &[u8], state: &[u8]) -> bool {
+        if let Some((network, vnis)) = deletion(kind, subject, state) {
+            return self.has_archived_network(network, vnis);
+        }
+        let Some(removed) = self.removed_version(kind, subject) else { return false };
+        let version = self.joins.get(&kind).and_then(|join| join.version(state));
+        version.is_some_and(|it| it < removed || (it == removed && self.is_removal(kind, state)))
+    }
+
+    fn has_archived_network(&self, network: NetworkId, vnis: &[[u8; 4]]) -> bool {
+        let page = self.get(FactKind::ARCHIVED_NETWORKS, &archive::network_page(network));
+        page.is_some_and(|page| archive::has_network(page, network, vnis))
+    }
+
+    /// Returns the archive's entries for the current removal markers, sorted.
+    pub(crate) fn markers(&self) -> Vec<(FactKind, archive::Item)> {
+        let mut items = Vec::new();
+        for ((kind, subject), state) in &self.facts {
+            if let Some((network, vnis)) = deletion(*kind, subject, state) {
+                let entries = archive::network_items(network, vnis).into_iter();
+                items.extend(entries.map(|item| (FactKind::ARCHIVED_NETWORKS, item)));
+            } else if let Some(join) = self.joins.get(kind).filter(|join| join.is_removal(state))
+                && let Some((network, version)) = join.network(subject).zip(join.version(state))
+            {
+                let item = archive::record_item(network, key_hash(*kind, subject), version);
+                items.push((FactKind::ARCHIVED_RECORDS, item));
             }
         }
+        items.sort_unstable();
+        items
     }
 
-    fn drop_of_all_gone(&mut self, limits: &Limits) -> Vec<Write> {
-        let kinds = FactKind::OF_MEMBERS.into_iter();
-        let facts =
-            kinds.flat_map(|kind| self.of_kind(kind).map(move |(subject, _)| (kind, subject)));
-        let over = facts.filter(|(kind, subject)| self.is_obsolete(*kind, subject, limits));
-        let over: Vec<Key> = over.map(|(kind, subject)| (kind, subject.into())).collect();
-        self.remove_all(over)
+    /// Drops the records of the nodes that were removed since the last call, and returns the disk
+    /// writes. One pass covers the many removals that a joining node receives at once.
+    pub(crate) fn drop_of_removed_nodes(&mut self, limits: &Limits) -> Vec<Write> {
+        if !std::mem::take(&mut self.has_new_removal) {
+            return Vec::new();
+        }
+        let keys = self.facts.keys();
+        let keys = keys.filter(|(kind, subject)| self.is_of_removed_node(*kind, subject, limits));
+        self.remove_all(keys.cloned().collect())
     }
 
-    fn remove_all(&mut self, mut keys: Vec<Key>) -> Vec<Write> {
-        keys.retain(|key| self.facts.contains_key(key));
+    /// Drops a network's deletion record if the archive has it, and returns the disk write.
+    pub(crate) fn drop_archived_deletion(&mut self, network: NetworkId) -> Option<Write> {
+        let (kind, subject) = (FactKind::DELETED, network.as_bytes());
+        let is_archived = self.is_archived(kind, subject, self.get(kind, subject)?);
+        is_archived.then(|| self.remove(kind, Box::from(*subject)))
+    }
+
+    /// Drops the records that a page of the archive replaces. Returns the disk writes, and the keys
+    /// of the records that still had a value, because this node has missed their removal.
+    pub(crate) fn drop_archived_records(&mut self, page: &[u8]) -> (Vec<Write>, Vec<Key>) {
+        let Some(network) = self.network_of(FactKind::ARCHIVED_RECORDS, page) else {
+            return Default::default();
+        };
+        let replaced = self.parts(network).filter(|((kind, subject), state)| {
+            page.last() == Some(&(key_hash(*kind, subject) as u8))
+                && self.is_archived(*kind, subject, state)
+        });
+        let replaced: Vec<Key> = replaced.map(|(key, _)| key.clone()).collect();
+        let mut missed = replaced.clone();
+        missed.retain(|(kind, subject)| self.has_value(*kind, subject));
+        (self.remove_all(replaced), missed)
+    }
+
+    fn remove_all(&mut self, keys: Vec<Key>) -> Vec<Write> {
         keys.into_iter().map(|(kind, subject)| self.remove(kind, subject)).collect()
     }
 
     pub(crate) fn is_deleted(&self, network: NetworkId) -> bool {
         self.get(FactKind::DELETED, network.as_bytes()).is_some()
+            || self.has_archived_network(network, &[])
     }
 
     fn network_of(&self, kind: FactKind, subject: &[u8]) -> Option<NetworkId> {
         self.joins.get(&kind).and_then(|join| join.network(subject))
     }
 
-    /// Drops all cluster-wide records of a deleted network, and returns the writes.
-    pub(crate) fn drop_parts(&mut self, network: NetworkId) -> Vec<Write> {
-        let mut over: Vec<Key> = Vec::new();
-        for (&kind, join) in &self.joins {
-            let Some(first) = join.parts(network) else { continue };
-            let from = (kind, Box::from(first.as_slice()));
-            let parts = self.facts.range(from..).map(|(key, _)| key);
-            let parts =
-                parts.take_while(|(of, subject)| *of == kind && subject.starts_with(&first));
-            over.extend(parts.cloned());
-        }
-        self.remove_all(over)
+    /// Lists the records that belong to a network.
+    fn parts(&self, network: NetworkId) -> impl Iterator<Item = (&Key, &[u8])> {
+        let prefixes =
+            self.joins.iter().filter_map(move |(kind, join)| Some((*kind, join.parts(network)?)));
+        let parts = prefixes.flat_map(|(kind, prefix)| {
+            let from = self.facts.range((kind, Box::from(prefix.as_slice()))..);
+            from.take_while(move |((of, subject), _)| *of == kind && subject.starts_with(&prefix))
+        });
+        parts.map(|(key, state)| (key, &**state))
     }
 
-    /// Drops the cluster-wide records loaded from disk that belong to a deleted network or a
-    /// removed node.
+    /// Drops all cluster-wide records of a deleted network, and returns the writes.
+    pub(crate) fn drop_parts(&mut self, network: NetworkId) -> Vec<Write> {
+        let keys = self.parts(network).map(|(key, _)| key.clone()).collect();
+        self.remove_all(keys)
+    }
+
+    /// Drops the obsolete records that were loaded from disk.
     pub(crate) fn drop_left_over(&mut self, limits: &Limits) -> Vec<Write> {
-        let ids =
-            self.of_kind(FactKind::DELETED).filter_map(|(subject, _)| subject.try_into().ok());
-        let deleted: Vec<NetworkId> = ids.map(NetworkId::from_bytes).collect();
-        let parts = deleted.into_iter().flat_map(|network| self.drop_parts(network));
-        let mut writes: Vec<Write> = parts.collect();
-        writes.extend(self.drop_of_all_gone(limits));
-        writes
+        let all = self.facts.iter();
+        let obsolete =
+            all.filter(|((kind, key), state)| self.is_obsolete(*kind, key, state, limits));
+        self.remove_all(obsolete.map(|(key, _)| key.clone()).collect())
     }
 
     fn remove(&mut self, kind: FactKind, subject: Box<[u8]>) -> Write {
@@ -172,6 +266,7 @@ impl Store {
         if let Some(state) = self.facts.remove(&(kind, subject)) {
             let sum = &mut self.buckets[usize::from(bucket(key))];
             *sum = sum.wrapping_sub(term(key, &state));
+            self.unlimited -= usize::from(self.is_unlimited(kind, &state));
         }
         write
     }
@@ -187,11 +282,9 @@ impl Store {
     pub(crate) fn digest(&self, buckets: &[u8]) -> Vec<(u64, u64)> {
         let mut items: Vec<_> = self
             .iter()
-            .map(|(kind, subject, state)| {
-                let key = key_hash(kind, subject);
-                (key, state_hash(key, state))
-            })
+            .map(|(kind, subject, state)| (key_hash(kind, subject), state))
             .filter(|(key, _)| buckets.binary_search(&bucket(*key)).is_ok())
+            .map(|(key, state)| (key, state_hash(key, state)))
             .collect();
         items.sort_unstable();
         items
@@ -214,10 +307,15 @@ impl Store {
         let before = self.get(kind, subject).map_or(0, |state| term(key, state));
         let sum = &mut self.buckets[usize::from(bucket(key))];
         *sum = sum.wrapping_sub(before).wrapping_add(term(key, state));
+        self.has_new_removal |= kind == FactKind::ARCHIVING;
         if Gone::takes(kind, subject, state) {
+            self.has_new_removal = true;
             return self.gone.insert(kind, subject);
         }
-        self.facts.insert((kind, subject.into()), state.into());
+        self.unlimited += usize::from(self.is_unlimited(kind, state));
+        if let Some(old) = self.facts.insert((kind, subject.into()), state.into()) {
+            self.unlimited -= usize::from(self.is_unlimited(kind, &old));
+        }
     }
 
     /// Computes the root hash from scratch, to test the incremental one.
@@ -251,6 +349,12 @@ pub(crate) fn cut_digest(
     });
     buckets.sort_unstable();
     items.retain(|(key, _)| buckets.binary_search(&bucket(*key)).is_ok());
+}
+
+/// Reads the network and its VNIs from a deletion record.
+fn deletion<'a>(kind: FactKind, key: &[u8], state: &'a [u8]) -> Option<(NetworkId, &'a [[u8; 4]])> {
+    let id = key.try_into().ok().filter(|_| kind == FactKind::DELETED)?;
+    Some((NetworkId::from_bytes(id), state.strip_prefix(&TOMBSTONE)?.as_chunks().0))
 }
 
 fn bound(what: &'static str, size: usize, bound: usize) -> Result<(), FactError> {

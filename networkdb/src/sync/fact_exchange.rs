@@ -6,10 +6,10 @@ use std::time::Instant;
 use weft_api::{NetworkId, NodeId};
 use weft_collections::SharedSort;
 
-use super::Sync;
 use super::message::{Message, Relay, Rest, WireFact};
 use super::output::{Bound, Carrier, Output};
 use super::push::cut;
+use super::{Sync, archiving};
 use crate::facts::store::{BUCKETS, cut_digest};
 use crate::facts::{FactError, FactKind};
 
@@ -17,6 +17,9 @@ use crate::facts::{FactError, FactKind};
 /// buckets differ than fit in a frame. No real bucket has this number, so nodes of Weft's first
 /// release ignore it.
 const PART: u8 = u8::MAX;
+
+/// The number of record hashes, of 18 bytes each, that fit in a frame.
+const DIGEST_MAX: usize = 49_152;
 
 /// Maximum number of cluster-wide records per reply that the peer did not request. Requested
 /// records are all sent.
@@ -55,6 +58,20 @@ impl Sync {
     ) -> Result<(), FactError> {
         self.join_fact(&WireFact { kind, subject: subject.to_vec(), state: state.to_vec() })?;
         Ok(())
+    }
+
+    /// Stores a valid record that follows from a change that has already succeeded, so no caller
+    /// can receive an error. Only the limits that protect memory can refuse it, which is reported.
+    pub(crate) fn put_decided(
+        &mut self,
+        kind: FactKind,
+        subject: &[u8],
+        state: &[u8],
+        now: Instant,
+    ) {
+        if self.put_fact(kind, subject, state, now).is_err() {
+            self.overflow(Bound::Facts);
+        }
     }
 
     /// Sends a stored cluster-wide record to all peers.
@@ -117,10 +134,9 @@ impl Sync {
             let parts = self.facts.drop_parts(network);
             self.outputs.extend(parts.into_iter().map(Output::Persist));
         }
+        archiving::apply_page(&mut self.facts, fact, &mut self.outputs);
         self.outputs.push_back(Output::Fact { kind: *kind, subject: subject.clone(), state });
         if let Some(node) = member_gone(*kind, subject) {
-            let own = self.facts.drop_of_gone(node, &self.limits);
-            self.outputs.extend(own.into_iter().map(Output::Persist));
             self.remove_peer(node);
         }
         Ok(MergeResult::Changed)
@@ -157,13 +173,14 @@ impl Sync {
             self.mark_synced(from);
         }
         let mut items = self.facts.digest(&buckets);
-        if items.len() > self.limits.facts {
+        let most = self.limits.facts.min(DIGEST_MAX);
+        if items.len() > most {
             // The list of record hashes is too large for one frame, so some hash buckets are
             // omitted. Start at a random bucket, so that buckets that always differ do not crowd
             // out the others forever.
             let first = self.peers.random(buckets.len() as u64);
             let first = usize::try_from(first).unwrap_or(0);
-            cut_digest(&mut buckets, &mut items, first, self.limits.facts);
+            cut_digest(&mut buckets, &mut items, first, most);
             buckets.push(PART);
         }
         let carrier = self.carrier(items.len() * 18 + buckets.len());
@@ -233,9 +250,12 @@ impl Sync {
     /// itself synchronised. The next anti-entropy round compares the remaining buckets.
     fn send_facts(&mut self, to: NodeId, keys: &[u64], pull: Vec<u64>, rest: Rest) {
         let mut facts = self.facts.pick(keys);
-        // Send the records that mark nodes as removed last. Such a record may be about this node,
-        // and the receiver then accepts nothing more from this node.
-        facts.shared_sort_by_key(|fact| member_gone(fact.kind, &fact.subject).is_some());
+        // Send the archive first, because it makes room at the receiver. Send the records that mark
+        // nodes as removed last. Such a record may be about this node, and the receiver then
+        // accepts nothing more from this node.
+        facts.shared_sort_by_key(|fact| {
+            (member_gone(fact.kind, &fact.subject).is_some(), fact.kind < FactKind::ARCHIVING)
+        });
         if rest == Rest::More {
             facts.retain(|fact| member_gone(fact.kind, &fact.subject) != Some(self.node));
         }

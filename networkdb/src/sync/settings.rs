@@ -64,8 +64,8 @@ pub struct Limits {
     pub burst_bytes: usize,
     /// Bytes of one reply to a pull; the rest is requested again. Default 2 MiB.
     pub answer_bytes: usize,
-    /// Maximum number of stored cluster-wide records, excluding those that mark nodes as removed.
-    /// Default 49,152, so that a list of all records' hashes (18 bytes per record) fits in a frame.
+    /// Maximum number of stored cluster-wide records. Keys, deletions and the removals of nodes are
+    /// stored even above it. Default 49,152.
     pub facts: usize,
     /// Maximum size of a cluster-wide record's key, in bytes. Default 256.
     pub subject_bytes: usize,

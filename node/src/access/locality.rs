@@ -11,7 +11,7 @@ use super::{declarations, read, records, write};
 use crate::Node;
 
 /// A record's key is the network's id, this byte, and the service's name.
-const TAG: u8 = b'n';
+pub(super) const TAG: u8 = b'n';
 
 /// Lists the services' names by network. One container's label suffices, and a command's setting
 /// overrides the labels.

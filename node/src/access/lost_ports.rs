@@ -10,15 +10,15 @@ use weft_api::control::ControlError;
 use weft_api::{EndpointId, NetworkId};
 use weft_networkdb::FactError;
 
-use super::declarations::Declarer;
+use super::declarations::{self, Declarer};
 use super::requesters::Origin;
-use super::{Published, published, read, write};
+use super::{Published, published, read, records, service_of, write};
 use crate::Node;
 
 /// The tag of a [`Refusal`]. Its key is the service's name and its containers' [`Origin`].
 const REFUSAL: u8 = b'u';
 /// The tag of [`Closed`]. Its key is the node's id and the key of the published ports.
-const CLOSED: u8 = b'c';
+pub(super) const CLOSED: u8 = b'c';
 
 /// A node has refused a label's ports, so they are published on no node.
 #[derive(Serialize, Deserialize)]
@@ -64,7 +64,7 @@ impl Deployment {
         (self.rank <= refusal.rank).then_some(refusal.error)
     }
 
-    /// Records that a node has refused the ports.
+    /// Records that a node has refused the ports, and removes the refusals of past services.
     ///
     /// # Errors
     /// The replicated database refused the record.
@@ -74,6 +74,15 @@ impl Deployment {
         error: ControlError,
         now: Instant,
     ) -> Result<(), FactError> {
+        let declarers = declarations::of_network(node, self.network);
+        let past = records::<Refusal>(node, REFUSAL).filter_map(|(network, key, _)| {
+            let service = service_of(std::str::from_utf8(key).ok()?);
+            let is_declared = declarers.iter().any(|one| one.declaration.service == service);
+            (network == self.network && !is_declared).then(|| key.to_vec())
+        });
+        for key in past.collect::<Vec<_>>() {
+            write(node, (self.network, REFUSAL, &key), None::<Refusal>, now)?;
+        }
         let refusal = Refusal { rank: self.rank, error };
         write(node, (self.network, REFUSAL, self.key.as_bytes()), Some(refusal), now)
     }

@@ -3,19 +3,16 @@
 //! The service's record keeps only the winner. Each node therefore also records its last edit, with
 //! a version vector. Labels need none, because all nodes rank them in the same way.
 
-use std::time::Instant;
-
 use serde::{Deserialize, Serialize};
 use weft_api::access::Publication;
 use weft_api::{NetworkId, NodeId};
 use weft_collections::SortedMap;
-use weft_networkdb::FactError;
 
-use super::{Published, SERVICE, read, records, write};
+use super::{Published, SERVICE, next_version, read, records};
 use crate::Node;
 
 /// The tag of an [`Edit`]. Its key is the author's id and the service's name.
-const EDIT: u8 = b'e';
+pub(super) const EDIT: u8 = b'e';
 
 #[derive(Serialize, Deserialize)]
 struct Edit {
@@ -50,16 +47,15 @@ fn by_service(node: &Node) -> SortedMap<(NetworkId, &[u8]), SortedMap<NodeId, Ed
     all
 }
 
-/// Records that this node is about to replace a service's record.
-pub(super) fn record(
-    node: &mut Node,
+/// Returns the subject and state that record this node's replacement of a service's record.
+pub(super) fn next(
+    node: &Node,
     (network, name): (NetworkId, &[u8]),
     new: Option<&Published>,
-    now: Instant,
-) -> Result<(), FactError> {
+) -> Option<(Vec<u8>, Vec<u8>)> {
     let old: Option<Published> = read(node, (network, SERVICE, name));
     if old.iter().chain(new).all(|one| one.labels_of.is_some()) {
-        return Ok(());
+        return None;
     }
     let known = by_service(node).remove(&(network, name)).into_iter().flatten();
     let mut clock: SortedMap<_, _> =
@@ -68,7 +64,7 @@ pub(super) fn record(
     let count = clock.entry(own).or_default();
     *count = u64::saturating_add(*count, 1);
     let edit = Edit { clock, publication: new.map(|one| one.publication.clone()) };
-    write(node, (network, EDIT, &[own.as_bytes(), name].concat()), Some(edit), now)
+    next_version(node, (network, EDIT, &[own.as_bytes(), name].concat()), Some(edit))
 }
 
 /// Lists the services whose last edits conflict.

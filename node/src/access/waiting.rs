@@ -18,7 +18,7 @@ use crate::swarm::swarm_network_id;
 use crate::{Node, release};
 
 /// The tag of a declaration. Its key is the node's id and the network's name.
-const DECLARATION: u8 = b'w';
+pub(super) const DECLARATION: u8 = b'w';
 /// The tag of the record that the Swarm has removed a network. Its key is empty.
 const REMOVED: u8 = b'r';
 

@@ -17,9 +17,9 @@ use crate::Node;
 use crate::access::{self, BY_NAME, swarm_services};
 
 /// The key of a node's addresses is [`BY_NAME`], this byte, and the node's id.
-const ADDRESSES: u8 = b'a';
+pub(crate) const ADDRESSES: u8 = b'a';
 /// The key of published ports is the network's id, this byte, the node's id and a part number.
-const PORTS: u8 = b'p';
+pub(crate) const PORTS: u8 = b'p';
 /// The number of addresses that a node shares with its peers.
 pub const ADDRESSES_MAX: usize = 256;
 /// The number of port ranges that fit into one record.

@@ -118,6 +118,15 @@ impl Join for PolicyJoin {
     fn parts(&self, network: NetworkId) -> Option<Vec<u8>> {
         Some(network.as_bytes().to_vec())
     }
+
+    /// The header is one line, and the policy follows it.
+    fn is_removal(&self, state: &[u8]) -> bool {
+        state.iter().position(|byte| *byte == b'\n').is_some_and(|end| end + 1 == state.len())
+    }
+
+    fn version(&self, state: &[u8]) -> Option<u64> {
+        Some(Record::decode(state).ok()?.winner().stamp.lamport)
+    }
 }
 
 #[cfg(test)]

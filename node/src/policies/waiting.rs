@@ -10,7 +10,7 @@ use weft_api::{Definition, NetworkId, Stamp};
 use weft_networkdb::{FactError, FactKind};
 
 use super::record::Record;
-use super::{Version, stored, stored_in, subject, write};
+use super::{Version, archived_until, stored, stored_in, subject, write};
 use crate::access::{self, BY_NAME, is_docker_id};
 use crate::{Node, conflicts, release};
 
@@ -84,11 +84,14 @@ fn effective_with<'a>(
     (network, name): (NetworkId, &str),
     can_wait: CanWait,
 ) -> Option<Record<'a>> {
-    let copy = name_of(node, network).and_then(|network| {
-        let key = key(network, name);
-        stored_in(node, BY_NAME, &key).filter(|copy| can_wait(node, &key, copy))
-    });
-    match (stored_in(node, network, name), copy) {
+    let key = name_of(node, network).map(|network| key(network, name));
+    let copy = key
+        .as_ref()
+        .and_then(|key| stored_in(node, BY_NAME, key).filter(|copy| can_wait(node, key, copy)));
+    // An archived removal of the copy overrides earlier edits, as its marker did.
+    let removed = key.map_or(0, |key| archived_until(node, BY_NAME, &key));
+    let own = stored_in(node, network, name);
+    match (own.filter(|own| removed == 0 || own.version().stamp.lamport >= removed), copy) {
         (Some(own), Some(copy)) => Some(own.merge(copy)),
         (own, copy) => own.or(copy.filter(|copy| copy.value().is_some())),
     }
@@ -114,6 +117,7 @@ pub fn unbound(node: &Node) -> Vec<Unbound> {
 /// Returns whether an edit of the copy with this [`key`], or a later edit, has arrived.
 pub fn has_edit(node: &Node, key: &str, stamp: Stamp) -> bool {
     stored_in(node, BY_NAME, key).is_some_and(|copy| copy.version().stamp >= stamp)
+        || archived_until(node, BY_NAME, key) >= stamp.lamport
 }
 
 /// Removes the waiting and the lost policies of a network name.

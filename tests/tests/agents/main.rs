@@ -41,6 +41,7 @@ mod plugins;
 mod pod;
 mod policy;
 mod port_filter;
+mod record_limit;
 mod relay;
 mod restart;
 mod service_connections;

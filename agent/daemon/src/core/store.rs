@@ -18,9 +18,12 @@ use redb::{
     Database, DatabaseError, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition,
 };
 use weft_api::{Space, Write};
+use weft_networkdb::FactKind;
 
-/// The layout of keys and values this build reads and writes.
-pub const FORMAT: u32 = 1;
+/// The newest layout of keys and values that this build reads and writes.
+pub const FORMAT: u32 = 2;
+/// The layout of a file without an archive of removal markers, which all releases read (ADR 74).
+const FIRST_FORMAT: u32 = 1;
 
 /// Size of redb's cache. The state is small and read only once.
 const CACHE_BYTES: usize = 2 << 20;
@@ -164,7 +167,7 @@ impl Store {
             match found {
                 None => {
                     table
-                        .insert(FORMAT_KEY, &FORMAT.to_le_bytes()[..])
+                        .insert(FORMAT_KEY, &FIRST_FORMAT.to_le_bytes()[..])
                         .map_err(|e| StoreError::Commit(e.to_string()))?;
                     true
                 }
@@ -222,6 +225,11 @@ impl Store {
                     None => table.remove(&key[..]),
                 }
                 .map_err(|e| fail(e.to_string()))?;
+                if key == [Space::Facts as u8, FactKind::ARCHIVING.0] {
+                    let format = if write.value.is_some() { FORMAT } else { FIRST_FORMAT };
+                    let stored = table.insert(FORMAT_KEY, &format.to_le_bytes()[..]);
+                    stored.map_err(|e| fail(e.to_string()))?;
+                }
             }
         }
         transaction.commit().map_err(|e| fail(e.to_string()))

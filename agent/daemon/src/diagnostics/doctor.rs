@@ -182,6 +182,7 @@ impl Doctor {
         let quorum = self.core.with_node(|node, _| crate::core::quorum::status(node)).await?;
         checks.push(doctor::quorum::check(&quorum));
         checks.extend(membership::failed_nodes(&failed));
+        checks.extend(self.core.with_node(|node, _| doctor::limits::of_node(node)).await?);
         let conflicts = self.core.with_node(|node, _| open(node)).await?;
         checks.extend(conflicts.into_iter().map(OpenConflict::into_check));
         let endpoints =

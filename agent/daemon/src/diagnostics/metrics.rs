@@ -13,6 +13,7 @@ use weft_datapath::filters::{Health, ProgramStatus};
 use weft_datapath::kernel::traffic::{Traffic, TunnelTraffic};
 use weft_networkdb::{DurationHistogram, Probing};
 use weft_node::Node;
+use weft_node::limits::{self, Resource, Usage};
 use weft_node::swarm::has_swarm_ipam;
 
 use super::{Monitor, Prober, TrafficMeter};
@@ -49,6 +50,7 @@ struct NodeSnapshot {
     endpoints: SortedMap<(NetworkId, EndpointState), u64>,
     probing: Probing,
     write_spread: DurationHistogram,
+    limits: [Usage; 4],
 }
 
 impl NodeSnapshot {
@@ -76,6 +78,7 @@ impl NodeSnapshot {
             endpoints,
             probing: db.probing().clone(),
             write_spread: db.write_spread().clone(),
+            limits: limits::usage(node),
         }
     }
 }
@@ -270,6 +273,16 @@ fn write_snapshot(page: &mut Page, known: &NodeSnapshot) {
         })
     });
     page.each(&f::ENDPOINTS, ["network", "state"], endpoints);
+    let limits = known.limits.iter().filter(|usage| usage.max > 0).map(|usage| {
+        let name = match usage.resource {
+            Resource::Records => "records",
+            Resource::Nodes => "nodes",
+            Resource::FormerNodes => "former_nodes",
+            Resource::Vnis => "vnis",
+        };
+        ([name.to_owned()], number(usage.used as u64) / number(usage.max as u64))
+    });
+    page.each(&f::LIMIT_USED, ["limit"], limits);
 }
 
 fn write_pools(

@@ -18,6 +18,7 @@ use weft_node::{Node, holders};
 use crate::control::{Answer, ErrorKind};
 use crate::core::CoreHandle;
 use crate::core::failed_nodes::{self, Pools, allocation_hint};
+use crate::runtime::errors::cluster_full;
 use crate::runtime::errors::{
     Names, ipam_error, listed, no_cluster, stopping, table_error, transient,
 };
@@ -130,6 +131,9 @@ pub(crate) async fn proposal_error(core: &CoreHandle, error: ClaimError) -> Cont
         ClaimError::Unanswered { members } => silent_members(core, &members, &names).await,
         ClaimError::NoSuchNetwork(id) => {
             ControlError::not_found(format!("network `{id}` no longer exists"))
+        }
+        ClaimError::Invalid { name, what: what @ weft_networkdb::RECORDS_FULL } => {
+            cluster_full(format!("cannot create network `{name}`: {what}"))
         }
         error @ ClaimError::Invalid { .. } => ControlError::invalid(error.to_string()),
         error @ (ClaimError::Contended { .. }

@@ -23,6 +23,7 @@ use super::enforcer::{now_ms, selector_at};
 use super::surveys::ClusterSurvey;
 use super::{Policies, compiling};
 use crate::control::{Answer, NetworkRef};
+use crate::runtime::errors::record_error;
 
 /// A flow of a protocol without connections counts as live for this long after its last record.
 const DATAGRAM_FLOW_S: u64 = 180;
@@ -140,9 +141,11 @@ impl Policies {
             let stamp = policies::write(node, (key.0, &key.1), policy.as_deref(), now);
             stamp.map(|stamp| (key, stamp))
         };
-        let edit = self.core.with_node(write).await?.map_err(|error| {
-            ControlError::invalid(format!("cannot store policy `{name}`: {error}"))
-        })?;
+        let edit = self
+            .core
+            .with_node(write)
+            .await?
+            .map_err(|error| record_error(&format!("policy `{name}`"), &error))?;
         let (journal, subject) = (&self.settings.journal, format!("policy {name}"));
         journal.record((Severity::Info, Topic::Policy), Some(network), &subject, &text);
         self.access_changes.send_replace(());

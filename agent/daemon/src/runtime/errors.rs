@@ -6,6 +6,8 @@ use weft_api::driver::DriverError;
 use weft_api::ipam::IpamError;
 use weft_api::{Kind, NodeId};
 use weft_collections::SortedMap;
+use weft_networkdb::FactError;
+use weft_node::limits;
 
 /// The hint that marks an error as transient. `ControlError` is released and cannot gain a field or
 /// a kind, and errors pass through `Node` in that type. Only the two functions below use the hint,
@@ -20,6 +22,17 @@ pub(crate) fn transient(error: impl Into<String>) -> ControlError {
 /// Returns whether an error is a timeout, or was built by [`transient`].
 pub(crate) fn is_transient(error: &ControlError) -> bool {
     error.kind == ErrorKind::Timeout || error.hint.as_deref() == Some(TRANSIENT)
+}
+
+/// Builds the error of a command that would add a record to a full cluster.
+pub(crate) fn cluster_full(error: String) -> ControlError {
+    ControlError::forbidden(error).with_hint("`weft doctor` shows how to free records")
+}
+
+/// Converts the refusal to store a cluster-wide record of `what`.
+pub(crate) fn record_error(what: &str, error: &FactError) -> ControlError {
+    let text = format!("cannot store {what}: {error}");
+    if limits::is_full(error) { cluster_full(text) } else { ControlError::invalid(text) }
 }
 
 /// Returns whether a system call failed because the agent lacks descriptors, threads or memory.

@@ -27,6 +27,7 @@ use crate::core::CoreHandle;
 use crate::core::definitions::Definitions;
 use crate::engine::EngineState;
 use crate::peer_calls::{NODES_LISTED_MAX, PeerCalls, Timeouts, combine};
+use crate::runtime::errors::record_error;
 use crate::runtime::journal::Journal;
 use crate::runtime::settings::Settings;
 use crate::services::discovery::Services;
@@ -99,10 +100,7 @@ impl HostAccess {
 
     async fn set_exposure(&self, network: NetworkId, exposure: Option<Exposure>) -> Answer<()> {
         let set = move |node: &mut _, now| access::set_exposure(node, network, exposure, now);
-        self.core
-            .with_node(set)
-            .await?
-            .map_err(|error| ControlError::invalid(error.to_string()))?;
+        self.core.with_node(set).await?.map_err(|error| record_error("the exposure", &error))?;
         if exposure.is_some() {
             self.sync.apply_to(network).await
         } else {
@@ -145,8 +143,7 @@ impl HostAccess {
         let network = name.to_owned();
         let removed =
             self.core.with_node(move |node, now| access::waiting::unexpose(node, &network, now));
-        let is_removed =
-            removed.await?.map_err(|error| ControlError::invalid(error.to_string()))?;
+        let is_removed = removed.await?.map_err(|error| record_error("the exposure", &error))?;
         if is_removed {
             self.sync.apply_and_wait().await?;
             self.journal.note_network(name, "is no longer exposed to this host");

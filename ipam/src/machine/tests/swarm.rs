@@ -460,3 +460,18 @@ fn one_auxiliary_address_is_shared_by_its_name() {
         assert_eq!(cluster.ask(i, dns(ip("10.0.0.8"))), Err(Error::IpAlreadyAllocated));
     }
 }
+
+#[test]
+fn tasks_in_a_large_subnet_leave_a_bounded_number_of_records() {
+    let (mut cluster, space) = with_one_owner(1, "10.1.0.0/16");
+    let mut history = Vec::new();
+    for _ in 0..25 {
+        let tasks: Vec<IpAddr> = (0..100).map(|_| serial(&mut cluster, 0, space)).collect();
+        tasks.iter().for_each(|task| free(&mut cluster, 0, space, *task));
+        cluster.run(60 * SECOND);
+        history.extend(tasks);
+    }
+    let distinct = |tasks: &[IpAddr]| tasks.iter().collect::<std::collections::BTreeSet<_>>().len();
+    assert!(distinct(&history) <= 1024 + 100, "{} addresses have a record", distinct(&history));
+    assert_eq!(distinct(&history[1500..]), 1000, "the addresses are reused in turn");
+}

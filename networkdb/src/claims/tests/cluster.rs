@@ -60,6 +60,10 @@ impl View for TestView {
         self.definitions.is_deleted(network)
     }
 
+    fn has_room(&self) -> bool {
+        true
+    }
+
     fn was_deleted_with(&self, vni: Vni) -> bool {
         self.definitions.was_deleted_with(vni)
     }

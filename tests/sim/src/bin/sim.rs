@@ -135,7 +135,7 @@ fn knob_list() -> String {
     let (delay, jitter) = (knobs.delay.as_millis(), knobs.jitter.as_millis());
     let mut text = format!(
         "actions={actions}\nhosts=3..25\nloss={loss}\nduplicate={duplicate}\ndelay_ms={delay}\n\
-         jitter_ms={jitter}\ndrift_ppm={drift_ppm}\nreplacements=0\n"
+         jitter_ms={jitter}\ndrift_ppm={drift_ppm}\nreplacements=0\nnetworks=0\n"
     );
     for (name, _) in knobs.faults() {
         let _ = writeln!(text, "{name}=sometimes");

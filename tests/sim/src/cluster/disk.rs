@@ -25,9 +25,15 @@ impl Disk {
         Write { space, key, value: old }
     }
 
+    /// Returns one record's value.
+    pub fn get(&self, space: Space, key: &[u8]) -> Option<&[u8]> {
+        self.records.get(&(space, key.to_vec())).map(Vec::as_slice)
+    }
+
     /// Returns the records of one key space, in key order.
     pub fn of(&self, space: Space) -> impl Iterator<Item = (&[u8], &[u8])> {
-        let records = self.records.iter().filter(move |((there, _), _)| *there == space);
+        let from = self.records.range((space, Vec::new())..);
+        let records = from.take_while(move |((there, _), _)| *there == space);
         records.map(|((_, key), value)| (key.as_slice(), value.as_slice()))
     }
 

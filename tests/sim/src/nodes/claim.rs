@@ -118,7 +118,7 @@ impl Nodes {
         // Deleting a network removes its definition from the disk, so the record of the deletion
         // counts too.
         let deleted = [&[FactKind::DELETED.0], id.as_slice()].concat();
-        disk.of(Space::Facts).any(|(key, _)| key == fact || key == deleted)
+        [fact, deleted].iter().any(|key| disk.get(Space::Facts, key).is_some())
             || self.holds_claim_on(host, NetworkId::from_bytes(id))
     }
 

@@ -177,6 +177,9 @@ impl Nodes {
                 self.fail(Invariant::NoFault, what);
             }
         };
+        if let Some(max) = self.records_max {
+            weft_node::limits::set_records_max(&mut node, max);
+        }
         let forget_after_seconds = self.forget_after_seconds;
         if !self.before_0_5.contains(&host) {
             node.declare(Declaration { forget_after_seconds, swarm: None }, self.local(host));

@@ -34,6 +34,8 @@ pub enum Invariant {
     /// Nothing that a node writes after its eviction, and no node that joins with the revoked key,
     /// reaches a node that has the new key.
     EvictionIsFinal,
+    /// The records that count against the limit depend only on what exists now.
+    NothingAccumulates,
     /// Each name and pool belongs to one network. If a partition produced two conflicting networks,
     /// one of them accepts no new endpoints.
     OneNetworkAName,
@@ -65,7 +67,7 @@ pub enum Invariant {
 
 impl Invariant {
     /// All invariants.
-    pub const ALL: [Self; 25] = [
+    pub const ALL: [Self; 26] = [
         Self::OneEndpointAnAddress,
         Self::OneReachableHolder,
         Self::NoMutualRemoval,
@@ -79,6 +81,7 @@ impl Invariant {
         Self::VersionsGrow,
         Self::NothingResurrects,
         Self::EvictionIsFinal,
+        Self::NothingAccumulates,
         Self::OneNetworkAName,
         Self::VniForEver,
         Self::ClaimsKnown,

@@ -58,6 +58,10 @@ pub(super) struct Ledger {
     pub(super) in_force: SortedSet<(FactKind, [u8; 16])>,
     /// Networks that any disk records as deleted.
     deleted: BTreeSet<NetworkId>,
+    /// Whether any disk records the switch to the archive.
+    is_archiving: bool,
+    /// Whether any disk has a page of deleted networks.
+    has_archived_networks: bool,
     /// Networks that became active on any node. If nodes recorded different creation timestamps
     /// (Lamport time and creator) for a network, the definition with the earliest is kept.
     pub(super) defined: SortedMap<NetworkId, Definition>,
@@ -274,18 +278,32 @@ impl Ledger {
         {
             self.deleted.insert(NetworkId::from_bytes(id));
         }
+        self.is_archiving |= kind == FactKind::ARCHIVING;
+        self.has_archived_networks |= kind == FactKind::ARCHIVED_NETWORKS;
         if commit.why == WriteCause::Written {
             self.fact_grows(kind, commit)?;
         }
         if kind == FactKind::RANGES { self.owners(subject, commit) } else { Ok(()) }
     }
 
+    /// Returns whether a record belongs to a deleted network, or the archive can have replaced it.
+    /// The lifetime schedule checks that live records remain.
+    fn may_drop(&self, kind: FactKind, commit: &Commit<'_>) -> bool {
+        let is_replaceable = match kind {
+            FactKind::DELETED => self.has_archived_networks,
+            FactKind::ACCESS | FactKind::POLICY | FactKind::HOST_ROUTES | FactKind::TUNNEL_END => {
+                self.is_archiving
+            }
+            _ => false,
+        };
+        is_replaceable || part_of(kind, commit).is_some_and(|it| self.deleted.contains(&it))
+    }
+
     /// Checks that the new value of a cluster-wide record includes everything in its old value.
     fn fact_grows(&self, kind: FactKind, commit: &Commit<'_>) -> Check {
         let Some(old) = commit.undo.value.as_deref() else { return Ok(()) };
         let adds = match commit.write.value.as_deref() {
-            // A record may be removed only if it belongs to a network that was deleted.
-            None => !part_of(kind, commit).is_some_and(|network| self.deleted.contains(&network)),
+            None => !self.may_drop(kind, commit),
             Some(new) => match kind {
                 FactKind::RANGES => join_ranges(Some(new), old).is_ok_and(|more| more.is_some()),
                 FactKind::ALLOCATION => {
@@ -310,6 +328,7 @@ impl Ledger {
                     };
                     !vnis(old).is_subset(&vnis(new))
                 }
+                FactKind::ARCHIVED_NETWORKS | FactKind::ARCHIVED_RECORDS => new.len() < old.len(),
                 _ => new != old,
             },
         };
@@ -431,7 +450,9 @@ fn part_of(kind: FactKind, commit: &Commit<'_>) -> Option<NetworkId> {
     match kind {
         FactKind::DEFINITION => subject.try_into().ok().map(NetworkId::from_bytes),
         FactKind::RANGES | FactKind::ALLOCATION => Addresses::network_of(subject),
-        FactKind::ACCESS => subject.first_chunk().copied().map(NetworkId::from_bytes),
+        FactKind::ACCESS | FactKind::POLICY | FactKind::ARCHIVED_RECORDS => {
+            subject.first_chunk().copied().map(NetworkId::from_bytes)
+        }
         _ => None,
     }
 }

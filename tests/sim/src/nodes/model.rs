@@ -80,7 +80,9 @@ impl<'a> Model<'a> {
             let ids = subjects.filter_map(|(_, subject)| subject.as_slice().try_into().ok());
             ids.map(NetworkId::from_bytes).collect()
         };
-        let deleted = of_kind(FactKind::DELETED);
+        let mut deleted = of_kind(FactKind::DELETED);
+        let pages = facts.iter().filter(|((kind, _), _)| *kind == FactKind::ARCHIVED_NETWORKS);
+        deleted.extend(pages.flat_map(|(_, page)| archived(page)));
         let defined = of_kind(FactKind::DEFINITION);
         let in_force = defined.difference(&deleted);
         let in_force: Vec<&Definition> =
@@ -192,6 +194,11 @@ impl<'a> Model<'a> {
     }
 }
 
+/// Lists the deleted networks in a page of the archive.
+fn archived(page: &[u8]) -> impl Iterator<Item = NetworkId> {
+    page.chunks(20).filter_map(|entry| entry.first_chunk().copied().map(NetworkId::from_bytes))
+}
+
 /// Formats an endpoint's hostnames as one entry.
 fn hostnames(id: &str, names: &[String]) -> String {
     format!("hostnames of {id}: {}", names.join(" "))
@@ -245,11 +252,12 @@ impl View {
         });
         let deleted = db.facts(FactKind::DELETED);
         let deleted = deleted.filter_map(|(subject, _)| subject.try_into().ok());
+        let archived = db.facts(FactKind::ARCHIVED_NETWORKS).flat_map(|(_, page)| archived(page));
         Self {
             alive: standing(MemberState::Alive),
             failed,
             networks: db.definitions().map(|one| (one.id, db.is_frozen(one.id))).collect(),
-            deleted: deleted.map(NetworkId::from_bytes).collect(),
+            deleted: deleted.map(NetworkId::from_bytes).chain(archived).collect(),
             facts: facts.collect(),
             tables: tables.collect(),
             resolver: resolver.collect(),
@@ -276,7 +284,7 @@ impl View {
 }
 
 /// Every kind of fact (a cluster-wide record that every node stores).
-const KINDS: [FactKind; 11] = [
+const KINDS: [FactKind; 15] = [
     FactKind::DEFINITION,
     FactKind::DELETED,
     FactKind::LEFT,
@@ -288,4 +296,8 @@ const KINDS: [FactKind; 11] = [
     FactKind::KEY_USE,
     FactKind::TUNNEL_END,
     FactKind::POLICY,
+    FactKind::ACCESS,
+    FactKind::ARCHIVING,
+    FactKind::ARCHIVED_NETWORKS,
+    FactKind::ARCHIVED_RECORDS,
 ];

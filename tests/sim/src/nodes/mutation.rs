@@ -78,11 +78,15 @@ pub enum Mutation {
     SkipsQuorum,
     /// The driver also receives the entries of containers whose nodes have lost their addresses.
     ForwardsToDuplicates,
+    /// The limit on records is so high that the cluster never archives its removal markers.
+    NeverArchives,
+    /// The disk loses the archive's pages, but still drops the markers.
+    LosesArchive,
 }
 
 impl Mutation {
     /// All deliberate bugs, at least one for each invariant.
-    pub const ALL: [Self; 30] = [
+    pub const ALL: [Self; 32] = [
         Self::HandsOutTwice,
         Self::SkipsRest,
         Self::RefusesNamed,
@@ -113,6 +117,8 @@ impl Mutation {
         Self::DamagesRecord,
         Self::SkipsQuorum,
         Self::ForwardsToDuplicates,
+        Self::NeverArchives,
+        Self::LosesArchive,
     ];
 
     /// Returns the invariant whose check must detect this bug.
@@ -130,7 +136,8 @@ impl Mutation {
             Self::RepeatsWork => Invariant::AskedOnce,
             Self::LeavesWithoutHandOver => Invariant::RangesPartition,
             Self::KeepsWhatItGave => Invariant::OneDurableOwner,
-            Self::WritesOldFact => Invariant::VersionsGrow,
+            Self::WritesOldFact | Self::LosesArchive => Invariant::VersionsGrow,
+            Self::NeverArchives => Invariant::NothingAccumulates,
             Self::ReplaysRecord => Invariant::NothingResurrects,
             Self::KeepsRecordsFromOutside => Invariant::EvictionIsFinal,
             Self::UnseenSplit => Invariant::OneNetworkAName,
@@ -207,6 +214,9 @@ impl Planted {
                 let value =
                     if self.writes.is_multiple_of(5) { Some(first.clone()) } else { write.value };
                 Some(Write { value, ..write })
+            }
+            Some(Mutation::LosesArchive) if write.space == Space::Facts => {
+                (write.key[0] != FactKind::ARCHIVED_NETWORKS.0).then_some(write)
             }
             Some(Mutation::LosesAcceptance)
                 if write.space == Space::Claims && write.key.first() == Some(&b'h') =>

@@ -2,6 +2,7 @@
 
 mod eviction;
 mod knobs;
+mod lifetime;
 mod replacement;
 mod turn;
 
@@ -87,6 +88,9 @@ fn live(nodes: &mut Nodes, rng: &mut ChaCha8Rng, knobs: &Knobs) -> Duration {
     nodes.odd_drivers = knobs.odd_drivers != Faults::Never;
     nodes.odd_engines = knobs.odd_engines != Faults::Never;
     nodes.vanishing = knobs.vanishing != Faults::Never;
+    if knobs.networks > 0 {
+        return lifetime::run(nodes, rng, knobs);
+    }
     if knobs.replacements > 0 {
         return replacement::run(nodes, rng, knobs);
     }

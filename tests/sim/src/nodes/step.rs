@@ -246,9 +246,7 @@ impl Nodes {
         let write = match mutated {
             None => Some(write),
             Some(_) => {
-                let of_space = self.hosts[host].disk.of(write.space);
-                let old = of_space.filter(|(key, _)| *key == write.key).map(|(_, v)| v.to_vec());
-                let old = old.last();
+                let old = self.hosts[host].disk.get(write.space, &write.key).map(<[u8]>::to_vec);
                 self.planted.write((host, node), write, old.as_deref())
             }
         };

@@ -17,10 +17,11 @@ macro_rules! tally {
 
             /// Adds the counters of another run. For maximums, the greater value is kept.
             pub fn add(&mut self, other: &Self) {
-                let most = (self.in_flight_max, self.drift_ms_max);
+                let most = (self.in_flight_max, self.drift_ms_max, self.records_max);
                 $(self.$field += other.$field;)+
                 self.in_flight_max = most.0.max(other.in_flight_max);
                 self.drift_ms_max = most.1.max(other.drift_ms_max);
+                self.records_max = most.2.max(other.records_max);
             }
         }
     };
@@ -59,6 +60,8 @@ tally! {
     vanished,
     /// Networks created.
     networks,
+    /// The most records that counted against the limit, after the switch to the archive.
+    records_max,
     /// Network deletions, summed over all hosts.
     deletes,
     /// Attempts to create the same network name on two hosts at once.

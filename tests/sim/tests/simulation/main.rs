@@ -5,6 +5,7 @@ mod eviction;
 mod generations;
 mod hostile;
 mod key_rotation;
+mod lifetime;
 mod networkdb;
 mod policies;
 mod quorum;

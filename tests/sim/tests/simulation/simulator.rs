@@ -98,6 +98,7 @@ fn reports(mutation: Mutation) -> impl Iterator<Item = (u64, Invariant, String)>
             with(&[("replacements", "4"), ("splits", "always")])
         }
         Mutation::KeepsRecordsFromOutside => with(&[("evictions", "always")]),
+        Mutation::NeverArchives | Mutation::LosesArchive => with(&[("networks", "400")]),
         Mutation::ForgetsBookings => with(&[("odd_engines", "always")]),
         Mutation::LeavesWithoutHandOver => with(&[("leaves", "always")]),
         Mutation::DamagesRecord | Mutation::LosesCatalog | Mutation::SkipsStoredEntries => {

@@ -118,6 +118,8 @@ families! {
         "Packets that took the eBPF fast path, bypassing the bridge and the VXLAN device.";
     PROGRAM_STATE = Gauge "weft_ebpf_program_state",
         "1 for the current state of an eBPF program, and 0 for the others.";
+    LIMIT_USED = Gauge "weft_cluster_limit_used_ratio",
+        "The share of a cluster-wide limit that is in use.";
     MAP_BYTES = Gauge "weft_ebpf_map_bytes",
         "Kernel memory of all eBPF maps.";
     FILTER_REPAIRS = Counter "weft_ebpf_filter_repairs_total",

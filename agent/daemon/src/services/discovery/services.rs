@@ -21,6 +21,7 @@ use crate::core::CoreHandle;
 use crate::core::containers::container_views;
 use crate::core::definitions::Definitions;
 use crate::networks::addresses::Addresses;
+use crate::runtime::errors::record_error;
 use crate::runtime::journal::Journal;
 use crate::runtime::locks::locked;
 
@@ -162,7 +163,7 @@ impl Services {
     async fn write_locality(&self, id: NetworkId, name: &str, value: Option<bool>) -> Answer<()> {
         let name = name.to_owned();
         let write = move |node: &mut Node, now| locality::set(node, (id, &name), value, now);
-        self.core.with_node(write).await?.map_err(|error| ControlError::invalid(error.to_string()))
+        self.core.with_node(write).await?.map_err(|error| record_error("the service", &error))
     }
 
     /// Writes the record of a service's published ports. Returns whether they have changed.
@@ -182,7 +183,7 @@ impl Services {
             }
             access::set_published(node, (network, &key.1), published, now).map(|()| has_changed)
         });
-        written.await?.map_err(|error| ControlError::invalid(error.to_string()))
+        written.await?.map_err(|error| record_error("the service", &error))
     }
 
     /// Releases the selected virtual IPs of a service. Returns whether the service existed.
@@ -320,7 +321,7 @@ impl Services {
             let new = edit(declarations::settings(node, network, &name));
             declarations::set_settings(node, (network, &name), new, now).map(|()| new)
         });
-        written.await?.map_err(|error| ControlError::invalid(error.to_string()))
+        written.await?.map_err(|error| record_error("the service", &error))
     }
 
     pub(crate) fn label_checks(&self) -> Vec<Check> {

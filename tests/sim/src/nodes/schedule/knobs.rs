@@ -18,6 +18,8 @@ macro_rules! knobs {
             pub actions: u32,
             /// If not zero, the run replaces this many hosts instead of performing `actions`.
             pub replacements: u32,
+            /// If not zero, the run creates and deletes this many networks instead; at least 400.
+            pub networks: u32,
             /// The range for the number of hosts. `None` means 3 to 25, with small clusters more
             /// likely.
             pub hosts: Option<RangeInclusive<usize>>,
@@ -41,6 +43,7 @@ macro_rules! knobs {
             pub const CALM: Self = Self {
                 actions: 40,
                 replacements: 0,
+                networks: 0,
                 hosts: None,
                 loss: 0.0,
                 duplicate: 0.0,
@@ -153,6 +156,7 @@ impl Knobs {
         match name {
             "actions" => self.actions = value.parse().map_err(|_| bad())?,
             "replacements" => self.replacements = value.parse().map_err(|_| bad())?,
+            "networks" => self.networks = value.parse().map_err(|_| bad())?,
             "hosts" => {
                 let (from, to) = value.split_once("..").unwrap_or((value, value));
                 let number = |text: &str| text.parse::<usize>().map_err(|_| bad());
@@ -182,6 +186,7 @@ impl Knobs {
     /// Selects the number of hosts for one seed.
     pub(super) fn hosts(&self, rng: &mut ChaCha8Rng) -> usize {
         match &self.hosts {
+            _ if self.networks > 0 => super::lifetime::HOSTS,
             _ if self.replacements > 0 => super::replacement::HOSTS,
             Some(hosts) => rng.random_range(hosts.clone()),
             None => match rng.random_range(0..100) {

@@ -1,0 +1,65 @@
+//! Checks the use of the cluster-wide limits.
+
+use weft_api::control::Check;
+use weft_node::limits::{self, Resource, Usage};
+use weft_node::{Node, release};
+
+const WARNING_PERCENT: usize = 80;
+const CHECK: &str = "cluster limits";
+const NEW_CLUSTER: &str = "they are never reused; move to a new cluster before the limit";
+
+/// Reports each limit that is nearly reached.
+pub fn of_node(node: &Node) -> Vec<Check> {
+    let older = release::members_before_0_5(node).filter(|_| !node.db().records().is_archiving());
+    checks(&limits::usage(node), &older.map(|member| member.name.clone()).collect::<Vec<_>>())
+}
+
+/// `older` names the members whose release keeps the cluster from archiving its old records.
+fn checks(usage: &[Usage], older: &[String]) -> Vec<Check> {
+    let high = usage.iter().filter(|it| it.max > 0 && it.used * 100 >= it.max * WARNING_PERCENT);
+    let check = |&Usage { resource, used, max }: &Usage| {
+        let (what, hint) = match resource {
+            Resource::Records if !older.is_empty() => (
+                "cluster-wide records",
+                format!(
+                    "upgrade `{}`, or remove dead nodes with `weft forget`; deleted networks and \
+                     policies then stop counting",
+                    older.join("`, `")
+                ),
+            ),
+            Resource::Records => (
+                "cluster-wide records",
+                "remove unused networks and services, and the waiting policies in `weft policy ls`"
+                    .to_owned(),
+            ),
+            Resource::Nodes => {
+                ("nodes", "remove dead nodes with `weft forget --failed`".to_owned())
+            }
+            Resource::FormerNodes => ("former nodes", NEW_CLUSTER.to_owned()),
+            Resource::Vnis => ("VXLAN network identifiers (VNIs)", NEW_CLUSTER.to_owned()),
+        };
+        let detail = format!("the cluster has {used} of at most {max} {what}");
+        if used < max { Check::warn(CHECK, detail, hint) } else { Check::fail(CHECK, detail, hint) }
+    };
+    high.map(check).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_api::control::CheckStatus;
+
+    use super::*;
+
+    #[test]
+    fn every_limit_warns_at_80_percent_and_fails_when_it_is_reached() {
+        for resource in [Resource::Records, Resource::Nodes, Resource::FormerNodes, Resource::Vnis]
+        {
+            let status = |used, max| {
+                checks(&[Usage { resource, used, max }], &[]).first().map(|check| check.status)
+            };
+            assert_eq!([status(79, 100), status(0, 0)], [None, None]);
+            assert_eq!(status(80, 100), Some(CheckStatus::Warn));
+            assert_eq!(status(100, 100), Some(CheckStatus::Fail));
+        }
+    }
+}

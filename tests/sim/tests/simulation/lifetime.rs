@@ -1,0 +1,12 @@
+//! Clusters that outlive many stacks (ADR 74). `.ci/long` runs 200,000 of them.
+
+use weft_sim::nodes::schedule::{Knobs, run};
+
+#[test]
+fn records_stay_flat_and_absent_nodes_bring_nothing_back() {
+    for seed in 0..2 {
+        let report = run(seed, &Knobs { networks: 600, ..Knobs::default() });
+        let tally = report.unwrap_or_else(|failure| panic!("{failure}")).tally;
+        assert!(tally.replacements >= 2 && tally.records_max > 0, "{tally:?}");
+    }
+}

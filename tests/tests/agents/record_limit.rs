@@ -1,0 +1,196 @@
+//! Clusters at the limit of cluster-wide records (ADR 74). The records are written to the state
+//! files, because creating them would take an hour.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde_json::Value;
+use weft_agent::store::Store;
+use weft_api::{Space, Write};
+use weft_networkdb::FactKind;
+use weft_tests::testbed::{Host, Release, Testbed, Underlay, eventually, eventually_within, knows};
+
+const LIMIT: u32 = 49_152;
+const CHECK: &str = "cluster limits";
+
+fn state_file(host: &Host) -> Store {
+    Store::open(&host.data_dir().join("weft.redb")).expect("the state file")
+}
+
+fn count(host: &Host, kind: FactKind) -> usize {
+    let records = state_file(host).load(Space::Facts).expect("the records");
+    records.iter().filter(|(key, _)| key[0] == kind.0).count()
+}
+
+/// Restarts all agents with `LIMIT` further records.
+async fn fill(testbed: &mut Testbed, record: fn(u32) -> (Vec<u8>, Vec<u8>)) {
+    let write = |(key, value)| Write { space: Space::Facts, key, value: Some(value) };
+    let writes: Vec<_> = (0..LIMIT).map(record).map(write).collect();
+    testbed.hosts.iter_mut().for_each(Host::stop);
+    for host in &mut testbed.hosts {
+        state_file(host).commit(&writes).expect("a write");
+        host.start(&[]);
+    }
+    testbed.settled().await;
+}
+
+fn deleted_network(number: u32) -> (Vec<u8>, Vec<u8>) {
+    let key = [&[FactKind::DELETED.0][..], &[7; 12], &number.to_be_bytes()].concat();
+    (key, [&[1][..], &(0xf0_0000 + number).to_be_bytes()].concat())
+}
+
+/// A record that counts against the limit, with a tag that no release interprets.
+fn live_record(number: u32) -> (Vec<u8>, Vec<u8>) {
+    let key = [&[FactKind::ACCESS.0][..], &[0xff; 16], b"?", &number.to_be_bytes()].concat();
+    (key, br#"{"version":1,"value":true}"#.to_vec())
+}
+
+fn policy(network: &str, name: &str) -> String {
+    format!("network: {network}\nname: {name}\nisolate:\n  ingress: all\n")
+}
+
+async fn rotate_key(testbed: &Testbed) {
+    let token = async |host: &Host| host.client.token().await.expect("a token").token;
+    let before = token(&testbed.hosts[0]).await;
+    testbed.hosts[0].weft(&["key", "rotate"]).done();
+    for host in &testbed.hosts {
+        eventually("the node has a new key", async || (token(host).await != before).then_some(()))
+            .await;
+    }
+}
+
+/// Fills a cluster of the last release with deleted networks, and upgrades it.
+async fn upgrade_full_cluster(hosts: usize) -> Testbed {
+    let mut testbed = Testbed::new(Underlay::V4).await;
+    for _ in 0..hosts {
+        testbed.add_host().await;
+    }
+    let current = PathBuf::from(testbed.hosts[0].command(&[]).get_program());
+    testbed.hosts.iter_mut().for_each(|host| host.install(&Release::Last.binary()));
+    testbed.found(&[]).await;
+    testbed.hosts[0].weft(&["network", "create", "blue"]).done();
+    testbed.hosts[0].enforce(&policy("blue", "old"));
+    fill(&mut testbed, deleted_network).await;
+    testbed.hosts[0].apply_policy(&policy("blue", "new"), &[]).refuses(&["exceeds the limit"]);
+
+    for index in 0..hosts {
+        if index > 0 {
+            let host = &testbed.hosts[0];
+            host.weft(&["network", "create", "red"]).fails(1, "limit of cluster-wide records");
+            host.finds(CHECK, "cluster-wide records").await;
+            let hint = host.doctor().checks.into_iter().find(|it| it.check == CHECK);
+            let hint = hint.and_then(|it| it.hint).expect("a hint");
+            assert!(hint.contains("upgrade") && hint.contains(&format!("`h{hosts}`")), "{hint}");
+        }
+        testbed.hosts[index].stop();
+        testbed.hosts[index].install(&current);
+        testbed.hosts[index].start(&[]);
+        testbed.settled().await;
+    }
+    for host in &testbed.hosts {
+        host.finds_well(CHECK).await;
+    }
+    testbed
+}
+
+mod tier_ci {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_full_cluster_refuses_additions_but_rotates_keys_and_removes_things() {
+        let mut testbed = Testbed::cluster(2).await;
+        for network in ["blue", "green"] {
+            testbed.hosts[0].weft(&["network", "create", network]).done();
+        }
+        testbed.hosts[0].enforce(&policy("blue", "old"));
+        fill(&mut testbed, live_record).await;
+
+        let host = &testbed.hosts[0];
+        for refused in [
+            host.weft(&["network", "create", "red"]),
+            host.apply_policy(&policy("blue", "new"), &[]),
+            host.weft(&["service", "create", "web", "--network", "blue", "--publish", "8080:80"]),
+            host.weft(&["expose", "blue"]),
+        ] {
+            refused.fails(1, "cluster-wide records");
+            refused.refuses(&["weft doctor"]);
+        }
+        host.finds(CHECK, "of at most 49152 cluster-wide records").await;
+        host.weft(&["network", "create", "blue"]).done();
+        host.enforce(&policy("blue", "old").replace("ingress", "egress"));
+        rotate_key(&testbed).await;
+        host.weft(&["policy", "rm", "old"]).done();
+        host.weft(&["network", "rm", "green"]).done();
+
+        testbed.hosts[1].stop();
+        testbed.hosts[0].finds("peer h2", "").await;
+        testbed.hosts[0].weft(&["evict", "h2", "--force"]).done();
+        testbed.hosts[0].weft(&["invite"]).done();
+    }
+
+    /// When 0.4.0 is no longer the last release, name it here and move the test to `tier_long`.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_full_cluster_of_0_4_0_recovers_by_upgrading_and_then_refuses_that_release() {
+        let mut testbed = upgrade_full_cluster(2).await;
+        testbed.hosts[0].weft(&["network", "create", "red"]).done();
+        knows(&testbed.hosts[1].client, "red").await;
+        testbed.hosts[1].enforce(&policy("red", "new"));
+        rotate_key(&testbed).await;
+
+        let host = &mut testbed.hosts[1];
+        host.stop();
+        host.install(&Release::Last.binary());
+        host.run_agent(&mut host.agent_command(&[])).refuses(&["has format 2", "a later one"]);
+        let index = testbed.add_host().await;
+        let invitation = testbed.path("invitation").display().to_string();
+        testbed.hosts[0].weft(&["invite", "-o", &invitation]).done();
+        let newcomer = &mut testbed.hosts[index];
+        newcomer.install(&Release::Last.binary());
+        newcomer.start(&[]);
+        newcomer.answers().await;
+        let joined = newcomer.weft(&["join", "--token-file", &invitation]);
+        joined.fails(1, "needs Weft 0.5.0 or later on every node; upgrade this host");
+    }
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_node_that_missed_archived_removals_brings_nothing_back() {
+        let mut testbed = upgrade_full_cluster(3).await;
+        testbed.hosts[0].weft(&["network", "create", "red"]).done();
+        testbed.hosts[0].enforce(&policy("red", "new"));
+        testbed.hosts[2].stop();
+        testbed.hosts[0].finds("peer h3", "").await;
+        testbed.hosts[0].weft(&["network", "rm", "red"]).done();
+        testbed.hosts[0].weft(&["policy", "rm", "old"]).done();
+
+        // The state file is locked, so a copy of it is read.
+        let (original, copy) = (testbed.hosts[0].data_dir().join("weft.redb"), testbed.path("db"));
+        eventually_within(Duration::from_secs(400), "the markers are archived", async || {
+            tokio::time::sleep(Duration::from_secs(10)).await;
+            std::fs::copy(&original, &copy).ok()?;
+            let records = Store::open(&copy).ok()?.load(Space::Facts).ok()?;
+            let is_marker =
+                |key: &[u8]| [FactKind::DELETED.0, FactKind::POLICY.0].contains(&key[0]);
+            (!records.iter().any(|(key, _)| is_marker(key))).then_some(())
+        })
+        .await;
+
+        testbed.hosts[2].start(&[]);
+        testbed.settled().await;
+        for host in &testbed.hosts {
+            let networks: Vec<Value> = host.weft(&["network", "ls", "--json"]).json();
+            assert_eq!(networks.len(), 1, "{networks:?}");
+            assert_eq!(
+                host.weft(&["policy", "ls", "--json"]).json::<Vec<Value>>(),
+                [] as [Value; 0]
+            );
+        }
+        testbed.hosts[2].enforce(&policy("blue", "old"));
+        testbed.hosts[2].stop();
+        assert_eq!(count(&testbed.hosts[2], FactKind::DELETED), 0);
+        assert_eq!(count(&testbed.hosts[2], FactKind::POLICY), 2);
+    }
+}
