@@ -51,6 +51,12 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+// A refused write must not pass as a success. `clippy.toml` also disallows `drop`.
+#![cfg_attr(
+    not(test),
+    deny(let_underscore_drop, clippy::let_underscore_must_use, clippy::unused_result_ok)
+)]
+
 mod claims;
 #[cfg(not(weft_program_only))]
 mod compat;

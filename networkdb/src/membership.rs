@@ -228,7 +228,7 @@ impl Membership {
             &filtered
         };
         // Ignore errors: at this point, an error only means that foca ignored the packet.
-        let _ = self.foca.handle_data(bytes, &mut self.outbox);
+        swim::ignore(self.foca.handle_data(bytes, &mut self.outbox));
         self.after(now);
         Ok(())
     }
@@ -253,7 +253,7 @@ impl Membership {
             useful.push(foca::Member::from(record));
         }
         let any = !useful.is_empty();
-        let _ = self.foca.apply_many(useful.into_iter(), true, &mut self.outbox);
+        swim::ignore(self.foca.apply_many(useful.into_iter(), true, &mut self.outbox));
         self.after(now);
         if any {
             self.refresh();
@@ -269,7 +269,7 @@ impl Membership {
     /// Sends a peer the `Announce` message of foca (the SWIM library).
     pub(crate) fn announce(&mut self, node: NodeId, now: Instant) {
         if let Some(record) = self.record(node) {
-            let _ = self.foca.announce(record.identity, &mut self.outbox);
+            swim::ignore(self.foca.announce(record.identity, &mut self.outbox));
             self.after(now);
         }
     }
@@ -293,14 +293,14 @@ impl Membership {
         if let Some(record) = record {
             let down = Record { standing: Standing::Down, ..record };
             let down = foca::Member::from(down);
-            let _ = self.foca.apply_many(std::iter::once(down), true, &mut self.outbox);
+            swim::ignore(self.foca.apply_many(std::iter::once(down), true, &mut self.outbox));
             self.after(now);
         }
     }
 
     /// Announces that this node is leaving permanently.
     pub(crate) fn leave(&mut self, now: Instant) {
-        let _ = self.foca.leave_cluster(&mut self.outbox);
+        swim::ignore(self.foca.leave_cluster(&mut self.outbox));
         self.after(now);
     }
 
@@ -325,7 +325,7 @@ impl Membership {
             if let Timer::ChangeSuspectToDown { member_id, incarnation, .. } = &timer {
                 let (suspect, incarnation) = (member_id.clone(), *incarnation);
                 if self.is_dead(&suspect, incarnation, now) {
-                    let _ = self.foca.handle_timer(timer, &mut self.outbox);
+                    swim::ignore(self.foca.handle_timer(timer, &mut self.outbox));
                     self.declare_down(suspect, incarnation);
                     self.after(now);
                 } else {
@@ -334,7 +334,7 @@ impl Membership {
                 continue;
             }
             let probe = matches!(timer, Timer::ProbeRandomMember(_));
-            let _ = self.foca.handle_timer(timer, &mut self.outbox);
+            swim::ignore(self.foca.handle_timer(timer, &mut self.outbox));
             if probe {
                 self.note_probe();
                 self.probing.ask(self.outbox.packets.iter(), now);
@@ -379,7 +379,7 @@ impl Membership {
     fn declare_down(&mut self, suspect: Identity, incarnation: u16) {
         if self.is_suspect(&suspect, incarnation) {
             let down = foca::Member::new(suspect, incarnation, foca::State::Down);
-            let _ = self.foca.apply_many(std::iter::once(down), true, &mut self.outbox);
+            swim::ignore(self.foca.apply_many(std::iter::once(down), true, &mut self.outbox));
         }
     }
 
@@ -466,7 +466,7 @@ impl Membership {
                     // receives a member update. The known peers still exist, so pass an empty
                     // update to resume.
                     let none = std::iter::empty();
-                    let _ = self.foca.apply_many(none, false, &mut self.outbox);
+                    swim::ignore(self.foca.apply_many(none, false, &mut self.outbox));
                     self.refresh();
                 }
                 OwnedNotification::ProbeFailed(..) => failed = true,
@@ -566,7 +566,7 @@ impl Membership {
             self.settings.max_transmissions = wanted;
             self.settings.suspect_to_down_after =
                 swim::suspicion(&self.timing, self.foca.num_members() + 1);
-            let _ = self.foca.set_config(self.settings.clone());
+            swim::ignore(self.foca.set_config(self.settings.clone()));
         }
     }
 
@@ -574,7 +574,7 @@ impl Membership {
         let node = change.node();
         let write = if let Change::RecordDropped(_) = change {
             if let Some(Record { identity, .. }) = self.record(node) {
-                let _ = self.foca.handle_timer(Timer::RemoveDown(identity), &mut self.outbox);
+                swim::ignore(self.foca.handle_timer(Timer::RemoveDown(identity), &mut self.outbox));
             }
             Some(Roster::removal(node))
         } else {

@@ -234,8 +234,12 @@ impl Catalog {
     fn set(&mut self, network: NetworkId, endpoint: EndpointId, container: Option<Container>) {
         if self.container(network, endpoint) != container.as_ref() {
             self.edit(network, |network| match container {
-                Some(container) => drop(network.containers.insert(endpoint, Arc::new(container))),
-                None => drop(network.containers.remove(&endpoint)),
+                Some(container) => {
+                    network.containers.insert(endpoint, Arc::new(container));
+                }
+                None => {
+                    network.containers.remove(&endpoint);
+                }
             });
         }
     }

@@ -6,6 +6,12 @@
 //! one transaction, then act on the other effects. A call's changes to all three parts therefore
 //! become durable atomically.
 
+// A refused write must not pass as a success. `clippy.toml` also disallows `drop`.
+#![cfg_attr(
+    not(test),
+    deny(let_underscore_drop, clippy::let_underscore_must_use, clippy::unused_result_ok)
+)]
+
 #[doc(hidden)]
 pub mod access;
 #[doc(hidden)]

@@ -73,7 +73,7 @@ impl Node {
             let entries = self.db.walk_counting(network, table).into_iter();
             let orphans: Vec<Entry> = entries.filter(|entry| self.is_orphan(entry)).collect();
             for entry in orphans {
-                // This cannot fail, because the entry exists and belongs to this node.
+                #[expect(clippy::disallowed_methods, reason = "the entry exists and is ours")]
                 drop(self.db.delete_entry(network, table, &entry.key, now));
             }
         }

@@ -251,7 +251,7 @@ impl Node {
     /// that a user wrote manually.
     fn detach(&mut self, network: NetworkId, now: Instant) {
         if !self.db.has_own_entries(network) {
-            // This fails only if the node is not attached.
+            #[expect(clippy::disallowed_methods, reason = "it fails only if already detached")]
             drop(self.db.detach(network, now));
         }
     }

@@ -135,7 +135,7 @@ impl Cluster {
         })?;
         let left = self.delete_endpoints_and_leave(endpoints).await;
         if left.is_err() {
-            drop(self.core.with_node(|node, _| node.open()).await);
+            self.core.notify_node(|node, _| node.open()).await;
         }
         left
     }

@@ -6,6 +6,12 @@
 //!
 //! This crate is internal.
 
+// A refused write must not pass as a success. `clippy.toml` also disallows `drop`.
+#![cfg_attr(
+    not(test),
+    deny(let_underscore_drop, clippy::let_underscore_must_use, clippy::unused_result_ok)
+)]
+
 pub mod coordinator;
 pub mod engine;
 pub mod identity;

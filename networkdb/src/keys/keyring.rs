@@ -220,8 +220,12 @@ impl Keyring {
     /// when it arrives.
     pub(crate) fn retain(&mut self, key: Fingerprint) {
         match self.named(key).cloned() {
-            Some(named) => drop(self.pending.insert(key, named)),
-            None => drop(self.wanted.insert(key)),
+            Some(named) => {
+                self.pending.insert(key, named);
+            }
+            None => {
+                self.wanted.insert(key);
+            }
         }
         self.refresh();
     }

@@ -146,7 +146,9 @@ impl Dialer {
         let place = self.rank(target);
         let queue = &mut self.queues[usize::from(target.is_forgotten())];
         match attempt.at {
-            Some(at) => drop(queue.waiting.insert((at, place, target))),
+            Some(at) => {
+                queue.waiting.insert((at, place, target));
+            }
             None => queue.room -= 1,
         }
         self.attempts.insert(target, attempt);
@@ -156,7 +158,9 @@ impl Dialer {
         let (attempt, place) = (self.attempts.remove(&target)?, self.rank(target));
         let queue = &mut self.queues[usize::from(target.is_forgotten())];
         match attempt.at {
-            Some(at) => drop(queue.waiting.remove(&(at, place, target))),
+            Some(at) => {
+                queue.waiting.remove(&(at, place, target));
+            }
             None => queue.room += 1,
         }
         Some(attempt)

@@ -16,6 +16,9 @@ const LOSS: f64 = 0.3;
 /// loss rate `LOSS`.
 const MISS: f64 = 1e-3;
 
+/// Ignores an error of foca. It has rejected a stale or malformed input, and SWIM tolerates losses.
+pub(super) fn ignore(_: Result<(), foca::Error>) {}
+
 /// Returns how many times a member update is gossiped: `(ln N + ln(1/MISS)) / (1 - LOSS)` for N
 /// members, rounded up. With foca's own presets, updates miss members in small clusters.
 pub(crate) fn max_transmissions(members: usize) -> NonZeroU8 {

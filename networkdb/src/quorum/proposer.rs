@@ -60,7 +60,7 @@ impl Quorum {
     /// # Errors
     /// As [`Self::propose`].
     pub fn check(&self, change: Change, members: &Members) -> Result<(), Refusal> {
-        rules::apply(&self.history, self.node, change, members).map(drop)
+        rules::apply(&self.history, self.node, change, members).map(|_| ())
     }
 
     /// Starts an attempt to complete the proposal that this node has accepted, if there is one. Its

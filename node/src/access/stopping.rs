@@ -21,7 +21,7 @@ pub fn replace(node: &mut Node, stopping: &BTreeSet<EndpointId>, now: Instant) {
     let all = node.endpoints().all();
     let changed = all.filter(|it| contains(node, it.network, it.id) != stopping.contains(&it.id));
     for id in changed.map(|endpoint| endpoint.id).collect::<Vec<_>>() {
-        // A missing mark causes only a warning.
+        #[expect(clippy::disallowed_methods, reason = "a missing mark causes only a warning")]
         drop(set_entry(node, id, TABLE, stopping.contains(&id).then(Vec::new), now));
     }
 }

@@ -47,8 +47,8 @@ impl Node {
                 life.stage = Stage::Gone;
                 if !life.endpoint.is_known_outside() {
                     let name = life.endpoint.name.clone();
-                    // Ignore a failure, because another node's entry for the same name may have
-                    // replaced this node's entry.
+                    // Another node's entry for the same name may have replaced this node's entry.
+                    #[expect(clippy::disallowed_methods, reason = "no entry is left to delete")]
                     drop(self.db.delete_entry(network, NAMES_TABLE, &name, now));
                 }
             }
@@ -64,6 +64,7 @@ impl Node {
         now: Instant,
     ) {
         for (table, key) in entries {
+            #[expect(clippy::disallowed_methods, reason = "it fails only if no entry is left")]
             drop(self.db.delete_entry(network, &table, &key, now));
         }
     }

@@ -98,7 +98,8 @@ impl Node {
             let targets = nodes.iter().copied().filter(|node| !history.is_removed(*node)).collect();
             let members = self.quorum_members(now);
             // This is refused without the quorum, or if the voters have just removed the nodes.
-            _ = self.voting.quorum.force(targets, &members);
+            #[expect(clippy::let_underscore_must_use, reason = "no removal is left to record")]
+            let _ = self.voting.quorum.force(targets, &members);
             self.flush_quorum(now);
         }
     }
@@ -133,7 +134,9 @@ impl Node {
         for (id, request) in std::mem::take(&mut self.voting.requests.pending) {
             match self.removal_outcome(&request, now) {
                 Some(outcome) => self.outputs.push_back(Effect::Claim { id, outcome, asked: true }),
-                None => _ = self.voting.requests.pending.insert(id, request),
+                None => {
+                    self.voting.requests.pending.insert(id, request);
+                }
             }
         }
         !self.voting.requests.pending.is_empty()

@@ -84,3 +84,17 @@ fn no_component_holds_the_controller() {
         "pass narrow handles instead"
     );
 }
+
+/// The state machines' crates deny all discarded results. The daemon also discards those of closed
+/// channels, so only its access to the node is checked.
+#[test]
+fn the_daemon_discards_no_result_of_the_node() {
+    for (file, code) in production_code(DAEMON) {
+        for statement in code.split([';', '{', '}']).filter(|it| it.contains(".with_node(")) {
+            let is_discarded = ["drop(", "_ = ", "let _ = "]
+                .iter()
+                .any(|it| statement.trim_start().starts_with(it));
+            assert!(!is_discarded, "{file}: handle the result, or use `notify_node`:{statement}");
+        }
+    }
+}

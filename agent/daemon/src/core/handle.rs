@@ -85,6 +85,11 @@ impl CoreHandle {
         Typed::new(self.submit(Box::new(|core, now| Some(Box::new(work(core.node_mut()?, now))))))
     }
 
+    /// Runs `work` on the `Node`, if this node is in a cluster. `work` must handle its own errors.
+    pub(crate) async fn notify_node(&self, work: impl FnOnce(&mut Node, Instant) + Send + 'static) {
+        let (Ok(()) | Err(_)) = self.with_node(work).await;
+    }
+
     /// Reads the local endpoints. Outside a cluster there are none.
     pub(crate) fn with_endpoints<T: Send + 'static>(
         &self,

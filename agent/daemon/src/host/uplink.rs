@@ -77,9 +77,7 @@ impl Uplink {
                 .map(|driver| self.largest_mtu(driver));
             let of =
                 move |network: &Definition| if network.is_encrypted() { encrypted } else { plain };
-            // Ignore the error: this node is then not in a cluster, so it has no endpoints to
-            // update.
-            drop(self.core.with_node(move |node, now| node.note_mtu(of, now)).await);
+            self.core.notify_node(move |node, now| node.note_mtu(of, now)).await;
         }
     }
 

@@ -283,7 +283,7 @@ impl Enforcer {
         let tables = networks.iter().map(|(id, network)| (*id, network.table.clone()));
         self.overlay.set_policies(tables.collect()).await;
         if self.overlay.policy_status().await.unavailable.is_some() {
-            drop(self.core.with_node(|node, now| node.give_up_enforcing(now)).await);
+            self.core.notify_node(|node, now| node.give_up_enforcing(now)).await;
         }
     }
 

@@ -88,7 +88,15 @@ impl Reader {
                 let declaration = declared.remove(id);
                 match declarations::declare(node, *id, declaration.clone(), now) {
                     Ok(is_first) => {
-                        _ = self.adopt(node, *id, declaration.filter(|_| is_first), now)
+                        let first = declaration.filter(|_| is_first);
+                        if let Some(Err(error)) = self.adopt(node, *id, first, now) {
+                            let text = error.to_string();
+                            subject.problems.push(Problem::new(
+                                syntax::SERVICE,
+                                Cause::Conflict,
+                                text,
+                            ));
+                        }
                     }
                     Err(error) => subject.problems.extend(
                         [syntax::SERVICE, syntax::PUBLISH]
@@ -116,7 +124,7 @@ impl Reader {
         id: EndpointId,
         first: Option<Declaration>,
         now: Instant,
-    ) -> Option<()> {
+    ) -> Option<Result<(), weft_networkdb::FactError>> {
         let Declaration { service, port, .. } = first.filter(|it| !it.is_task && !it.is_implied)?;
         let endpoint = node.endpoints().get(id)?;
         let (network, name) = (endpoint.network, ServiceName { name: service, port });
@@ -124,7 +132,7 @@ impl Reader {
             && node.catalog().network(network).services().iter().any(|one| one.name == name)
             && declarations::settings(node, network, &name.name).is_none();
         let settings = is_inherited.then_some(Settings { port, follows_labels: true })?;
-        declarations::set_settings(node, (network, &name.name), Some(settings), now).ok()
+        Some(declarations::set_settings(node, (network, &name.name), Some(settings), now))
     }
 }
 

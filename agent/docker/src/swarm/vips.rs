@@ -94,7 +94,7 @@ pub(super) fn withdraw_legacy(node: &mut Node, now: Instant) {
         let own = node.db().walk(network, LEGACY_TABLE).filter(|entry| entry.owner == node.id());
         let keys: Vec<_> = own.map(|entry| entry.key.to_string()).collect();
         for key in keys {
-            // This fails only if the network was deleted.
+            #[expect(clippy::disallowed_methods, reason = "it fails only in a deleted network")]
             drop(node.with_db(now, |db| db.delete_entry(network, LEGACY_TABLE, &key, now)));
             node.spare_network(network, now);
         }

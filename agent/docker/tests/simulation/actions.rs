@@ -19,7 +19,9 @@ impl World {
             3 => self.close_idle(host),
             4 => self.close_stream(host),
             5 | 6 => self.toggle_red(),
-            7..11 if is_running => drop(self.run_container(host)),
+            7..11 if is_running => {
+                self.run_container(host);
+            }
             11..20 if is_running => self.change_container(host),
             20.. if self.swarm().leader.is_some() => self.change_swarm(),
             _ => {}

@@ -129,7 +129,7 @@ fn configurations_are_compared_by_explicit_settings_only() {
         |d: &mut Definition| d.ipam = "x".to_owned(),
         |d: &mut Definition| d.mtu = Some(1400),
         |d: &mut Definition| d.internal = true,
-        |d: &mut Definition| drop(d.options.insert("a".to_owned(), "b".to_owned())),
+        |d: &mut Definition| d.options.extend([("a".to_owned(), "b".to_owned())]),
     ] {
         let mut changed = one.clone();
         change(&mut changed);

@@ -31,8 +31,9 @@ pub(crate) async fn follow_labels(host: Arc<HostAccess>) -> Answer<()> {
             continue;
         };
         for (network, name) in &steps.withdrawals {
-            // The next round repeats a failed withdrawal.
-            drop(host.services.set_published(*network, name, None).await);
+            if let Err(error) = host.services.set_published(*network, name, None).await {
+                tracing::warn!(service = name, %error, "cannot close published ports; will retry");
+            }
         }
         for goal in &steps.goals {
             match apply(&host, goal).await {

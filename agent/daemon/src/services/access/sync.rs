@@ -130,9 +130,12 @@ impl AccessSync {
         let mut busy = status.busy_ports;
         busy.retain(|port| !status.port_errors.contains_key(port) && has_server(port));
         let is_any_busy = !busy.is_empty();
-        let close = move |node: &mut _, now| access::lost_ports::close(node, &busy, now);
-        // The next round repeats a failed write.
-        drop(self.core.with_node(close).await);
+        let close = move |node: &mut _, now| {
+            if let Err(error) = access::lost_ports::close(node, &busy, now) {
+                tracing::warn!(%error, "cannot record the ports that are in use; will retry");
+            }
+        };
+        self.core.notify_node(close).await;
         if is_any_busy {
             drop(self.apply().await);
         }
@@ -189,8 +192,7 @@ impl AccessSync {
             |(last, at): &(_, Instant)| *last == networks && at.elapsed() < POLL_INTERVAL;
         if !state.requested.as_ref().is_some_and(is_current) {
             state.requested = Some((networks.clone(), Instant::now()));
-            // This fails only outside a cluster, where there are no networks.
-            drop(self.core.with_node(move |node, now| node.forward_into(networks, now)).await);
+            self.core.notify_node(move |node, now| node.forward_into(networks, now)).await;
         }
         outcome.map_err(crate::runtime::errors::driver_error)
     }
