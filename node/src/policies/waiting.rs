@@ -42,11 +42,15 @@ pub fn key(network: &str, name: &str) -> String {
     format!("{network}/{name}")
 }
 
-/// Lists the copies, with the names of their network and policy.
+/// Lists the copies, with the names of their network and policy. Removals can be numerous, so those
+/// without any effect are not decoded.
 pub(super) fn copies(node: &Node) -> impl Iterator<Item = (&str, &str, Record<'_>)> {
     stored(node).filter(|(id, _)| *id == BY_NAME).filter_map(|(_, key)| {
         let (network, name) = key.split_once('/')?;
-        Some((network, name, stored_in(node, BY_NAME, key)?))
+        let has_effect = node.db().records().has_value(FactKind::POLICY, &subject(BY_NAME, key))
+            || target(node, network).is_some()
+            || lost_edit(node, key).is_some();
+        Some((network, name, has_effect.then(|| stored_in(node, BY_NAME, key))??))
     })
 }
 
