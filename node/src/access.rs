@@ -44,8 +44,6 @@ const EXPOSURE: u8 = b'h';
 /// The byte that marks a record as that of a published service. The record's key is the network's
 /// id, this byte, and a [`record_key`].
 const SERVICE: u8 = b's';
-/// The tags of the records that create something, and that a full cluster therefore refuses.
-const LIMITED: [u8; 4] = [EXPOSURE, SERVICE, declarations::SETTINGS, locality::TAG];
 /// The tags of the records whose key starts with the id of the node that they describe.
 const OF_NODES: [u8; 6] = [
     EXPOSURE,
@@ -169,12 +167,22 @@ pub(crate) fn write<T: Serialize>(
     value: Option<T>,
     now: Instant,
 ) -> Result<(), FactError> {
-    let is_limited = value.is_some() && LIMITED.contains(&key.1);
     let Some((subject, state)) = next_version(node, key, value) else { return Ok(()) };
-    if is_limited && !node.db().records().has_value(FactKind::ACCESS, &subject) {
+    node.with_db(now, |db| db.put_fact(FactKind::ACCESS, &subject, &state, now))
+}
+
+/// Writes a record that a user has requested. A full cluster refuses it if it is new.
+fn write_limited<T: Serialize>(
+    node: &mut Node,
+    key @ (network, tag, rest): Key<'_>,
+    value: Option<T>,
+    now: Instant,
+) -> Result<(), FactError> {
+    let subject = [network.as_bytes(), &[tag][..], rest].concat();
+    if value.is_some() && !node.db().records().has_value(FactKind::ACCESS, &subject) {
         limits::check_room(node)?;
     }
-    node.with_db(now, |db| db.put_fact(FactKind::ACCESS, &subject, &state, now))
+    write(node, key, value, now)
 }
 
 /// Returns the subject and the state that give a record this value.
@@ -268,7 +276,7 @@ pub fn set_exposure(
     now: Instant,
 ) -> Result<(), FactError> {
     let id = node.id();
-    write(node, (network, EXPOSURE, id.as_bytes()), exposure, now)
+    write_limited(node, (network, EXPOSURE, id.as_bytes()), exposure, now)
 }
 
 /// Publishes a service, or with `None` withdraws its ports.
@@ -284,7 +292,7 @@ pub fn set_published(
     let name = name.to_ascii_lowercase();
     let key = (network, SERVICE, name.as_bytes());
     let edit = port_edits::next(node, (network, name.as_bytes()), published.as_ref());
-    write(node, key, published, now)?;
+    write_limited(node, key, published, now)?;
     let Some((subject, state)) = edit else { return Ok(()) };
     node.with_db(now, |db| db.put_fact(FactKind::ACCESS, &subject, &state, now))
 }

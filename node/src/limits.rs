@@ -86,7 +86,10 @@ fn records_max(node: &Node) -> usize {
 }
 
 /// Checks that a command may add a network, a policy, an exposure or a service.
-pub(crate) fn check_room(node: &Node) -> Result<(), FactError> {
+///
+/// # Errors
+/// The cluster has reached its limit of records.
+pub fn check_room(node: &Node) -> Result<(), FactError> {
     let (size, bound) = (node.db().records().counted() + 1, records_max(node));
     if size > bound {
         return Err(FactError::TooLarge { what: RECORDS, size, bound });

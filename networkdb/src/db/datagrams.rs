@@ -138,7 +138,14 @@ impl NetworkDb {
             return false;
         }
         match self.membership.roster().get(sender.node) {
-            Some(member) if member.boot == sender.boot => true,
+            // The other side of a partition can have admitted a node that cannot read the archive.
+            Some(member) if member.boot == sender.boot => {
+                let record =
+                    self.sync.facts.is_archiving().then(|| self.membership.record(member.id));
+                record
+                    .flatten()
+                    .is_none_or(|record| self.refuses_release(&record.identity).is_none())
+            }
             Some(member) => {
                 if sender.boot > member.boot && !self.membership.roster().is_gone(sender.node) {
                     self.dialer.want(Target::Node(sender.node), now);

@@ -21,7 +21,7 @@ use crate::Node;
 pub const TABLE: &str = "weft.labels";
 /// The byte that marks a cluster-wide record as [`Settings`]. The record's key is the network's id,
 /// this byte, and the service's name.
-pub(super) const SETTINGS: u8 = b'l';
+const SETTINGS: u8 = b'l';
 
 /// The settings that a container's labels request in one network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,11 +7,11 @@ use weft_api::NetworkId;
 use weft_collections::SortedMap;
 use weft_networkdb::FactError;
 
-use super::{declarations, read, records, write};
+use super::{declarations, read, records, write_limited};
 use crate::Node;
 
 /// A record's key is the network's id, this byte, and the service's name.
-pub(super) const TAG: u8 = b'n';
+const TAG: u8 = b'n';
 
 /// Lists the services' names by network. One container's label suffices, and a command's setting
 /// overrides the labels.
@@ -44,5 +44,5 @@ pub fn set(
     if read::<bool>(node, key) == prefers_local {
         return Ok(());
     }
-    write(node, key, prefers_local, now)
+    write_limited(node, key, prefers_local, now)
 }

@@ -124,8 +124,12 @@ impl Join for PolicyJoin {
         state.iter().position(|byte| *byte == b'\n').is_some_and(|end| end + 1 == state.len())
     }
 
+    /// A removal that has won against a concurrent edit must also override that edit in the archive,
+    /// where an edit wins a tie.
     fn version(&self, state: &[u8]) -> Option<u64> {
-        Some(Record::decode(state).ok()?.winner().stamp.lamport)
+        let record = Record::decode(state).ok()?;
+        let has_won = record.value.is_empty() && record.edits.len() > 1;
+        Some(record.winner().stamp.lamport.saturating_add(has_won.into()))
     }
 }
 
@@ -179,6 +183,15 @@ mod tests {
         assert_eq!((copy.value, copy.version().overruled), (&b"new"[..], Vec::new()));
         assert_eq!(merged(&[&removal, &new, &copy.encode()]), copy.encode());
         assert_eq!(own.overriding(copy.clone()), copy);
+    }
+
+    #[test]
+    fn an_archived_removal_overrides_the_concurrent_edit_that_it_has_beaten() {
+        let base = edit(None, 1, "base");
+        let (loser, removal) = (edit(Some(&base), 2, "loser"), edit(Some(&base), 3, ""));
+        let marker = merged(&[&loser, &removal]);
+        assert!(PolicyJoin.is_removal(&marker) && !PolicyJoin.is_removal(&loser));
+        assert!(PolicyJoin.version(&marker) > PolicyJoin.version(&loser));
     }
 
     #[test]

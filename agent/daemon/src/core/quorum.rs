@@ -108,8 +108,9 @@ pub(super) fn publish(core: &mut Core, now: Instant) {
     if let (Some(node), Some(own), Some(keys)) = (&mut core.node, core.declared, &core.tunnel_keys)
     {
         let encrypted = (*keys.public.as_bytes(), own.wireguard_port);
-        // The agent publishes the record again when the node is ready, and logs a failure then.
-        _ = tunnel_ends::publish(node, own.vxlan_port, encrypted, now);
+        if let Err(error) = tunnel_ends::publish(node, own.vxlan_port, encrypted, now) {
+            tracing::warn!(%error, "cannot publish the tunnel ports; will retry when ready");
+        }
     }
 }
 

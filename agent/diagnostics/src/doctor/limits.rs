@@ -10,8 +10,16 @@ const NEW_CLUSTER: &str = "they are never reused; move to a new cluster before t
 
 /// Reports each limit that is nearly reached.
 pub fn of_node(node: &Node) -> Vec<Check> {
-    let older = release::members_before_0_5(node).filter(|_| !node.db().records().is_archiving());
-    checks(&limits::usage(node), &older.map(|member| member.name.clone()).collect::<Vec<_>>())
+    let older = || release::members_before_0_5(node);
+    if !node.db().records().is_archiving() {
+        let names: Vec<_> = older().map(|member| member.name.clone()).collect();
+        return checks(&limits::usage(node), &names);
+    }
+    let refused = older().filter(|member| !member.state.is_live()).map(|member| {
+        let detail = format!("`{}` may run a release before 0.5.0, which is refused", member.name);
+        Check::warn(CHECK, detail, "upgrade that node, or remove it with `weft forget`")
+    });
+    checks(&limits::usage(node), &[]).into_iter().chain(refused).collect()
 }
 
 /// `older` names the members whose release keeps the cluster from archiving its old records.

@@ -106,6 +106,10 @@ impl Services {
         fixed: &[IpAddr],
         existing: &[Service],
     ) -> Answer<()> {
+        if existing.is_empty() {
+            let room = self.core.with_node(|node, _| weft_node::limits::check_room(node)).await?;
+            room.map_err(|error| record_error(&format!("service `{}`", name.name), &error))?;
+        }
         for (subnet, want) in requests(network, fixed)? {
             let mut held = existing.iter().flat_map(|service| &service.addresses);
             if held.any(|address| address.is_ipv4() == subnet.pool.is_ipv4()) {
