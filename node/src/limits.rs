@@ -46,6 +46,9 @@ pub enum Resource {
     FormerNodes,
     /// The VNIs that networks ever had.
     Vnis,
+    /// The bytes of the largest record of which node owns which addresses or VNIs. The nodes that
+    /// join and leave split its ranges.
+    OwnershipRecord,
 }
 
 /// The use of one resource.
@@ -60,16 +63,19 @@ pub struct Usage {
 }
 
 /// Returns the use of each cluster-wide limit.
-pub fn usage(node: &Node) -> [Usage; 4] {
+pub fn usage(node: &Node) -> [Usage; 5] {
     let db = node.db();
     let nodes = db.members().filter(|member| !member.state.is_gone()).count();
     let vnis = node.ipam().holdings().into_iter().filter(|it| it.space == Space::Vni);
     let vnis_max = vnis.map(|it| it.owned as usize).sum();
+    let largest = db.facts(FactKind::RANGES).map(|(_, state)| state.len()).max();
+    let limits = weft_networkdb::Limits::default();
     [
         (Resource::Records, (db.records().counted(), records_max(node))),
-        (Resource::Nodes, (nodes, weft_networkdb::Limits::default().members)),
+        (Resource::Nodes, (nodes, limits.members)),
         (Resource::FormerNodes, db.records().removed_nodes()),
         (Resource::Vnis, (db.vnis().count(), vnis_max)),
+        (Resource::OwnershipRecord, (largest.unwrap_or_default(), limits.sync.fact_bytes)),
     ]
     .map(|(resource, (used, max))| Usage { resource, used, max })
 }

@@ -50,7 +50,7 @@ struct NodeSnapshot {
     endpoints: SortedMap<(NetworkId, EndpointState), u64>,
     probing: Probing,
     write_spread: DurationHistogram,
-    limits: [Usage; 4],
+    limits: [Usage; 5],
 }
 
 impl NodeSnapshot {
@@ -279,6 +279,7 @@ fn write_snapshot(page: &mut Page, known: &NodeSnapshot) {
             Resource::Nodes => "nodes",
             Resource::FormerNodes => "former_nodes",
             Resource::Vnis => "vnis",
+            Resource::OwnershipRecord => "ownership_record",
         };
         ([name.to_owned()], number(usage.used as u64) / number(usage.max as u64))
     });

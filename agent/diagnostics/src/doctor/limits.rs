@@ -6,7 +6,7 @@ use weft_node::{Node, release};
 
 const WARNING_PERCENT: usize = 80;
 const CHECK: &str = "cluster limits";
-const NEW_CLUSTER: &str = "they are never reused; move to a new cluster before the limit";
+const NEW_CLUSTER: &str = "this number does not shrink; move to a new cluster before the limit";
 
 /// Reports each limit that is nearly reached.
 pub fn of_node(node: &Node) -> Vec<Check> {
@@ -45,6 +45,9 @@ fn checks(usage: &[Usage], older: &[String]) -> Vec<Check> {
             }
             Resource::FormerNodes => ("former nodes", NEW_CLUSTER.to_owned()),
             Resource::Vnis => ("VXLAN network identifiers (VNIs)", NEW_CLUSTER.to_owned()),
+            Resource::OwnershipRecord => {
+                ("bytes in a record of range owners", NEW_CLUSTER.to_owned())
+            }
         };
         let detail = format!("the cluster has {used} of at most {max} {what}");
         if used < max { Check::warn(CHECK, detail, hint) } else { Check::fail(CHECK, detail, hint) }

@@ -62,6 +62,8 @@ tally! {
     networks,
     /// The most records that counted against the limit, after the switch to the archive.
     records_max,
+    /// The size of the records of range owners at the end of a run with `networks`.
+    range_bytes,
     /// Network deletions, summed over all hosts.
     deletes,
     /// Attempts to create the same network name on two hosts at once.

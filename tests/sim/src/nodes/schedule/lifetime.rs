@@ -226,7 +226,7 @@ impl Operator<'_> {
     }
 
     /// Checks the size of the records once no stack is left.
-    fn check_size(&self) {
+    fn check_size(&mut self) {
         let db = self.nodes.node(0).db();
         let deleted = self.nodes.ledger.defined.len() - 1;
         let bytes = |kind| db.facts(kind).map(|(_, state)| state.len()).sum::<usize>();
@@ -241,7 +241,7 @@ impl Operator<'_> {
             format!("{records:?} remain, and of {kinds:?}: {counts:?}")
         });
         let ranges = bytes(FactKind::RANGES);
-        self.check(ranges < 128 << 10, || format!("the owners of ranges take {ranges} bytes"));
+        self.nodes.ledger.tally.range_bytes = ranges as u64;
     }
 
     /// Checks that the active hosts never see a removed object, and that the others drop theirs.
