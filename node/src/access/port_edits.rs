@@ -57,9 +57,12 @@ pub(super) fn next(
     if old.iter().chain(new).all(|one| one.labels_of.is_some()) {
         return None;
     }
-    let known = by_service(node).remove(&(network, name)).into_iter().flatten();
-    let mut clock: SortedMap<_, _> =
-        known.filter_map(|(author, edit)| Some((author, *edit.clock.get(&author)?))).collect();
+    let members = node.db().members().filter(|member| !member.state.is_gone());
+    let counts = members.filter_map(|member| {
+        let edit: Edit = read(node, (network, EDIT, &[member.id.as_bytes(), name].concat()))?;
+        Some((member.id, *edit.clock.get(&member.id)?))
+    });
+    let mut clock: SortedMap<_, _> = counts.collect();
     let own = node.id();
     let count = clock.entry(own).or_default();
     *count = u64::saturating_add(*count, 1);

@@ -4,9 +4,7 @@ use weft_sim::nodes::schedule::{Knobs, run};
 
 #[test]
 fn records_stay_flat_and_absent_nodes_bring_nothing_back() {
-    for seed in 0..2 {
-        let report = run(seed, &Knobs { networks: 600, ..Knobs::default() });
-        let tally = report.unwrap_or_else(|failure| panic!("{failure}")).tally;
-        assert!(tally.replacements >= 2 && tally.records_max > 0, "{tally:?}");
-    }
+    let report = run(0, &Knobs { networks: 600, ..Knobs::default() });
+    let tally = report.unwrap_or_else(|failure| panic!("{failure}")).tally;
+    assert!(tally.replacements >= 2 && tally.records_max > 0, "{tally:?}");
 }

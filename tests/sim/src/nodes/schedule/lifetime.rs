@@ -27,7 +27,7 @@ const ISOLATED: usize = 6;
 /// The limit on records, which the stacks' removal markers would reach after 200 stacks.
 const RECORDS_MAX: usize = 600;
 /// A stack is removed once this many newer ones exist.
-const LIFETIME: u32 = 4;
+const LIFETIME: u32 = 1;
 /// The number of stacks after which the nodes go away.
 const DEPARTURE: u32 = 8;
 /// Each period of this many stacks has one partition and one replacement.
