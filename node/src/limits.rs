@@ -111,7 +111,7 @@ pub fn is_full(error: &FactError) -> bool {
 /// Switches to the archive when that is due, and frees what the archive has made unnecessary.
 /// Returns whether it wrote a record.
 pub(crate) fn maintain(node: &mut Node, now: Instant) -> bool {
-    if !node.db.is_ready() {
+    if !node.db.is_ready() || node.readmission.is_some() {
         return false;
     }
     let records = node.db.records();
