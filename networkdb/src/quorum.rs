@@ -11,6 +11,7 @@ mod decision;
 mod history;
 mod members;
 mod message;
+mod preference;
 mod proposer;
 mod rules;
 
@@ -23,6 +24,7 @@ pub use decision::{Change, Decision, Epoch, Evidence};
 pub use history::History;
 pub use members::{DEMOTION_DELAY, Health, Member, Members};
 pub use message::{Ballot, Body, Message, Vote};
+pub use preference::Rank;
 use proposer::Attempt;
 pub use rules::{Refusal, TARGETS_MAX, VOTERS_MAX, VOTERS_MIN};
 

@@ -49,8 +49,12 @@ pub fn older_members(node: &Node) -> impl Iterator<Item = &Member> {
 /// Lists the peers, also failed ones, that are not known to run release 0.5.0 or later in their
 /// current boot. A peer that has just joined or restarted is listed until its record arrives.
 pub fn members_before_0_5(node: &Node) -> impl Iterator<Item = &Member> {
-    let peers = node.db().members().filter(|one| one.id != node.id() && !one.state.is_gone());
-    peers.filter(|one| tunnel_ends::written_in(node.db(), one.id) != Some(one.boot))
+    node.db().members().filter(|one| !one.state.is_gone() && !runs_0_5(node, one))
+}
+
+/// Returns whether a member is known to run release 0.5.0 or later in its current boot.
+pub(crate) fn runs_0_5(node: &Node, member: &Member) -> bool {
+    member.id == node.id() || tunnel_ends::written_in(node.db(), member.id) == Some(member.boot)
 }
 
 /// Returns whether release 0.3.0 or earlier generated a boot nonce.

@@ -76,19 +76,23 @@ fn encrypted(bytes: &[u8]) -> Option<EncryptedEnd> {
     whole.ok().map(|(_, encrypted)| encrypted)
 }
 
-/// Returns a node's declaration, the third part of its record. Older releases declare nothing.
-pub(crate) fn declared(db: &NetworkDb, node: NodeId) -> Declaration {
-    let bytes = db.fact(FactKind::TUNNEL_END, node.as_bytes()).unwrap_or_default();
-    let whole = codec::decode::<FACT_BYTES_MAX, (TunnelEnd, EncryptedEnd, Declaration)>(bytes);
-    whole.map(|(.., declaration)| declaration).unwrap_or_default()
+/// A record of release 0.5.0. It ends with the writer's boot and [`Declaration::is_manager`].
+type Record = (TunnelEnd, EncryptedEnd, Declaration, Boot, bool);
+
+/// Returns a node's declaration, or `None` if its record has not arrived or is older than 0.4.0.
+pub(crate) fn declared(db: &NetworkDb, node: NodeId) -> Option<Declaration> {
+    let bytes = db.fact(FactKind::TUNNEL_END, node.as_bytes())?;
+    if let Ok((.., declaration, _, is_manager)) = codec::decode::<FACT_BYTES_MAX, Record>(bytes) {
+        return Some(Declaration { is_manager, ..declaration });
+    }
+    let older = codec::decode::<FACT_BYTES_MAX, (TunnelEnd, EncryptedEnd, Declaration)>(bytes);
+    older.ok().map(|(.., declaration)| declaration)
 }
 
-/// Returns the boot in which a node wrote its record. Releases before 0.5.0 omit this fourth part.
+/// Returns the boot in which a node wrote its record. Releases before 0.5.0 omit it.
 pub(crate) fn written_in(db: &NetworkDb, node: NodeId) -> Option<Boot> {
     let bytes = db.fact(FactKind::TUNNEL_END, node.as_bytes())?;
-    let whole =
-        codec::decode::<FACT_BYTES_MAX, (TunnelEnd, EncryptedEnd, Declaration, Boot)>(bytes);
-    whole.ok().map(|(.., boot)| boot)
+    codec::decode::<FACT_BYTES_MAX, Record>(bytes).ok().map(|(.., boot, _)| boot)
 }
 
 /// Updates the declaration in this host's record, if the host has published one.
@@ -112,7 +116,7 @@ pub fn publish(
     let current = node.db().fact(FactKind::TUNNEL_END, &subject);
     let declaration = node.voting.declaration.clone();
     let boot = node.db().member(node.id()).map(|own| own.boot).unwrap_or_default();
-    let is_known = declared(node.db(), node.id()) == declaration
+    let is_known = declared(node.db(), node.id()).as_ref() == Some(&declaration)
         && written_in(node.db(), node.id()) == Some(boot)
         && current
             .and_then(encrypted)
@@ -123,7 +127,9 @@ pub fn publish(
     }
     let version = current.map_or(1, |current| current.version + 1);
     let end = EncryptedEnd { key, port: encrypted_port, told: node.db().lamport() };
-    let fact = codec::encode(&(TunnelEnd { version, port }, end, declaration, boot));
+    let is_manager = declaration.is_manager;
+    let fact =
+        codec::encode::<Record>(&(TunnelEnd { version, port }, end, declaration, boot, is_manager));
     node.with_db(now, |db| db.put_fact(FactKind::TUNNEL_END, &subject, &fact, now))
 }
 
@@ -185,6 +191,20 @@ mod tests {
         let mut bytes = codec::encode(&TunnelEnd { version, port });
         bytes.extend_from_slice(more);
         bytes
+    }
+
+    #[test]
+    fn release_0_4_reads_the_declaration_in_a_newer_record() {
+        let (plain, end) =
+            (TunnelEnd { version: 1, port: 4789 }, EncryptedEnd { key: [7; 32], port: 1, told: 9 });
+        let declaration = Declaration {
+            forget_after_seconds: Some(60),
+            swarm: Some("a/b".into()),
+            is_manager: true,
+        };
+        let newer = codec::encode::<Record>(&(plain, end, declaration, Boot::default(), true));
+        let older = codec::encode(&(plain, end, Some(60_u32), Some("a/b")));
+        assert_eq!(newer, [older, vec![0, 0, 1]].concat());
     }
 
     #[test]

@@ -16,12 +16,13 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use weft_api::{EndpointId, NodeId};
 use weft_networkdb::quorum::{
-    self, Change, Decision, Evidence, Health, Member, Members, Quorum, Refusal,
+    self, Change, Decision, Evidence, Health, Member, Members, Quorum, Rank, Refusal,
 };
 use weft_networkdb::{FactKind, MemberEvent, NetworkDb, Output};
 
 use crate::{Effect, Node, release, tunnel_ends};
 
+pub use lease::note_wall_clock;
 pub(crate) use messages::CHANNEL;
 pub(crate) use storage::{KEY_PREFIX, restore};
 
@@ -31,18 +32,30 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an operator's request waits for a decision.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A node's statement of the evidence on which the cluster may remove it.
+/// A node's statement of how long it will last, and of the evidence on which it may be removed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Declaration {
     /// The node is disposable, and may be removed once it has been failed for this long.
     pub forget_after_seconds: Option<u32>,
     /// Identifies the host in its Swarm, in at most 512 bytes.
     pub swarm: Option<String>,
+    /// Whether the host is a Swarm manager. The tunnel record stores this after 0.4.0's fields.
+    #[serde(skip)]
+    pub is_manager: bool,
 }
 
 impl Declaration {
     fn forget_after(&self) -> Option<Duration> {
         self.forget_after_seconds.map(|seconds| Duration::from_secs(seconds.into()))
+    }
+
+    const fn rank(&self) -> Rank {
+        match (self.forget_after_seconds, self.is_manager) {
+            (Some(_), false) => Rank::Disposable,
+            (Some(_), true) => Rank::DisposableManager,
+            (None, false) => Rank::Permanent,
+            (None, true) => Rank::PermanentManager,
+        }
     }
 }
 
@@ -83,7 +96,7 @@ impl Voting {
         db.set_voters(quorum.history().voters().cloned().unwrap_or_default(), false);
         Self {
             quorum,
-            declaration: tunnel_ends::declared(db, id),
+            declaration: tunnel_ends::declared(db, id).unwrap_or_default(),
             due: Some(now),
             is_stopped: false,
             unreported: db.members().filter(|one| !one.state.is_gone()).map(|one| one.id).collect(),
@@ -165,7 +178,7 @@ impl Node {
     /// Returns the declaration that a node has published.
     #[doc(hidden)]
     pub fn declaration_of(&self, node: NodeId) -> Declaration {
-        tunnel_ends::declared(&self.db, node)
+        tunnel_ends::declared(&self.db, node).unwrap_or_default()
     }
 
     /// Sets the members that the Swarm has removed. This node removes those that have failed.
@@ -252,15 +265,23 @@ impl Node {
         let current = current.map(|member| {
             // A stored peer counts as live until the first attempt to contact it has failed.
             let failed_for = self.voting.failures.duration(member.id, now);
+            let declared = tunnel_ends::declared(&self.db, member.id);
             let entry = Member {
                 health: failed_for.map_or(Health::Live, Health::Failed),
                 has_protocol: member.id == self.id || !release::is_older(member.boot.nonce),
-                forget_after: failed_for
-                    .and_then(|_| self.declaration_of(member.id).forget_after()),
+                has_ranks: release::runs_0_5(self, member),
+                rank: declared.as_ref().map_or(Rank::Disposable, Declaration::rank),
+                forget_after: declared.and_then(|one| one.forget_after()),
             };
             (member.id, entry)
         });
-        let gone = Member { health: Health::Gone, has_protocol: true, forget_after: None };
+        let gone = Member {
+            health: Health::Gone,
+            has_protocol: true,
+            has_ranks: true,
+            rank: Rank::Disposable,
+            forget_after: None,
+        };
         let departed = self.voting.voters().filter(|voter| self.is_gone(*voter));
         Members(current.chain(departed.map(|voter| (voter, gone))).collect())
     }

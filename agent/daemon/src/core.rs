@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, oneshot};
@@ -18,6 +18,7 @@ use weft_api::{Definition, NetworkId, NodeId, Space, Write};
 use weft_collections::SortedMap;
 use weft_networkdb::{ClaimId, MemberEvent, StreamId, StreamInput, TableEvent, WatchId};
 use weft_node::endpoints::{Answer, Call};
+use weft_node::voting::note_wall_clock;
 use weft_node::{Effect, Node};
 
 use crate::core::catalog::{CatalogHandle, Publisher};
@@ -292,14 +293,24 @@ impl Core {
             let held = self.limit.held_until(Instant::now());
             let due = self.node.as_ref().and_then(Node::poll_timeout).into_iter().chain(held).min();
             let is_serving = !readmission::is_running(&self);
+            let (mut stream, mut call) = (None, None);
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
-                Some(input) = inputs.streams.recv() => self.take_stream(input, Instant::now()),
+                Some(input) = inputs.streams.recv() => stream = Some(input),
                 Some(incoming) = inputs.incoming.recv() => self.accept(incoming, Instant::now()),
                 ready = udp.readable(), if held.is_none() => drop(ready),
-                Some(call) = inputs.calls.recv(), if is_serving => call(&mut self, Instant::now()),
+                Some(job) = inputs.calls.recv(), if is_serving => call = Some(job),
                 () = sleep_until(due) => {}
+            }
+            // If the host was suspended meanwhile, no input may use the old allocation lease.
+            if let Some(node) = &mut self.node {
+                note_wall_clock(node, UNIX_EPOCH.elapsed().unwrap_or_default(), Instant::now());
+            }
+            if let Some(input) = stream {
+                self.take_stream(input, Instant::now());
+            } else if let Some(call) = call {
+                call(&mut self, Instant::now());
             }
             // Process a batch of every kind of input, so that a flood of one kind delays neither
             // the others nor the timeouts.

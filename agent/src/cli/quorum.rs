@@ -6,8 +6,9 @@ use crate::cli::{Connection, Output};
 
 /// Manages the voters that agree on the removal of nodes.
 ///
-/// The cluster selects up to seven voters, and replaces those that fail. Removing a dead node needs
-/// a majority of them. Traffic does not depend on the voters.
+/// The cluster selects up to seven voters, and replaces those that fail. It prefers Swarm managers
+/// and nodes without `forget_after_seconds`. Removing a dead node needs a majority of the voters.
+/// Traffic does not depend on them.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft quorum status\n  weft quorum enable")]
 pub(crate) struct QuorumArgs {

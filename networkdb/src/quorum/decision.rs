@@ -50,9 +50,10 @@ pub enum Change {
     Enable,
     /// Makes a live node a voter.
     Promote(NodeId),
-    /// Takes the vote from a node that has been failed for some time. It remains a member.
+    /// Takes the vote from a node that has been failed for some time, or whose rank is too low. It
+    /// remains a member.
     Demote(NodeId),
-    /// Passes a failed node's vote to a live node.
+    /// Passes a vote to a live node, from a node that has failed or is less preferred.
     Replace {
         /// The voter, which remains a member.
         old: NodeId,

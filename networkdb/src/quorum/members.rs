@@ -7,7 +7,7 @@ use std::time::Duration;
 use weft_api::NodeId;
 use weft_collections::SortedMap;
 
-use super::{Change, Evidence, History, TARGETS_MAX, rules};
+use super::{Change, Evidence, History, Rank, TARGETS_MAX, VOTERS_MIN, rules};
 
 /// How long a failed node keeps its vote if no other node can take it.
 pub const DEMOTION_DELAY: Duration = Duration::from_secs(300);
@@ -30,6 +30,10 @@ pub struct Member {
     pub health: Health,
     /// Whether the member's release has this protocol.
     pub has_protocol: bool,
+    /// Whether the member is known to run a release that selects voters by rank.
+    pub has_ranks: bool,
+    /// The member's priority for a vote.
+    pub rank: Rank,
     /// For a disposable member: how long it may be failed before it is removed.
     pub forget_after: Option<Duration>,
 }
@@ -42,12 +46,11 @@ impl Members {
     /// Returns the most urgent change that `author` can propose without an operator.
     pub fn next_change(&self, history: &History, author: NodeId) -> Option<Change> {
         let voters = history.voters()?;
-        let remaining = || self.current().filter(|node| !history.is_removed(*node));
-        let mut spare = remaining().filter(|node| self.can_vote(*node) && !voters.contains(node));
-        let new = spare.next();
+        let spares = self.spares(history, voters);
+        let new = spares.first().copied();
         // An even number of voters survives no more failures than one voter fewer. And a spare node
         // replaces a failed voter at once, whereas a demotion takes minutes.
-        let promoted = new.filter(|_| voters.len().is_multiple_of(2) || spare.next().is_some());
+        let promoted = new.filter(|_| voters.len().is_multiple_of(2) || spares.len() > 1);
         let absent = || voters.iter().copied().filter(|node| !self.can_vote(*node));
         std::iter::once(Change::Reelect { members: self.hash() })
             .chain(absent().filter_map(|old| Some(Change::Replace { old, new: new? })))
@@ -55,6 +58,7 @@ impl Members {
             .chain(promoted.map(Change::Promote))
             .chain([self.expiry(history)])
             .chain(absent().map(Change::Demote))
+            .chain(self.improvements(voters, new))
             .find(|change| rules::apply(history, author, change.clone(), self).is_ok())
     }
 
@@ -65,14 +69,35 @@ impl Members {
         Change::Remove { targets, evidence: Evidence::Expired }
     }
 
+    /// Returns whether the voters that are out of a node's reach could remove it automatically.
+    /// The other voters would object.
+    pub fn may_expire(
+        &self,
+        history: &History,
+        node: NodeId,
+        is_in_reach: impl Fn(NodeId) -> bool,
+    ) -> bool {
+        let Some(voters) = history.voters() else { return false };
+        let may_agree = |voter: &&NodeId| {
+            **voter != node && !is_in_reach(**voter) && self.health(**voter) != Some(Health::Gone)
+        };
+        voters.iter().filter(may_agree).count() * 2 > voters.len()
+            && voters.len().max(self.current().count()) >= VOTERS_MIN
+            && !self.is_mixed()
+    }
+
     /// Returns whether this list justifies a change that `author` proposes.
     pub(super) fn supports(&self, change: &Change, author: NodeId) -> bool {
         match change {
             Change::Enable => !self.is_mixed(),
             Change::Reelect { members } => *members == self.hash(),
             Change::Promote(node) => self.can_vote(*node),
-            Change::Demote(node) => self.is_failed_for(*node, DEMOTION_DELAY),
-            Change::Replace { old, new } => !self.can_vote(*old) && self.can_vote(*new),
+            Change::Demote(node) => {
+                self.is_failed_for(*node, DEMOTION_DELAY) || self.is_outranked(*node)
+            }
+            Change::Replace { old, new } => {
+                self.can_vote(*new) && (!self.can_vote(*old) || self.prefers(*new, *old))
+            }
             Change::Leave(node) => *node == author || self.health(*node) == Some(Health::Gone),
             Change::Remove { targets, evidence } => {
                 let is_dead = |node: &NodeId| match evidence {

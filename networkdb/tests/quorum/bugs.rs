@@ -5,8 +5,10 @@ use weft_networkdb::quorum::{Ballot, Body, Change};
 
 use crate::host::{Host, Packet, id, remove};
 use crate::model::check;
-use crate::properties::{AGREEMENT, COMPLETENESS, FINALITY, NO_MUTUAL_REMOVAL, RECOVERY};
-use crate::scenarios::{Scenario, joins_on_both_sides, mutual_removal};
+use crate::properties::{
+    AGREEMENT, COMPLETENESS, FINALITY, NO_MUTUAL_REMOVAL, PERMANENCE, RECOVERY,
+};
+use crate::scenarios::{Scenario, exchange_during_failure, joins_on_both_sides, mutual_removal};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Bug {
@@ -19,6 +21,8 @@ pub(crate) enum Bug {
     CatchUpSkipsEpochs,
     /// A voter that has accepted a proposal waits for its proposer for ever.
     NoPreemption,
+    /// A failed node does not count as permanent.
+    FailedVoterLosesRank,
 }
 
 impl Bug {
@@ -31,6 +35,7 @@ impl Bug {
             Self::RemovalNotStored => FINALITY,
             Self::CatchUpSkipsEpochs => COMPLETENESS,
             Self::NoPreemption => RECOVERY,
+            Self::FailedVoterLosesRank => PERMANENCE,
         }
     }
 
@@ -74,6 +79,7 @@ fn the_model_checker_finds_each_planted_bug() {
         (Bug::RemovalNotStored, removal().with(1, Change::Promote(id(2)))),
         (Bug::CatchUpSkipsEpochs, removal().with(1, Change::Leave(id(1)))),
         (Bug::NoPreemption, Scenario { checks_recovery: true, ..removal() }),
+        (Bug::FailedVoterLosesRank, exchange_during_failure()),
     ] {
         let result = check(Scenario { bug: Some(bug), ..scenario });
         assert!(result.is_err_and(|error| error.contains(bug.violates())), "{bug:?}");

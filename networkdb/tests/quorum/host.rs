@@ -4,11 +4,16 @@ use std::collections::BTreeMap;
 
 use weft_api::NodeId;
 use weft_networkdb::quorum::{
-    Change, Decision, Epoch, Evidence, Health, Member, Members, Message, Output, Quorum, Vote,
+    Change, Decision, Epoch, Evidence, Health, Member, Members, Message, Output, Quorum, Rank, Vote,
 };
 
-pub(crate) const LIVE: Member =
-    Member { health: Health::Live, has_protocol: true, forget_after: None };
+pub(crate) const LIVE: Member = Member {
+    health: Health::Live,
+    has_protocol: true,
+    has_ranks: true,
+    rank: Rank::Permanent,
+    forget_after: None,
+};
 
 pub(crate) fn id(index: usize) -> NodeId {
     NodeId::from_bytes(((index as u128) << 96).to_be_bytes())

@@ -6,6 +6,7 @@ mod bugs;
 mod host;
 mod model;
 mod properties;
+mod ranks;
 mod scenarios;
 mod sequences;
 mod transitions;

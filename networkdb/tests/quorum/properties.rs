@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use stateright::Property;
+use weft_api::NodeId;
 use weft_networkdb::quorum::Decision;
 
 use crate::host::{Host, Packet, all_live, index};
@@ -13,6 +14,7 @@ pub(crate) const NO_MUTUAL_REMOVAL: &str = "no two nodes remove each other";
 pub(crate) const FINALITY: &str = "a removed node never votes, decides or gets a second successor";
 pub(crate) const COMPLETENESS: &str = "a node knows all removals up to its epoch";
 pub(crate) const RECOVERY: &str = "any two of three voters complete an accepted proposal";
+pub(crate) const PERMANENCE: &str = "three permanent voters give no vote to a disposable node";
 /// Guards against a scenario that is safe only because nothing happens.
 pub(crate) const PROGRESS: &str = "the expected number of decisions is reachable";
 
@@ -26,6 +28,13 @@ pub(crate) fn all() -> Vec<Property<Cluster>> {
             all_pairs(cluster, state, |a, b| !(removes(a, b) && removes(b, a)))
         }),
         Property::always(FINALITY, |cluster, state| all_pairs(cluster, state, is_final)),
+        Property::always(PERMANENCE, |cluster: &Cluster, state| {
+            let is_disposable = |node: &NodeId| cluster.scenario.disposable.contains(&index(*node));
+            let lasts = |one: &Decision| !one.voters.iter().any(is_disposable);
+            all_pairs(cluster, state, |a, b| {
+                a.epoch > b.epoch || a.voters.len() < 3 || !lasts(a) || lasts(b)
+            })
+        }),
         Property::always(COMPLETENESS, knows_removals),
         Property::always(RECOVERY, |cluster: &Cluster, state| {
             !cluster.scenario.checks_recovery || (0..3).all(|dead| recovers(cluster, state, dead))

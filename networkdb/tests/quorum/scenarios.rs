@@ -2,7 +2,7 @@
 
 use weft_networkdb::quorum::Change;
 
-use self::Request::{Propose, Resume};
+use self::Request::{Automatic, Propose, Resume};
 use crate::bugs::Bug;
 use crate::host::{all_live, id, remove};
 use crate::model::check;
@@ -11,6 +11,8 @@ use crate::model::check;
 pub(crate) enum Request {
     Propose(Change),
     Resume,
+    /// The change that the production code selects while it considers these nodes failed.
+    Automatic(&'static [usize]),
 }
 
 #[derive(Debug, Default)]
@@ -22,6 +24,8 @@ pub(crate) struct Scenario {
     pub(crate) unknown: Vec<(usize, usize)>,
     /// Nodes that have left when a new election starts. Their earlier votes can still arrive.
     pub(crate) departing: Vec<usize>,
+    /// All other nodes are permanent.
+    pub(crate) disposable: Vec<usize>,
     pub(crate) requests: Vec<(usize, Request)>,
     /// Some run must reach this many decisions, including the one that enables the quorum.
     pub(crate) epochs: usize,
@@ -41,6 +45,11 @@ impl Scenario {
 
     fn with_resume(mut self, node: usize) -> Self {
         self.requests.push((node, Resume));
+        self
+    }
+
+    fn with_automatic(mut self, node: usize, failed: &'static [usize]) -> Self {
+        self.requests.push((node, Automatic(failed)));
         self
     }
 
@@ -68,6 +77,23 @@ pub(crate) fn mutual_removal() -> Scenario {
 /// Node 3 has joined through node 0, and node 4 through node 1.
 pub(crate) fn joins_on_both_sides() -> Scenario {
     Scenario { unknown: vec![(0, 4), (3, 4), (1, 3), (4, 3)], ..Scenario::new(5, 3, 2) }
+}
+
+/// The disposable node 2 has the vote that node 3 should have, and node 1 considers node 0 failed.
+pub(crate) fn exchange_during_failure() -> Scenario {
+    let scenario = Scenario { disposable: vec![2], ..Scenario::new(4, 3, 3) };
+    scenario.with_automatic(0, &[]).with_automatic(1, &[0])
+}
+
+#[test]
+fn a_permanent_node_takes_a_vote_while_another_seems_to_have_failed() {
+    exchange_during_failure().with_long(2, Resume).verify();
+}
+
+#[test]
+fn a_live_disposable_node_tries_to_remove_the_voter_that_demotes_it() {
+    let scenario = Scenario { disposable: vec![3], ..Scenario::new(4, 4, 3) };
+    scenario.with_automatic(0, &[]).with(3, remove(&[0])).verify();
 }
 
 #[test]

@@ -11,10 +11,10 @@ use crate::host::{Host, LIVE, Packet, id, index, remove};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-#[derive(Default)]
-struct Cluster {
+#[derive(Clone, Default)]
+pub(crate) struct Cluster {
     running: BTreeMap<usize, Host>,
-    members: Members,
+    pub(crate) members: Members,
 }
 
 impl Cluster {
@@ -39,7 +39,7 @@ impl Cluster {
         result
     }
 
-    fn propose(&mut self, node: usize, change: Change) -> Result<(), Refusal> {
+    pub(crate) fn propose(&mut self, node: usize, change: Change) -> Result<(), Refusal> {
         self.call(node, |quorum, members| quorum.propose(change, members))
     }
 
@@ -47,20 +47,20 @@ impl Cluster {
         self.running.values().next_back().unwrap()
     }
 
-    fn history(&self) -> &History {
+    pub(crate) fn history(&self) -> &History {
         self.newest().quorum.history()
     }
 
-    fn voters(&self) -> Vec<usize> {
+    pub(crate) fn voters(&self) -> Vec<usize> {
         self.history().voters().unwrap().iter().copied().map(index).collect()
     }
 
-    fn member(&mut self, node: usize) -> &mut Member {
+    pub(crate) fn member(&mut self, node: usize) -> &mut Member {
         self.members.0.entry(id(node)).or_insert(LIVE)
     }
 
     /// Makes the automatic changes, until none is left or one finds no majority.
-    fn settle(&mut self) {
+    pub(crate) fn settle(&mut self) {
         let author = self.newest().id;
         while let Some(change) = self.members.next_change(self.history(), author) {
             let before = self.history().epoch();
@@ -71,13 +71,25 @@ impl Cluster {
         }
     }
 
-    fn start(&mut self, mut host: Host) {
+    pub(crate) fn start(&mut self, host: Host) {
+        self.start_without_changes(host);
+        self.settle();
+    }
+
+    pub(crate) fn start_without_changes(&mut self, mut host: Host) {
         host.restart();
         let (node, peers) = (index(host.id), Vec::from_iter(self.running.keys().copied()));
         self.member(node).health = Health::Live;
         self.running.insert(node, host);
         for peer in peers {
             self.call(node, |quorum, _| quorum.announce(id(peer)));
+        }
+    }
+
+    pub(crate) fn fail_together(&mut self, nodes: impl IntoIterator<Item = usize>, time: Duration) {
+        for node in nodes {
+            self.member(node).health = Health::Failed(time);
+            self.running.remove(&node);
         }
         self.settle();
     }

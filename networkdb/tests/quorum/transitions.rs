@@ -7,8 +7,11 @@ use std::collections::HashMap;
 use std::hash::Hash;
 use std::sync::Arc;
 
-use weft_networkdb::quorum::{Body, Change, DEMOTION_DELAY, Decision, Health, Member, Members};
+use weft_networkdb::quorum::{
+    Body, Change, DEMOTION_DELAY, Decision, Health, Member, Members, Rank,
+};
 
+use crate::bugs::Bug;
 use crate::host::{Host, LIVE, Packet, all_live, id, index};
 use crate::scenarios::{Request, Scenario};
 
@@ -91,6 +94,19 @@ impl Transitions {
                     // A refusal changes nothing, so the model repeats the request later.
                     let _ = host.quorum.propose(change.clone(), &view(Some(change)));
                 }
+                Request::Automatic(failed) => {
+                    let mut members = view(None);
+                    for peer in *failed {
+                        let member = members.0.get_mut(&id(*peer)).unwrap();
+                        member.health = Health::Failed(DEMOTION_DELAY);
+                        if scenario.bug == Some(Bug::FailedVoterLosesRank) {
+                            member.rank = Rank::Disposable;
+                        }
+                    }
+                    if let Some(change) = members.next_change(host.quorum.history(), host.id) {
+                        host.quorum.propose(change, &members).unwrap();
+                    }
+                }
                 Request::Resume => host.quorum.resume(&view(None)),
             },
             Input::Packet(packet) => {
@@ -128,6 +144,8 @@ fn drop_unused_vote(host: &mut Host) {
 fn worst_view(scenario: &Scenario, node: usize, change: Option<&Change>) -> Members {
     let known = (0..scenario.nodes).filter(|peer| !scenario.unknown.contains(&(node, *peer)));
     let mut members = all_live(known);
+    let disposable = Member { rank: Rank::Disposable, ..LIVE };
+    members.0.extend(scenario.disposable.iter().map(|peer| (id(*peer), disposable)));
     if !matches!(change, Some(Change::Leave(_) | Change::Promote(_))) {
         let gone = Member { health: Health::Gone, ..LIVE };
         members.0.extend(scenario.departing.iter().map(|peer| (id(*peer), gone)));
@@ -139,7 +157,7 @@ fn worst_view(scenario: &Scenario, node: usize, change: Option<&Change>) -> Memb
         | None => Vec::new(),
     };
     for peer in failed.into_iter().filter(|peer| *peer != id(node)) {
-        members.0.insert(peer, Member { health: Health::Failed(DEMOTION_DELAY), ..LIVE });
+        members.0.entry(peer).or_insert(LIVE).health = Health::Failed(DEMOTION_DELAY);
     }
     members
 }

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use weft_api::NodeId;
 use weft_collections::SortedMap;
-use weft_networkdb::quorum::VOTERS_MIN;
 
 use super::messages::Message;
 use crate::Node;
@@ -16,6 +15,8 @@ use crate::Node;
 const RENEWAL_DIVISOR: u32 = 5;
 /// The time that a new voter has for its first reply.
 const GRACE: Duration = Duration::from_secs(2);
+/// A running node is called every second. After a longer gap than this, it has been suspended.
+const GAP_MAX: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Default)]
 pub(super) struct Lease {
@@ -23,15 +24,29 @@ pub(super) struct Lease {
     valid_until: SortedMap<NodeId, Instant>,
     pub(super) is_expired: bool,
     has_started: bool,
+    wall_clock: Option<Duration>,
+}
+
+/// Ends the lease if the host or the agent was suspended. Call this before each batch of inputs,
+/// with the Unix time.
+///
+/// The monotonic clock stops during a suspension, and replies from before it may still be queued.
+/// Setting the wall clock forward ends the lease too, until the voters reply again.
+pub fn note_wall_clock(node: &mut Node, wall_clock: Duration, now: Instant) {
+    let lease = &mut node.voting.lease;
+    let last = lease.wall_clock.replace(wall_clock).unwrap_or(wall_clock);
+    if wall_clock.saturating_sub(last) > GAP_MAX && !node.voting.is_stopped {
+        lease.valid_until.clear();
+        lease.has_started = false;
+        node.check_lease(now);
+        node.voting.wake(now);
+    }
 }
 
 impl Node {
-    /// Returns how long a reply counts, or `None` if this node cannot be removed automatically.
+    /// Returns how long a reply counts, or `None` if this node is permanent.
     fn lease_duration(&self) -> Option<Duration> {
-        let voting = &self.voting;
-        let has_veto = voting.is_voter(self.id) && voting.voters().count() < VOTERS_MIN;
-        let limit = voting.declaration.forget_after().filter(|_| voting.is_enabled() && !has_veto);
-        limit.map(|limit| limit / 2)
+        self.voting.declaration.forget_after().map(|limit| limit / 2)
     }
 
     pub(super) fn renew_lease(&mut self, now: Instant) {
@@ -65,14 +80,10 @@ impl Node {
 
     fn check_lease(&mut self, now: Instant) {
         let replies = &self.voting.lease.valid_until;
-        // A voter that was rolled back to an older release answers no ping, and removes no node.
-        let is_older = |voter| {
-            !self.can_vote(voter) && self.db.standing(voter).is_some_and(|state| state.is_live())
-        };
-        let counts = |voter| {
-            voter == self.id || is_older(voter) || replies.get(&voter).is_some_and(|end| now < *end)
-        };
-        let is_expired = self.lease_duration().is_some() && !self.voting.is_majority(counts);
+        let is_in_reach = |voter| replies.get(&voter).is_some_and(|end| now < *end);
+        let history = self.voting.quorum.history();
+        let is_expired = self.lease_duration().is_some()
+            && self.quorum_members(now).may_expire(history, self.id, is_in_reach);
         self.voting.lease.is_expired = is_expired;
         self.ipam.set_paused(is_expired, now);
     }

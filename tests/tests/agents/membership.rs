@@ -11,3 +11,4 @@ mod quorum;
 mod replacement;
 mod startup;
 mod turnover;
+mod voters;

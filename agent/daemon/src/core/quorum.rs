@@ -98,8 +98,12 @@ pub(crate) fn configure(core: &mut Core, declared: Declared, journal: Journal, n
 
 pub(super) fn declare(core: &mut Core, now: Instant) {
     let (Some(node), Some(declared)) = (&mut core.node, core.declared) else { return };
-    let swarm = node.declaration_of(node.id()).swarm.filter(|_| declared.has_engine);
-    node.declare(Declaration { forget_after_seconds: declared.forget_after_seconds, swarm }, now);
+    let stored =
+        if declared.has_engine { node.declaration_of(node.id()) } else { Declaration::default() };
+    node.declare(
+        Declaration { forget_after_seconds: declared.forget_after_seconds, ..stored },
+        now,
+    );
 }
 
 /// Publishes the declaration of a new member, which may die before it has synchronised with all

@@ -109,8 +109,9 @@ fn declare(
     let is_standalone = has_left && node.endpoints().all().next().is_some();
     let swarm = identity.as_ref().filter(|_| !is_standalone).map(ToString::to_string);
     let declared = node.declaration_of(node.id());
-    if declared.swarm != swarm {
-        node.declare(Declaration { swarm, ..declared }, now);
+    let is_manager = membership.is_manager;
+    if declared.swarm != swarm || declared.is_manager != is_manager {
+        node.declare(Declaration { swarm, is_manager, ..declared }, now);
     }
     identity
 }

@@ -97,6 +97,8 @@ impl World {
     fn matches_model(&self, host: usize, node: &Node) -> Check {
         self.check_records(node)?;
         self.is_at_rest(host)?;
+        let is_manager = self.swarm.as_ref().is_some_and(|swarm| host < swarm.managers);
+        same("the manager flag", &node.declaration_of(node.id()).is_manager, &is_manager)?;
         self.check_networks(host, node)?;
         let own = self.engines[host].attachments().map(|it| it.network.target);
         for network in own.chain(node.db().own_attachments()).collect::<BTreeSet<_>>() {

@@ -10,17 +10,19 @@ const MILLION: i128 = 1_000_000;
 pub(super) struct Clock {
     /// The drift in parts per million. Positive is fast.
     pub(super) ppm: i32,
+    /// How long the clock stood still while its host was suspended.
+    pub(super) suspended: Duration,
 }
 
 impl Clock {
     /// The clock's reading at the true time `now`.
     pub(super) fn shows(self, start: Instant, now: Instant) -> Instant {
-        start + scale(now - start, MILLION + i128::from(self.ppm), MILLION)
+        start + scale(now - start, MILLION + i128::from(self.ppm), MILLION) - self.suspended
     }
 
     /// The true time at which the clock reads `shown`, rounded up.
     pub(super) fn when(self, start: Instant, shown: Instant) -> Instant {
-        let since = shown.saturating_duration_since(start);
+        let since = (shown + self.suspended).saturating_duration_since(start);
         let after = scale(since, MILLION, MILLION + i128::from(self.ppm));
         let late = if self.ppm == 0 { Duration::ZERO } else { Duration::from_nanos(2) };
         start + after + late
@@ -46,7 +48,7 @@ mod tests {
     fn host_is_never_woken_before_its_local_deadline() {
         let start = Instant::now();
         for ppm in [-50_000, -37, 0, 1, 999, 50_000] {
-            let clock = Clock { ppm };
+            let clock = Clock { ppm, ..Clock::default() };
             for nanos in [0u64, 1, 17, 999_999_937, 123_456_789_012_345] {
                 let due = start + Duration::from_nanos(nanos);
                 let woken = clock.when(start, due);

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use rand::RngExt;
 
-use super::clock::Clock;
 use super::{Event, Nodes};
 
 /// How long a flapping host stays disconnected or connected.
@@ -84,6 +83,12 @@ impl Nodes {
         self.hosts[host].stalled = Some(self.now + span);
     }
 
+    /// Suspends a host, which also stops its monotonic clock.
+    pub fn suspend(&mut self, host: usize, span: Duration) {
+        self.stall(host, span);
+        self.hosts[host].clock.suspended += span;
+    }
+
     /// Returns whether a host is stalled.
     pub fn is_stalled(&self, host: usize) -> bool {
         self.hosts[host].stalled.is_some_and(|until| until > self.now)
@@ -101,7 +106,7 @@ impl Nodes {
         let most = i32::try_from(ppm).unwrap_or(i32::MAX);
         for host in 0..self.hosts.len() {
             let ppm = self.rng.random_range(-most..=most);
-            self.hosts[host].clock = Clock { ppm };
+            self.hosts[host].clock.ppm = ppm;
         }
     }
 

@@ -11,6 +11,9 @@ pub enum Invariant {
     OneReachableHolder,
     /// Without `--force`, no two groups remove each other, and a removal has one author.
     NoMutualRemoval,
+    /// If all disposable nodes fail at once, three permanent nodes remove them without an operator,
+    /// and a new disposable node can allocate.
+    GroupFailureHeals,
     /// A released address is not reused during the reuse delay, unless the node has no other free
     /// address.
     AddressesRest,
@@ -67,10 +70,11 @@ pub enum Invariant {
 
 impl Invariant {
     /// All invariants.
-    pub const ALL: [Self; 26] = [
+    pub const ALL: [Self; 27] = [
         Self::OneEndpointAnAddress,
         Self::OneReachableHolder,
         Self::NoMutualRemoval,
+        Self::GroupFailureHeals,
         Self::AddressesRest,
         Self::NamedIsGiven,
         Self::EndpointsSettle,

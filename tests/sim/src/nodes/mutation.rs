@@ -76,6 +76,8 @@ pub enum Mutation {
     DamagesRecord,
     /// A removal needs a majority of the local member list, instead of the voters.
     SkipsQuorum,
+    /// A node does not announce its release, so disposable nodes keep their votes.
+    HidesUpgrade,
     /// The driver also receives the entries of containers whose nodes have lost their addresses.
     ForwardsToDuplicates,
     /// The limit on records is so high that the cluster never archives its removal markers.
@@ -86,7 +88,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// All deliberate bugs, at least one for each invariant.
-    pub const ALL: [Self; 32] = [
+    pub const ALL: [Self; 33] = [
         Self::HandsOutTwice,
         Self::SkipsRest,
         Self::RefusesNamed,
@@ -116,6 +118,7 @@ impl Mutation {
         Self::AcknowledgesRefused,
         Self::DamagesRecord,
         Self::SkipsQuorum,
+        Self::HidesUpgrade,
         Self::ForwardsToDuplicates,
         Self::NeverArchives,
         Self::LosesArchive,
@@ -126,6 +129,7 @@ impl Mutation {
         match self {
             Self::HandsOutTwice | Self::KeepsRecord => Invariant::OneEndpointAnAddress,
             Self::SkipsQuorum => Invariant::NoMutualRemoval,
+            Self::HidesUpgrade => Invariant::GroupFailureHeals,
             Self::ForwardsToDuplicates => Invariant::OneReachableHolder,
             Self::SkipsRest => Invariant::AddressesRest,
             Self::RefusesNamed => Invariant::NamedIsGiven,

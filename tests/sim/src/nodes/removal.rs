@@ -6,6 +6,7 @@ use weft_api::{NodeId, Space, Write};
 use weft_collections::SortedMap;
 use weft_ipam::read_ranges;
 use weft_networkdb::{Change, FactKind, Reach};
+use weft_node::voting::Declaration;
 use weft_planner::op::FdbEntry;
 use weft_planner::{PEER_TABLE, names};
 
@@ -27,6 +28,14 @@ impl Nodes {
     pub fn report_swarm_removals(&mut self, host: usize, nodes: BTreeSet<NodeId>) {
         let now = self.local(host);
         self.process_mut(host).node.set_swarm_removals(nodes, now);
+        self.drain(host);
+    }
+
+    /// Promotes or demotes a host in its Swarm, until its agent restarts.
+    pub fn set_swarm_manager(&mut self, host: usize, is_manager: bool) {
+        let now = self.local(host);
+        let node = &mut self.process_mut(host).node;
+        node.declare(Declaration { is_manager, ..node.declaration_of(node.id()) }, now);
         self.drain(host);
     }
 

@@ -1,6 +1,7 @@
 //! Random schedules of actions and faults, generated from one seed.
 
 mod eviction;
+mod group_failure;
 mod knobs;
 mod lifetime;
 mod replacement;
@@ -123,6 +124,9 @@ fn live(nodes: &mut Nodes, rng: &mut ChaCha8Rng, knobs: &Knobs) -> Duration {
     }
     if knobs.power_cuts != Faults::Never {
         nodes.restart_in_random_order();
+    }
+    if knobs.group_failures != Faults::Never {
+        group_failure::run(nodes, rng, knobs);
     }
     quiet_after
 }

@@ -93,6 +93,9 @@ impl Nodes {
 
     fn handle(&mut self, event: Event) {
         let (at, local) = (self.now, self.local(event.host()));
+        if let Some(process) = self.hosts[event.host()].process.as_mut() {
+            weft_node::voting::note_wall_clock(&mut process.node, at - self.start, local);
+        }
         match event {
             Event::Datagram { to, from, bytes } => {
                 if self.planted.is(Mutation::Floods) {

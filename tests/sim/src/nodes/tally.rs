@@ -30,6 +30,8 @@ macro_rules! tally {
 tally! {
     /// Hosts that were destroyed and replaced.
     replacements,
+    /// Failures of all disposable nodes at once.
+    group_failures,
     /// Nodes that the voters removed.
     removals,
     /// Addresses that two members had at once, on different sides of a partition.

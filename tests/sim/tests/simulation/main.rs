@@ -13,4 +13,5 @@ mod simulator;
 mod swarm;
 mod tables;
 mod targets;
+mod voters;
 mod whole_cluster;

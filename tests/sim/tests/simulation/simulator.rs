@@ -66,6 +66,7 @@ fn each_knob_shows_effect_and_none_without_it() {
         (&[("old_disks", "always")], "disks_rolled_back", |t| t.disks_rolled_back),
         (&[("cloned_disks", "always"), ("leaves", "always")], "disks_cloned", |t| t.disks_cloned),
         (&[("power_cuts", "always")], "full_restarts", |t| t.full_restarts),
+        (&[("group_failures", "always")], "group_failures", |t| t.group_failures),
         (&[("joins_in_splits", "always"), ("splits", "always")], "joins_in_splits", |t| {
             t.joins_in_splits
         }),
@@ -99,6 +100,9 @@ fn reports(mutation: Mutation) -> impl Iterator<Item = (u64, Invariant, String)>
         }
         Mutation::KeepsRecordsFromOutside => with(&[("evictions", "always")]),
         Mutation::NeverArchives | Mutation::LosesArchive => with(&[("networks", "400")]),
+        Mutation::HidesUpgrade => {
+            with(&[("group_failures", "always"), ("hosts", "12"), ("actions", "5")])
+        }
         Mutation::ForgetsBookings => with(&[("odd_engines", "always")]),
         Mutation::LeavesWithoutHandOver => with(&[("leaves", "always")]),
         Mutation::DamagesRecord | Mutation::LosesCatalog | Mutation::SkipsStoredEntries => {

@@ -102,6 +102,9 @@ mod tier_ci {
         let mut fleet = Fleet::create(DISPOSABLE, "10.200.0.0/24").await;
         let absent = fleet.launch(&[]).await;
         fleet.testbed.hosts[absent.host].kill();
+        // The permanent node may have taken a vote, which must pass on before another voter fails.
+        sees_failed(fleet.oldest(), absent.id).await;
+        fleet.testbed.has_voters(3).await;
         let is_removed =
             async |host: &Host, id| host.reports_removal(id, "forget_after_seconds").await;
         for step in 0..3 * replacement_rounds() {

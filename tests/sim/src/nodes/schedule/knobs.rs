@@ -106,6 +106,8 @@ knobs! {
     cloned_disks: 0.15,
     /// Whether all agents restart at once.
     power_cuts: 0.3,
+    /// Whether the run ends with some nodes becoming disposable, and all of those failing at once.
+    group_failures: 0.25,
     /// Whether nodes join during a partition.
     joins_in_splits: 0.7,
     /// Whether several hosts operate on the same name or network at once.

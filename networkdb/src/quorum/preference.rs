@@ -1,0 +1,88 @@
+//! Gives the votes to the nodes that are likely to last (ADR 76).
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use weft_api::NodeId;
+use weft_collections::SharedSort;
+
+use super::{Change, History, Members, VOTERS_MAX, VOTERS_MIN};
+
+/// How long a node is likely to last. Nodes of a higher rank vote first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Rank {
+    /// The node has `forget_after_seconds`, or its declaration has not arrived.
+    Disposable,
+    /// A Swarm manager with `forget_after_seconds`.
+    DisposableManager,
+    /// The node has no `forget_after_seconds`.
+    Permanent,
+    /// A Swarm manager without `forget_after_seconds`.
+    PermanentManager,
+}
+
+impl Members {
+    /// Lists the live nodes that may receive a vote, best first. Failed voters count towards the
+    /// lowest rank, so that their votes do not pass to nodes that can disappear together.
+    pub(super) fn spares(&self, history: &History, voters: &BTreeSet<NodeId>) -> Vec<NodeId> {
+        let lowest = self.lowest_rank(|node| self.can_vote(node) || voters.contains(&node));
+        let mut spares: Vec<NodeId> = self.current().filter(|node| self.can_vote(*node)).collect();
+        spares.retain(|node| {
+            self.rank(*node) >= lowest && !voters.contains(node) && !history.is_removed(*node)
+        });
+        spares.shared_sort_by_key(|node| self.order(*node));
+        spares
+    }
+
+    /// Lists the changes that would improve the voters, if [`Self::supports`] allows them.
+    pub(super) fn improvements(
+        &self,
+        voters: &BTreeSet<NodeId>,
+        spare: Option<NodeId>,
+    ) -> impl Iterator<Item = Change> {
+        let last = voters.iter().copied().max_by_key(|node| self.order(*node));
+        // Within a rank, a vote moves only in a cluster that has more nodes than votes.
+        let is_due = |(old, new): &(NodeId, NodeId)| {
+            voters.len() == VOTERS_MAX || self.rank(*new) > self.rank(*old)
+        };
+        let exchange =
+            last.zip(spare).filter(is_due).map(|(old, new)| Change::Replace { old, new });
+        // While a voter is absent, the live ones may all be needed for a majority.
+        let demoted = last.filter(|_| voters.iter().all(|node| self.can_vote(*node)));
+        exchange.into_iter().chain(demoted.map(Change::Demote))
+    }
+
+    /// Returns whether a voter should pass its vote to `new`, even if the voter is live.
+    pub(super) fn prefers(&self, new: NodeId, voter: NodeId) -> bool {
+        self.are_all_upgraded() && self.order(new) < self.order(voter)
+    }
+
+    /// Returns whether enough live nodes have a higher rank, so that a node should have no vote.
+    pub(super) fn is_outranked(&self, node: NodeId) -> bool {
+        self.are_all_upgraded() && self.rank(node) < self.lowest_rank(|one| self.can_vote(one))
+    }
+
+    /// Returns the highest rank that [`VOTERS_MIN`] of the counted members reach.
+    fn lowest_rank(&self, counts: impl Fn(NodeId) -> bool) -> Rank {
+        let has_enough = |rank: &Rank| {
+            let nodes = self.current().filter(|node| self.rank(*node) >= *rank && counts(*node));
+            nodes.take(VOTERS_MIN).count() == VOTERS_MIN
+        };
+        let ranks = [Rank::PermanentManager, Rank::Permanent, Rank::DisposableManager];
+        ranks.into_iter().find(has_enough).unwrap_or(Rank::Disposable)
+    }
+
+    /// Ids are random, so the voters of one rank do not depend on the order of the joins.
+    fn order(&self, node: NodeId) -> (Reverse<Rank>, NodeId) {
+        (Reverse(self.rank(node)), node)
+    }
+
+    fn rank(&self, node: NodeId) -> Rank {
+        self.0.get(&node).map_or(Rank::Disposable, |member| member.rank)
+    }
+
+    /// An older voter would object to taking a live node's vote, or would give it back.
+    fn are_all_upgraded(&self) -> bool {
+        self.current().all(|node| self.0[&node].has_ranks)
+    }
+}
