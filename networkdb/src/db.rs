@@ -6,6 +6,7 @@ mod counting;
 mod datagrams;
 mod fence;
 mod forget;
+mod history;
 mod keys;
 mod leave;
 mod lockout;
@@ -24,6 +25,7 @@ use rand_chacha::ChaCha8Rng;
 use weft_api::{NetworkId, NodeId, Space, Write};
 use weft_collections::SortedMap;
 
+pub use history::History;
 pub use keys::{KeyRole, KeyStatus, RetireError};
 pub use lockout::{is_own_record, readmission_key};
 
@@ -58,6 +60,7 @@ pub struct NetworkDb {
     admission: Admission,
     fence: Fence,
     lockout: Lockout,
+    history: History,
     sources: SourceAddresses,
     /// See [`NetworkDb::learn_source_addresses`].
     learns_sources: bool,
@@ -193,6 +196,7 @@ impl NetworkDb {
             admission: Admission::default(),
             fence: Fence::restore(&restored)?,
             lockout: Lockout::default(),
+            history: History::restore(config.node, config.boot, &restored)?,
             sources: SourceAddresses::restore(&restored)?,
             learns_sources: false,
             asked_to_join: false,
@@ -339,6 +343,10 @@ impl NetworkDb {
     pub fn poll_output(&mut self) -> Option<Output> {
         loop {
             if let Some(write) = self.writes.pop_front() {
+                self.history.count_write();
+                return Some(Output::Persist(write));
+            }
+            if let Some(write) = self.history.poll_write(self.membership.roster()) {
                 return Some(Output::Persist(write));
             }
             if let Some(output) = self.outputs.pop_front() {
@@ -360,6 +368,12 @@ impl NetworkDb {
     /// [`NetworkDb::standing`] still returns its state.
     pub fn member(&self, node: NodeId) -> Option<&Member> {
         self.membership.roster().get(node)
+    }
+
+    /// Returns the detection of restored disks.
+    #[doc(hidden)]
+    pub fn history(&mut self) -> &mut History {
+        &mut self.history
     }
 
     /// Learns and stores the addresses from which peers send, for [`Self::source_addresses`].
@@ -435,6 +449,7 @@ impl NetworkDb {
     /// and its peers detect that it has stopped.
     pub fn shutdown(&mut self, now: Instant) {
         self.sync.flush(now);
+        self.history.save();
         self.settle(now);
         let streams: Vec<_> = self.streams.ids().collect();
         for stream in streams {

@@ -78,6 +78,8 @@ pub use claims::{ClaimBody, ClaimError, ClaimId, Origin, Outcome, Reach};
 #[cfg(not(weft_program_only))]
 pub use compat::Times;
 pub use config::{Config, Limits, Timing};
+#[doc(hidden)]
+pub use db::History;
 pub use db::{KeyRole, KeyStatus, NetworkDb, RetireError};
 #[doc(hidden)]
 pub use db::{is_own_record, readmission_key};

@@ -5,6 +5,7 @@
 //! snapshot that it has applied, and asks a newer one for the differences.
 
 mod duplicates;
+mod replaced;
 mod storage;
 mod tracker;
 

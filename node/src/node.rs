@@ -119,6 +119,7 @@ impl Node {
             .iter()
             .any(|(space, key, _)| *space == Space::Node && key == readmission::UNCHECKED);
         let mut db = NetworkDb::new(joins::db_config(config), restored, now)?;
+        db.history().enable();
         let voting = Voting::new(id, quorum, &mut db, now);
         let facts: Vec<_> = joins::IPAM_KINDS
             .into_iter()
@@ -393,6 +394,16 @@ impl Node {
             output,
             Db::Defined(_) | Db::Deleted(_) | Db::Fact { kind: FactKind::ACCESS, .. }
         );
+        if let Db::Member(
+            MemberEvent::Up(Member { id, .. })
+            | MemberEvent::Renamed(Member { id, .. })
+            | MemberEvent::Failed(id)
+            | MemberEvent::Left(id)
+            | MemberEvent::Forgotten(id),
+        ) = output
+        {
+            self.tracker.update_replaced(&self.db, *id);
+        }
         if let Db::Table(event) = output {
             self.is_locality_outdated |= &*event.table == crate::access::declarations::TABLE;
             self.tracker.handle_table_event(&self.db, event, now);

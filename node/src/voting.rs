@@ -291,6 +291,7 @@ impl Node {
             match output {
                 quorum::Output::StoreVote(vote) => {
                     self.persist(storage::put_vote(&vote));
+                    self.db.history().count_write();
                     self.voting.wake(now + IDLE_INTERVAL);
                 }
                 quorum::Output::Decided { decision, obsolete } => {

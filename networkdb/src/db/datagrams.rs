@@ -11,7 +11,7 @@ use crate::db::{NetworkDb, parts};
 use crate::membership::dialer::Target;
 use crate::membership::identity::Standing;
 use crate::membership::join::JoinMessage;
-use crate::output::{Bound, Output};
+use crate::output::{Bound, Output, RolledBackBy};
 use crate::sync::Carrier;
 use crate::wire::Message;
 use crate::wire::codec;
@@ -185,6 +185,17 @@ impl NetworkDb {
                 claims.handle_message(from, message, &view, now);
             }
             Message::Keys(message) => self.on_keys_message(Some(from), message, now),
+            Message::App { channel, bytes } if self.history.uses(channel) => {
+                let roster = self.membership.roster();
+                let (Some(peer), Ok(report)) = (roster.get(from), codec::decode(&bytes)) else {
+                    return self.counters.undecodable += 1;
+                };
+                if !self.history.merge(peer, report, roster) {
+                    self.told_by = Some(peer.addr);
+                    self.roll_back(RolledBackBy::Record);
+                }
+                self.history.save_if_due(now);
+            }
             Message::App { channel, bytes } => {
                 self.outputs.push_back(Output::App { from, channel, bytes });
             }
@@ -277,7 +288,11 @@ impl NetworkDb {
         let Some((node, plaintexts)) = self.outbox.take(room) else { return false };
         let Some(member) = self.membership.roster().get(node) else { return true };
         let (to, receiver) = (member.addr, End { node, boot: member.boot });
-        for plaintext in plaintexts {
+        let report = self.history.report(member, self.membership.roster(), &mut self.rng);
+        for mut plaintext in plaintexts {
+            if report.len() + plaintext.len() <= room {
+                plaintext = [report.as_slice(), &plaintext].concat();
+            }
             self.seal((to, receiver), self.config.boot, &plaintext);
         }
         true

@@ -2,7 +2,8 @@
 //!
 //! That happens if a node was removed behind a partition (ADR 54). The container whose node owns
 //! the address wins. The others get no forwarding entry, name or policy identity on this host, so
-//! it does not matter how long their nodes take to detach them.
+//! it does not matter how long their nodes take to detach them. The containers of replaced nodes
+//! are excluded in the same way.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -59,7 +60,10 @@ impl Node {
     }
 
     fn find_losers(&self, network: NetworkId, among: &BTreeSet<IpAddr>) -> BTreeSet<EndpointId> {
-        let mut losers = BTreeSet::new();
+        let known = self.catalog().network(network);
+        let (replaced, others): (Vec<_>, Vec<_>) =
+            known.containers().partition(|(_, one)| self.tracker.replaced.contains(one.node));
+        let mut losers: BTreeSet<EndpointId> = replaced.into_iter().map(|(id, _)| id).collect();
         // A Swarm's leader assigns its addresses to tasks on any node, and may fail before the
         // record of such an allocation has reached this node.
         let has_owners = self.db.definition(network).is_some_and(|one| {
@@ -69,7 +73,7 @@ impl Node {
             return losers;
         }
         let mut holders: SortedMap<IpAddr, Vec<(EndpointId, NodeId)>> = SortedMap::new();
-        for (id, container) in self.catalog().network(network).containers() {
+        for (id, container) in others {
             for address in container.addresses.iter().filter(|one| among.contains(one)) {
                 holders.entry(*address).or_default().push((id, container.node));
             }

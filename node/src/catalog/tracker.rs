@@ -9,6 +9,7 @@ use weft_networkdb::{Cause, Change, Entry, NetworkDb, TableEvent};
 use weft_planner::{PEER_TABLE, PeerRecord};
 
 use super::duplicates::Duplicates;
+use super::replaced::ReplacedNodes;
 use super::{Catalog, Container};
 use crate::hostnames::Value;
 use crate::services::Service;
@@ -26,6 +27,7 @@ const RETURN_DELAY: Duration = Duration::from_secs(3);
 pub(crate) struct Tracker {
     pub(crate) catalog: Catalog,
     pub(super) duplicates: Duplicates,
+    pub(super) replaced: ReplacedNodes,
     /// The peers whose records come from the stored catalog, each with the sequence number up to
     /// which its log must arrive to replace them.
     restored: SortedMap<(NetworkId, NodeId), u64>,
@@ -170,6 +172,16 @@ impl Tracker {
 
     fn is_reachable(&self, db: &NetworkDb, container: &Container) -> bool {
         !self.unreachable.contains_key(&container.node) && !container.is_of_earlier_boot(db)
+    }
+
+    /// Excludes the containers of nodes that have been replaced, or includes them again.
+    pub(crate) fn update_replaced(&mut self, db: &NetworkDb, node: NodeId) {
+        if self.replaced.update(db, node) {
+            for network in db.own_attachments() {
+                self.reinstate(db, network);
+                self.duplicates.check_later(network, &[]);
+            }
+        }
     }
 
     /// Handles a member that has started, returned or been removed.

@@ -1,7 +1,9 @@
 //! Disks that are lost, rolled back or cloned.
 
-use super::Nodes;
+use weft_api::{Space, Write};
+
 use super::host::Identity;
+use super::{Mutation, Nodes};
 use crate::cluster::Disk;
 
 /// A copy of a disk's contents.
@@ -32,7 +34,17 @@ impl Nodes {
         self.note_on(host, "starts from an older disk");
         self.ledger.tally.disks_rolled_back += 1;
         self.distrust(host);
-        self.start_from(host, before);
+        // Behind a partition, the node can transfer address ranges a second time.
+        self.ledger.allowance.forced |= self.is_split();
+        let mut disk = before.disk.clone();
+        if self.planted.is(Mutation::KeepsHistory) {
+            let records = self.hosts[host].disk.of(Space::Node);
+            for (key, value) in records.filter(|(key, _)| key.starts_with(b"history/own/")) {
+                let (key, value) = (key.to_vec(), Some(value.to_vec()));
+                disk.apply(Write { space: Space::Node, key, value });
+            }
+        }
+        self.start_from(host, &Snapshot { disk, identity: before.identity });
     }
 
     /// Starts a non-member host from a copy of another host's disk.
@@ -50,6 +62,7 @@ impl Nodes {
         there.disk = snapshot.disk.clone();
         there.identity = snapshot.identity;
         there.is_stale = true;
+        self.ledger.copied.extend(there.id());
         self.restart(host);
     }
 

@@ -51,6 +51,8 @@ pub(super) struct Ledger {
     pub(super) allowance: Allowance,
     /// Nodes that any member has removed with `weft forget`. The checks ignore these nodes' disks.
     pub(super) forgotten: BTreeSet<NodeId>,
+    /// Nodes whose disks were restored or cloned. No other node may report a rollback.
+    pub(super) copied: BTreeSet<NodeId>,
     /// The author of each removal that the voters have decided.
     pub(super) removed_by: SortedMap<NodeId, NodeId>,
     /// The changes that needed the peers' agreement (claims) and have succeeded. Each is identified

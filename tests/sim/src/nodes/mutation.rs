@@ -84,11 +84,13 @@ pub enum Mutation {
     NeverArchives,
     /// The disk loses the archive's pages, but still drops the markers.
     LosesArchive,
+    /// A restored disk keeps its latest write counts, so that they do not reveal the restore.
+    KeepsHistory,
 }
 
 impl Mutation {
     /// All deliberate bugs, at least one for each invariant.
-    pub const ALL: [Self; 33] = [
+    pub const ALL: [Self; 34] = [
         Self::HandsOutTwice,
         Self::SkipsRest,
         Self::RefusesNamed,
@@ -122,6 +124,7 @@ impl Mutation {
         Self::ForwardsToDuplicates,
         Self::NeverArchives,
         Self::LosesArchive,
+        Self::KeepsHistory,
     ];
 
     /// Returns the invariant whose check must detect this bug.
@@ -149,7 +152,7 @@ impl Mutation {
             Self::LosesAcceptance => Invariant::ClaimsKnown,
             Self::MixesNetworks => Invariant::NetworksApart,
             Self::SendsPlain => Invariant::EncryptedStaysSo,
-            Self::ForgetsEntry => Invariant::EntriesWhole,
+            Self::ForgetsEntry | Self::KeepsHistory => Invariant::EntriesWhole,
             Self::ForgetsFdbDelete => Invariant::KernelAsPlanned,
             Self::ForgetsGone => Invariant::ResolverKnows,
             Self::LosesCatalog | Self::SkipsStoredEntries => Invariant::RestartsLoseNothing,

@@ -5,6 +5,7 @@ mod group_failure;
 mod knobs;
 mod lifetime;
 mod replacement;
+mod restore;
 mod turn;
 
 use std::any::Any;

@@ -361,11 +361,11 @@ impl Nodes {
                 self.end_membership(host);
             }
             Effect::Ready => {
-                // Contact with a peer would have revealed a rolled-back disk. But a node whose disk
-                // lists no peers becomes ready without such contact, so its disk may still be
+                // Contact with all peers would have revealed a rolled-back disk. But a node whose
+                // disk lists no peers becomes ready without such contact, so its disk may still be
                 // outdated.
                 let knows_others = self.node(host).db().members().count() > 1;
-                self.hosts[host].is_stale &= !knows_others;
+                self.hosts[host].is_stale &= !knows_others || self.failed_in(host) > 0;
                 self.publish_routes(host);
                 self.publish_tunnel_end(host);
                 let generation = self.hosts[host].generation;
@@ -425,7 +425,8 @@ impl Nodes {
             }
             RolledBackBy::Boot(_) | RolledBackBy::Record => {
                 self.note_on(host, format!("learns that it was rolled back: {by:?}"));
-                self.hold(ensure(self.ledger.allowance.disks_lost, Invariant::NoFault, || {
+                let was_copied = self.ledger.copied.contains(&self.node(host).id());
+                self.hold(ensure(was_copied, Invariant::NoFault, || {
                     format!("host {host} reports a rollback that did not happen: {by:?}")
                 }));
                 self.ledger.tally.rolled_back += 1;

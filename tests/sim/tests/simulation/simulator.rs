@@ -103,6 +103,7 @@ fn reports(mutation: Mutation) -> impl Iterator<Item = (u64, Invariant, String)>
         Mutation::HidesUpgrade => {
             with(&[("group_failures", "always"), ("hosts", "12"), ("actions", "5")])
         }
+        Mutation::KeepsHistory => with(&[("old_disks", "always"), ("hosts", "3..5"), LONG]),
         Mutation::ForgetsBookings => with(&[("odd_engines", "always")]),
         Mutation::LeavesWithoutHandOver => with(&[("leaves", "always")]),
         Mutation::DamagesRecord | Mutation::LosesCatalog | Mutation::SkipsStoredEntries => {

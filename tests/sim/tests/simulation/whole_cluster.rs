@@ -397,8 +397,7 @@ fn rolled_back_node_detects_it_and_allocates_nothing() {
     let (mut nodes, network) = with_endpoints(21, 4);
     let before = nodes.snapshot(3);
     let old = nodes.node(3).id();
-    // Attach an endpoint, so that the peers know of a record that the snapshot lacks. Peers can
-    // detect a rollback only if the node wrote a record or restarted after the snapshot.
+    // Attach an endpoint, so that the peers know of a record that the snapshot lacks.
     nodes.attach(3, network);
     nodes.run(seconds(5));
     nodes.roll_back(3, &before);

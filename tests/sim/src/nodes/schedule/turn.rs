@@ -60,7 +60,7 @@ impl Scheduler<'_> {
         members.choose(self.rng).copied()
     }
 
-    fn network(&mut self, host: usize) -> Option<NetworkId> {
+    pub(super) fn network(&mut self, host: usize) -> Option<NetworkId> {
         let db = self.nodes.node(host).db();
         let networks: Vec<NetworkId> = db.definitions().map(|network| network.id).collect();
         networks.choose(self.rng).copied()
@@ -282,19 +282,13 @@ impl Scheduler<'_> {
         }
     }
 
-    /// Rolls back or clones a disk, if all members are up. A node is only guaranteed to detect its
-    /// outdated disk if it can reach a peer that knows the newer state.
+    /// Rolls back or clones a disk, if all members are up. No other action follows until the node
+    /// can have detected that, because a network that it creates meanwhile may reuse a VNI.
     fn roll_back_or_clone_disk(&mut self) {
         let Some(host) = self.member() else { return };
         let (olds, clones) = (self.has(self.knobs.old_disks), self.has(self.knobs.cloned_disks));
         let roll_back = olds && (!clones || self.rng.random_bool(0.5));
         if !self.all_members_are_up() || !(roll_back || clones) {
-            return;
-        }
-        self.nodes.heal();
-        self.nodes.steady();
-        self.nodes.run(DETECTION_TIME);
-        if !self.all_members_are_up() {
             return;
         }
         if roll_back {
@@ -304,14 +298,21 @@ impl Scheduler<'_> {
             };
             self.snapshots.retain(is_theirs);
             self.snapshots.shuffle(self.rng);
-            if let Some((host, _, snapshot)) = self.snapshots.pop() {
-                self.nodes.roll_back(host, &snapshot);
+            let Some((host, _, snapshot)) = self.snapshots.pop() else { return };
+            self.restore(host, &snapshot);
+        } else {
+            // A clone is told from its original only if the original is reachable (ADR 34).
+            self.nodes.heal();
+            self.nodes.steady();
+            self.nodes.run(DETECTION_TIME);
+            if let Some(to) = self.outside().choose(self.rng).copied()
+                && self.all_members_are_up()
+                && self.nodes.runs(host)
+            {
+                self.nodes.clone_disk(host, to);
             }
-        } else if let Some(to) = self.outside().choose(self.rng).copied()
-            && self.nodes.runs(host)
-        {
-            self.nodes.clone_disk(host, to);
         }
+        self.nodes.steady();
         self.nodes.run(DETECTION_TIME);
     }
 
