@@ -9,6 +9,7 @@ mod panics;
 mod partitions;
 mod quorum;
 mod replacement;
+mod restores;
 mod startup;
 mod turnover;
 mod voters;
