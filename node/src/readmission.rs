@@ -39,7 +39,8 @@ pub fn start(
 ) -> Result<Node, RestoreError> {
     let (mut own, foreign): (Vec<_>, Vec<_>) =
         stored.into_iter().partition(|(space, key, _)| is_own(config.node, *space, key));
-    own.retain(|(space, ..)| matches!(space, Space::Logs | Space::Claims));
+    // Without its write counts in `Space::Node`, the node would consider itself restored.
+    own.retain(|(space, ..)| matches!(space, Space::Logs | Space::Claims | Space::Node));
     let removals = foreign.into_iter().map(|(space, key, _)| Write { space, key, value: None });
     let writes = removals.chain([mark_unchecked(true)]).collect();
     let mut node = Node::new(config, own, now)?;

@@ -21,7 +21,7 @@ use crate::wire::{Message, codec};
 const CHANNEL: u8 = 4;
 /// Key prefixes in [`Space::Node`]. Earlier releases ignore unknown keys in that space.
 const OWN_PREFIX: &[u8] = b"history/own/";
-const PEER_PREFIX: &[u8] = b"history/peer/";
+pub(super) const PEER_PREFIX: &[u8] = b"history/peer/";
 /// Maximum number of stored boots of this node. Boots that met no peer are not stored.
 const OWN_BOOTS_MAX: usize = 1024;
 /// Maximum number of unconfirmed boots per peer.

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use weft_api::{NodeId, Space};
 
-use crate::db::{NetworkDb, fence};
+use crate::db::{NetworkDb, fence, history};
 use crate::facts::FactKind;
 use crate::keys::{Key, Keyring, KeysMessage, RingState, UseState};
 use crate::output::Outdated;
@@ -63,7 +63,7 @@ pub fn is_own_record(node: NodeId, space: Space, key: &[u8]) -> bool {
         Space::Members => key == node.as_bytes(),
         Space::Logs => durable::owner(key) == Some(node),
         Space::Claims => key == crate::claims::META_KEY,
-        Space::Node => key != fence::STORE_KEY,
+        Space::Node => key != fence::STORE_KEY && !key.starts_with(history::PEER_PREFIX),
         Space::Controller | Space::Ipam => true,
     }
 }
