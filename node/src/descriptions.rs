@@ -37,7 +37,8 @@ impl Node {
             ),
             Outdated::Other(node) => format!(
                 "member `{}` accepts none of the cluster's keys: they were rotated while it was \
-                 unreachable; {rejoin} on that member, which keeps its endpoints",
+                 unreachable; {rejoin} on that member, which keeps its endpoints; if this node was \
+                 down during `weft evict`, readmit this node instead",
                 self.member_name(node)
             ),
         }

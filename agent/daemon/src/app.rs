@@ -269,7 +269,7 @@ impl App {
     }
 
     /// Runs until `stop` is cancelled or an essential task fails. After `weft join` has readmitted
-    /// a node that was locked out, the agent cancels `stop` itself, and must be started again.
+    /// a node that was locked out, the agent cancels `stop` and fails, to be started again.
     ///
     /// On shutdown, the servers stop accepting calls and finish those in progress. The core then
     /// flushes its state and notifies its peers. The data path is left unchanged.
@@ -327,17 +327,20 @@ impl App {
         let note =
             |text| self.journal.record((Severity::Info, Topic::Agent), None, "the agent", text);
         note("started");
-        tokio::select! {
-            () = tasks.wait(&stop) => {}
+        let needs_restart = tokio::select! {
+            () = tasks.wait(&stop) => false,
             Ok(true) = controller.core.wait_until_core(Duration::MAX, |it| it.needs_restart) => {
                 stop.cancel();
+                true
             }
-        }
+        };
         tracing::info!("agent stopping");
         note("is stopping");
         controller.enforcer.save().await;
         runtime_info::set_restart_marker(&config.socket);
-        tasks.shut_down().await
+        tasks.shut_down().await?;
+        anyhow::ensure!(!needs_restart, "this node was readmitted, so its agent must start again");
+        Ok(())
     }
 }
 

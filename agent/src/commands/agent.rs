@@ -77,11 +77,9 @@ where
             serving.await
         }
     };
-    let served = match served {
-        // The daemon also cancels its token itself, after a readmission.
-        Ok(()) if stop_serving.is_cancelled() && !stop.is_cancelled() => Err(restart()),
-        served => served,
-    };
+    // The daemon also cancels its token itself, after a readmission.
+    let is_restarting = stop_serving.is_cancelled() && !stop.is_cancelled();
+    let served = if is_restarting { Err(restart()) } else { served };
     if let Err(failure) = &served {
         ExitReason::keep(&socket, failure);
     }

@@ -51,6 +51,12 @@ impl Publisher {
         publisher
     }
 
+    /// Passes the last catalog to a node that has replaced the previous one, and to the next agent.
+    pub(crate) fn carry_over(&mut self, node: &mut Node, now: Instant) {
+        node.restore_catalog(&self.snapshots.borrow().catalog, now);
+        self.file.store(writer(node), node.catalog(), None);
+    }
+
     pub(crate) fn subscribe(&self) -> CatalogHandle {
         self.snapshots.subscribe()
     }

@@ -49,6 +49,10 @@ fn start(core: &mut Core, key: Key, now: Instant) -> anyhow::Result<()> {
 fn finish(core: &mut Core, result: Result<(), JoinRefusal>) -> anyhow::Result<()> {
     drop_node(core);
     core.resume(Instant::now())?;
+    // After a success, the old catalog is discarded, because an evicted host can have changed it.
+    if let (Err(_), Some(catalog), Some(node)) = (&result, &mut core.catalog, &mut core.node) {
+        catalog.carry_over(node, Instant::now());
+    }
     core.needs_restart = true;
     if let Some(answer) = core.joining.take() {
         core.deferred.push(Box::new(|| drop(answer.send(result.map_err(MembershipError::from)))));
