@@ -62,13 +62,14 @@ impl Members {
         self.are_all_upgraded() && self.rank(node) < self.lowest_rank(|one| self.can_vote(one))
     }
 
-    /// Returns the highest rank that [`VOTERS_MIN`] of the counted members reach.
+    /// Returns the highest rank that [`VOTERS_MIN`] of the counted members reach. Permanent
+    /// workers always qualify, so that the loss of all managers leaves a majority.
     fn lowest_rank(&self, counts: impl Fn(NodeId) -> bool) -> Rank {
         let has_enough = |rank: &Rank| {
             let nodes = self.current().filter(|node| self.rank(*node) >= *rank && counts(*node));
             nodes.take(VOTERS_MIN).count() == VOTERS_MIN
         };
-        let ranks = [Rank::PermanentManager, Rank::Permanent, Rank::DisposableManager];
+        let ranks = [Rank::Permanent, Rank::DisposableManager];
         ranks.into_iter().find(has_enough).unwrap_or(Rank::Disposable)
     }
 

@@ -32,7 +32,8 @@ fn disposable_first(disposable: usize, size: usize) -> impl Iterator<Item = (usi
 
 fn check_voters(ranks: &[Rank], voters: &[usize]) {
     let better = |rank: Rank| ranks.iter().filter(|other| **other > rank).count();
-    let eligible: Vec<usize> = (0..ranks.len()).filter(|node| better(ranks[*node]) < 3).collect();
+    let is_eligible = |node: &usize| ranks[*node] >= Rank::Permanent || better(ranks[*node]) < 3;
+    let eligible: Vec<usize> = (0..ranks.len()).filter(is_eligible).collect();
     let odd = [7, 5, 3, 1].into_iter().find(|count| *count <= eligible.len()).unwrap();
     let case = format!("{ranks:?} have the voters {voters:?}");
     assert!(voters.len() >= odd && voters.iter().all(|node| eligible.contains(node)), "{case}");

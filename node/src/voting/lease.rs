@@ -33,9 +33,11 @@ pub(super) struct Lease {
 /// The monotonic clock stops during a suspension, and replies from before it may still be queued.
 /// Setting the wall clock forward ends the lease too, until the voters reply again.
 pub fn note_wall_clock(node: &mut Node, wall_clock: Duration, now: Instant) {
+    // A lease ends long before the removal, so a short gap, such as a slow commit, is harmless.
+    let gap_max = node.lease_duration().map_or(GAP_MAX, |lease| GAP_MAX.max(lease / 4));
     let lease = &mut node.voting.lease;
     let last = lease.wall_clock.replace(wall_clock).unwrap_or(wall_clock);
-    if wall_clock.saturating_sub(last) > GAP_MAX && !node.voting.is_stopped {
+    if wall_clock.saturating_sub(last) > gap_max && !node.voting.is_stopped {
         lease.valid_until.clear();
         lease.has_started = false;
         node.check_lease(now);

@@ -116,13 +116,15 @@ fn live_nodes_lose_their_votes_only_after_the_last_upgrade() {
 }
 
 #[test]
-fn three_swarm_managers_get_all_votes_and_return_them() {
-    let mut nodes = cluster(2, 7);
-    for (is_manager, expected) in [(true, &[3, 4, 5][..]), (false, &[2, 3, 4, 5, 6])] {
-        (3..6).for_each(|host| nodes.set_swarm_manager(host, is_manager));
-        nodes.run(seconds(10));
-        assert_eq!(voters(&nodes), expected);
-    }
+fn swarm_managers_vote_first_but_workers_keep_the_majority() {
+    let mut nodes = cluster(2, 12);
+    let before = voters(&nodes);
+    let managers: Vec<usize> = (2..12).filter(|host| !before.contains(host)).collect();
+    assert_eq!(managers.len(), 3, "{before:?}");
+    managers.iter().for_each(|host| nodes.set_swarm_manager(*host, true));
+    nodes.run(seconds(20));
+    let after = voters(&nodes);
+    assert!(after.len() == 7 && managers.iter().all(|host| after.contains(host)), "{after:?}");
 }
 
 #[test]
