@@ -17,7 +17,7 @@ use weft_planner::wireguard::{Peer, PublicKey, Secret};
 
 use crate::Node;
 use crate::codec;
-use crate::voting::Declaration;
+use crate::voting::{Declaration, EngineStatus};
 
 /// The maximum size of a host's encoded tunnel record, in bytes. It leaves room for later releases
 /// to add fields.
@@ -76,14 +76,15 @@ fn encrypted(bytes: &[u8]) -> Option<EncryptedEnd> {
     whole.ok().map(|(_, encrypted)| encrypted)
 }
 
-/// A record of release 0.5.0. It ends with the writer's boot and [`Declaration::is_manager`].
-type Record = (TunnelEnd, EncryptedEnd, Declaration, Boot, bool);
+/// A record of release 0.5.0. It ends with the writer's boot and the declaration's newer fields.
+type Record = (TunnelEnd, EncryptedEnd, Declaration, Boot, (bool, EngineStatus));
 
 /// Returns a node's declaration, or `None` if its record has not arrived or is older than 0.4.0.
 pub(crate) fn declared(db: &NetworkDb, node: NodeId) -> Option<Declaration> {
     let bytes = db.fact(FactKind::TUNNEL_END, node.as_bytes())?;
-    if let Ok((.., declaration, _, is_manager)) = codec::decode::<FACT_BYTES_MAX, Record>(bytes) {
-        return Some(Declaration { is_manager, ..declaration });
+    if let Ok((.., declaration, _, newer)) = codec::decode::<FACT_BYTES_MAX, Record>(bytes) {
+        let (is_manager, engine) = newer;
+        return Some(Declaration { is_manager, engine, ..declaration });
     }
     let older = codec::decode::<FACT_BYTES_MAX, (TunnelEnd, EncryptedEnd, Declaration)>(bytes);
     older.ok().map(|(.., declaration)| declaration)
@@ -127,9 +128,9 @@ pub fn publish(
     }
     let version = current.map_or(1, |current| current.version + 1);
     let end = EncryptedEnd { key, port: encrypted_port, told: node.db().lamport() };
-    let is_manager = declaration.is_manager;
+    let newer = (declaration.is_manager, declaration.engine.clone());
     let fact =
-        codec::encode::<Record>(&(TunnelEnd { version, port }, end, declaration, boot, is_manager));
+        codec::encode::<Record>(&(TunnelEnd { version, port }, end, declaration, boot, newer));
     node.with_db(now, |db| db.put_fact(FactKind::TUNNEL_END, &subject, &fact, now))
 }
 
@@ -200,11 +201,12 @@ mod tests {
         let declaration = Declaration {
             forget_after_seconds: Some(60),
             swarm: Some("a/b".into()),
-            is_manager: true,
+            ..Declaration::default()
         };
-        let newer = codec::encode::<Record>(&(plain, end, declaration, Boot::default(), true));
+        let added = (true, EngineStatus::default());
+        let newer = codec::encode::<Record>(&(plain, end, declaration, Boot::default(), added));
         let older = codec::encode(&(plain, end, Some(60_u32), Some("a/b")));
-        assert_eq!(newer, [older, vec![0, 0, 1]].concat());
+        assert_eq!(newer, [older, vec![0, 0, 1, 0, 0]].concat());
     }
 
     #[test]

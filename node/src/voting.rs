@@ -42,6 +42,29 @@ pub struct Declaration {
     /// Whether the host is a Swarm manager. The tunnel record stores this after 0.4.0's fields.
     #[serde(skip)]
     pub is_manager: bool,
+    /// Encoded as a later part of the record, because release 0.4.0 lacks it.
+    #[serde(skip)]
+    pub engine: EngineStatus,
+}
+
+/// The place of a host's Docker Engine among the cluster's Swarms (ADR 78).
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EngineStatus {
+    /// `None` until the agent has read it.
+    pub role: Option<EngineRole>,
+    /// The id of the Swarm that the engine has left, unless that Swarm has gone on without it.
+    pub previous_swarm: Option<String>,
+}
+
+/// A Docker Engine's role in a Swarm.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EngineRole {
+    /// The engine is in no Swarm.
+    Standalone,
+    /// The engine is a worker.
+    Worker,
+    /// The engine is a manager, with or without a quorum.
+    Manager,
 }
 
 impl Declaration {

@@ -333,7 +333,7 @@ impl Networks {
     }
 
     /// Removes what would wait for the next network of this name.
-    async fn remove_waiting(&self, name: &str) -> Answer<()> {
+    pub(crate) async fn remove_waiting(&self, name: &str) -> Answer<()> {
         let network = name.to_owned();
         let removed = self.core.with_node(move |node, now| {
             policies::waiting::remove_all(node, &network, now)?;

@@ -15,6 +15,7 @@ mod policies;
 mod port_upgrade;
 mod provisioning;
 mod published_service;
+mod recovery;
 mod routing_mesh;
 mod seeds;
 mod services;

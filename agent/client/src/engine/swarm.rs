@@ -35,6 +35,7 @@ pub struct Membership {
     #[serde(rename = "ControlAvailable")]
     pub is_manager: bool,
     node_addr: String,
+    local_node_state: String,
     remote_managers: Option<Vec<Manager>>,
     cluster: Value,
 }
@@ -51,6 +52,11 @@ impl Membership {
     /// Returns the address that this node advertises to the Swarm.
     pub fn address(&self) -> Option<IpAddr> {
         self.node_addr.parse().ok()
+    }
+
+    /// Returns whether the engine is in no Swarm. A locked manager lacks its node id too.
+    pub fn is_standalone(&self) -> bool {
+        self.node_id.is_empty() && matches!(self.local_node_state.as_str(), "" | "inactive")
     }
 
     /// Returns the Swarm's id, which only a manager knows.

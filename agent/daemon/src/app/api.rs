@@ -12,7 +12,9 @@ use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 use weft_agent_client::docker_networks::{EngineState, SWARM_OPTION, is_provisioned};
 use weft_agent_client::ports::PublishedAttachmentAdd;
+use weft_agent_client::views::ContainerView;
 use weft_agent_diagnostics::peer_messages::DoctorDepth;
+use weft_agent_docker::swarm::is_abandoned;
 use weft_api::Definition;
 use weft_api::control::{
     AttachRequest, AttachmentAdd, AttachmentGc, AttachmentRef, AttachmentResource,
@@ -28,6 +30,7 @@ use weft_collections::SortedSet;
 use weft_node::Node;
 use weft_node::access::{self, swarm_services};
 use weft_node::endpoints::Endpoint;
+use weft_node::swarm::swarm_network_id;
 
 use crate::cluster::Cluster;
 use crate::control::metrics::Calls;
@@ -226,8 +229,17 @@ impl<S: HandlerSource> ControlApi for S {
 
     async fn delete_network(&self, network: NetworkRef, held: HeldByEngine) -> Answer<()> {
         self.run(|api| async move {
+            let definition = api.definitions.resolve(&network).await?;
+            let old = definition.clone();
+            let is_abandoned = api.core.with_node(move |node, _| is_abandoned(node, &old)).await?;
+            // A lost Swarm never withdraws its services, ports and failed nodes from the network.
+            if is_abandoned && swarm_network_id(&definition).is_some() {
+                api.check_no_containers(&definition, |one| one.reachable).await?;
+                api.networks.delete_removed(&definition).await?;
+                return api.networks.remove_waiting(&definition.name).await;
+            }
             if held == HeldByEngine::Refuse {
-                api.await_unused(&network).await?;
+                api.await_unused(&definition).await?;
                 return api.networks.delete(&network).await;
             }
             api.holds.force_release(&network).await?;
@@ -456,8 +468,7 @@ impl Handlers {
     async fn admit(&self, mut request: NetworkCreate) -> Answer<NetworkCreate> {
         if is_provisioned(&request.options) {
             let existing = self.definitions.named(&request.name).await?;
-            let provisioner = self.docker.as_ref().map(|plugin| &*plugin.provisioner);
-            crate::docker::admit(provisioner, &mut request, existing.as_ref()).await?;
+            crate::docker::admit(self.docker.as_deref(), &mut request, existing.as_ref()).await?;
         }
         Ok(request)
     }
@@ -478,8 +489,7 @@ impl Handlers {
 
     /// Gives the nodes time to detach from a network with `--docker` whose containers have just
     /// been removed. Fails if containers or Swarm services remain.
-    async fn await_unused(&self, network: &NetworkRef) -> Answer<()> {
-        let network = self.definitions.resolve(network).await?;
+    async fn await_unused(&self, network: &Definition) -> Answer<()> {
         let id = network.id;
         let is_unused = move |node: &Node, _| {
             let (db, exposures) = (node.db(), access::exposures(node));
@@ -489,13 +499,14 @@ impl Handlers {
         if is_provisioned(&network.options)
             && !self.core.wait_until(REPLICATION_DELAY, is_unused).await?
         {
-            self.check_no_workloads(&network).await?;
+            self.check_no_services(network).await?;
+            self.check_no_containers(network, |_| true).await?;
             self.core.wait_until(DETACH_TIMEOUT - REPLICATION_DELAY, is_unused).await?;
         }
         Ok(())
     }
 
-    async fn check_no_workloads(&self, Definition { id, name, .. }: &Definition) -> Answer<()> {
+    async fn check_no_services(&self, Definition { id, name, .. }: &Definition) -> Answer<()> {
         let services = self.core.with_node(|node, _| swarm_services::all(node)).await?;
         if let Some((_, service)) = services.keys().find(|key| key.0 == *id) {
             let error = format!("network `{name}` is in use by the Swarm service `{service}`");
@@ -504,9 +515,17 @@ impl Handlers {
                  exists, add --force",
             ));
         }
+        Ok(())
+    }
+
+    async fn check_no_containers(
+        &self,
+        Definition { id, name, .. }: &Definition,
+        counts: fn(&ContainerView) -> bool,
+    ) -> Answer<()> {
         let query = ContainerQuery { network: Some(id.to_string()), name: None };
-        let containers = self.listings.containers(query).await?.items;
-        let hosts: SortedSet<_> = containers.into_iter().map(|one| one.container.host).collect();
+        let containers = self.listings.containers(query).await?.items.into_iter().filter(counts);
+        let hosts: SortedSet<_> = containers.map(|one| one.container.host).collect();
         if hosts.is_empty() {
             return Ok(());
         }

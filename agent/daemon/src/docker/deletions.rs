@@ -11,7 +11,7 @@ use futures_util::{StreamExt, stream};
 use ipnetwork::IpNetwork;
 use weft_agent_client::backoff::Backoff;
 use weft_agent_client::docker_networks::is_provisioned;
-use weft_agent_client::engine::swarm::SwarmNode;
+use weft_agent_docker::swarm::Remnants;
 use weft_api::control::ControlError;
 use weft_api::plugin::network::NetworkRequest;
 use weft_api::{Definition, NetworkId};
@@ -27,8 +27,8 @@ use super::swarm::read_swarm;
 use super::transient::concurrent_change;
 use super::{State, checked_id};
 use crate::control::{Answer, ErrorKind};
-use crate::core::CoreHandle;
 use crate::core::definitions::Definitions;
+use crate::core::{CoreHandle, failed_nodes};
 use crate::endpoints::docker::Holds;
 use crate::engine::{EngineApi, swarm_listing};
 use crate::networks::Networks;
@@ -232,7 +232,7 @@ impl Deletions {
                 continue;
             }
             if !self.is_retired(&definition) {
-                if !self.missed_removal(&definition).await? {
+                if self.missed_removal(&definition).await? != Some(true) {
                     continue;
                 }
                 self.end_grants(id).await?;
@@ -270,39 +270,25 @@ impl Deletions {
     }
 
     /// Returns whether the Swarm has removed a network for which this agent got no `FreeNetwork`,
-    /// because the agent was down or another manager was the leader.
-    async fn missed_removal(&self, definition: &Definition) -> Answer<bool> {
+    /// because the agent was down or another manager was the leader, or whether the network's Swarm
+    /// is gone. Returns `None` if the Swarm's networks cannot be read.
+    pub(super) async fn missed_removal(&self, definition: &Definition) -> Answer<Option<bool>> {
         let listing =
             read_swarm(&self.engine, |engine| async move { swarm_listing(&engine).await });
-        let Some(listing) = listing.await.filter(|listing| listing.lacks(definition)) else {
-            return Ok(false);
-        };
-        if listing.owns(definition) {
-            return Ok(true);
+        let Some(listing) = listing.await else { return Ok(None) };
+        if listing.owns(definition) || !listing.lacks(definition) {
+            return Ok(Some(listing.lacks(definition)));
         }
         // An earlier release or an earlier Swarm on these hosts may have created the network. It
         // must not be mistaken for that of a second Swarm in this cluster.
         let nodes =
             read_swarm(&self.engine, |engine| async move { engine.swarm_nodes().await }).await;
         let Some(nodes) = nodes else { return Err(concurrent_change(&definition.name)) };
-        self.is_confined_to(definition, nodes).await
-    }
-
-    /// Returns whether a network's live users, and its creator unless removed, are among `nodes`.
-    async fn is_confined_to(&self, definition: &Definition, nodes: Vec<SwarmNode>) -> Answer<bool> {
-        let (network, creator) = (definition.id, definition.stamp.node);
+        let network = definition.clone();
         let check = self.core.with_node(move |node, _| {
-            let db = node.db();
-            let mut members = db.attached(network);
-            members.retain(|id| db.member(*id).is_some_and(|member| member.state.is_live()));
-            members.extend(db.member(creator).filter(|one| !one.state.is_gone()).map(|one| one.id));
-            members.into_iter().all(|id| {
-                db.member(id).is_some_and(|member| {
-                    let address = Some(member.addr.ip());
-                    nodes.iter().any(|one| one.address == address || one.name == member.name)
-                })
-            })
+            Remnants::of(node, &network, &nodes)
+                .may_replace(&network.name, failed_nodes::remedy(node))
         });
-        check.await
+        check.await?.map(Some)
     }
 }

@@ -27,7 +27,7 @@ use super::transient::{RETRY_DELAY, concurrent_change};
 use super::{Plugin, checked_id};
 use crate::control::Answer;
 use crate::drivers::overlay_driver::options::VXLAN_IDS;
-use crate::engine::{EngineApi, swarm_id, swarm_listing};
+use crate::engine::{EngineApi, swarm_id};
 use crate::networks::check_network_name;
 
 /// Timeout for querying the Docker Engine's API while handling a call from the Swarm leader. It is
@@ -169,12 +169,10 @@ impl Plugin {
         self.deletions.finish_deletions(Some(&name), None).await?;
         // A suffix would evade the name's policies, so the name's holder must be known to stay.
         let holder = self.definitions.named(&name).await?;
-        if let Some(holder) = holder.filter(|one| swarm_network_id(one).is_some()) {
-            let read =
-                read_swarm(&self.engine, |engine| async move { swarm_listing(&engine).await });
-            if read.await.is_none_or(|listing| listing.owns(&holder) && listing.lacks(&holder)) {
-                return Err(concurrent_change(&name));
-            }
+        if let Some(holder) = holder.filter(|one| swarm_network_id(one).is_some())
+            && self.deletions.missed_removal(&holder).await? != Some(false)
+        {
+            return Err(concurrent_change(&name));
         }
         let suffixed = format!("{name}-{}", id.get(..SUFFIX_LENGTH).unwrap_or(id));
         for name in [name, suffixed] {

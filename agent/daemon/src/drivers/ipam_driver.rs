@@ -127,7 +127,9 @@ impl Ipam for WeftIpam {
                         return Err(IpamError::InvalidPool);
                     }
                     Err(error) => {
-                        return Err(refused_with_hint(&self.core, error, Pools::Blocks(want)).await);
+                        return Err(with_hint(
+                            explain(&self.core, error, Pools::Blocks(want)).await,
+                        ));
                     }
                 }
             }
@@ -163,7 +165,8 @@ impl Ipam for WeftIpam {
     ) -> Result<(IpNetwork, BTreeMap<String, String>), IpamError> {
         let id: PoolId = pool_id.parse()?;
         let request = request_of(id.space()?, address, options)?;
-        let address = allocate(&self.core, request).await.map_err(no_cluster)??;
+        let address =
+            allocate(&self.core, request).await.map_err(no_cluster)?.map_err(with_hint)?;
         Ok((address, BTreeMap::new()))
     }
 
@@ -191,20 +194,20 @@ impl Ipam for WeftIpam {
     }
 }
 
-/// Allocates an address.
+/// Allocates an address. A refusal for failed nodes has a hint.
 ///
 /// # Errors
 /// The node is not in a cluster, or the agent has stopped.
 pub(crate) async fn allocate(
     core: &CoreHandle,
     request: Request,
-) -> Result<Result<IpNetwork, IpamError>, Stopped> {
+) -> Result<Result<IpNetwork, (IpamError, Option<String>)>, Stopped> {
     let pools = Pools::One(request.space);
     let asked = core.call_later(move |core, answer, now| core.request(request, answer, now));
     Ok(match asked.await? {
         Ok(Granted::Address(address)) => Ok(address),
-        Ok(Granted::Block(_)) => Err(IpamError::NoIpReturned),
-        Err(error) => Err(refused_with_hint(core, error, pools).await),
+        Ok(Granted::Block(_)) => Err((IpamError::NoIpReturned, None)),
+        Err(error) => Err(explain(core, error, pools).await),
     })
 }
 
@@ -257,10 +260,18 @@ fn no_cluster(_: Stopped) -> IpamError {
     IpamError::Other(weft_api::error::Error::unavailable("this node is not in a cluster"))
 }
 
-/// Like [`refused`], with the hint in the text, because `IpamError` has no field for it.
-async fn refused_with_hint(core: &CoreHandle, error: weft_ipam::Error, pools: Pools) -> IpamError {
+/// Like [`refused`], with the hint.
+async fn explain(
+    core: &CoreHandle,
+    error: weft_ipam::Error,
+    pools: Pools,
+) -> (IpamError, Option<String>) {
     let hint = allocation_hint(core, &error, pools).await;
-    let error = refused(core, error).await;
+    (refused(core, error).await, hint)
+}
+
+/// Appends the hint to the text, because `IpamError` has no field for it.
+pub(crate) fn with_hint((error, hint): (IpamError, Option<String>)) -> IpamError {
     let Some(hint) = hint else { return error };
     IpamError::Other(weft_api::error::Error::unavailable(format!("{error}; {hint}")))
 }

@@ -171,9 +171,13 @@ impl Addresses {
         match (allocated, want) {
             (Ok(address), _) => Ok(address),
             (Err(error), Want::Exact(address) | Want::Replay(address)) => {
+                let error = ipam_driver::with_hint(error);
                 Err(requests::address_refused(&self.core, network, address, error).await)
             }
-            (Err(error), Want::First | Want::Serial) => Err(ipam_error(error)),
+            (Err((error, None)), _) => Err(ipam_error(error)),
+            (Err((error, Some(hint))), _) => {
+                Err(ControlError::unavailable(error.to_string()).with_hint(hint))
+            }
         }
     }
 

@@ -142,6 +142,26 @@ pub fn unreadable_services(reason: &str) -> Check {
     )
 }
 
+/// Reports a network whose Swarm no longer exists. `is_taken` is set if Docker has given its name
+/// to a network of another driver.
+pub fn abandoned_network((name, is_provisioned, is_taken): &(String, bool, bool)) -> Check {
+    let mut detail = format!("network `{name}` belongs to a Swarm that no longer exists");
+    let mut reuse = if *is_provisioned {
+        format!("run `weft network create {name} --docker`")
+    } else {
+        "deploy its stack".to_owned()
+    };
+    if *is_taken {
+        detail.push_str(", and Docker's network of that name does not use Weft");
+        reuse = format!("run `docker network rm {name}`, then {reuse}");
+    }
+    let hint = format!(
+        "to keep its policies, {reuse} on a manager of the new Swarm; otherwise run `weft network \
+         rm {name}`"
+    );
+    Check::warn("swarm network", detail, hint)
+}
+
 /// Reports a running task that the engine has not connected to its network.
 pub fn task_without_network([task, service, network]: &[String; 3]) -> Check {
     Check::warn(

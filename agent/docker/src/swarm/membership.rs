@@ -5,22 +5,29 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use weft_agent_client::engine::swarm::Membership;
 use weft_api::NodeId;
 use weft_collections::SortedMap;
 use weft_networkdb::{FactKind, MemberState};
 use weft_node::Node;
-use weft_node::voting::Declaration;
+use weft_node::voting::{Declaration, EngineRole, EngineStatus};
 
+use super::Remnants;
 use crate::engine::{Part, Snapshot};
 use crate::plan::{Plan, Step};
+
+/// A Swarm that has a live manager for this long has survived a host's departure. The time covers
+/// the detection of a failure, and a departed manager's next reading of its membership.
+const SURVIVAL_TIME: Duration = Duration::from_secs(60);
+/// The interval between readings of the membership while the engine's Swarm may be dissolving.
+const DEPARTURE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Identifies a host's engine. An engine gets a new node id whenever it joins a Swarm.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SwarmIdentity {
-    swarm: String,
+    pub(super) swarm: String,
     /// The Swarm's id of the node.
     pub node: String,
 }
@@ -49,6 +56,8 @@ pub(crate) struct MemberRemovals {
     /// Swarm's nodes counts, so that a new node cannot appear to be missing.
     failed: SortedMap<(NodeId, String), Instant>,
     reported: BTreeSet<NodeId>,
+    /// Since when the engine's previous Swarm has had a live manager.
+    survives_since: Option<Instant>,
 }
 
 impl MemberRemovals {
@@ -62,6 +71,7 @@ impl MemberRemovals {
         if let Some(membership) = engine.membership.get() {
             self.identity = declare(node, membership, self.identity.take(), now);
         }
+        self.follow_departures(node, engine, plan, now);
         let (mut earlier, mut removed) = (std::mem::take(&mut self.failed), BTreeSet::new());
         let own = self.identity.as_ref().filter(|_| engine.is_manager());
         for member in node.db().members().filter(|member| member.state == MemberState::Failed) {
@@ -86,6 +96,33 @@ impl MemberRemovals {
             self.reported = removed;
         }
     }
+
+    /// Keeps the declarations from which [`Remnants`] recognises a rebuilt Swarm up to date.
+    fn follow_departures(
+        &mut self,
+        node: &mut Node,
+        engine: &Snapshot,
+        plan: &mut Plan,
+        now: Instant,
+    ) {
+        let mut declared = node.declaration_of(node.id());
+        // No event announces `docker swarm leave`, for which a new Swarm may be waiting.
+        if let Some(own) = &self.identity
+            && engine.membership.get().is_some_and(|it| !it.node_id.is_empty())
+            && let Some(due) = engine.read_at(Part::Membership).map(|at| at + DEPARTURE_INTERVAL)
+            && let swarm = Remnants::of_swarm(node, &own.swarm)
+            && (swarm.is_replaced || !swarm.has_live_manager)
+            && plan.is_due(due, now)
+        {
+            plan.steps.push(Step::Refresh(Part::Membership, due));
+        }
+        let previous = declared.engine.previous_swarm.take();
+        let survives = previous.is_some_and(|id| Remnants::of_swarm(node, &id).has_live_manager);
+        self.survives_since = survives.then(|| self.survives_since.unwrap_or(now));
+        if self.survives_since.is_some_and(|since| plan.is_due(since + SURVIVAL_TIME, now)) {
+            node.declare(declared, now);
+        }
+    }
 }
 
 /// Updates this node's declaration, and returns the engine's current or last identity.
@@ -102,18 +139,36 @@ fn declare(
     let has_left = membership.node_id.is_empty();
     let last = last.or_else(|| SwarmIdentity::of(node, node.id()));
     let identity = last
+        .clone()
         .filter(|last| has_left || last.node == membership.node_id)
         .or_else(|| identify(node, membership).filter(|_| !has_left));
+    let declared = node.declaration_of(node.id());
+    let role = role(membership).or(declared.engine.role);
+    let in_swarm = |identity: Option<SwarmIdentity>, role| {
+        identity.filter(|_| role != Some(EngineRole::Standalone)).map(|it| it.swarm)
+    };
+    let current = in_swarm(identity.clone(), role);
+    let earlier = [in_swarm(last, declared.engine.role), declared.engine.previous_swarm.clone()];
+    let previous_swarm = earlier.into_iter().flatten().find(|it| Some(it) != current.as_ref());
     // `docker swarm leave` usually precedes a host's removal, so the last identity still counts.
     // But a host that runs containers outside the Swarm must survive its next restart.
-    let is_standalone = has_left && node.endpoints().all().next().is_some();
+    let is_standalone = membership.is_standalone() && node.endpoints().all().next().is_some();
     let swarm = identity.as_ref().filter(|_| !is_standalone).map(ToString::to_string);
-    let declared = node.declaration_of(node.id());
-    let is_manager = membership.is_manager;
-    if declared.swarm != swarm || declared.is_manager != is_manager {
-        node.declare(Declaration { swarm, is_manager, ..declared }, now);
+    let (is_manager, engine) = (membership.is_manager, EngineStatus { role, previous_swarm });
+    let wanted = Declaration { swarm, is_manager, engine, ..declared };
+    if wanted != declared {
+        node.declare(wanted, now);
     }
     identity
+}
+
+/// Returns `None` for a locked manager. A starting manager is only listed among the managers.
+fn role(own: &Membership) -> Option<EngineRole> {
+    if own.node_id.is_empty() {
+        return own.is_standalone().then_some(EngineRole::Standalone);
+    }
+    let is_manager = own.is_manager || own.has_manager(&own.node_id);
+    Some(if is_manager { EngineRole::Manager } else { EngineRole::Worker })
 }
 
 /// A worker's engine does not know the Swarm's id, so it comes from a manager's declaration.

@@ -9,6 +9,7 @@ use weft_api::{Definition, NodeId};
 use weft_collections::SortedSet;
 use weft_node::Node;
 use weft_node::swarm::swarm_network_id;
+use weft_node::voting::Declaration;
 
 use crate::engine::{Part, Snapshot};
 use crate::plan::{Inputs, Plan, Step};
@@ -71,8 +72,8 @@ impl NetworkRemovals {
 #[derive(Debug, PartialEq, Eq)]
 struct Conditions {
     is_ready: bool,
-    /// Each member, and whether it is live.
-    members: SortedSet<(NodeId, bool)>,
+    /// Each member, whether it is live, and its place in a Swarm.
+    members: Vec<(NodeId, bool, Declaration)>,
     networks: SortedSet<String>,
 }
 
@@ -81,7 +82,9 @@ impl Conditions {
         let members = node.db().members().filter(|member| !member.state.is_gone());
         Self {
             is_ready: node.db().is_ready(),
-            members: members.map(|member| (member.id, member.state.is_live())).collect(),
+            members: members
+                .map(|it| (it.id, it.state.is_live(), node.declaration_of(it.id)))
+                .collect(),
             networks: node.db().definitions().map(|network| network.name.clone()).collect(),
         }
     }

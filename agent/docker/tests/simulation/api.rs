@@ -149,6 +149,7 @@ impl World {
     fn read(&self, host: usize, request: &Request) -> Option<Response> {
         let engine = &self.engines[host];
         let store = self.swarm.as_ref().filter(|it| host < it.managers && it.leader.is_some());
+        let store = store.filter(|_| engine.absence.is_none());
         Some(match request {
             Request::Events => Response::Events,
             Request::Containers => Response::Containers(decode(engine.list())),
@@ -165,6 +166,7 @@ impl World {
             }
             Request::Part(Part::Membership) => {
                 let membership = self.swarm.as_ref().map(|swarm| swarm.membership(host));
+                let membership = engine.absence.map(|it| it.membership(host)).or(membership);
                 Response::Membership(decode(membership.unwrap_or_else(|| json!({"NodeID": ""}))))
             }
             Request::Part(Part::Networks) => {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
+use weft_agent_docker::swarm::is_abandoned;
 use weft_api::NetworkId;
 use weft_api::access::PortMapping;
 use weft_node::Node;
@@ -49,6 +50,11 @@ impl World {
                 violation = Some(format!("the healthy task {:x} is withdrawn", container.key));
             }
             task.has_served |= serves;
+        }
+        if self.engines.iter().all(|engine| engine.absence.is_none())
+            && node.db().definitions().any(|network| is_abandoned(node, network))
+        {
+            violation = Some("the Swarm counts as lost".to_owned());
         }
         // A manager that lags may still remove the record of an earlier service of the same name.
         for service in self.swarm.iter_mut().flat_map(|swarm| swarm.services.values_mut()) {

@@ -8,6 +8,7 @@ use serde_json::{Map, Value, json};
 use weft_agent_client::docker_networks::{CLUSTER_NETWORK_OPTION, DOCKER_OPTION};
 use weft_api::{EndpointId, NetworkId};
 
+use crate::rebuild::Absence;
 use crate::swarm::Task;
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -30,6 +31,7 @@ pub(crate) struct Engine {
     /// systemd holds the socket. Otherwise, the agent connects through a proxy.
     pub(crate) is_activated: bool,
     pub(crate) has_live_restore: bool,
+    pub(crate) absence: Option<Absence>,
     pub(crate) containers: BTreeMap<u64, Container>,
     /// The local networks.
     pub(crate) networks: Vec<Network>,

@@ -9,6 +9,7 @@ mod api;
 mod check;
 mod containers;
 mod engine;
+mod rebuild;
 mod recorded;
 mod swarm;
 mod world;

@@ -182,10 +182,8 @@ impl Nodes {
         }
         let forget_after_seconds = self.forget_after_seconds;
         if !self.before_0_5.contains(&host) {
-            node.declare(
-                Declaration { forget_after_seconds, ..Declaration::default() },
-                self.local(host),
-            );
+            let last = node.declaration_of(node.id());
+            node.declare(Declaration { forget_after_seconds, ..last }, self.local(host));
         }
         let stored = std::mem::take(&mut self.hosts[host].stored_catalog);
         if self.hosts[host].id() == Some(identity.node) {

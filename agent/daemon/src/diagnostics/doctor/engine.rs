@@ -16,7 +16,7 @@ use weft_agent_diagnostics::doctor::swarm;
 use weft_agent_diagnostics::peer_messages::Call;
 use weft_agent_docker::engine::{FailureKind, Part, Status};
 use weft_agent_docker::identity;
-use weft_agent_docker::swarm::tasks_without_network;
+use weft_agent_docker::swarm::{abandoned_networks, tasks_without_network};
 use weft_api::NetworkId;
 use weft_api::control::{
     Check, ContainerQuery, MemberResource, MemberState, NetworkResource, ServiceQuery,
@@ -119,6 +119,9 @@ impl Doctor {
     pub(super) async fn swarm_checks(&self) -> Answer<Vec<Check>> {
         let services = self.services.list_services(ServiceQuery { network: None }).await?;
         let mut checks = swarm::virtual_ips(&services);
+        let engine = self.engine.snapshot();
+        let abandoned = self.core.with_node(move |node, _| abandoned_networks(node, &engine));
+        checks.extend(abandoned.await?.iter().map(swarm::abandoned_network));
         let Some(plugin) = self.docker.as_ref().filter(|plugin| !plugin.engine.is_stopped()) else {
             return Ok(checks);
         };

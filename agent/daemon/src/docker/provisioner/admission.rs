@@ -1,40 +1,53 @@
 //! Validates a request with `--docker`, and decides whether the network is a Swarm's.
 
+use std::time::Duration;
+
 use tokio::time::timeout;
 use weft_agent_client::docker_networks::{GATEWAY_OPTION, SWARM_OPTION, is_provisioned};
 use weft_agent_client::network_options::VXLAN_IDS;
 use weft_agent_docker::engine::FailureKind;
 use weft_agent_docker::provisioning::SwarmRole;
+use weft_agent_docker::swarm::Remnants;
 use weft_api::Definition;
 use weft_api::control::{ControlError, NetworkCreate};
 use weft_networkdb::SWARM_NETWORK_OPTION;
+use weft_node::Node;
 use weft_node::release::older_members;
 
 use super::{ENGINE_TIMEOUT, Provisioner};
 use crate::control::Answer;
+use crate::docker::Plugin;
 use crate::docker::network_match::{DOCKER, MADE_BY};
 use crate::docker::pools::request_of;
 use crate::docker::settings::Settings;
 
 /// The names that `docker run --network` does not treat as a user's network.
 const RESERVED_NAMES: [&str; 5] = ["bridge", "container", "default", "host", "none"];
+/// The time for the hosts of a previous Swarm to declare that they have left it.
+const DEPARTURE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Completes a request with `--docker`. `existing` is the network that has its name.
 pub(crate) async fn admit(
-    provisioner: Option<&Provisioner>,
+    plugin: Option<&Plugin>,
     request: &mut NetworkCreate,
     existing: Option<&Definition>,
 ) -> Answer<()> {
     check(request)?;
     request.options.retain(|key, value| key != GATEWAY_OPTION || value != "engine");
-    let swarm = match provisioner {
-        Some(provisioner) => provisioner.managed_swarm().await?,
+    let swarm = match plugin {
+        Some(plugin) => plugin.provisioner.managed_swarm().await?,
         None => None,
     };
+    let is_foreign = |one: &&Definition| {
+        swarm.is_some()
+            && one.options.get(SWARM_OPTION).is_some_and(|id| Some(id) != swarm.as_ref())
+    };
+    let (foreign, existing) = (existing.filter(is_foreign), existing.filter(|it| !is_foreign(it)));
     if let Some(existing) = existing {
         check_same_kind(existing, swarm.as_ref())?;
     }
-    let (Some(provisioner), Some(swarm)) = (provisioner, swarm) else { return Ok(()) };
+    let (Some(plugin), Some(swarm)) = (plugin, swarm) else { return Ok(()) };
+    let provisioner = &plugin.provisioner;
     // An older leader would delete the network for good in a prune.
     let older =
         provisioner.core.with_node(|node, _| Some(older_members(node).next()?.name.clone()));
@@ -53,12 +66,44 @@ pub(crate) async fn admit(
     provisioner.routing.publish().await;
     let overlap = provisioner.routing.check_subnet_overlap(request).await;
     overlap.map_err(|error| error.with_hint("choose another subnet; a Swarm ignores --force"))?;
+    if let Some(foreign) = foreign {
+        replace(plugin, foreign, request, &swarm).await?;
+    }
     request.options.insert(MADE_BY.to_owned(), DOCKER.to_owned());
     request.options.insert(SWARM_OPTION.to_owned(), swarm);
     if let Some(existing) = existing {
         add_allocation(request, existing);
     }
     Ok(())
+}
+
+/// Deletes another Swarm's network if that Swarm is gone. Its policies wait for the new network,
+/// which also keeps the settings that the request omits.
+async fn replace(
+    plugin: &Plugin,
+    old: &Definition,
+    request: &mut NetworkCreate,
+    swarm: &String,
+) -> Answer<()> {
+    if is_provisioned(&old.options) {
+        let mut kept = request_of(old);
+        kept.options.remove(SWARM_NETWORK_OPTION);
+        kept.options.extend(old.is_encrypted().then(|| ("encrypted".into(), "true".into())));
+        kept.options.append(&mut request.options);
+        request.options = kept.options;
+        request.internal |= kept.internal;
+        request.mtu = request.mtu.or(kept.mtu);
+        if request.subnets.is_empty() {
+            request.subnets = kept.subnets;
+        }
+    }
+    let network = old.clone();
+    let is_gone = move |node: &Node, _| Remnants::of(node, &network, &[]).is_gone();
+    plugin.definitions.wait_for_sync().await?;
+    plugin.core.wait_until(DEPARTURE_TIMEOUT, is_gone).await?;
+    plugin.deletions.delete_predecessors(Some(&old.name), None).await?;
+    let holder = plugin.definitions.named(&old.name).await?;
+    holder.map_or(Ok(()), |holder| check_same_kind(&holder, Some(swarm)))
 }
 
 fn check(request: &NetworkCreate) -> Answer<()> {
