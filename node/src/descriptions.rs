@@ -32,7 +32,8 @@ impl Node {
         match who {
             Outdated::This(node) => format!(
                 "member `{}` accepts none of this node's keys: this node missed an eviction or a \
-                 key rotation; {rejoin} on this node, which keeps its endpoints",
+                 key rotation; {rejoin} on this node, which keeps its endpoints unless it was \
+                 evicted itself",
                 self.member_name(node)
             ),
             Outdated::Other(node) => format!(

@@ -76,6 +76,9 @@ impl Join for PageJoin {
             return Err(JoinError(format!("archive page of {} bytes", incoming.len())));
         }
         let known = current.unwrap_or_default();
+        if known == incoming {
+            return Ok(Joined::Unchanged);
+        }
         let mut entries: Vec<&[u8]> =
             known.chunks_exact(size).chain(incoming.chunks_exact(size)).collect();
         entries.sort();

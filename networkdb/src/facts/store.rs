@@ -290,6 +290,13 @@ impl Store {
         items
     }
 
+    /// Returns the size of the values that [`Self::pick`] would return.
+    pub(crate) fn bytes_of(&self, keys: &[u64]) -> usize {
+        let is_picked =
+            |(kind, subject): &Key| keys.binary_search(&key_hash(*kind, subject)).is_ok();
+        self.facts.iter().filter(|(key, _)| is_picked(key)).map(|(_, state)| state.len()).sum()
+    }
+
     /// Returns the cluster-wide records whose key hashes are in `keys`, which must be sorted.
     pub(crate) fn pick(&self, keys: &[u64]) -> Vec<WireFact> {
         self.iter()

@@ -21,8 +21,8 @@ const PART: u8 = u8::MAX;
 /// The number of record hashes, of 18 bytes each, that fit in a frame.
 const DIGEST_MAX: usize = 49_152;
 
-/// Maximum number of cluster-wide records per reply that the peer did not request. Requested
-/// records are all sent.
+/// Maximum number of cluster-wide records per reply that the peer did not request, within about
+/// [`super::Limits::answer_bytes`]. Requested records are all sent.
 const UNREQUESTED_MAX: usize = 2_048;
 
 impl Sync {
@@ -216,12 +216,15 @@ impl Sync {
     /// All peers send records to a new node at once, so complete lists would mostly be duplicates.
     /// The new node fetches most records from a single peer anyway.
     fn share(&mut self, give: &mut Vec<u64>) -> bool {
-        if give.len() <= UNREQUESTED_MAX {
+        let (count, bytes) = (give.len(), self.facts.bytes_of(give));
+        let most =
+            UNREQUESTED_MAX.min(count.saturating_mul(self.limits.answer_bytes) / bytes.max(1));
+        if count <= most {
             return true;
         }
         let first = usize::try_from(self.peers.random(give.len() as u64)).unwrap_or(0);
         give.rotate_left(first);
-        give.truncate(UNREQUESTED_MAX);
+        give.truncate(most.max(1));
         give.sort_unstable();
         false
     }

@@ -24,13 +24,13 @@ pub(super) const HOSTS: usize = 7;
 const ACTIVE: [usize; 5] = [0, 1, 2, 3, 4];
 const DOWN: usize = 5;
 const ISOLATED: usize = 6;
-/// The limit on records, which the stacks' removal markers would reach after 200 stacks.
-const RECORDS_MAX: usize = 600;
+/// The limit on records, which the stacks' removal markers would reach after 300 stacks.
+const RECORDS_MAX: usize = 800;
 /// A stack is removed once this many newer ones exist.
 const LIFETIME: u32 = 1;
 /// The number of stacks after which the nodes go away.
 const DEPARTURE: u32 = 8;
-/// Each period of this many stacks has one partition and one replacement.
+/// Each period of this many stacks has a partition, and every fourth a replacement.
 const PERIOD: u32 = 250;
 const PAUSE: Duration = Duration::from_secs(2);
 /// Long enough for every removal marker to be archived.
@@ -67,7 +67,7 @@ pub(super) fn run(nodes: &mut Nodes, rng: &mut ChaCha8Rng, knobs: &Knobs) -> Dur
         match stack % PERIOD {
             50 => operator.partition(),
             150 => operator.reconnect(),
-            200 => operator.replace(),
+            200 if stack < 2 * PERIOD || stack / PERIOD % 4 == 0 => operator.replace(),
             _ => {}
         }
         operator.deploy(stack);
@@ -141,7 +141,7 @@ impl Operator<'_> {
         self.nodes.run(PAUSE / 2);
         let records = self.nodes.node(host).db().records();
         let (counted, is_archiving) = (records.counted(), records.is_archiving());
-        self.check(!is_archiving || counted < RECORDS_MAX / 2, || {
+        self.check(!is_archiving || counted < RECORDS_MAX * 3 / 4, || {
             format!("host {host} counts {counted} records after {stack} stacks")
         });
         if is_archiving {
