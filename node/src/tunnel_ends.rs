@@ -76,15 +76,14 @@ fn encrypted(bytes: &[u8]) -> Option<EncryptedEnd> {
     whole.ok().map(|(_, encrypted)| encrypted)
 }
 
-/// A record of release 0.5.0. It ends with the writer's boot and the declaration's newer fields.
-type Record = (TunnelEnd, EncryptedEnd, Declaration, Boot, (bool, EngineStatus));
+/// A record of release 0.5.0. It ends with the writer's boot and [`Declaration::engine`].
+type Record = (TunnelEnd, EncryptedEnd, Declaration, Boot, EngineStatus);
 
 /// Returns a node's declaration, or `None` if its record has not arrived or is older than 0.4.0.
 pub(crate) fn declared(db: &NetworkDb, node: NodeId) -> Option<Declaration> {
     let bytes = db.fact(FactKind::TUNNEL_END, node.as_bytes())?;
-    if let Ok((.., declaration, _, newer)) = codec::decode::<FACT_BYTES_MAX, Record>(bytes) {
-        let (is_manager, engine) = newer;
-        return Some(Declaration { is_manager, engine, ..declaration });
+    if let Ok((.., declaration, _, engine)) = codec::decode::<FACT_BYTES_MAX, Record>(bytes) {
+        return Some(Declaration { engine, ..declaration });
     }
     let older = codec::decode::<FACT_BYTES_MAX, (TunnelEnd, EncryptedEnd, Declaration)>(bytes);
     older.ok().map(|(.., declaration)| declaration)
@@ -128,9 +127,9 @@ pub fn publish(
     }
     let version = current.map_or(1, |current| current.version + 1);
     let end = EncryptedEnd { key, port: encrypted_port, told: node.db().lamport() };
-    let newer = (declaration.is_manager, declaration.engine.clone());
+    let engine = declaration.engine.clone();
     let fact =
-        codec::encode::<Record>(&(TunnelEnd { version, port }, end, declaration, boot, newer));
+        codec::encode::<Record>(&(TunnelEnd { version, port }, end, declaration, boot, engine));
     node.with_db(now, |db| db.put_fact(FactKind::TUNNEL_END, &subject, &fact, now))
 }
 
@@ -203,10 +202,10 @@ mod tests {
             swarm: Some("a/b".into()),
             ..Declaration::default()
         };
-        let added = (true, EngineStatus::default());
+        let added = EngineStatus::default();
         let newer = codec::encode::<Record>(&(plain, end, declaration, Boot::default(), added));
         let older = codec::encode(&(plain, end, Some(60_u32), Some("a/b")));
-        assert_eq!(newer, [older, vec![0, 0, 1, 0, 0]].concat());
+        assert_eq!(newer, [older, vec![0; 4]].concat());
     }
 
     #[test]

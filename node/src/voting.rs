@@ -39,9 +39,6 @@ pub struct Declaration {
     pub forget_after_seconds: Option<u32>,
     /// Identifies the host in its Swarm, in at most 512 bytes.
     pub swarm: Option<String>,
-    /// Whether the host is a Swarm manager. The tunnel record stores this after 0.4.0's fields.
-    #[serde(skip)]
-    pub is_manager: bool,
     /// Encoded as a later part of the record, because release 0.4.0 lacks it.
     #[serde(skip)]
     pub engine: EngineStatus,
@@ -73,7 +70,7 @@ impl Declaration {
     }
 
     const fn rank(&self) -> Rank {
-        match (self.forget_after_seconds, self.is_manager) {
+        match (self.forget_after_seconds, matches!(self.engine.role, Some(EngineRole::Manager))) {
             (Some(_), false) => Rank::Disposable,
             (Some(_), true) => Rank::DisposableManager,
             (None, false) => Rank::Permanent,

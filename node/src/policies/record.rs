@@ -124,8 +124,8 @@ impl Join for PolicyJoin {
         state.iter().position(|byte| *byte == b'\n').is_some_and(|end| end + 1 == state.len())
     }
 
-    /// A removal that has won against a concurrent edit must also override that edit in the archive,
-    /// where an edit wins a tie.
+    /// A removal that has won against a concurrent edit must also override that edit in the
+    /// archive, where an edit wins a tie.
     fn version(&self, state: &[u8]) -> Option<u64> {
         let record = Record::decode(state).ok()?;
         let has_won = record.value.is_empty() && record.edits.len() > 1;

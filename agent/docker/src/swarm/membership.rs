@@ -154,8 +154,7 @@ fn declare(
     // But a host that runs containers outside the Swarm must survive its next restart.
     let is_standalone = membership.is_standalone() && node.endpoints().all().next().is_some();
     let swarm = identity.as_ref().filter(|_| !is_standalone).map(ToString::to_string);
-    let (is_manager, engine) = (membership.is_manager, EngineStatus { role, previous_swarm });
-    let wanted = Declaration { swarm, is_manager, engine, ..declared };
+    let wanted = Declaration { swarm, engine: EngineStatus { role, previous_swarm }, ..declared };
     if wanted != declared {
         node.declare(wanted, now);
     }

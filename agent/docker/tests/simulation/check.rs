@@ -104,7 +104,12 @@ impl World {
         self.check_records(node)?;
         self.is_at_rest(host)?;
         let is_manager = self.swarm.as_ref().is_some_and(|swarm| host < swarm.managers);
-        same("the manager flag", &node.declaration_of(node.id()).is_manager, &is_manager)?;
+        let role = node.declaration_of(node.id()).engine.role;
+        same(
+            "the manager role",
+            &(role == Some(weft_node::voting::EngineRole::Manager)),
+            &is_manager,
+        )?;
         self.check_networks(host, node)?;
         let own = self.engines[host].attachments().map(|it| it.network.target);
         for network in own.chain(node.db().own_attachments()).collect::<BTreeSet<_>>() {

@@ -6,7 +6,7 @@ use weft_api::{NodeId, Space, Write};
 use weft_collections::SortedMap;
 use weft_ipam::read_ranges;
 use weft_networkdb::{Change, FactKind, Reach};
-use weft_node::voting::Declaration;
+use weft_node::voting::EngineRole;
 use weft_planner::op::FdbEntry;
 use weft_planner::{PEER_TABLE, names};
 
@@ -31,11 +31,14 @@ impl Nodes {
         self.drain(host);
     }
 
-    /// Promotes or demotes a host in its Swarm, until its agent restarts.
+    /// Promotes or demotes a host in its Swarm.
     pub fn set_swarm_manager(&mut self, host: usize, is_manager: bool) {
         let now = self.local(host);
         let node = &mut self.process_mut(host).node;
-        node.declare(Declaration { is_manager, ..node.declaration_of(node.id()) }, now);
+        let mut declaration = node.declaration_of(node.id());
+        declaration.engine.role =
+            Some(if is_manager { EngineRole::Manager } else { EngineRole::Worker });
+        node.declare(declaration, now);
         self.drain(host);
     }
 

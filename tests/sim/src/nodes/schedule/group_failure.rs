@@ -43,6 +43,8 @@ pub(super) fn run(nodes: &mut Nodes, rng: &mut ChaCha8Rng, knobs: &Knobs) {
         }
     }
     nodes.run(VOTING_TIME);
+    // A frozen network refuses the endpoint, and the engine's reservation then has to expire.
+    nodes.remove_unused_endpoints();
     nodes.quiet(CONVERGENCE_TIMEOUT);
 
     nodes.ledger.tally.group_failures += 1;

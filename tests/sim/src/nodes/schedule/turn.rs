@@ -299,7 +299,11 @@ impl Scheduler<'_> {
             self.snapshots.retain(is_theirs);
             self.snapshots.shuffle(self.rng);
             let Some((host, _, snapshot)) = self.snapshots.pop() else { return };
-            self.restore(host, &snapshot);
+            // As with a lost disk, another member must know who owns the address ranges.
+            let knows = |other: usize| self.nodes.node(other).ipam().knows_owners();
+            if self.nodes.members().any(|other| other != host && knows(other)) {
+                self.restore(host, &snapshot);
+            }
         } else {
             // A clone is told from its original only if the original is reachable (ADR 34).
             self.nodes.heal();
