@@ -169,9 +169,11 @@ impl Node {
                 Ok(())
             }
         };
-        // Ignore the result. The write fails if the network is deleted, and a deleted network needs
-        // no DNS names.
-        drop::<Result<(), TableError>>(published);
+        // After the other errors, the network or this node's id is gone, and needs no DNS names.
+        if let Err(error @ TableError::TooLarge { .. }) = published {
+            let text = format!("cannot publish the names of `{}`: {error}", endpoint.called());
+            self.outputs.push_back(crate::Effect::Alarm(text));
+        }
         let endpoint = Endpoint { sandbox: Some(sandbox), ..endpoint };
         self.persist(endpoint.to_write());
         if let Some(life) = self.endpoints.life_mut(id) {

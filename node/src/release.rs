@@ -53,7 +53,7 @@ pub fn members_before_0_5(node: &Node) -> impl Iterator<Item = &Member> {
 }
 
 /// Returns whether a member is known to run release 0.5.0 or later in its current boot.
-pub(crate) fn runs_0_5(node: &Node, member: &Member) -> bool {
+pub fn runs_0_5(node: &Node, member: &Member) -> bool {
     member.id == node.id() || tunnel_ends::written_in(node.db(), member.id) == Some(member.boot)
 }
 

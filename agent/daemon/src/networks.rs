@@ -105,10 +105,7 @@ impl Networks {
         &self,
         request: NetworkCreate,
     ) -> Answer<NetworkResource> {
-        let request = self.resolve_encryption(request).await?;
-        validate(&request)?;
-        self.check_mtu(&request)?;
-        self.check_versions(&request).await?;
+        let request = self.checked(request).await?;
         let scope = self.third_party.network_driver(&request.driver).await?.capability.data_scope;
         let ipam = self.third_party.ipam_driver(&request.ipam).await?;
         for _ in 0..CONFLICT_RETRIES {
@@ -121,6 +118,15 @@ impl Networks {
             }
         }
         self.define_with_pools(request, &ipam, scope).await
+    }
+
+    /// Completes a request, and runs the checks that do not depend on other networks.
+    pub(crate) async fn checked(&self, request: NetworkCreate) -> Answer<NetworkCreate> {
+        let request = self.resolve_encryption(request).await?;
+        validate(&request)?;
+        self.check_mtu(&request)?;
+        self.check_versions(&request).await?;
+        Ok(request)
     }
 
     async fn define_with_pools(

@@ -468,7 +468,13 @@ impl Handlers {
     async fn admit(&self, mut request: NetworkCreate) -> Answer<NetworkCreate> {
         if is_provisioned(&request.options) {
             let existing = self.definitions.named(&request.name).await?;
-            crate::docker::admit(self.docker.as_deref(), &mut request, existing.as_ref()).await?;
+            crate::docker::admit(
+                self.docker.as_deref(),
+                &self.networks,
+                &mut request,
+                existing.as_ref(),
+            )
+            .await?;
         }
         Ok(request)
     }
@@ -524,7 +530,18 @@ impl Handlers {
         counts: fn(&ContainerView) -> bool,
     ) -> Answer<()> {
         let query = ContainerQuery { network: Some(id.to_string()), name: None };
-        let containers = self.listings.containers(query).await?.items.into_iter().filter(counts);
+        let (listing, id) = (self.listings.containers(query).await?, *id);
+        let has_live_peer = self.core.with_node(move |node, _| {
+            let is_live = |peer: &_| node.db().standing(*peer).is_some_and(|it| it.is_live());
+            node.db().attached(id).iter().any(is_live)
+        });
+        if let Some(unknown) = listing.unknown.first()
+            && has_live_peer.await?
+        {
+            let error = format!("network `{name}` may be in use: {}", unknown.reason);
+            return Err(crate::runtime::errors::transient(error));
+        }
+        let containers = listing.items.into_iter().filter(counts);
         let hosts: SortedSet<_> = containers.map(|one| one.container.host).collect();
         if hosts.is_empty() {
             return Ok(());

@@ -87,7 +87,9 @@ pub(crate) fn restore_node(
     Ok(Node::new(node_config(identity, settings)?, load_records(store)?, now)?)
 }
 
-pub(super) fn load_records(store: &Store) -> anyhow::Result<Vec<(Space, Vec<u8>, Vec<u8>)>> {
+type StoredRecord = (Space, Vec<u8>, Vec<u8>);
+
+pub(super) fn load_records(store: &Store) -> anyhow::Result<Vec<StoredRecord>> {
     let mut restored = Vec::new();
     for space in CLUSTER_SPACES {
         let records = store.load(space)?;

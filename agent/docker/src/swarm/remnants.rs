@@ -55,7 +55,9 @@ impl Remnants {
     ) -> Self {
         let mut found = Self::default();
         for member in node.db().members().filter(|member| !member.state.is_gone()) {
-            let status = node.declaration_of(member.id).engine;
+            // After a rollback, a member no longer updates the status that it has declared.
+            let status = release::runs_0_5(node, member).then(|| node.declaration_of(member.id));
+            let status = status.unwrap_or_default().engine;
             if status.role == Some(EngineRole::Standalone) {
                 continue;
             }
@@ -76,7 +78,8 @@ impl Remnants {
             let is_manager = status.role != Some(EngineRole::Worker);
             match (is_member, has_moved) {
                 (false, _) => {}
-                (true, true) => found.is_replaced = true,
+                // A new host can have a failed member's name or address.
+                (true, true) => found.is_replaced |= member.state.is_live(),
                 (true, false) if member.state.is_live() => {
                     found.live.push(format!("`{}`", member.name));
                     found.has_live_manager |= is_manager;

@@ -17,9 +17,9 @@ fn seconds(count: u64) -> Duration {
 }
 
 fn create(nodes: &mut Nodes, host: usize, name: &str) -> NetworkId {
-    nodes.create(host, name, Some(format!("10.{}.0.0/24", name.len()).parse().unwrap()));
+    nodes.create(host, name, Some(format!("10.{}.0.0/24", name.len()).parse().expect("a subnet")));
     nodes.until(seconds(30), name, |nodes| nodes.network_named(host, name).is_some());
-    nodes.network_named(host, name).unwrap()
+    nodes.network_named(host, name).expect("the network")
 }
 
 fn attach(nodes: &mut Nodes, host: usize, network: NetworkId) {

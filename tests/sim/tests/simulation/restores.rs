@@ -19,9 +19,9 @@ fn cluster(seed: u64, spare: usize) -> (Nodes, NetworkId) {
     nodes.init(0);
     (1..3).for_each(|host| nodes.join(host, &[0]));
     nodes.quiet(seconds(30));
-    nodes.create(0, "red", Some("10.9.0.0/24".parse().unwrap()));
+    nodes.create(0, "red", Some("10.9.0.0/24".parse().expect("a subnet")));
     nodes.quiet(seconds(10));
-    let network = nodes.network_named(HOST, "red").unwrap();
+    let network = nodes.network_named(HOST, "red").expect("the network");
     (0..3).for_each(|host| attach(&mut nodes, host, network));
     nodes.quiet(seconds(30));
     (nodes, network)

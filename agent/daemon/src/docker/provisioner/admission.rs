@@ -20,6 +20,7 @@ use crate::docker::Plugin;
 use crate::docker::network_match::{DOCKER, MADE_BY};
 use crate::docker::pools::request_of;
 use crate::docker::settings::Settings;
+use crate::networks::Networks;
 
 /// The names that `docker run --network` does not treat as a user's network.
 const RESERVED_NAMES: [&str; 5] = ["bridge", "container", "default", "host", "none"];
@@ -29,6 +30,7 @@ const DEPARTURE_TIMEOUT: Duration = Duration::from_secs(6);
 /// Completes a request with `--docker`. `existing` is the network that has its name.
 pub(crate) async fn admit(
     plugin: Option<&Plugin>,
+    networks: &Networks,
     request: &mut NetworkCreate,
     existing: Option<&Definition>,
 ) -> Answer<()> {
@@ -67,7 +69,7 @@ pub(crate) async fn admit(
     let overlap = provisioner.routing.check_subnet_overlap(request).await;
     overlap.map_err(|error| error.with_hint("choose another subnet; a Swarm ignores --force"))?;
     if let Some(foreign) = foreign {
-        replace(plugin, foreign, request, &swarm).await?;
+        replace(plugin, networks, foreign, request, &swarm).await?;
     }
     request.options.insert(MADE_BY.to_owned(), DOCKER.to_owned());
     request.options.insert(SWARM_OPTION.to_owned(), swarm);
@@ -81,6 +83,7 @@ pub(crate) async fn admit(
 /// which also keeps the settings that the request omits.
 async fn replace(
     plugin: &Plugin,
+    networks: &Networks,
     old: &Definition,
     request: &mut NetworkCreate,
     swarm: &String,
@@ -97,6 +100,9 @@ async fn replace(
             request.subnets = kept.subnets;
         }
     }
+    // A repeated command could not inherit the settings of a network that is already deleted.
+    networks.checked(request.clone()).await?;
+    plugin.provisioner.routing.check_subnet_overlap(request).await?;
     let network = old.clone();
     let is_gone = move |node: &Node, _| Remnants::of(node, &network, &[]).is_gone();
     plugin.definitions.wait_for_sync().await?;

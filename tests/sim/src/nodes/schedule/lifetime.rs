@@ -67,7 +67,7 @@ pub(super) fn run(nodes: &mut Nodes, rng: &mut ChaCha8Rng, knobs: &Knobs) -> Dur
         match stack % PERIOD {
             50 => operator.partition(),
             150 => operator.reconnect(),
-            200 if stack < 2 * PERIOD || stack / PERIOD % 4 == 0 => operator.replace(),
+            200 if stack < 2 * PERIOD || (stack / PERIOD).is_multiple_of(4) => operator.replace(),
             _ => {}
         }
         operator.deploy(stack);
