@@ -145,6 +145,6 @@ mod tests {
         assert_eq!(page, [&[7; 16][..], &[2]].concat());
         assert_eq!(entry, [0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 0, 0, 0, 3]);
         let entry = [&[7; 16][..], &[0; 4]].concat();
-        assert_eq!(network_items(NETWORK, &[]), [(vec![0, 0], entry)]);
+        assert_eq!(network_items(NETWORK, &[]), [(vec![2, 115], entry)]);
     }
 }

@@ -20,6 +20,7 @@ use weft_overlay::netlink::namespace::run_in;
 
 use super::scene::{PORTS, Path, Scene};
 
+const BIND_ATTEMPTS: usize = 100;
 const BACKLOG: i32 = 1024;
 const BUFFER_BYTES: usize = 4 << 20;
 const EPHEMERAL_MIN: u16 = 32768;
@@ -80,8 +81,15 @@ impl Servers {
         let (log, reset, mut tasks) = (Log::default(), Arc::new(Notify::new()), JoinSet::new());
         for (server, party) in scene.parties.iter().enumerate() {
             let bind = |address: SocketAddr, kind| {
-                let socket = run_in(&party.namespace, || bound(address, kind));
-                socket.expect("the namespace").expect("a free port")
+                let attempt = || run_in(&party.namespace, || bound(address, kind));
+                // A process that another test forks holds the previous listener until it executes.
+                for _ in 0..BIND_ATTEMPTS {
+                    match attempt().expect("the namespace") {
+                        Ok(socket) => return socket,
+                        Err(_) => std::thread::sleep(Duration::from_millis(50)),
+                    }
+                }
+                attempt().expect("the namespace").expect("a free port")
             };
             for port in PORTS {
                 let socket = bind((Ipv6Addr::UNSPECIFIED, port).into(), Type::STREAM);

@@ -192,7 +192,14 @@ fn checks() -> BTreeSet<String> {
             continue;
         }
         let production = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
-        let openers = ["Check::ok(", "Check::warn(", "Check::fail(", "let name = ", "let check = "];
+        let openers = [
+            "Check::ok(",
+            "Check::warn(",
+            "Check::fail(",
+            "let name = ",
+            "let check = ",
+            "const CHECK: &str = ",
+        ];
         for rest in openers.iter().flat_map(|opener| production.split(opener).skip(1)) {
             let rest = rest.trim_start().trim_start_matches("format!(");
             let Some(name) = rest.strip_prefix('"').and_then(|rest| rest.split('"').next()) else {

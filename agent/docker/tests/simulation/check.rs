@@ -9,6 +9,7 @@ use weft_api::access::PortMapping;
 use weft_node::Node;
 use weft_node::access::{self, swarm_services};
 use weft_node::policies::TopologySource;
+use weft_node::voting::EngineRole;
 use weft_policy::Labels;
 
 use crate::engine::{Attachment, Container, Phase, State};
@@ -51,7 +52,9 @@ impl World {
             }
             task.has_served |= serves;
         }
-        if self.engines.iter().all(|engine| engine.absence.is_none())
+        // The model creates a Swarm's networks at once, before a running agent knows the Swarm.
+        if node.declaration_of(node.id()).engine.role != Some(EngineRole::Standalone)
+            && self.engines.iter().all(|engine| engine.absence.is_none())
             && node.db().definitions().any(|network| is_abandoned(node, network))
         {
             violation = Some("the Swarm counts as lost".to_owned());
@@ -105,11 +108,7 @@ impl World {
         self.is_at_rest(host)?;
         let is_manager = self.swarm.as_ref().is_some_and(|swarm| host < swarm.managers);
         let role = node.declaration_of(node.id()).engine.role;
-        same(
-            "the manager role",
-            &(role == Some(weft_node::voting::EngineRole::Manager)),
-            &is_manager,
-        )?;
+        same("the manager role", &(role == Some(EngineRole::Manager)), &is_manager)?;
         self.check_networks(host, node)?;
         let own = self.engines[host].attachments().map(|it| it.network.target);
         for network in own.chain(node.db().own_attachments()).collect::<BTreeSet<_>>() {

@@ -58,7 +58,8 @@ fn replay() -> (World, Value) {
     world.swarm().services.values_mut().for_each(|service| service.has_health_check = false);
     world.run(5000);
     let (engine, swarm) = (&world.engines[0], world.swarm.as_ref().expect("it was created"));
-    responses["task"] = engine.running().next().expect("a task").inspection(engine);
+    let task = engine.running().next().unwrap_or_else(|| panic!("no task: {:#?}", world.history));
+    responses["task"] = task.inspection(engine);
     responses["services"] = json!([swarm.service_json(&swarm.services["web"])]);
     responses["networks"] = json!([swarm.mesh.json(), red.json()]);
     responses["membership"] = swarm.membership(0);

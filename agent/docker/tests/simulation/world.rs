@@ -61,7 +61,7 @@ pub(crate) struct World {
     serial: u64,
     /// The number of networks so far, which selects the next subnet.
     subnets: u8,
-    history: VecDeque<String>,
+    pub(crate) history: VecDeque<String>,
 }
 
 impl World {

@@ -199,9 +199,14 @@ impl Nodes {
         let record = (write.space, write.key.clone(), value);
         // Nodes derive equal rows for a peer's log independently, so only the writer's log counts.
         let is_own_log = writer.is_some_and(|node| is_own_record(node, Space::Logs, &write.key));
+        // Both sides can complete a proposal that voters accepted before the eviction.
+        let is_accepted = |(_, key, vote): &Record| {
+            key == b"quorum/vote" && vote.windows(record.2.len()).any(|part| part == record.2)
+        };
         let is_shared = matches!(write.space, Space::Facts | Space::Keys)
             || (write.space == Space::Logs && is_own_log)
-            || write.key.starts_with(b"quorum/decision/");
+            || (write.key.starts_with(b"quorum/decision/")
+                && !aftermath.seen.iter().any(is_accepted));
         if is_shared
             && aftermath.seen.insert(record.clone())
             && writer.is_some_and(|node| aftermath.excluded.contains(&node))

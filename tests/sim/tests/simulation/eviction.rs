@@ -99,19 +99,28 @@ fn removals_that_the_evicted_node_forced_do_not_reach_the_cluster() {
 
 #[test]
 fn a_crash_before_or_after_the_replacement_of_the_records_is_survived() {
-    for (how, is_outside) in [(Crash::Torn, true), (Crash::AfterCommit, false)] {
-        let mut nodes = locked_out();
-        create(&mut nodes, EVICTED, "green");
-        nodes.run(seconds(5));
-        nodes.crash(ABSENT, how);
-        nodes.rejoin(ABSENT, 0);
-        nodes.until(seconds(30), "the agent crashes", |nodes| !nodes.runs(ABSENT));
-        nodes.restart(ABSENT);
-        nodes.run(seconds(20));
-        assert_eq!(nodes.is_outside(ABSENT), is_outside);
-        readmit(&mut nodes);
-        assert_eq!(nodes.endpoints(ABSENT).len(), 1);
-        assert!((0..=ABSENT).all(|host| nodes.network_named(host, "green").is_none()));
+    // The node commits its write counts before the replacement, so try each commit in turn.
+    for commit in 0.. {
+        assert!(commit < 20, "the node has not replaced its records");
+        let [is_outside_before, is_outside_after] = [Crash::Torn, Crash::AfterCommit].map(|how| {
+            let mut nodes = locked_out();
+            create(&mut nodes, EVICTED, "green");
+            nodes.run(seconds(5));
+            nodes.crash_at(ABSENT, commit, how);
+            nodes.rejoin(ABSENT, 0);
+            nodes.until(seconds(30), "the agent crashes", |nodes| !nodes.runs(ABSENT));
+            nodes.restart(ABSENT);
+            nodes.run(seconds(20));
+            let is_outside = nodes.is_outside(ABSENT);
+            readmit(&mut nodes);
+            assert_eq!(nodes.endpoints(ABSENT).len(), 1);
+            assert!((0..=ABSENT).all(|host| nodes.network_named(host, "green").is_none()));
+            is_outside
+        });
+        assert!(is_outside_before, "commit {commit}");
+        if !is_outside_after {
+            break;
+        }
     }
 }
 

@@ -94,7 +94,7 @@ fn each_knob_shows_effect_and_none_without_it() {
 fn reports(mutation: Mutation) -> impl Iterator<Item = (u64, Invariant, String)> {
     let knobs = match mutation {
         // Enable no other faults, so that only the mutation can cause the failure.
-        Mutation::UnseenSplit => with(&[("splits", "always"), ("actions", "60")]),
+        Mutation::UnseenSplit => with(&[("splits", "always"), ("concurrent", "always"), LONG]),
         Mutation::SkipsQuorum | Mutation::ForwardsToDuplicates => {
             with(&[("replacements", "4"), ("splits", "always")])
         }
@@ -140,7 +140,7 @@ fn reports(mutation: Mutation) -> impl Iterator<Item = (u64, Invariant, String)>
 
 #[test]
 fn each_invariant_catches_the_bug_planted_for_it() {
-    let mut caught: Vec<Invariant> = Vec::new();
+    let (mut caught, mut missed): (Vec<Invariant>, Vec<String>) = Default::default();
     for mutation in Mutation::ALL {
         // A bug can violate several invariants, and the schedule determines which reports first.
         let (invariant, mut others) = (mutation.breaks(), Vec::new());
@@ -149,9 +149,12 @@ fn each_invariant_catches_the_bug_planted_for_it() {
             others.push(report);
             is_expected
         });
-        assert!(is_caught, "{invariant:?} misses {mutation:?} in {SEEDS} seeds: {others:?}");
+        if !is_caught {
+            missed.push(format!("{invariant:?} misses {mutation:?} in {SEEDS} seeds: {others:?}"));
+        }
         caught.push(invariant);
     }
+    assert!(missed.is_empty(), "{}", missed.join("\n"));
     caught.sort();
     caught.dedup();
     assert_eq!(caught, Invariant::ALL, "a mutation for each invariant");

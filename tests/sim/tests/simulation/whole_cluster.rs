@@ -384,8 +384,8 @@ fn random_schedules_hold_every_invariant() {
     assert!(sum.tally.endpoints > SEEDS, "schedules do something");
     assert_eq!(sum.hosts.1, 25, "some are large");
     for (name, count) in sum.tally.rows() {
-        // `random_replacements_lose_no_capacity` covers these.
-        if ["replacements", "duplicates"].contains(&name) {
+        // The schedules of replacements and of a cluster's lifetime cover these.
+        if ["replacements", "duplicates", "records_max", "range_bytes"].contains(&name) {
             continue;
         }
         assert!(count > 0, "{name} never happens");
