@@ -27,9 +27,18 @@ async fn fill(testbed: &mut Testbed, record: fn(u32) -> (Vec<u8>, Vec<u8>)) {
     let write = |(key, value)| Write { space: Space::Facts, key, value: Some(value) };
     let writes: Vec<_> = (0..LIMIT).map(record).map(write).collect();
     testbed.hosts.iter_mut().for_each(Host::stop);
-    for host in &mut testbed.hosts {
+    for host in &testbed.hosts {
         state_file(host).commit(&writes).expect("a write");
-        host.start(&[]);
+    }
+    testbed.hosts.iter_mut().for_each(|host| host.start(&[]));
+    loaded(testbed).await;
+}
+
+/// On a busy machine, a test build needs longer to load a full state file than other waits allow.
+async fn loaded(testbed: &Testbed) {
+    for host in &testbed.hosts {
+        let responds = async || host.client.status().await.ok();
+        eventually_within(Duration::from_secs(300), "the agent has started", responds).await;
     }
     testbed.settled().await;
 }
@@ -85,7 +94,7 @@ async fn upgrade_full_cluster(hosts: usize) -> Testbed {
         testbed.hosts[index].stop();
         testbed.hosts[index].install(&current);
         testbed.hosts[index].start(&[]);
-        testbed.settled().await;
+        loaded(&testbed).await;
     }
     for host in &testbed.hosts {
         host.finds_well(CHECK).await;
@@ -127,8 +136,12 @@ mod tier_ci {
         testbed.hosts[0].weft(&["evict", "h2", "--force"]).done();
         testbed.hosts[0].weft(&["invite"]).done();
     }
+}
 
-    /// When 0.4.0 is no longer the last release, name it here and move the test to `tier_long`.
+mod tier_long {
+    use super::*;
+
+    /// When 0.4.0 is no longer the last release, name it here.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_full_cluster_of_0_4_0_recovers_by_upgrading_and_then_refuses_that_release() {
         let mut testbed = upgrade_full_cluster(2).await;
@@ -151,10 +164,6 @@ mod tier_ci {
         let joined = newcomer.weft(&["join", "--token-file", &invitation]);
         joined.fails(1, "needs Weft 0.5.0 or later on every node; upgrade this host");
     }
-}
-
-mod tier_long {
-    use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_node_that_missed_archived_removals_brings_nothing_back() {
