@@ -46,8 +46,11 @@ pub struct Container {
     pub sandbox: Option<String>,
     /// `None` if policies must treat the container as unidentified.
     pub labels: Option<Labels>,
-    /// If false, DNS and load balancing select the container only if they have no other.
+    /// Whether gossip reaches the container's node. See [`Self::is_usable`].
     pub is_reachable: bool,
+    /// The verdict of this host's tunnel probes, if it overrides gossip.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub host_answers: Option<bool>,
     /// The hash of the kernel's boot id at the container's start.
     host_boot: Option<u16>,
     /// The value of the forwarding entry, for the network driver after a restart.
@@ -61,6 +64,11 @@ pub struct Container {
 }
 
 impl Container {
+    /// If false, DNS and load balancing select the container only if they have no other.
+    pub fn is_usable(&self) -> bool {
+        self.host_answers.unwrap_or(self.is_reachable)
+    }
+
     /// Whether the container has a DNS name, ignoring case.
     #[doc(hidden)]
     pub fn has_name(&self, name: &str) -> bool {
@@ -124,8 +132,8 @@ impl Network {
     }
 }
 
-/// Selects the reachable backends of each virtual IP, or all if none is reachable. An address that
-/// a container has as its own is no virtual IP.
+/// Selects the usable backends of each virtual IP. If none is usable, selects those that gossip
+/// reaches, or else all. An address that a container has as its own is no virtual IP.
 pub(crate) fn select_backends<'c>(
     containers: impl Iterator<Item = &'c Container> + Clone,
 ) -> SortedMap<IpAddr, Vec<&'c Container>> {
@@ -138,8 +146,10 @@ pub(crate) fn select_backends<'c>(
     for address in containers.flat_map(|container| &container.addresses) {
         backends.remove(address);
     }
-    for all in backends.values_mut().filter(|all| all.iter().any(|one| one.is_reachable)) {
-        all.retain(|one| one.is_reachable);
+    let rank = |one: &&Container| (one.is_usable(), one.is_usable() || one.is_reachable);
+    for all in backends.values_mut() {
+        let best = all.iter().map(rank).max();
+        all.retain(|one| Some(rank(one)) == best);
     }
     backends
 }
@@ -223,7 +233,7 @@ impl Catalog {
                     updates.push(Update::TaskReadiness(network, endpoint, container.is_ready));
                 }
                 let record = ContainerRecord { names, addresses, serves };
-                let is_unreachable = !container.is_reachable;
+                let is_unreachable = !container.is_usable();
                 updates.push(Update::Container { network, endpoint, record, is_unreachable });
             } else if earlier.container(network, endpoint).as_ref().is_some_and(is_named) {
                 updates.push(Update::ContainerRemoved { network, endpoint });

@@ -37,6 +37,8 @@ mod orphans;
 #[doc(hidden)]
 pub mod policies;
 #[doc(hidden)]
+pub mod reachability;
+#[doc(hidden)]
 pub mod readmission;
 #[doc(hidden)]
 pub mod release;

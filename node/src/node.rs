@@ -17,6 +17,7 @@ use crate::definitions::Draft;
 use crate::effect::Effect;
 use crate::endpoints::{Due, Endpoints, Requester, is_own};
 use crate::limits::{self, RecordLimit};
+use crate::reachability::{Tunnel, Verdict};
 use crate::readmission::{self, Readmission};
 use crate::voting::{self, Voting};
 use crate::{counters, descriptions, joins, policies, services};
@@ -205,6 +206,12 @@ impl Node {
     pub fn restore_catalog(&mut self, stored: &Catalog, now: Instant) {
         self.tracker.restore(&self.db, self.id, stored);
         self.settle(now);
+    }
+
+    /// Steers new connections by the verdicts of the tunnel probes.
+    #[doc(hidden)]
+    pub fn set_verdicts(&mut self, verdicts: &SortedMap<Tunnel, Verdict>) {
+        self.tracker.set_verdicts(&self.db, verdicts);
     }
 
     /// Read access to the address allocator.

@@ -13,6 +13,7 @@ pub mod connections;
 mod container;
 mod containerd;
 mod crowd;
+mod delay;
 mod distribution;
 mod docker;
 mod engine;

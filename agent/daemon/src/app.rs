@@ -373,12 +373,11 @@ fn start_diagnostics(api: &Arc<Handlers>, tasks: &mut TaskGroup) {
         doctor,
         |this, stop| async move { this.stalls.run(stop).await },
     );
-    tasks.supervise("tunnel probes", prober, |this, stop| this.answer_probes(stop));
+    tasks.supervise("tunnel probes", prober, |this, _| this.run());
+    tasks.supervise("tunnel verdicts", prober, |this, _| this.apply_verdicts());
     let monitor = &doctor.monitor;
-    tasks.supervise("VXLAN monitor", monitor, |this, _| this.monitor_vxlan());
-    tasks.supervise("WireGuard monitor", monitor, |this, _| this.monitor_wireguard());
+    tasks.supervise("tunnel monitor", monitor, |this, _| this.monitor_tunnels());
     tasks.supervise("host monitor", monitor, |this, _| this.monitor_failed_peers());
-    tasks.supervise("failed hosts", monitor, |this, _| this.report_failed_hosts());
     tasks.supervise("network monitor", monitor, |this, _| this.monitor_networks());
 }
 

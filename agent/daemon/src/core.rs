@@ -176,7 +176,7 @@ pub struct Core {
 /// A value that changes with the local endpoints, the tables, the members and the cluster-wide
 /// records. It can lag behind a change until the core has committed that change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Revision([u64; 4]);
+pub(crate) struct Revision([u64; 5]);
 
 /// The other components' ends of the core's channels.
 #[derive(Debug)]
@@ -333,7 +333,9 @@ impl Core {
     /// Returns the current revision, or `None` outside a cluster.
     pub(crate) fn revision(&self) -> Option<Revision> {
         let db = self.node.as_ref()?.db();
-        Some(Revision([self.commits, self.batches, db.lamport(), db.sync_counters().records_in]))
+        let catalog = self.catalog.as_ref().map_or(0, Publisher::revision);
+        let records = db.sync_counters().records_in;
+        Some(Revision([self.commits, self.batches, db.lamport(), records, catalog]))
     }
 
     fn take_datagrams(&mut self, buffer: &mut [u8], clock: impl Fn() -> Instant) {

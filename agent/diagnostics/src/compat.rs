@@ -1,7 +1,14 @@
 //! Public items of earlier releases, kept only for compatibility. `weft-agent` re-exports them.
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
+use tokio_util::sync::CancellationToken;
+use weft_api::NodeId;
 use weft_api::control::{EventResource, TraceEnd, TraceReport};
+use weft_node::reachability::Peers;
 
 use crate::peer_messages::{self, EventFilter, EventPage, PathRequest, PeerMessage};
 use crate::trace::Side;
@@ -166,5 +173,23 @@ mod tests {
             assert_eq!(serde_json::from_slice::<Word>(&word.encode()).unwrap(), word);
             assert_eq!(Word::decode(&released), Some(word));
         }
+    }
+}
+
+impl crate::tunnels::Tunnels {
+    /// Answers probes from peers, and delivers replies to this node's own probes, until `stop`.
+    /// `members` returns the nodes that may send probes, with their addresses.
+    pub async fn run<F>(&self, members: impl Fn() -> F + Sync, stop: CancellationToken)
+    where
+        F: Future<Output = BTreeMap<NodeId, IpAddr>> + Send,
+    {
+        let follow_members = async {
+            loop {
+                let members = members().await.into_iter().map(|(id, ip)| (id, (ip, true)));
+                self.set_peers(Peers { members: members.collect(), ..Peers::default() });
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+        };
+        stop.run_until_cancelled(async { tokio::join!(follow_members, self.serve()) }).await;
     }
 }

@@ -1,5 +1,5 @@
-//! Probes the tunnels between hosts. A probe has the size of a container's packet, and uses the
-//! same port and uplink. The peer's agent replies to it.
+//! Probes the tunnels between hosts. A probe uses the same port and uplink as a container's packet.
+//! The peer's kernel replies to the small, regular probes, and its agent to all others.
 //!
 //! Requests and replies are sent from an ordinary UDP socket, which can forbid fragmentation. They
 //! arrive at a kernel VXLAN device ([`weft_datapath::kernel::probe`]), so anything that blocks
@@ -9,20 +9,22 @@
 pub use weft_node::tunnel_ends as ends;
 mod frame;
 mod path;
+mod schedule;
 mod socket;
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
+use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use tokio::net::UdpSocket;
-use tokio::sync::{Notify, oneshot};
-use tokio_util::sync::CancellationToken;
+use tokio::sync::{Notify, oneshot, watch};
 use weft_api::NodeId;
 use weft_collections::SortedMap;
-use weft_datapath::kernel::namespace::Namespace;
 use weft_datapath::kernel::probe;
+use weft_datapath::programs::probe_reply::Responder;
+use weft_node::reachability::{Peers, Reachability, Verdicts};
+use weft_planner::op::FdbEntry;
 
 use frame::{Fragmentation, Frame, Kind};
 use socket::Sender;
@@ -34,8 +36,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Retry interval for creating the VXLAN device that receives probes. Creation can fail at first,
 /// because the kernel deletes the previous agent's device asynchronously.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// How long the members' addresses are cached.
-const MEMBERS_TTL: Duration = Duration::from_secs(1);
 /// Maximum size of a received frame, in bytes.
 const FRAME_MAX: usize = 65_536;
 
@@ -48,13 +48,59 @@ pub struct Tunnels {
     /// Why probes cannot be received. `None` while the device is up.
     broken: Mutex<Option<String>>,
     changed: Notify,
+    /// The directory of the networks' namespaces.
+    pins: Option<PathBuf>,
+    peers: watch::Sender<Peers>,
+    reachability: Mutex<Reachability>,
+    verdicts: watch::Sender<Verdicts>,
 }
 
 impl Tunnels {
     /// Creates the prober for this address and UDP port, without opening anything.
     pub fn new(local: IpAddr, port: u16) -> Self {
         let broken = Mutex::new(Some("the agent is starting".to_owned()));
-        Self { local, port, pending: Mutex::default(), broken, changed: Notify::new() }
+        let seed = getrandom::u64().unwrap_or_default();
+        let reachability = Mutex::new(Reachability::new(seed, Instant::now()));
+        let (pending, changed, peers, verdicts) = Default::default();
+        Self { local, port, pending, broken, changed, pins: None, peers, reachability, verdicts }
+    }
+
+    /// Lets the kernel answer probes, while this directory has a network's namespace.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_pins(self, pins: PathBuf) -> Self {
+        Self { pins: Some(pins), ..self }
+    }
+
+    /// Sets the peers to probe and to answer.
+    #[doc(hidden)]
+    pub fn set_peers(&self, peers: Peers) {
+        self.peers.send_replace(peers);
+    }
+
+    /// Subscribes to the verdicts.
+    #[doc(hidden)]
+    pub fn verdicts(&self) -> watch::Receiver<Verdicts> {
+        self.verdicts.subscribe()
+    }
+
+    /// See [`Reachability::handle_gossip_probe`].
+    #[doc(hidden)]
+    pub fn note_gossip_probe(&self, node: NodeId, is_silent: bool) -> bool {
+        let is_lost = self.reachability().handle_gossip_probe(node, is_silent);
+        self.publish();
+        is_lost
+    }
+
+    fn reachability(&self) -> MutexGuard<'_, Reachability> {
+        self.reachability.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn publish(&self) {
+        self.verdicts.send_if_modified(|last| {
+            let new = self.reachability().verdicts(Instant::now());
+            std::mem::replace(last, new) != *last
+        });
     }
 
     /// Returns the UDP port of the tunnels.
@@ -79,45 +125,73 @@ impl Tunnels {
         }
     }
 
-    /// Answers probes from peers, and delivers replies to this node's own probes, until `stop`.
-    /// `members` returns the nodes that may send probes, with their addresses.
-    pub async fn run<F>(&self, members: impl Fn() -> F + Sync, stop: CancellationToken)
-    where
-        F: Future<Output = BTreeMap<NodeId, IpAddr>> + Send,
-    {
+    /// Sends and answers probes until cancelled. Call [`Self::set_peers`] first.
+    #[doc(hidden)]
+    pub async fn serve(&self) {
         let mut logged = false;
-        while !stop.is_cancelled() {
-            let end = match self.open().await {
-                Ok(end) => end,
+        loop {
+            let (responder, frames, senders) = match self.open().await {
+                Ok(opened) => opened,
                 Err(error) => {
                     if !std::mem::replace(&mut logged, true) {
                         tracing::debug!(%error, "cannot receive tunnel probes yet");
                     }
                     self.note(Some(format!("{error:#}")));
-                    tokio::select! {
-                        () = stop.cancelled() => return,
-                        () = tokio::time::sleep(RETRY_INTERVAL) => continue,
-                    }
+                    // Without replies, only gossip can judge the peers.
+                    let peers = Peers { tunnels: SortedMap::new(), ..self.peers.borrow().clone() };
+                    self.reachability().set_peers(peers, Instant::now());
+                    self.publish();
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                    continue;
                 }
             };
             self.note(None);
             logged = false;
             tokio::select! {
-                () = stop.cancelled() => return,
-                () = self.serve(&end, &members) => {}
-                () = end.wait_until_down() => tracing::warn!(
+                // Replies that have arrived must be read before a tunnel is judged.
+                biased;
+                () = self.receive(&frames) => {}
+                () = self.probe_regularly(&senders) => {}
+                () = self.maintain(responder) => tracing::warn!(
                     "the probe device is gone; recreating it"
                 ),
             }
         }
     }
 
-    async fn open(&self) -> anyhow::Result<ProbeSockets> {
-        let namespace = probe::make(&Namespace::current()?, self.port, self.local).await?;
-        let frames = socket::frames(&namespace, frame::ETHERTYPE)?;
-        let unfragmented = Sender::open(self.local, Fragmentation::Forbidden)?;
-        let fragmentable = Sender::open(self.local, Fragmentation::Allowed)?;
-        Ok(ProbeSockets { namespace, frames, unfragmented, fragmentable })
+    async fn open(&self) -> anyhow::Result<(Responder, UdpSocket, Vec<Sender>)> {
+        let responder = Responder::open(self.pins.clone(), (self.local, self.port)).await?;
+        let frames = socket::frames(responder.namespace(), frame::ETHERTYPE)?;
+        let open = |_| Sender::open(self.local, Fragmentation::Allowed);
+        Ok((responder, frames, (0..schedule::SOURCE_PORTS).map(open).collect::<Result<_, _>>()?))
+    }
+
+    /// Keeps the kernel's replies limited to members. Returns when the device is gone or down.
+    async fn maintain(&self, mut responder: Responder) {
+        let (mut updates, mut last_error) = (self.peers.subscribe(), None);
+        let mut checks = tokio::time::interval(CHECK_INTERVAL);
+        checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                Ok(()) = updates.changed() => {}
+                _ = checks.tick() => match probe::exists(responder.namespace()).await {
+                    Ok(true) => {}
+                    Ok(false) => return,
+                    Err(error) => tracing::debug!(%error, "cannot check the probe device"),
+                },
+            }
+            let entries = {
+                let Peers { members, host_boot, .. } = &*updates.borrow_and_update();
+                let all = members.iter().filter(|(_, it)| it.0.is_ipv4() == self.local.is_ipv4());
+                let entry = |id, vtep| FdbEntry { mac: Peers::reply_mac(id, *host_boot), vtep };
+                all.map(|(id, (address, _))| entry(*id, *address)).collect()
+            };
+            let error = responder.update(entries).await.err().map(|error| error.to_string());
+            if let Some(error) = error.as_ref().filter(|_| error != last_error) {
+                tracing::warn!(error, "the kernel cannot answer tunnel probes; will retry");
+            }
+            last_error = error;
+        }
     }
 
     fn note(&self, why: Option<String>) {
@@ -126,17 +200,13 @@ impl Tunnels {
     }
 
     /// Reads probes until cancelled.
-    async fn serve<F>(&self, end: &ProbeSockets, members: &(impl Fn() -> F + Sync))
-    where
-        F: Future<Output = BTreeMap<NodeId, IpAddr>> + Send,
-    {
+    async fn receive(&self, frames: &UdpSocket) {
         let mut buffer = vec![0; FRAME_MAX];
-        let (mut known, mut known_at) = (BTreeMap::new(), None::<Instant>);
         loop {
-            let length = match end.frames.recv(&mut buffer).await {
+            let length = match frames.recv(&mut buffer).await {
                 Ok(length) => length,
-                // A read error means that the probe device was down, so retry. `wait_until_down`
-                // detects a device that stays down or was deleted.
+                // A read error means that the probe device was down, so retry. `maintain` detects
+                // a device that stays down or was deleted.
                 Err(error) => {
                     tracing::debug!(%error, "cannot read probes");
                     tokio::time::sleep(RETRY_INTERVAL).await;
@@ -144,17 +214,26 @@ impl Tunnels {
                 }
             };
             let Some(frame) = Frame::decode(&buffer[..length]) else { continue };
+            let (is_kernel, now) = (frame.reply_mac.is_some(), Instant::now());
             match frame.kind {
-                Kind::Reply => self.answered(frame.number, Instant::now()),
-                Kind::Request => {
-                    if known_at.is_none_or(|at| at.elapsed() >= MEMBERS_TTL) {
-                        known = members().await;
-                        known_at = Some(Instant::now());
-                    }
-                    let Some(&to) = known.get(&frame.asker) else { continue };
-                    end.answer(&frame, (to, self.port).into());
+                Kind::Request => self.answer(&frame),
+                Kind::Reply => {
+                    self.reachability().handle_reply(frame.number, is_kernel, now);
+                    self.answered(frame.number, now);
                 }
             }
+        }
+    }
+
+    /// Each reply has its own source port, so that the replies take all paths.
+    fn answer(&self, request: &Frame) {
+        let Some((to, _)) = self.peers.borrow().members.get(&request.asker).copied() else {
+            return;
+        };
+        let reply = Frame { kind: Kind::Reply, reply_mac: None, ..*request }.encode();
+        let sender = Sender::open(self.local, request.fragmentation);
+        if let Err(error) = sender.and_then(|it| it.send_to(&reply, (to, self.port).into())) {
+            tracing::debug!(%to, %error, "cannot reply to a probe");
         }
     }
 
@@ -185,39 +264,5 @@ impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
         let mut pending = self.tunnels.pending.lock().unwrap_or_else(PoisonError::into_inner);
         pending.remove(&self.number);
-    }
-}
-
-/// The network namespace of the VXLAN device that receives probes, and the sockets that receive
-/// probes and send replies.
-struct ProbeSockets {
-    namespace: Namespace,
-    frames: UdpSocket,
-    unfragmented: Sender,
-    fragmentable: Sender,
-}
-
-impl ProbeSockets {
-    fn answer(&self, request: &Frame, to: std::net::SocketAddr) {
-        let sender = match request.fragmentation {
-            Fragmentation::Forbidden => &self.unfragmented,
-            Fragmentation::Allowed => &self.fragmentable,
-        };
-        let answer = Frame { kind: Kind::Reply, ..*request };
-        if let Err(error) = sender.send_to(&answer.encode(), to) {
-            tracing::debug!(%to, %error, "cannot reply to a probe");
-        }
-    }
-
-    /// Waits until the device is gone or down.
-    async fn wait_until_down(&self) {
-        loop {
-            tokio::time::sleep(CHECK_INTERVAL).await;
-            match probe::exists(&self.namespace).await {
-                Ok(true) => {}
-                Ok(false) => return,
-                Err(error) => tracing::debug!(%error, "cannot check the probe device"),
-            }
-        }
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use weft_api::{Boot, EndpointId, NetworkId, NodeId};
+use weft_api::{Boot, Definition, EndpointId, NetworkId, NodeId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::{Cause, Change, Entry, NetworkDb, TableEvent};
 use weft_planner::{PEER_TABLE, PeerRecord};
@@ -12,6 +12,7 @@ use super::duplicates::Duplicates;
 use super::replaced::ReplacedNodes;
 use super::{Catalog, Container};
 use crate::hostnames::Value;
+use crate::reachability::{Tunnel, Verdict};
 use crate::services::Service;
 use crate::{HOSTNAMES_TABLE, Hostnames};
 
@@ -33,6 +34,8 @@ pub(crate) struct Tracker {
     restored: SortedMap<(NetworkId, NodeId), u64>,
     /// The unreachable peers, each with its last agent process if that is known.
     unreachable: SortedMap<NodeId, Option<Boot>>,
+    /// The verdicts of the tunnel probes that override gossip.
+    answers: SortedMap<Tunnel, bool>,
     /// When `RETURN_DELAY` ends for each peer.
     returning: SortedMap<NodeId, Instant>,
     sync_deadline: Option<Instant>,
@@ -59,6 +62,7 @@ impl Tracker {
                     let peer = db.member(container.node).filter(|_| !container.is_partial);
                     self.unreachable.insert(container.node, peer.map(|peer| peer.boot));
                 }
+                self.answers.extend(container.tunnel(db, id).zip(container.host_answers));
                 self.catalog.set(id, endpoint, Some(container.clone()));
             }
         }
@@ -124,9 +128,8 @@ impl Tracker {
     }
 
     /// Stores a container, or removes it if it has neither table entry.
-    fn put(&mut self, db: &NetworkDb, network: NetworkId, id: EndpointId, mut new: Container) {
-        let old = self.catalog.container(network, id);
-        new.is_reachable = self.is_reachable(db, &new);
+    fn put(&mut self, db: &NetworkDb, network: NetworkId, id: EndpointId, new: Container) {
+        let (old, mut new) = (self.catalog.container(network, id), self.marked(db, network, new));
         new.seq = old.map_or(0, |old| old.seq);
         if old != Some(&new) {
             (_, new.seq) = db.log_progress(network, new.node);
@@ -142,8 +145,7 @@ impl Tracker {
     pub(super) fn reinstate(&mut self, db: &NetworkDb, network: NetworkId) {
         for (id, container) in self.duplicates.excluded.remove(&network).unwrap_or_default() {
             self.duplicates.check_later(network, &container.addresses);
-            let is_reachable = self.is_reachable(db, &container);
-            self.catalog.set(network, id, Some(Container { is_reachable, ..container }));
+            self.catalog.set(network, id, Some(self.marked(db, network, container)));
         }
     }
 
@@ -170,8 +172,27 @@ impl Tracker {
         }
     }
 
-    fn is_reachable(&self, db: &NetworkDb, container: &Container) -> bool {
-        !self.unreachable.contains_key(&container.node) && !container.is_of_earlier_boot(db)
+    /// Sets a container's reachability.
+    fn marked(&self, db: &NetworkDb, network: NetworkId, container: Container) -> Container {
+        let exists = !container.is_of_earlier_boot(db);
+        let answers = container.tunnel(db, network).and_then(|it| self.answers.get(&it).copied());
+        let is_reachable = exists && !self.unreachable.contains_key(&container.node);
+        Container { is_reachable, host_answers: answers.filter(|_| exists), ..container }
+    }
+
+    /// Returns whether gossip excludes a peer's containers, and the verdict that overrides gossip.
+    pub(crate) fn host_state(&self, tunnel: Tunnel) -> (bool, Option<bool>) {
+        (self.unreachable.contains_key(&tunnel.node), self.answers.get(&tunnel).copied())
+    }
+
+    pub(crate) fn set_verdicts(&mut self, db: &NetworkDb, verdicts: &SortedMap<Tunnel, Verdict>) {
+        let answers = verdicts.iter().filter_map(|(key, it)| Some((*key, it.is_usable()?)));
+        let before = std::mem::replace(&mut self.answers, answers.collect());
+        let changed = before.keys().chain(self.answers.keys());
+        let changed = changed.filter(|tunnel| before.get(*tunnel) != self.answers.get(*tunnel));
+        for node in changed.map(|tunnel| tunnel.node).collect::<SortedSet<_>>() {
+            self.mark_containers(db, node);
+        }
     }
 
     /// Excludes the containers of nodes that have been replaced, or includes them again.
@@ -213,12 +234,7 @@ impl Tracker {
         let before = self.catalog.clone();
         for (id, network) in before.networks() {
             for (endpoint, container) in network.records().filter(|(_, one)| one.node == node) {
-                let is_reachable = self.is_reachable(db, container);
-                self.catalog.set(
-                    id,
-                    endpoint,
-                    Some(Container { is_reachable, ..container.clone() }),
-                );
+                self.catalog.set(id, endpoint, Some(self.marked(db, id, container.clone())));
             }
         }
     }
@@ -276,6 +292,12 @@ impl Tracker {
 }
 
 impl Container {
+    /// Returns `None` in the network of a third-party driver.
+    fn tunnel(&self, db: &NetworkDb, network: NetworkId) -> Option<Tunnel> {
+        let network = db.definition(network).filter(|it| Definition::is_built_in(&it.driver))?;
+        Some(Tunnel { node: self.node, is_encrypted: network.is_encrypted() })
+    }
+
     /// Whether the host has rebooted since the container started, so that it no longer exists.
     fn is_of_earlier_boot(&self, db: &NetworkDb) -> bool {
         let current = db.member(self.node).and_then(crate::release::host_boot_of);

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::task::{Context, Poll};
 
 use weft_collections::SortedMap;
+use weft_planner::names::PROBE_NAMESPACE;
 use weft_planner::wireguard::NAMESPACE;
 
 use crate::firewall::Firewall;
@@ -126,7 +127,7 @@ impl Connections {
     /// The names of the networks' pinned namespaces.
     pub(crate) fn network_names(&self) -> Result<Vec<String>, NetlinkError> {
         let mut names = namespace::list_pinned(&self.pins)?;
-        names.retain(|name| name != NAMESPACE);
+        names.retain(|name| name != NAMESPACE && name != PROBE_NAMESPACE);
         Ok(names)
     }
 

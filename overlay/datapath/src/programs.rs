@@ -5,6 +5,8 @@ pub(crate) mod connection_table;
 pub mod fast_path;
 pub(crate) mod policy;
 pub(crate) mod port_filter;
+#[doc(hidden)]
+pub mod probe_reply;
 pub(crate) mod return_path;
 
 use crate::bpf::program::Spec;

@@ -9,6 +9,10 @@ use weft_api::{EndpointId, NetworkId, Vni};
 
 const NAMESPACE: &str = "weft-";
 const DIGITS: usize = 10;
+/// The name of the probe device's namespace. It has the format of a network's namespace, so that
+/// an earlier release removes it as an orphan, and can create its own probe device.
+#[doc(hidden)]
+pub const PROBE_NAMESPACE: &str = "weft-00000088b5";
 
 /// The name of a network's namespace in the run directory: `weft-` and the first ten hex digits of
 /// the network's id.
@@ -35,7 +39,7 @@ pub fn network_link_beside(host_link: &str) -> String {
 
 /// Whether a run directory entry or host link has a name in the format of [`namespace`].
 pub fn is_ours(name: &str) -> bool {
-    has_digits(name.strip_prefix(NAMESPACE), DIGITS)
+    name != PROBE_NAMESPACE && has_digits(name.strip_prefix(NAMESPACE), DIGITS)
 }
 
 fn has_digits(digits: Option<&str>, count: usize) -> bool {

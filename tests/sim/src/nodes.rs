@@ -26,6 +26,7 @@ mod mend;
 mod model;
 mod mutation;
 mod policy;
+mod probes;
 mod removal;
 mod restarts;
 pub mod schedule;
@@ -54,6 +55,7 @@ use crate::cluster::network::Connections;
 pub use crash::Crash;
 pub use invariant::{Failure, Invariant, Violation};
 pub use mutation::Mutation;
+pub use probes::Probers;
 pub use tally::Tally;
 
 use diagram::{Diagram, Kind};

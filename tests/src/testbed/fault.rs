@@ -36,6 +36,10 @@ pub enum Cut {
     Port(u16),
     /// Drops the VXLAN packets to a host. Gossip still passes.
     Tunnel(usize),
+    /// Drops all packets between two hosts. Each still reaches all others.
+    Between(usize, usize),
+    /// Drops the VXLAN packets from a quarter of the source ports, like a dead ECMP path.
+    QuarterOfFlows(u8),
 }
 
 impl Cut {
@@ -70,6 +74,11 @@ impl Cut {
             }
             Self::Port(port) => format!("udp dport {port} drop;"),
             Self::Tunnel(host) => format!("oifname \"{}\" udp dport 4789 drop;", port(host + 1)),
+            Self::Between(one, other) => {
+                let set = format!("{{ \"{}\", \"{}\" }}", port(one + 1), port(other + 1));
+                format!("iifname {set} oifname {set} drop;")
+            }
+            Self::QuarterOfFlows(rest) => format!("udp dport 4789 udp sport & 3 == {rest} drop;"),
             Self::Loss(percent) => format!("numgen random mod 100 < {percent} drop;"),
         }
     }
@@ -135,7 +144,7 @@ impl Testbed {
     }
 }
 
-fn load(namespace: &Namespace, rules: &str) {
+pub(super) fn load(namespace: &Namespace, rules: &str) {
     let mut nft = Command::new("nft");
     nft.args(["-f", "-"]).stdin(Stdio::piped()).stderr(Stdio::piped());
     let mut nft = run_in(namespace, || nft.spawn()).expect("the namespace").expect("nft starts");

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use ipnetwork::IpNetwork;
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
+use weft_overlay::names::PROBE_NAMESPACE;
 use weft_overlay::netlink::fast_path::GROUP;
 use weft_overlay::netlink::namespace::{list_pinned, run_in};
 use weft_overlay::netlink::{Connection, Executor, Namespace, egress, link, route, rule};
@@ -37,7 +38,9 @@ impl Kernel {
         let mut rules = rule::lookups(&mut connection).await.expect("rules");
         rules.retain(|rule| (7948..=7951).contains(&rule.priority));
         let tables = run_in(host, nft_tables).expect("the namespace");
-        let pins = list_pinned(run_dir.join("netns")).expect("pins");
+        let mut pins = list_pinned(run_dir.join("netns")).expect("pins");
+        // The probe device's pin follows those of the networks with a delay.
+        pins.retain(|name| name != PROBE_NAMESPACE);
         let observed = if pins.is_empty() {
             // Skip creating an `Executor`, which would create the directory for pinned namespaces.
             // Reading the state must have no side effects.

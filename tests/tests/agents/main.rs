@@ -22,6 +22,7 @@ mod encrypted;
 mod encrypted_cluster;
 mod endpoints;
 mod events;
+mod failover;
 mod fast_path;
 mod faults;
 mod filters;

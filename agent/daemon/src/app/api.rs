@@ -531,17 +531,20 @@ impl Handlers {
     ) -> Answer<()> {
         let query = ContainerQuery { network: Some(id.to_string()), name: None };
         let (listing, id) = (self.listings.containers(query).await?, *id);
-        let has_live_peer = self.core.with_node(move |node, _| {
+        let live = self.core.with_node(move |node, _| {
             let is_live = |peer: &_| node.db().standing(*peer).is_some_and(|it| it.is_live());
-            node.db().attached(id).iter().any(is_live)
+            node.db().attached(id).into_iter().filter(is_live).collect::<SortedSet<_>>()
         });
+        let live = live.await?;
         if let Some(unknown) = listing.unknown.first()
-            && has_live_peer.await?
+            && !live.is_empty()
         {
             let error = format!("network `{name}` may be in use: {}", unknown.reason);
             return Err(crate::runtime::errors::transient(error));
         }
-        let containers = listing.items.into_iter().filter(counts);
+        // A live node's containers count even if this host's tunnel to the node is down.
+        let containers = listing.items.into_iter();
+        let containers = containers.filter(|one| counts(one) || live.contains(&one.container.node));
         let hosts: SortedSet<_> = containers.map(|one| one.container.host).collect();
         if hosts.is_empty() {
             return Ok(());

@@ -240,11 +240,12 @@ impl Controller {
         let prober = Arc::new(cloned!(self => Prober {
             core, overlay, uplink, cluster, networks;
             peers: peers.clone(),
-            tunnels: Tunnels::new(self.settings.local_address, self.settings.vxlan_port),
+            tunnels: Tunnels::new(self.settings.local_address, self.settings.vxlan_port)
+                .with_pins(self.settings.run_dir.join("netns")),
             started_at: UNIX_EPOCH.elapsed().unwrap_or_default()
         }));
         let monitor = Arc::new(cloned!(self => Monitor {
-            core, settings, overlay, wireguard;
+            core, settings;
             prober: prober.clone(), results: Default::default()
         }));
         let engine = docker.as_ref().map(|plugin| plugin.engine.clone());

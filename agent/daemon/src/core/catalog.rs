@@ -57,6 +57,10 @@ impl Publisher {
         self.file.store(writer(node), node.catalog(), None);
     }
 
+    pub(crate) fn revision(&self) -> u64 {
+        self.snapshots.borrow().revision
+    }
+
     pub(crate) fn subscribe(&self) -> CatalogHandle {
         self.snapshots.subscribe()
     }

@@ -39,10 +39,12 @@ pub(crate) async fn list_containers(
     .await
 }
 
-/// Adds the reachability of a container's node.
+/// Adds the reachability of a container's host. The tunnel probes' verdict overrides gossip.
 pub(crate) fn with_reachability(node: &Node, container: ContainerResource) -> ContainerView {
     let member = node.db().member(container.node);
-    let reachable = member.is_none_or(|member| member.state != MemberState::Failed);
+    let known = node.catalog().container(container.network_id, container.endpoint);
+    let is_live = member.is_none_or(|member| member.state != MemberState::Failed);
+    let reachable = known.and_then(|known| known.host_answers).unwrap_or(is_live);
     ContainerView { container, reachable }
 }
 

@@ -176,6 +176,11 @@ impl Doctor {
             checks.extend([gossip?, tunnels?].concat());
         }
         checks.extend(self.wireguard.checks(&networks, depth).await);
+        for check in self.monitor.avoided_tunnels().await {
+            if checks.iter().all(|other| other.check != check.check) {
+                checks.push(check);
+            }
+        }
         checks.extend(doctor::encryption::plaintext(&self.cluster.encryption_status().await?));
         let (sent, missed) = self.core.with_node(|node, _| node.db().probes()).await?;
         checks.push(doctor::probes(sent, missed));

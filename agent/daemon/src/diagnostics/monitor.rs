@@ -1,5 +1,5 @@
 //! Background checks, which record events and feed the metrics. Their cost does not depend on the
-//! size of the cluster: [`tunnels`] sends one probe per second, the network checks limit their
+//! size of the cluster: [`tunnels`] reads the prober's verdicts, the network checks limit their
 //! share of CPU time, and only peers that do not respond to gossip are probed as hosts (ADR 48).
 //!
 //! Only one node checks each network, so that a change causes only one event. That node is the one
@@ -7,22 +7,18 @@
 
 mod tunnels;
 
-use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
 use nix::time::{ClockId, clock_gettime};
-use tokio::sync::Notify;
 use tokio::time::sleep;
 use weft_agent_client::views::{ContainerView, Severity, Topic};
 use weft_agent_diagnostics::health::pools::PoolUsage;
 use weft_agent_diagnostics::health::tracker::{Condition, Tracker};
 use weft_agent_diagnostics::health::{conflicts, services};
 use weft_agent_diagnostics::host_probe::HostProbe;
-use weft_agent_diagnostics::tunnels::Peer;
-use weft_api::control::{Check, CheckStatus};
+use weft_api::control::Check;
 use weft_api::{Definition, NodeId};
 use weft_collections::SortedMap;
 use weft_ipam::Space;
@@ -30,18 +26,14 @@ use weft_networkdb::{Member, MemberState};
 use weft_node::Node;
 use weft_node::access::swarm_services::{self, SwarmServices};
 use weft_node::swarm::has_swarm_ipam;
-use weft_planner::FailedHosts;
 
 use super::Prober;
 use crate::control::metrics::{Page, families as f};
 use crate::core::containers::container_views;
 use crate::core::{Core, CoreHandle};
-use crate::drivers::overlay_driver::OverlayDriver;
-use crate::host::WireGuard;
 use crate::runtime::locks::locked;
 use crate::runtime::settings::Settings;
 use crate::services::discovery::monitored;
-use tunnels::{Kind, SMALL_BYTES};
 
 const INTERVAL_MIN: Duration = Duration::from_secs(2);
 const INTERVAL_MAX: Duration = Duration::from_secs(60);
@@ -49,10 +41,8 @@ const INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// a CPU core.
 const PAUSE_FACTOR: u32 = 2000;
 
+/// The interval between the probes of a failed peer's gossip port.
 const ROUND_MIN: Duration = Duration::from_secs(5);
-/// A host is lost after this many silent rounds, which span at least 30 s. Rounds are counted
-/// instead of time, because this agent may have been stalled.
-const SILENT_ROUNDS: u32 = 7;
 const CONCURRENT_PROBES_MAX: usize = 64;
 
 /// The latest results of the background checks.
@@ -60,17 +50,6 @@ const CONCURRENT_PROBES_MAX: usize = 64;
 pub(crate) struct Results {
     tunnels: Mutex<SortedMap<(NodeId, tunnels::Kind), tunnels::Status>>,
     networks: Mutex<Gauges>,
-    /// The peers whose hosts have stopped answering all probes.
-    lost: Mutex<BTreeSet<NodeId>>,
-    /// Signals an update of `tunnels` or `lost`.
-    changed: Notify,
-}
-
-/// A peer that does not respond to gossip.
-#[derive(Default)]
-struct Suspect {
-    probe: HostProbe,
-    silent_rounds: u32,
 }
 
 /// The values of the metrics, with their labels.
@@ -129,8 +108,6 @@ pub(in crate::diagnostics) fn pool_usage(
 pub(crate) struct Monitor {
     pub(crate) core: CoreHandle,
     pub(crate) settings: Arc<Settings>,
-    pub(crate) overlay: OverlayDriver,
-    pub(crate) wireguard: Arc<WireGuard>,
     pub(crate) prober: Arc<Prober>,
     pub(crate) results: Results,
 }
@@ -141,19 +118,6 @@ impl Monitor {
         let all = locked(&self.results.tunnels);
         let vxlan = all.iter().filter(|((_, kind), _)| *kind == tunnels::Kind::Vxlan);
         vxlan.filter_map(|((peer, _), status)| Some((*peer, status.problem.clone()?))).collect()
-    }
-
-    /// Returns the peers whose tunnel of this kind passes no packets.
-    fn down(&self, kind: tunnels::Kind) -> BTreeSet<NodeId> {
-        let is_down = |status: &tunnels::Status| {
-            !status.is_narrow
-                && status.problem.as_ref().is_some_and(|check| check.status == CheckStatus::Fail)
-        };
-        let all = locked(&self.results.tunnels);
-        all.iter()
-            .filter(|(key, status)| key.1 == kind && is_down(status))
-            .map(|(key, _)| key.0)
-            .collect()
     }
 
     /// Returns the samples of `weft_pool_addresses` for the subnets that the Swarm allocates.
@@ -175,8 +139,10 @@ impl Monitor {
         page.each(&f::POOL_AVAILABLE, ["network", "pool"], gauges.available.clone());
     }
 
+    /// Probes the gossip port of the peers that do not respond to gossip. Their kernel answers
+    /// there even if only their agent would answer a tunnel probe.
     pub(crate) async fn monitor_failed_peers(self: Arc<Self>) {
-        let mut suspects: SortedMap<NodeId, Suspect> = SortedMap::new();
+        let mut suspects: SortedMap<NodeId, HostProbe> = SortedMap::new();
         loop {
             if suspects.is_empty() {
                 let exists =
@@ -186,83 +152,25 @@ impl Monitor {
             let pause = sleep(ROUND_MIN);
             let failed = self.core.with_node(|node, _| {
                 let failed = node.db().members().filter(|one| is_suspect(one));
-                let failed = failed.map(|one| (one.id, one.name.clone(), one.addr));
-                (node.id(), failed.collect::<Vec<_>>())
+                failed.map(|one| (one.id, one.name.clone(), one.addr)).collect::<Vec<_>>()
             });
-            let (asker, failed) = failed.await.unwrap_or_default();
-            let probes = stream::iter(failed).map(|(id, name, address)| {
-                let mut suspect = suspects.remove(&id).unwrap_or_default();
-                let this = &self;
+            let Self { prober, settings, .. } = &*self;
+            let probes = stream::iter(failed.await.unwrap_or_default()).map(|(id, name, gossip)| {
+                let mut probe = suspects.remove(&id).unwrap_or_default();
                 async move {
-                    this.probe_suspect(&mut suspect, asker, (&name, address)).await;
-                    (id, suspect)
+                    let is_silent = probe.is_silent(settings.local_address, gossip).await;
+                    if prober.tunnels.note_gossip_probe(id, is_silent) {
+                        let text =
+                            "has answered no probe for 30 s; connections to its backends are reset";
+                        let class = (Severity::Warning, Topic::Tunnel);
+                        settings.journal.record(class, None, &format!("host of {name}"), text);
+                    }
+                    (id, probe)
                 }
             });
             suspects = probes.buffer_unordered(CONCURRENT_PROBES_MAX).collect().await;
-            let lost = suspects.iter().filter(|(_, one)| one.silent_rounds >= SILENT_ROUNDS);
-            *locked(&self.results.lost) = lost.map(|(id, _)| *id).collect();
-            self.results.changed.notify_one();
             pause.await;
         }
-    }
-
-    /// Only an agent answers a tunnel probe, so that probe alone cannot tell a stopped agent from a
-    /// crashed host.
-    async fn probe_suspect(
-        &self,
-        suspect: &mut Suspect,
-        asker: NodeId,
-        (name, gossip): (&str, SocketAddr),
-    ) {
-        let peer = Peer { asker, address: gossip.ip() };
-        let is_silent = suspect.probe.is_silent(self.settings.local_address, gossip).await
-            && self.prober.tunnels.ask(peer, SMALL_BYTES as usize).await.is_err();
-        suspect.silent_rounds = if is_silent { suspect.silent_rounds.saturating_add(1) } else { 0 };
-        if suspect.silent_rounds == SILENT_ROUNDS {
-            let text = "has answered no probe for 30 s; connections to its backends are reset";
-            let host = format!("host of {name}");
-            self.settings.journal.record((Severity::Warning, Topic::Tunnel), None, &host, text);
-        }
-    }
-
-    pub(crate) async fn report_failed_hosts(self: Arc<Self>) {
-        let mut reported = FailedHosts::default();
-        loop {
-            let lost = reported.lost.clone();
-            let has_returned = move |node: &Node, _| {
-                let mut alive = node.db().members().filter(|one| one.state == MemberState::Alive);
-                alive.any(|one| lost.contains(&one.addr.ip()))
-            };
-            let returned = self.core.wait_until(Duration::MAX, has_returned);
-            tokio::select! {
-                () = self.results.changed.notified() => {}
-                Ok(_) = returned, if !reported.lost.is_empty() => {}
-            }
-            let hosts = self.failed_hosts().await;
-            if hosts != reported {
-                self.overlay.set_failed_hosts(hosts.clone()).await;
-                reported = hosts;
-            }
-        }
-    }
-
-    async fn failed_hosts(&self) -> FailedHosts {
-        let lost = locked(&self.results.lost).clone();
-        let peers = [lost, self.down(Kind::Vxlan), self.down(Kind::Wireguard)];
-        if peers.iter().all(BTreeSet::is_empty) {
-            return FailedHosts::default();
-        }
-        let hosts = self.core.with_node(move |node, _| {
-            let address = |id| Some(node.db().member(id)?.addr.ip());
-            let [mut lost, vxlan_down, wireguard_down] =
-                peers.map(|ids| ids.into_iter().filter_map(address).collect::<BTreeSet<_>>());
-            // Gossip can show a recovery before the next probe does.
-            for alive in node.db().members().filter(|one| one.state == MemberState::Alive) {
-                lost.remove(&alive.addr.ip());
-            }
-            FailedHosts { lost, vxlan_down, wireguard_down }
-        });
-        hosts.await.unwrap_or_default()
     }
 
     pub(crate) async fn monitor_networks(self: Arc<Self>) {

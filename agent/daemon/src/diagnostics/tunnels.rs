@@ -1,13 +1,11 @@
-//! Probes the tunnels to peers for `weft doctor` and `weft ping`, and answers their probes.
+//! Runs the tunnel prober, applies its verdicts, and probes for `weft doctor` and `weft ping`.
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::{StreamExt, stream};
-use tokio::time::{Instant, timeout, timeout_at};
-use tokio_util::sync::CancellationToken;
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use weft_agent_diagnostics::doctor::tunnels::{self, Outcome, PeerProbe, ProbeSettings};
 use weft_agent_diagnostics::doctor::{encryption, rejected_senders};
 use weft_agent_diagnostics::peer_messages::{Call, DoctorDepth};
@@ -21,11 +19,12 @@ use weft_collections::{SharedSort, SortedMap};
 use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_datapath::routing::uplink::{self, Queue};
-use weft_networkdb::MemberState as Standing;
+use weft_node::reachability::{Peers, Verdicts};
+use weft_planner::FailedHosts;
 
 use crate::cluster::Cluster;
 use crate::control::{Answer, ErrorKind, resolve};
-use crate::core::CoreHandle;
+use crate::core::{CoreHandle, Revision};
 use crate::drivers::overlay_driver::OverlayDriver;
 use crate::host::Uplink;
 use crate::networks::Networks;
@@ -43,6 +42,9 @@ pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(6);
 const STATUS_TIMEOUTS: Timeouts = Timeouts::from_millis(800, 800);
 /// How long after its start an agent delays probes until it can receive the replies.
 const START_GRACE: Duration = Duration::from_secs(5);
+/// The least and the most time between two readings of the peers to probe.
+const REFRESH_MIN: Duration = Duration::from_millis(250);
+const REFRESH_MAX: Duration = Duration::from_secs(5);
 
 /// Sends and answers tunnel probes.
 #[derive(Debug)]
@@ -59,20 +61,45 @@ pub(crate) struct Prober {
 }
 
 impl Prober {
-    /// Responds to peers' probes until `stop`.
-    pub(crate) async fn answer_probes(self: Arc<Self>, stop: CancellationToken) {
-        self.tunnels.run(|| self.member_addresses(), stop).await;
+    /// Sends and answers probes, until cancelled.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let mut seen = self.refresh_peers().await;
+        let follow_peers = async {
+            loop {
+                let earliest = Instant::now() + REFRESH_MIN;
+                drop(timeout(REFRESH_MAX, self.core.changed_since(seen)).await);
+                sleep_until(earliest).await;
+                seen = self.refresh_peers().await;
+            }
+        };
+        tokio::join!(self.tunnels.serve(), follow_peers);
     }
 
-    async fn member_addresses(&self) -> BTreeMap<NodeId, IpAddr> {
-        let addresses = self.core.with_node(|node, _| {
-            let members = node.db().members();
-            let present = members
-                .filter(|member| !matches!(member.state, Standing::Left | Standing::Forgotten));
-            present.map(|member| (member.id, member.addr.ip())).collect()
-        });
-        // A node outside a cluster responds to no probes.
-        addresses.await.unwrap_or_default()
+    /// A node outside a cluster responds to no probes. A stopping agent keeps its peers, because
+    /// the kernel goes on answering them.
+    async fn refresh_peers(&self) -> Option<Revision> {
+        let read = self.core.with_core(|core, _| (core.node().map(Peers::of), core.revision()));
+        let (peers, revision) = read.await.ok()?;
+        self.tunnels.set_peers(peers.unwrap_or_default());
+        revision
+    }
+
+    /// Passes the verdicts to the data path and to the catalog, until cancelled.
+    pub(crate) async fn apply_verdicts(self: Arc<Self>) {
+        let (mut verdicts, mut applied) = (self.tunnels.verdicts(), FailedHosts::default());
+        // Until the first verdict, the catalog keeps those of the previous agent.
+        if *verdicts.borrow() != Verdicts::default() {
+            verdicts.mark_changed();
+        }
+        while verdicts.changed().await.is_ok() {
+            let Verdicts { tunnels, hosts } = verdicts.borrow_and_update().clone();
+            // The data path comes first. It must know which of the removed backends may reply.
+            if hosts != applied {
+                self.overlay.set_failed_hosts(hosts.clone()).await;
+                applied = hosts;
+            }
+            self.core.notify_node(move |node, _| node.set_verdicts(&tunnels)).await;
+        }
     }
 
     /// Returns the packet size of a full-size tunnel probe: the largest of the networks' `mtus`.
@@ -121,12 +148,13 @@ impl Prober {
             let port = ports.get(&member.id).copied();
             let peer = Peer { asker, address: member.address.ip() };
             async move {
-                let outcome = self.try_path(member.id, peer, port, size, deadline).await;
-                PeerProbe { id: member.id, name: member.name, outcome }
+                let (outcome, loss) = self.try_flows(member.id, peer, port, size, deadline).await;
+                let lossy = loss.map(|percent| tunnels::lossy(&member.name, percent));
+                (PeerProbe { id: member.id, name: member.name, outcome }, lossy)
             }
         });
-        let mut tried: Vec<PeerProbe> =
-            explored.buffer_unordered(CONCURRENT_PROBES_MAX).collect().await;
+        let (mut tried, mut lossy): (Vec<PeerProbe>, Vec<Option<Check>>) =
+            explored.buffer_unordered(CONCURRENT_PROBES_MAX).unzip().await;
         if tried.iter().any(|tried| matches!(tried.outcome, Outcome::Path(Path::Blocked(_)))) {
             // Drop the results for peers that failed during the probes. Another check reports
             // failed peers.
@@ -142,6 +170,7 @@ impl Prober {
             // All networks are encrypted and none uses the VXLAN port, so do not report that the
             // port is blocked.
             tried.retain(|tried| !matches!(tried.outcome, Outcome::Path(Path::Blocked(_))));
+            lossy.clear();
             if tried.is_empty() {
                 return Ok(vec![tunnels::unneeded(settings.port)]);
             }
@@ -153,6 +182,11 @@ impl Prober {
                 Ok(sources) => rejected_senders::explain(&mut checks, &tried, &sources),
                 Err(error) => tracing::warn!(%error, "cannot read the rejected VXLAN senders"),
             }
+        }
+        for check in lossy.into_iter().flatten() {
+            checks[0] = Check::warn("tunnels", "a tunnel loses flows", "see each tunnel's check");
+            checks.retain(|other| other.check != check.check);
+            checks.push(check);
         }
         let queue = [queue_before, self.uplink_queue().await];
         if let Some((detail, hint)) =
@@ -188,8 +222,8 @@ impl Prober {
     }
 
     /// Probes the tunnel to a peer, and discards failures while the peer cannot receive probes.
-    /// A restarted agent cannot until the kernel has deleted the previous agent's probe device,
-    /// which takes seconds on a busy host.
+    /// A restarted agent may have to wait until the kernel has deleted the previous agent's probe
+    /// device, which takes seconds on a busy host.
     pub(super) async fn try_path(
         &self,
         id: NodeId,
@@ -219,6 +253,26 @@ impl Prober {
             }
         };
         timeout_at(deadline, Box::pin(explored)).await.map_or(Outcome::Late, Outcome::Path)
+    }
+
+    /// Like [`Self::try_path`], with the percentage of lost flows if only some are lost. Such loss
+    /// makes the other result a matter of chance.
+    pub(super) async fn try_flows(
+        &self,
+        id: NodeId,
+        peer: Peer,
+        port: Option<u16>,
+        size: u32,
+        deadline: Instant,
+    ) -> (Outcome, Option<usize>) {
+        let loss = self.lost_flows(peer, port);
+        tokio::join!(self.try_path(id, peer, port, size, deadline), loss)
+    }
+
+    /// `port` is the peer's VXLAN port.
+    pub(super) async fn lost_flows(&self, peer: Peer, port: Option<u16>) -> Option<usize> {
+        port.filter(|port| *port == self.tunnels.port() && self.tunnels.broken().is_none())?;
+        Box::pin(self.tunnels.lost_flows(peer)).await
     }
 
     /// Reads the uplink's transmit queue. An unreadable queue counts as empty.

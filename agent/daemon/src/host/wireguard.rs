@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tokio::sync::Notify;
-use tokio::time::MissedTickBehavior;
 use weft_agent_client::encryption::is_encrypted_cluster;
 use weft_agent_diagnostics::doctor::encryption as rules;
 use weft_agent_diagnostics::peer_messages::DoctorDepth;
@@ -29,8 +28,6 @@ use crate::runtime::settings::Settings;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the result of the check for encryption support is cached.
 const SUPPORT_CACHE_TTL: Duration = Duration::from_secs(30);
-/// Interval between probes of the tunnels in use.
-const PROBE_INTERVAL: Duration = Duration::from_secs(20);
 /// Polling interval while waiting for a handshake, for which the kernel sends no notification.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -83,49 +80,18 @@ pub(crate) struct WireGuard {
 }
 
 impl WireGuard {
-    /// Keeps the data path's WireGuard peers and their sessions current.
+    /// Keeps the data path's WireGuard peers current.
     pub(crate) async fn maintain(self: Arc<Self>) {
-        let mut probes = tokio::time::interval(PROBE_INTERVAL);
-        probes.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            tokio::select! {
-                _ = probes.tick() => self.probe_encrypted_peers().await,
-                () = self.peers_changed.notified() => {
-                    if let Err(error) = self.update_peers().await {
-                        tracing::debug!(%error, "not in a cluster; no WireGuard peers to set");
-                    }
-                }
+            self.peers_changed.notified().await;
+            if let Err(error) = self.update_peers().await {
+                tracing::debug!(%error, "not in a cluster; no WireGuard peers to set");
             }
         }
     }
 
     async fn peers(&self) -> SortedMap<NodeId, EncryptedPeer> {
         self.core.with_node(|node, _| peers_in_encrypted_networks(node)).await.unwrap_or_default()
-    }
-
-    /// Triggers a WireGuard handshake with each peer that shares an encrypted network with this
-    /// node.
-    ///
-    /// WireGuard ignores handshakes from a peer whose wall clock went back. Such a peer only gets a
-    /// session if this host initiates one, even when this host's containers have nothing to send.
-    async fn probe_encrypted_peers(&self) {
-        let peers = self.peers().await;
-        if !peers.is_empty() {
-            self.probe_tunnels(peers.values().map(|peer| peer.key).collect()).await;
-        }
-    }
-
-    /// Returns the id and name of each peer that shares an encrypted network with this node. A peer
-    /// without a WireGuard session also gets a check that reports this. Sends no packet.
-    pub(crate) async fn session_checks(&self) -> Vec<(NodeId, String, Option<Check>)> {
-        let peers = self.peers().await;
-        let tunnels = if peers.is_empty() { SortedMap::new() } else { self.tunnels().await };
-        let check = |(id, EncryptedPeer { name, port, .. })| {
-            let has_session = tunnels.get(&id).is_some_and(has_session);
-            let check = (!has_session).then(|| rules::no_keys(&name, port));
-            (id, name, check)
-        };
-        peers.into_iter().map(check).collect()
     }
 
     /// Passes this node's WireGuard key and its peers to the data path.

@@ -103,6 +103,26 @@ pub fn congestion(
     })
 }
 
+/// Reports a tunnel that loses this percentage of its flows.
+#[doc(hidden)]
+pub fn lossy(peer: &str, percent: usize) -> Check {
+    Check::fail(
+        format!("tunnel {peer}"),
+        format!("about {percent} % of flows are lost, by probes from different source ports"),
+        "check each ECMP path and bond member between the hosts, and the links' error counters",
+    )
+}
+
+/// Reports a tunnel that works now, but that new connections avoid.
+#[doc(hidden)]
+pub fn flapping(peer: &str) -> Check {
+    Check::warn(
+        format!("tunnel {peer}"),
+        "the tunnel has failed repeatedly, so new connections avoid the peer for up to 30 s",
+        format!("check the link and the load of both hosts, with `weft ping {peer}`"),
+    )
+}
+
 /// Returns the problem and a hint if full-size packets do not reach a peer.
 pub fn explain(settings: &ProbeSettings, tried: &PeerProbe) -> (Option<String>, Option<String>) {
     if tried.outcome == Outcome::Older {

@@ -15,9 +15,12 @@
 //!
 //! A reply is as long as its request, which prevents amplification. Agents ignore probes of another
 //! version.
+//!
+//! Both MACs are equal in a request for the agent. Any other destination MAC asks the peer's kernel
+//! to [answer](weft_datapath::programs::probe_reply), and stays in the kernel's reply.
 
 use etherparse::{EtherType, Ethernet2Header};
-use weft_api::NodeId;
+use weft_api::{Mac, NodeId};
 use weft_datapath::kernel::probe::VNI;
 
 /// The Ethernet type of probes: the "local experimental" value (IEEE 802, 9.2.3), which no kernel
@@ -59,6 +62,8 @@ pub(super) struct Frame {
     pub(super) asker: NodeId,
     /// The inner packet's size in bytes, without encapsulation.
     pub(super) size: usize,
+    /// The destination MAC of a request for the kernel, and of the kernel's reply.
+    pub(super) reply_mac: Option<Mac>,
 }
 
 impl Frame {
@@ -70,8 +75,9 @@ impl Frame {
         };
         let vni = VNI.to_be_bytes();
         let mut bytes = vec![0x08, 0, 0, 0, vni[1], vni[2], vni[3], 0];
+        let destination = self.reply_mac.map_or(MAC, |mac| mac.octets());
         let ethernet =
-            Ethernet2Header { source: MAC, destination: MAC, ether_type: EtherType(ETHERTYPE) };
+            Ethernet2Header { source: MAC, destination, ether_type: EtherType(ETHERTYPE) };
         bytes.extend(ethernet.to_bytes());
         bytes.extend_from_slice(MAGIC);
         let fragmentation = u8::from(self.fragmentation == Fragmentation::Allowed);
@@ -84,7 +90,8 @@ impl Frame {
 
     /// Decodes an Ethernet frame from the probe device. Returns `None` if it is not a probe.
     pub(super) fn decode(frame: &[u8]) -> Option<Self> {
-        let (_, packet) = Ethernet2Header::from_slice(frame).ok()?;
+        let (Ethernet2Header { destination, .. }, packet) =
+            Ethernet2Header::from_slice(frame).ok()?;
         let (magic, rest) = packet.split_first_chunk::<4>()?;
         let ([version, kind, fragmentation, _], rest) = rest.split_first_chunk::<4>()?;
         let (number, rest) = rest.split_first_chunk::<8>()?;
@@ -104,6 +111,7 @@ impl Frame {
             number: u64::from_be_bytes(*number),
             asker: NodeId::from_bytes(*asker),
             size: packet.len(),
+            reply_mac: (destination != MAC).then_some(Mac::from_bytes(destination)),
         })
     }
 }
@@ -119,6 +127,7 @@ mod tests {
             number: 0x0102_0304_0506_0708,
             asker: NodeId::from_bytes([7; 16]),
             size,
+            reply_mac: None,
         }
     }
 

@@ -22,6 +22,10 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(120);
 const REPLY_TIMEOUT: Duration = Duration::from_millis(900);
 /// Number of sizes that the path MTU search tries concurrently.
 const SIZES: usize = 16;
+/// The number of flows, each with its own source port, that measure the share of lost flows.
+const FLOWS: usize = 64;
+/// Fewer lost flows are attributed to random loss.
+const LOST_FLOWS_MIN: usize = 3;
 
 /// The target of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,7 +83,40 @@ impl Fault {
     }
 }
 
+/// Builds a request for a peer's agent, with a random id.
+fn request(peer: Peer, size: usize, fragmentation: Fragmentation) -> Option<Frame> {
+    let (kind, number) = (Kind::Request, getrandom::u64().ok()?);
+    Some(Frame { kind, fragmentation, number, asker: peer.asker, size, reply_mac: None })
+}
+
 impl Tunnels {
+    /// Returns the percentage of lost flows, if a tunnel loses some flows but not all. A dead ECMP
+    /// path or bond member causes that.
+    #[doc(hidden)]
+    pub async fn lost_flows(&self, peer: Peer) -> Option<usize> {
+        // The first, smaller test is enough for a tunnel that passes all flows or none.
+        self.count_lost(peer, FLOWS / 2).await.filter(|lost| (1..FLOWS / 2).contains(lost))?;
+        let lost = self.count_lost(peer, FLOWS).await?;
+        (LOST_FLOWS_MIN..FLOWS).contains(&lost).then_some(lost * 100 / FLOWS)
+    }
+
+    async fn count_lost(&self, peer: Peer, flows: usize) -> Option<usize> {
+        let mut expected = Vec::new();
+        for _ in 0..flows {
+            // Let the replies be read, so that concurrent tests do not overflow the socket.
+            tokio::task::yield_now().await;
+            let request = request(peer, SIZE_MIN, Fragmentation::Allowed)?;
+            let sender = Sender::open(self.local, Fragmentation::Allowed).ok()?;
+            expected.push(self.expect(request.number));
+            sender.send_to(&request.encode(), (peer.address, self.port).into()).ok()?;
+        }
+        let (deadline, mut lost) = (tokio::time::Instant::now() + REPLY_TIMEOUT, 0);
+        for (reply, _registration) in expected {
+            lost += usize::from(tokio::time::timeout_at(deadline, reply).await.is_err());
+        }
+        Some(lost)
+    }
+
     /// Probes the path to a peer with packets of up to `size` bytes.
     pub async fn explore(&self, peer: Peer, size: usize) -> Path {
         let mut full = pin!(self.probe_unfragmented(peer, size));
@@ -181,14 +218,12 @@ impl Tunnels {
         fragmentation: Fragmentation,
         timeout: Duration,
     ) -> Result<Duration, Fault> {
-        let number = getrandom::u64().map(u64::to_ne_bytes).map_err(|_| Fault::Silence)?;
-        let number = u64::from_be_bytes(number);
-        let request = Frame { kind: Kind::Request, fragmentation, number, asker: peer.asker, size };
+        let request = request(peer, size, fragmentation).ok_or(Fault::Silence)?;
         let fault = |error: io::Error| Fault::of(&error);
         let to = SocketAddr::new(peer.address, self.port);
         let socket = Sender::open(self.local, fragmentation).and_then(|sender| sender.connect(to));
         let socket = socket.map_err(fault)?;
-        let (answer, _expected) = self.expect(number);
+        let (answer, _expected) = self.expect(request.number);
         let asked_at = Instant::now();
         socket.send(&request.encode()).await.map_err(fault)?;
         // No data is sent to this socket, so reading it yields only ICMP errors.

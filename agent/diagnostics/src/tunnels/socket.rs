@@ -10,6 +10,7 @@ use rustix::net::sockopt::{
 };
 use socket2::{Domain, Protocol, Socket, Type};
 use weft_datapath::kernel::namespace::{Namespace, run_in};
+use weft_datapath::kernel::sysctl;
 
 use super::frame::Fragmentation;
 
@@ -59,12 +60,25 @@ pub(super) fn frames(
     namespace: &Namespace,
     ethertype: u16,
 ) -> anyhow::Result<tokio::net::UdpSocket> {
-    let open = || {
-        let protocol = Protocol::from(i32::from(ethertype.to_be()));
-        let socket = Socket::new(Domain::PACKET, Type::RAW, Some(protocol))?;
-        socket.set_nonblocking(true)?;
-        io::Result::Ok(socket)
-    };
+    let protocol = Protocol::from(i32::from(ethertype.to_be()));
+    open_in(namespace, (Domain::PACKET, Type::RAW, protocol))
+}
+
+/// Opens a ping socket for the family of `peer`. The kernel adds the checksum to requests, and
+/// delivers only their replies.
+pub(super) fn pings(namespace: &Namespace, peer: IpAddr) -> anyhow::Result<tokio::net::UdpSocket> {
+    let group = nix::unistd::getegid();
+    let groups = format!("{group} {group}");
+    sysctl::write_all(namespace, &[("ipv4/ping_group_range".to_owned(), &groups)])?;
+    let protocol = if peer.is_ipv4() { Protocol::ICMPV4 } else { Protocol::ICMPV6 };
+    open_in(namespace, (Domain::for_address((peer, 0).into()), Type::DGRAM, protocol))
+}
+
+fn open_in(
+    namespace: &Namespace,
+    (domain, kind, protocol): (Domain, Type, Protocol),
+) -> anyhow::Result<tokio::net::UdpSocket> {
+    let open = || Socket::new(domain, kind.nonblocking(), Some(protocol));
     let socket = run_in(namespace, open)?.context("listen for probes")?;
     Ok(tokio::net::UdpSocket::from_std(socket.into())?)
 }

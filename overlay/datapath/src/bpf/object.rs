@@ -146,12 +146,7 @@ pub(crate) fn load(
     let (mut entries, mut own) = (SortedMap::new(), MapSizes::new());
     for name in spec.hooks.iter().map(|hook| hook.entry).collect::<SortedSet<_>>() {
         let error = |error| failed(&format!("verify `{name}`"), error);
-        let found = maps.loaded.program_mut(name).expect("the object defines this function");
-        let function: &mut SchedClassifier = found.try_into().map_err(error)?;
-        function.load().map_err(error)?;
-        let fd = function.fd().map_err(error)?.as_fd().try_clone_to_owned();
-        let fd = fd.map_err(|error| NetlinkError::io(format!("open `{name}`"), error))?;
-        let info = function.info().map_err(error)?;
+        let (fd, info) = verify(&mut maps.loaded, name)?;
         describe(info.map_ids().map_err(error)?, &mut own)?;
         entries.insert(name, Entry { fd, id: info.id() });
     }
@@ -163,6 +158,22 @@ pub(crate) fn load(
         tracing::warn!(cause, "eBPF maps keep their size");
     }
     Ok(Loaded { entries, program, maps: ids, refusals: maps.refusals, _resize: resize })
+}
+
+/// Loads one function of an object that has no maps, which blocks.
+pub(crate) fn load_without_maps(object: &[u8], name: &str) -> Result<OwnedFd, NetlinkError> {
+    let mut loaded = loader().load(object).map_err(|error| failed("open the object", error))?;
+    Ok(verify(&mut loaded, name)?.0)
+}
+
+fn verify(object: &mut Ebpf, name: &str) -> Result<(OwnedFd, ProgramInfo), NetlinkError> {
+    let error = |error| failed(&format!("verify `{name}`"), error);
+    let found = object.program_mut(name).expect("the object defines this function");
+    let function: &mut SchedClassifier = found.try_into().map_err(error)?;
+    function.load().map_err(error)?;
+    let fd = function.fd().map_err(error)?.as_fd().try_clone_to_owned();
+    let fd = fd.map_err(|error| NetlinkError::io(format!("open `{name}`"), error))?;
+    Ok((fd, function.info().map_err(error)?))
 }
 
 /// Lists the maps of these programs.

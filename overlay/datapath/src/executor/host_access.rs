@@ -11,8 +11,8 @@ use nix::errno::Errno;
 use weft_api::access::PortMapping;
 use weft_collections::map::Entry;
 use weft_collections::{SortedMap, SortedSet};
-use weft_planner::Planner;
 use weft_planner::publish::Protocol;
+use weft_planner::{Planner, Presence};
 
 use crate::connections::Connections;
 use crate::firewall::access::{AccessRules, is_docker_bridge};
@@ -76,20 +76,27 @@ impl HostAccess {
         }
         self.status.error = error;
         if self.stale.has_pending() {
-            self.end_stale_flows(sockets).await;
+            self.end_stale_flows(sockets, planner).await;
         }
     }
 
-    /// If responses are lost, the next call of [`Self::ensure`] tries again.
-    async fn end_stale_flows(&mut self, sockets: &mut Connections) {
+    /// If responses are lost or a flow must stay, the next call of [`Self::ensure`] tries again.
+    async fn end_stale_flows(&mut self, sockets: &mut Connections, planner: &Planner) {
+        let may_reply = |ip| {
+            planner.accessed_networks().any(|(it, _)| planner.presence(it, ip) == Presence::Silent)
+        };
         let ended = async {
             let (host, firewall) = sockets.outside().await?;
-            firewall.forget_stale_backends(host, &self.stale).await
+            firewall.forget_stale_backends(host, &self.stale, may_reply).await
         };
-        if let Err(error) = ended.await {
-            tracing::warn!(%error, "stale conntrack entries were not deleted");
-            if error.lost_responses() {
-                return sockets.reset();
+        match ended.await {
+            Ok(true) => {}
+            Ok(false) => return,
+            Err(error) => {
+                tracing::warn!(%error, "stale conntrack entries were not deleted");
+                if error.lost_responses() {
+                    return sockets.reset();
+                }
             }
         }
         self.stale.clear_pending();

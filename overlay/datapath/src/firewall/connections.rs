@@ -89,12 +89,15 @@ impl Firewall {
     /// Deletes the conntrack entries of UDP flows and unanswered flows to published services and
     /// virtual IPs, if the flow's backend or client is not valid. The flow's next packet then
     /// passes the NAT rules again.
+    ///
+    /// UDP flows stay if their backend `may_reply`. Returns whether no such flow was left.
     pub(crate) async fn forget_stale_backends(
         &mut self,
         host: &mut Connection,
         stale: &StaleFlows,
-    ) -> Result<(), NetlinkError> {
-        let local = local_addresses(host).await?;
+        may_reply: impl Fn(IpAddr) -> bool,
+    ) -> Result<bool, NetlinkError> {
+        let (local, mut is_complete) = (local_addresses(host).await?, true);
         let is_stale = |flow: &Flow| {
             let is_local = flow.to.ip().is_loopback() || local.contains(&flow.to.ip());
             let goes_to = |destination: &Destination| match destination {
@@ -106,10 +109,14 @@ impl Firewall {
                         && is_local
                 }
             };
-            (flow.is_udp || flow.status & SEEN_REPLY == 0)
-                && stale.contains(flow.from.ip(), flow.backend.ip(), goes_to)
+            let is_stale = (flow.is_udp || flow.status & SEEN_REPLY == 0)
+                && stale.contains(flow.from.ip(), flow.backend.ip(), goes_to);
+            let stays = is_stale && flow.is_udp && may_reply(flow.backend.ip());
+            is_complete &= !stays;
+            is_stale && !stays
         };
-        self.delete_flows(Family::Any, is_stale).await
+        self.delete_flows(Family::Any, is_stale).await?;
+        Ok(is_complete)
     }
 
     /// Deletes the conntrack entries of the flows that DNAT sends to a backend that `is_gone`.

@@ -131,12 +131,12 @@ fn drop_invalid(table: &mut Table, ports: &Ports) {
     table.rule(OUT_OF_WINDOW, "weft invalid", drop);
 }
 
-/// The name of the timeout policy.
-const HALF_CLOSED: &str = "half-closed";
 /// The lowest priority that a NAT chain can have.
 const FIRST_NAT: i32 = -199;
 /// NFT_OBJECT_CT_TIMEOUT.
 const OBJECT_TYPE: u32 = 7;
+/// `CTA_TIMEOUT_TCP_SYN_SENT`.
+const SYN_SENT: u16 = 1;
 /// `CTA_TIMEOUT_TCP_FIN_WAIT`.
 const FIN_WAIT: u16 = 4;
 /// `CTA_TIMEOUT_TCP_CLOSE_WAIT`.
@@ -148,23 +148,30 @@ const FIN_WAIT_SECONDS: u32 = 300;
 /// entries in the host's conntrack table.
 const CLOSE_WAIT_SECONDS: u32 = 7500;
 
-/// Adds the timeout policy, which needs `CONFIG_NF_CONNTRACK_TIMEOUT`.
+/// Adds the timeout policies, which need `CONFIG_NF_CONNTRACK_TIMEOUT`.
 ///
 /// By default conntrack forgets a half-closed connection, and its DNAT, after one or two idle
 /// minutes. A client that has shut down its sending side would never receive a slow response.
+///
+/// For Weft's own DNAT, an unanswered SYN is forgotten after a second. Its retransmission then
+/// selects a backend again, also while the agent is stopped (ADR 79).
 pub(super) fn add_timeouts(table: &mut Table) {
     let new = Attributes::default;
     let timeouts = new().number(FIN_WAIT, FIN_WAIT_SECONDS).number(CLOSE_WAIT, CLOSE_WAIT_SECONDS);
-    // Declare the policy as IPv4, because `nft` cannot load a saved ruleset with `l3proto inet`.
-    // The kernel applies the policy to both address families anyway.
-    let ipv4 = new().bytes(1, &(Family::Ip as u16).to_be_bytes());
-    let policy = ipv4.bytes(2, &[Protocol::Tcp as u8]).nest(3, timeouts);
-    let object = new().text(2, HALF_CLOSED).number(3, OBJECT_TYPE).nest(4, policy);
-    let assign = Expressions::default()
-        .group(Meta::OutGroup, Is::Equal, EGRESS_GROUP)
-        .redirected()
-        .push("objref", new().number(1, OBJECT_TYPE).text(2, HALF_CLOSED));
-    // The policy can be set only on a connection's first packet, and a NAT chain sees no other.
+    let all = Expressions::default().group(Meta::OutGroup, Is::Equal, EGRESS_GROUP).redirected();
+    let own = all.clone().connection_mark(Is::Equal, CONNECTION_MARK);
+    // A policy can be set only on a connection's first packet, and a NAT chain sees no other.
     table.base_chain("timeouts", Hook::nat(POSTROUTING_HOOK, FIRST_NAT));
-    table.rule("timeouts", "weft half-closed", assign.depending_on(Dependency::Object(object)));
+    for (name, matching, timeouts) in
+        [("half-closed", all, timeouts.clone()), ("unanswered", own, timeouts.number(SYN_SENT, 1))]
+    {
+        // Declare the policy as IPv4, because `nft` cannot load a saved ruleset with `l3proto
+        // inet`. The kernel applies the policy to both address families anyway.
+        let ipv4 = new().bytes(1, &(Family::Ip as u16).to_be_bytes());
+        let policy = ipv4.bytes(2, &[Protocol::Tcp as u8]).nest(3, timeouts);
+        let object = new().text(2, name).number(3, OBJECT_TYPE).nest(4, policy);
+        let assign = matching.push("objref", new().number(1, OBJECT_TYPE).text(2, name));
+        let assign = assign.depending_on(Dependency::Object(object));
+        table.rule("timeouts", &format!("weft {name}"), assign);
+    }
 }

@@ -168,23 +168,21 @@ pub fn make_pinned(path: impl AsRef<Path>) -> Result<Namespace, NetlinkError> {
     if is_pinned(path) {
         return Namespace::open(path);
     }
-    let doing = || format!("create network namespace `{}`", path.display());
-    fs::OpenOptions::new()
-        .create(true)
-        .append(true)
-        .open(path)
-        .map_err(|e| NetlinkError::io(doing(), e))?;
-    let pin = || {
-        unshare(CloneFlags::CLONE_NEWNET)?;
-        mount(Some(THREAD_NAMESPACE), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)
-    };
-    let pinned = on_own_thread(pin).and_then(|result| result.map_err(io::Error::from));
-    if let Err(error) = pinned {
-        // Report the original error, not a cleanup error.
-        let _ = fs::remove_file(path);
-        return Err(NetlinkError::io(doing(), error));
-    }
+    pin(&make_anonymous()?, path)?;
     Namespace::open(path)
+}
+
+/// Bind-mounts a namespace at a path.
+pub(crate) fn pin(namespace: &Namespace, path: &Path) -> Result<(), NetlinkError> {
+    let doing = || format!("create network namespace `{}`", path.display());
+    let file = fs::OpenOptions::new().create(true).append(true).open(path);
+    file.map_err(|error| NetlinkError::io(doing(), error))?;
+    let none = None::<&str>;
+    let bind = || mount(Some(THREAD_NAMESPACE), path, none, MsFlags::MS_BIND, none);
+    let pinned = run_in(namespace, bind);
+    let pinned = pinned.and_then(|it| it.map_err(|errno| NetlinkError::io(doing(), errno)));
+    // Report the original error, not a cleanup error.
+    pinned.inspect_err(|_| drop(fs::remove_file(path)))
 }
 
 /// Creates a namespace that exists only while it is held open: `unshare -n`.

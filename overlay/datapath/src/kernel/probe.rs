@@ -1,5 +1,5 @@
 //! The receiver of tunnel probes: a VXLAN device on the same UDP port as container traffic, alone
-//! in an anonymous namespace.
+//! in its namespace.
 
 use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd};
@@ -18,13 +18,13 @@ pub use crate::compat::probe::*;
 pub const VNI: u32 = 0;
 
 /// The device's name. It is created in the host's namespace, where no network's link has this name.
-const LINK: &str = "weft-probe";
+pub(crate) const LINK: &str = "weft-probe";
 
 /// Creates the device, sets it up, and returns its namespace: `ip netns add X; ip link add
 /// weft-probe netns X type vxlan id 0 dstport PORT local LOCAL nolearning; ip -n X link set
 /// weft-probe up`.
 ///
-/// The device only receives frames, because it has no remote destination.
+/// The device has no remote destination, so it sends nothing without FDB entries.
 ///
 /// # Errors
 /// EADDRINUSE when another program has the port, EEXIST while another device has the VNI on it.

@@ -61,6 +61,7 @@ pub(crate) const fn engine_policy(to_container: bool, number: u16) -> Slot {
 /// The slot that release 0.2.0 used for the [`LIMIT`] filter.
 pub(crate) const OLD_LIMIT: Slot = ingress(1, 0);
 pub(crate) const PORT_FILTER: Slot = ingress(7900, 1);
+pub(crate) const PROBE_REPLY: Slot = ingress(7901, 1);
 pub(crate) const POLICY: Slot = ingress(7905, 1);
 pub(crate) const RETURN_PATH: Slot = ingress(7910, 1);
 pub(crate) const RETURN_PATH_OUT: Slot = Slot { parent: EGRESS_FILTERS, ..RETURN_PATH };

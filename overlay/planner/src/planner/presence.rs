@@ -15,10 +15,10 @@ use crate::observed::Observed;
 pub struct FailedHosts {
     /// Hosts that have answered no probe for so long that their containers count as gone.
     pub lost: BTreeSet<IpAddr>,
-    /// Hosts whose unencrypted tunnel passes no packet.
-    pub vxlan_down: BTreeSet<IpAddr>,
-    /// Hosts without a WireGuard session.
-    pub wireguard_down: BTreeSet<IpAddr>,
+    /// Hosts whose unencrypted tunnel has been silent only briefly, which may be a false alarm.
+    pub vxlan_silent: BTreeSet<IpAddr>,
+    /// The same for the WireGuard tunnel.
+    pub wireguard_silent: BTreeSet<IpAddr>,
 }
 
 /// The state of the container at an address.
@@ -26,8 +26,8 @@ pub struct FailedHosts {
 pub enum Presence {
     /// Nothing shows that the container is gone or unreachable.
     Present,
-    /// The tunnel to its host is down.
-    TunnelDown,
+    /// The tunnel to its host has been silent briefly, so replies may still arrive.
+    Silent,
     /// Its host is lost.
     HostLost,
     /// No endpoint has the address.
@@ -70,12 +70,12 @@ impl Planner {
     /// Returns the state of the container that has, or had, an address.
     #[doc(hidden)]
     pub fn presence(&self, network: &Network, ip: IpAddr) -> Presence {
-        let FailedHosts { lost, vxlan_down, wireguard_down } = &self.failed_hosts;
-        let down = if network.encrypted { wireguard_down } else { vxlan_down };
+        let FailedHosts { lost, vxlan_silent, wireguard_silent } = &self.failed_hosts;
+        let silent = if network.encrypted { wireguard_silent } else { vxlan_silent };
         let unrecorded = || self.unrecorded.as_ref()?.get(&(network.id, ip)).copied();
         match network.host(ip).or_else(unrecorded) {
             Some(host) if lost.contains(&host) => Presence::HostLost,
-            Some(host) if down.contains(&host) => Presence::TunnelDown,
+            Some(host) if silent.contains(&host) => Presence::Silent,
             None if self.unrecorded.is_some() && network.contains(ip) => Presence::Withdrawn,
             Some(_) | None => Presence::Present,
         }
@@ -90,25 +90,12 @@ impl Planner {
         })
     }
 
-    /// Removes the backends on lost hosts. Also removes those behind a tunnel that is down, if
-    /// their service has other backends.
+    /// Removes the backends on lost hosts, even if their service has no others.
     #[doc(hidden)]
     pub fn remove_failed_backends(&self, network: &Network, access: &mut NetworkAccess) {
-        let is_present = |ip: &IpAddr| self.presence(network, *ip) == Presence::Present;
-        let is_kept = |ip: IpAddr, has_others: bool| match self.presence(network, ip) {
-            // The record of a new backend's endpoint may still be on its way.
-            Presence::Present | Presence::Withdrawn => true,
-            Presence::TunnelDown => !has_others,
-            Presence::HostLost => false,
-        };
-        for service in access.published.values_mut() {
-            let has_others = service.backends.keys().any(is_present);
-            service.backends.retain(|ip, _| is_kept(*ip, has_others));
-        }
-        for backends in access.virtual_ips.values_mut() {
-            let has_others = backends.iter().any(is_present);
-            backends.retain(|ip| is_kept(*ip, has_others));
-        }
+        let is_kept = |ip: &IpAddr| self.presence(network, *ip) != Presence::HostLost;
+        access.published.values_mut().for_each(|it| it.backends.retain(|ip, _| is_kept(ip)));
+        access.virtual_ips.values_mut().for_each(|backends| backends.retain(is_kept));
     }
 }
 

@@ -10,6 +10,7 @@ mod bed;
 mod cni;
 mod docker;
 mod entries;
+mod failover;
 mod forwarding;
 mod idle;
 mod insight;
@@ -44,7 +45,7 @@ const PART_MAX: Duration = Duration::from_secs(600);
 const USAGE: &str = "usage: bench --weft PROGRAM [--markdown FILE] [--only PART]...
        bench --weft PROGRAM --path NAME,CLIENT_NETNS,SERVER_NETNS,ADDRESS:PORT...
 parts: entries attach peers addresses race paths policy idle metrics insight background trace
-       networks page strangers docker names forwarding maps services cni repair";
+       networks page strangers docker names forwarding maps services cni repair failover probing";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Part {
@@ -70,10 +71,12 @@ enum Part {
     Services,
     Cni,
     Repair,
+    Failover,
+    Probing,
 }
 
 /// The parts of the benchmark and their names, in the order of the result table.
-const PARTS: [(&str, Part); 22] = [
+const PARTS: [(&str, Part); 24] = [
     ("entries", Part::Entries),
     ("attach", Part::Attach),
     ("peers", Part::Peers),
@@ -96,6 +99,8 @@ const PARTS: [(&str, Part); 22] = [
     ("services", Part::Services),
     ("cni", Part::Cni),
     ("repair", Part::Repair),
+    ("failover", Part::Failover),
+    ("probing", Part::Probing),
 ];
 
 struct Arguments {
@@ -225,5 +230,7 @@ async fn one(part: Part, beds: Fixtures) -> anyhow::Result<Vec<Row>> {
         Part::Services => services::measure(&beds).await,
         Part::Cni => cni::measure().await,
         Part::Repair => repair::measure().await,
+        Part::Failover => failover::measure().await,
+        Part::Probing => background::measure_probing().await,
     }
 }

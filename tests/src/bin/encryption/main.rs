@@ -29,6 +29,7 @@ use weft_api::control::{
 use weft_overlay::netlink::{Connection, Executor, Namespace, address, link, namespace};
 use weft_overlay::op::KernelOp;
 use weft_overlay::wireguard::{DEVICE, Encryption, NAMESPACE, Peer, PublicKey, Secret, Wireguard};
+use weft_tests::failover::Scenario;
 use weft_tests::testbed::{
     Cut, Host, Sandbox, Testbed, Underlay, addresses, eventually, with_subnets,
 };
@@ -84,6 +85,24 @@ fn encrypted(name: &str, subnets: &[&str]) -> NetworkCreate {
     NetworkCreate { driver, ..with_subnets(name, subnets) }
 }
 
+/// Only the WireGuard port fails, and the VXLAN port is closed throughout.
+async fn new_connections_avoid_a_host_behind_a_dead_tunnel() {
+    for underlay in [Underlay::V4, Underlay::V6] {
+        let testbed = Testbed::cluster_on(underlay, 3).await;
+        testbed.cut(&[Cut::Port(4789)]);
+        let mut scenario = Scenario::on(testbed, "--encrypted", "").await;
+        let rule = format!("udp dport {WIREGUARD_PORT} drop");
+        let chain = format!("chain in {{ type filter hook input priority 0; {rule}; }}");
+        scenario.testbed.hosts[2].run("nft", &[&format!("table inet wall {{ {chain}; }}")]);
+        scenario.reaches(&[0, 1]).await;
+        scenario.testbed.hosts[0].finds("encrypted tunnel h3", "no reply").await;
+        scenario.testbed.hosts[2].run("nft", &["delete table inet wall"]);
+        scenario.reaches(&[0, 1, 2]).await;
+        scenario.stop_agent_until_it_has_failed(2).await;
+        scenario.reaches(&[0, 1, 2]).await;
+    }
+}
+
 async fn policies_agree_with_a_model() {
     weft_tests::policy_suite::agrees(&Testbed::cluster(2).await, &["--encrypted"], 0..4).await;
 }
@@ -127,6 +146,7 @@ async fn main() -> ExitCode {
         ("dns", isolation::dns_prefers_the_shared_encrypted_network().boxed_local()),
         ("detach", isolation::encrypted_subnet_never_takes_the_default_route().boxed_local()),
         ("access", access::hosts_and_outside_clients_reach_a_container().boxed_local()),
+        ("failover", new_connections_avoid_a_host_behind_a_dead_tunnel().boxed_local()),
         ("policy", policies_agree_with_a_model().boxed_local()),
         ("source", packets_leave_from_the_advertised_address().boxed_local()),
         ("rotation", sessions::peer_stays_routable_during_key_rotation().boxed_local()),

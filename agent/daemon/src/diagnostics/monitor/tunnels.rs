@@ -1,34 +1,33 @@
-//! Checks the tunnel to one peer after the other.
+//! Explains the tunnels that the prober finds down, records their events, and checks their MTU.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use weft_agent_client::views::{Severity, Topic};
+use weft_agent_diagnostics::doctor::encryption::no_keys;
 use weft_agent_diagnostics::doctor::tunnels::{self, Outcome, PeerProbe};
 use weft_agent_diagnostics::tunnels::{Path, Peer, ends};
 use weft_api::NodeId;
 use weft_api::control::{Check, CheckStatus};
-use weft_collections::{SharedSort, SortedSet};
+use weft_collections::SortedMap;
 use weft_networkdb::MemberState;
+use weft_node::Node;
+use weft_node::reachability::{Tunnel, Verdict};
 
 use super::Monitor;
 use crate::control::Answer;
 use crate::runtime::locks::locked;
 
-/// The minimum time between two probes, to any peers.
-const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// The minimum duration of a round, which probes each peer once.
-const ROUND_MIN: Duration = Duration::from_secs(5);
-/// The size of most probes. Full-size probes are sent so rarely that they use no more bandwidth
-/// than the small ones.
-pub(super) const SMALL_BYTES: u32 = 128;
+/// The longest time between two checks of all tunnels.
+const ROUND: Duration = Duration::from_secs(5);
+/// The interval between full-size probes, which go to one peer after the other.
+const FULL_SIZE_INTERVAL: Duration = Duration::from_secs(10);
 /// Time limit for finding out why a probe failed.
 const EXPLORE_TIMEOUT: Duration = Duration::from_secs(4);
-/// The interval between checks of the WireGuard sessions. It is longer than the interval at which
-/// the agent starts a handshake with each peer.
-const SESSION_INTERVAL: Duration = Duration::from_secs(25);
+/// WireGuard starts a new handshake after 15 s without a reply, and repeats it after 5 s.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The kinds of tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,7 +51,9 @@ pub(super) struct Status {
     pub(super) problem: Option<Check>,
     /// The tunnel drops only large packets, so only a full-size probe can show that it has
     /// recovered.
-    pub(super) is_narrow: bool,
+    is_narrow: bool,
+    /// The tunnel loses some flows, so only many probes can show that it has recovered.
+    is_lossy: bool,
     /// In the last round, the peer's agent responded neither to the probe nor to a request.
     was_silent: bool,
 }
@@ -62,80 +63,122 @@ struct Target {
     name: String,
     peer: Peer,
     port: u16,
+    verdict: Verdict,
 }
 
 impl Monitor {
-    pub(crate) async fn monitor_vxlan(self: Arc<Self>) {
-        // Delay the first round, so that peers have time to notice that this agent has started.
-        let mut next_round = Instant::now() + ROUND_MIN;
-        for round in 0_usize.. {
-            sleep_until(next_round).await;
-            next_round = Instant::now() + ROUND_MIN;
-            let (targets, size) = self.probe_targets().await.unwrap_or_default();
-            self.retain_tunnels(Kind::Vxlan, &targets.iter().map(|target| target.id).collect());
-            let stride = size.div_ceil(SMALL_BYTES).max(1) as usize;
-            for (index, target) in targets.iter().enumerate() {
-                let next = Instant::now() + PROBE_INTERVAL;
-                self.check_tunnel(target, size, (index + round) % stride == 0).await;
-                sleep_until(next).await;
+    pub(crate) async fn monitor_tunnels(self: Arc<Self>) {
+        let (mut verdicts, mut down_since) = (self.prober.tunnels.verdicts(), SortedMap::new());
+        let mut rounds = interval_at(Instant::now() + ROUND, ROUND);
+        rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut full_size_at, mut last_full_size) = (Instant::now() + ROUND, None);
+        loop {
+            tokio::select! {
+                _ = rounds.tick() => {}
+                Ok(()) = verdicts.changed() => rounds.reset(),
+            }
+            let all = verdicts.borrow_and_update().tunnels.clone();
+            down_since.retain(|tunnel, _| all.get(tunnel) == Some(&Verdict::Down));
+            let (encrypted, _) = self.targets(&all, Kind::Wireguard).await.unwrap_or_default();
+            for Target { id, name, port, verdict, .. } in encrypted {
+                let tunnel = Tunnel { node: id, is_encrypted: true };
+                let problem = match verdict {
+                    Verdict::Down => {
+                        let since = *down_since.entry(tunnel).or_insert_with(Instant::now);
+                        if since.elapsed() < HANDSHAKE_TIMEOUT {
+                            continue;
+                        }
+                        Some(no_keys(&name, port))
+                    }
+                    Verdict::Silent | Verdict::Flapping => continue,
+                    Verdict::Up | Verdict::Agentless => None,
+                };
+                self.set_tunnel(
+                    (id, Kind::Wireguard),
+                    &name,
+                    Status { problem, ..Status::default() },
+                );
+            }
+            let (targets, size) = self.targets(&all, Kind::Vxlan).await.unwrap_or_default();
+            let mut full_size = None;
+            if full_size_at <= Instant::now() {
+                // Each node begins after its own id, so that no peer is probed by all at once.
+                let next = |it: &&Target| it.id > last_full_size.unwrap_or(it.peer.asker);
+                full_size = targets.iter().find(next).or(targets.first()).map(|it| it.id);
+                (full_size_at, last_full_size) = (Instant::now() + FULL_SIZE_INTERVAL, full_size);
+            }
+            for target in &targets {
+                self.check_tunnel(target, size, full_size == Some(target.id)).await;
             }
         }
     }
 
-    /// Returns the live peers that answer probes, and the size of a container's largest packet.
-    async fn probe_targets(&self) -> Answer<(Vec<Target>, u32)> {
-        let networks = self.core.with_node(|node, _| {
-            let definitions = node.db().definitions();
-            definitions.map(|one| (one.is_encrypted(), one.mtu)).collect::<Vec<_>>()
-        });
-        let networks = networks.await?;
-        // Probe nothing if no network uses VXLAN, because a firewall may then block the VXLAN port.
-        if networks.iter().all(|(is_encrypted, _)| *is_encrypted)
-            || self.prober.tunnels.broken().is_some()
-        {
-            return Ok(Default::default());
-        }
-        let targets = self.core.with_node(|node, _| {
-            let (asker, ports) = (node.id(), ends::ports(node));
-            let alive = node.db().members().filter(|one| one.state == MemberState::Alive);
-            let targets = alive.filter(|one| one.id != asker).filter_map(|one| {
-                let (peer, port) = (Peer { asker, address: one.addr.ip() }, *ports.get(&one.id)?);
-                Some(Target { id: one.id, name: one.name.clone(), peer, port })
+    /// Returns the live peers with a verdict, and the size of a container's largest packet.
+    ///
+    /// Drops the status of all other tunnels of this kind. No event is recorded, because a node's
+    /// failure is already reported as a membership event.
+    async fn targets(
+        &self,
+        verdicts: &SortedMap<Tunnel, Verdict>,
+        kind: Kind,
+    ) -> Answer<(Vec<Target>, u32)> {
+        let mut verdicts = verdicts.clone();
+        verdicts.retain(|tunnel, _| tunnel.is_encrypted == (kind == Kind::Wireguard));
+        let read = self.core.with_node(move |node, _| {
+            let ports = match kind {
+                Kind::Vxlan => ends::ports(node),
+                Kind::Wireguard => {
+                    ends::encrypted_ends(node).into_iter().map(|(id, end)| (id, end.port)).collect()
+                }
+            };
+            let targets = verdicts.into_iter().filter_map(|(Tunnel { node: id, .. }, verdict)| {
+                let member = node.db().member(id).filter(|one| one.state == MemberState::Alive)?;
+                let peer = Peer { asker: node.id(), address: member.addr.ip() };
+                Some(Target {
+                    id,
+                    name: member.name.clone(),
+                    peer,
+                    port: *ports.get(&id)?,
+                    verdict,
+                })
             });
-            let mut targets: Vec<Target> = targets.collect();
-            // Each node begins with the peer whose id follows its own, so that no peer is probed by
-            // all nodes at once.
-            targets.shared_sort_by_key(|target| (target.id < asker, target.id));
-            targets
+            let mtus: Vec<_> = node.db().definitions().map(|one| one.mtu).collect();
+            (targets.collect::<Vec<_>>(), mtus)
         });
-        Ok((targets.await?, self.prober.full_size(networks.into_iter().map(|(_, mtu)| mtu))))
+        let (targets, mtus) = read.await?;
+        let peers: BTreeSet<_> = targets.iter().map(|target| target.id).collect();
+        locked(&self.results.tunnels).retain(|key, _| key.1 != kind || peers.contains(&key.0));
+        Ok((targets, self.prober.full_size(mtus.into_iter())))
     }
 
     async fn check_tunnel(&self, target: &Target, size: u32, is_full_size: bool) {
         let key = (target.id, Kind::Vxlan);
-        let known = locked(&self.results.tunnels)
-            .get(&key)
-            .and_then(|status| status.problem.as_ref().map(|_| status.is_narrow));
-        let bytes = if is_full_size { size } else { SMALL_BYTES };
-        let passes = self.prober.tunnels.ask(target.peer, bytes as usize).await.is_ok();
-        if !passes {
-            // NAT may have given the peer a new source address, which the VXLAN filter rejects.
-            let id = target.id;
-            let ask = self
-                .core
-                .with_node(move |node, now| node.with_db(now, |db| db.request_stream(id, now)));
-            drop(ask.await);
-        }
-        let status = match (passes, known) {
-            (true, Some(true)) if !is_full_size => return,
-            (true, _) => Status::default(),
-            (false, Some(is_narrow)) if !is_narrow || is_full_size => return,
-            (false, _) => match self.confirm_failure(target, size).await {
-                Some(status) => status,
-                None => return,
-            },
+        let known = locked(&self.results.tunnels).get(&key).and_then(|status| {
+            status.problem.as_ref().map(|_| (status.is_narrow, status.is_lossy))
+        });
+        let passes = match (target.verdict, known) {
+            (Verdict::Silent | Verdict::Flapping, _) => return,
+            (Verdict::Down, _) => {
+                // NAT may have given the peer a new source address, which the VXLAN filter rejects.
+                let id = target.id;
+                let ask = move |node: &mut Node, now| {
+                    node.with_db(now, |db| db.request_stream(id, now));
+                };
+                self.core.notify_node(ask).await;
+                if known == Some((false, false)) {
+                    return;
+                }
+                false
+            }
+            (_, Some((true, _) | (_, true))) if !is_full_size => return,
+            (_, Some((_, true))) => false,
+            _ => !is_full_size || self.prober.tunnels.ask(target.peer, size as usize).await.is_ok(),
         };
-        self.set_tunnel(key, &target.name, status);
+        let status =
+            if passes { Some(Status::default()) } else { self.confirm_failure(target, size).await };
+        if let Some(status) = status {
+            self.set_tunnel(key, &target.name, status);
+        }
     }
 
     /// Probes a tunnel thoroughly to confirm a failure.
@@ -155,61 +198,49 @@ impl Monitor {
         }
         let (queue, deadline) =
             (self.prober.uplink_queue().await, Instant::now() + EXPLORE_TIMEOUT);
-        let outcome =
-            self.prober.try_path(target.id, target.peer, Some(target.port), size, deadline).await;
+        let (outcome, loss) =
+            self.prober.try_flows(target.id, target.peer, Some(target.port), size, deadline).await;
         if outcome == Outcome::Late || self.prober.probe_status(target.id).await.ok() != before {
             return None;
         }
         let (settings, queue) =
             (self.prober.probe_settings(size).await, [queue, self.prober.uplink_queue().await]);
         let probe = PeerProbe { id: target.id, name: target.name.clone(), outcome };
-        let mut problem = tunnels::peer_check(&settings, &probe);
+        let lossy = loss.map(|percent| tunnels::lossy(&target.name, percent));
+        let mut problem = lossy.or_else(|| tunnels::peer_check(&settings, &probe));
         if let Some((check, (detail, hint))) =
             problem.as_mut().zip(tunnels::congestion(&settings, outcome, queue))
         {
             (check.detail, check.hint) = (detail, Some(hint));
         }
-        let is_narrow = matches!(outcome, Outcome::Path(Path::Narrow { .. }));
-        Some(Status { problem, is_narrow, was_silent: false })
+        let is_narrow = loss.is_none() && matches!(outcome, Outcome::Path(Path::Narrow { .. }));
+        Some(Status { problem, is_narrow, is_lossy: loss.is_some(), was_silent: false })
     }
 
-    /// Reports a peer that has no WireGuard session in two consecutive checks.
-    pub(crate) async fn monitor_wireguard(self: Arc<Self>) {
-        let mut suspects = SortedSet::new();
-        loop {
-            sleep(SESSION_INTERVAL).await;
-            let sessions = self.wireguard.session_checks().await;
-            self.retain_tunnels(Kind::Wireguard, &sessions.iter().map(|(id, ..)| *id).collect());
-            let earlier = std::mem::take(&mut suspects);
-            for (id, name, problem) in sessions {
-                suspects.extend(problem.as_ref().map(|_| id));
-                if problem.is_none() || earlier.contains(&id) {
-                    self.set_tunnel(
-                        (id, Kind::Wireguard),
-                        &name,
-                        Status { problem, ..Status::default() },
-                    );
+    /// Returns the checks of the tunnels that new connections avoid although they look healthy.
+    pub(in crate::diagnostics) async fn avoided_tunnels(&self) -> Vec<Check> {
+        let (all, mut checks) = (self.prober.tunnels.verdicts().borrow().clone(), Vec::new());
+        for kind in [Kind::Vxlan, Kind::Wireguard] {
+            for target in self.targets(&all.tunnels, kind).await.unwrap_or_default().0 {
+                if target.verdict == Verdict::Flapping {
+                    checks.push(tunnels::flapping(&target.name));
+                } else if (target.verdict, kind) == (Verdict::Down, Kind::Wireguard) {
+                    checks.push(no_keys(&target.name, target.port));
                 }
             }
         }
-    }
-
-    /// Drops the status of this kind of tunnel for all nodes except `peers`. No event is recorded,
-    /// because a node's failure is already reported as a membership event.
-    fn retain_tunnels(&self, kind: Kind, peers: &BTreeSet<NodeId>) {
-        locked(&self.results.tunnels).retain(|key, _| key.1 != kind || peers.contains(&key.0));
-        self.results.changed.notify_one();
+        checks
     }
 
     fn set_tunnel(&self, key: (NodeId, Kind), peer: &str, status: Status) {
-        let (problem, is_narrow) = (status.problem.clone(), status.is_narrow);
+        let (problem, partial) = (status.problem.clone(), (status.is_narrow, status.is_lossy));
         let before = locked(&self.results.tunnels).insert(key, status);
-        self.results.changed.notify_one();
-        // Report a new problem if the tunnel changes between dropping only large packets and
+        // Report a new problem if the tunnel changes between dropping only some packets and
         // dropping all packets.
-        let before = before.filter(|before| problem.is_none() || before.is_narrow == is_narrow);
+        let before =
+            before.filter(|it| problem.is_none() || (it.is_narrow, it.is_lossy) == partial);
         let (severity, text) = match (before.and_then(|before| before.problem), problem) {
-            (None, Some(check)) if check.status == CheckStatus::Fail => {
+            (None, Some(check)) if check.status == CheckStatus::Fail && !partial.1 => {
                 (Severity::Error, format!("is down: {}", check.detail))
             }
             (None, Some(check)) => (Severity::Warning, format!("is degraded: {}", check.detail)),

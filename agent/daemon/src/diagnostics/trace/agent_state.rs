@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout_at};
 use weft_agent_client::config::SystemHost;
 use weft_agent_client::views::{Port, Protocol};
 use weft_agent_diagnostics::doctor::membership::lost_address;
-use weft_agent_diagnostics::doctor::tunnels::{Outcome, PeerProbe, congestion};
+use weft_agent_diagnostics::doctor::tunnels::{Outcome, PeerProbe, congestion, lossy};
 use weft_agent_diagnostics::peer_messages::{
     Call, FarEnd, HostPathRequest, PathRequest, WatchRequest,
 };
@@ -25,7 +25,7 @@ use weft_agent_diagnostics::trace::side::{
 };
 use weft_agent_diagnostics::trace::{HostPath, Side};
 use weft_agent_diagnostics::tunnels::{Path, Peer, ends};
-use weft_api::control::{ContainerResource, ControlError, HopState, TraceHop};
+use weft_api::control::{Check, ContainerResource, ControlError, HopState, TraceHop};
 use weft_api::driver::DriverError;
 use weft_api::{Definition, Mac, NetworkId, NodeId};
 use weft_collections::SortedMap;
@@ -86,6 +86,14 @@ pub(super) struct RemoteEndpoint {
     record: Option<PeerRecord>,
     port: Option<u16>,
     asker: NodeId,
+}
+
+/// Replaces the result of the tunnel probes, which is a matter of chance if flows are lost.
+fn note_loss(hops: &mut [TraceHop], loss: Option<Check>) {
+    if let Some((hop, loss)) = hops.iter_mut().find(|hop| hop.hop == "underlay").zip(loss) {
+        let detail = format!("{}: {}", loss.check, loss.detail);
+        (hop.state, hop.detail, hop.hint) = (HopState::Fault, detail, loss.hint);
+    }
 }
 
 impl Plan {
@@ -202,8 +210,11 @@ impl Tracer {
         };
         let watches = self.ping_watches(&plan).await?;
         let ipsec = Drops::read();
-        let (mut side, _) =
-            self.watched(watches, Box::pin(plan.walk.take(context, far, lookup))).await;
+        let walk = self.watched(watches, Box::pin(plan.walk.take(context, far, lookup)));
+        let remote = if let Location::Elsewhere(far) = &plan.far { Some(far) } else { None };
+        let ((mut side, _), loss) =
+            tokio::join!(walk, self.flow_loss(&plan.walk.definition, remote));
+        note_loss(&mut side.hops, loss);
         side.hops.extend(ipsec.explain(&side.hops));
         if matches!(plan.far, Location::Outside) {
             Box::pin(explain(self, &plan.walk, &mut side)).await?;
@@ -226,6 +237,13 @@ impl Tracer {
         let received_nothing =
             decrypted_bytes.is_some() && decrypted_bytes == self.decrypted_bytes(&plan).await;
         Ok(Side { deaf_at: received_nothing.then_some(self.settings.wireguard_port), ..side })
+    }
+
+    /// Returns the problem if the unencrypted tunnel to a host loses some of its flows.
+    async fn flow_loss(&self, network: &Definition, far: Option<&RemoteEndpoint>) -> Option<Check> {
+        let far = far.filter(|_| !network.is_encrypted())?;
+        let peer = Peer { asker: far.asker, address: far.address };
+        Some(lossy(&far.host, self.prober.lost_flows(peer, far.port).await?))
     }
 
     /// Returns the watches that keep the pings out of both hosts' flow logs. They capture nothing.
@@ -389,10 +407,9 @@ impl Tracer {
         let unknown = || ControlError::not_found("the container is in no Weft network");
         let (host, network, endpoint, far) = known.await?.ok_or_else(unknown)?;
         let kernel = self.overlay.inspect(id).await.ok();
-        let far = match far.transpose()? {
-            Some(far) => Some(self.full_size_tunnel(&network, &far, address).await),
-            None => None,
-        };
+        let far = far.transpose()?;
+        let tunnel = async { Some(self.full_size_tunnel(&network, far.as_ref()?, address).await) };
+        let (far, loss) = tokio::join!(tunnel, self.flow_loss(&network, far.as_ref()));
         let is_narrow = far.as_ref().is_some_and(|far| is_narrow(&far.underlay));
         let mut hops = judge(&HostObservation {
             host,
@@ -407,6 +424,7 @@ impl Tracer {
             far: far.map_or(PeerLocation::Here(None), |far| PeerLocation::Elsewhere(Box::new(far))),
             pings: Vec::new(),
         });
+        note_loss(&mut hops, loss);
         if endpoint.is_some() {
             hops.retain(|hop| hop.hop != "route" && !ENTRIES.contains(&&*hop.hop));
             hops.reverse();

@@ -166,7 +166,8 @@ INLINE int handle(struct __sk_buff *skb, int is_from_port) {
   }
   if (entry) {
     if (flow.state & AWAITS_SYN) handle_response(skb, &packet, &flow, &scratch);
-    advance(&key, entry, &flow, is_established, packet.tcp_flags, &scratch);
+    if (!(flow.state & DRAINING))
+      advance(&key, entry, &flow, is_established, packet.tcp_flags, &scratch);
     return translate(skb, &packet, kind, &flow, &scratch);
   }
   struct service *service = service_at(skb, &key.to);

@@ -9,6 +9,8 @@
 #define IDLE_TIMEOUT (120 * SECOND)
 // For how long a server may keep the ports of a closed connection (TIME_WAIT).
 #define CLOSED_TIMEOUT (60 * SECOND)
+// For how long a backend's replies still reach a UDP client that has moved to another backend.
+#define DRAIN_TIMEOUT (3 * SECOND)
 #define PORT_ATTEMPTS 16
 #define FIRST_UNPRIVILEGED_PORT 1024
 
@@ -57,14 +59,19 @@ INLINE void advance(const struct tuple *key, struct flow *entry, struct flow *fl
   }
 }
 
-// Deletes both directions of a flow.
+// Deletes both directions of a flow. Replies to datagrams may be in flight, so those drain.
 INLINE void forget(const struct tuple *key, const struct flow *flow, struct tuple *reply_key) {
   invert(&flow->translated, reply_key);
   int is_established;
   struct flow *reply = find(reply_key, &is_established);
   if (reply && belongs_to(reply, key)) {
-    delete(&established_v1, reply_key);
-    delete(lru_table(key), reply_key);
+    if (key->protocol == IPPROTO_UDP && reply->seen_ns + DRAIN_TIMEOUT > now_ns()) {
+      reply->state |= DRAINING;
+      reply->seen_ns = now_ns() + DRAIN_TIMEOUT - IDLE_TIMEOUT;
+    } else {
+      delete(&established_v1, reply_key);
+      delete(lru_table(key), reply_key);
+    }
   }
   release_request(key);
   delete(lru_table(key), key);
@@ -169,7 +176,15 @@ INLINE enum continuation continuation_of(const struct tuple *key, struct flow *f
   if (is_established || flow->state & CLOSED) return SAME_FLOW;
   invert(&flow->translated, reply_key);
   struct flow *reply = lookup(lru_table(key), reply_key);
-  if (reply) return belongs_to(reply, key) ? SAME_FLOW : NEW_FLOW;
-  store_reply(key, flow, packet, reply_key);
-  return SAME_FLOW;
+  if (!reply) {
+    store_reply(key, flow, packet, reply_key);
+    return SAME_FLOW;
+  }
+  if (!belongs_to(reply, key)) return NEW_FLOW;
+  if (!is_tcp || !is_syn(packet) || !(reply->state & UNANSWERED)) return SAME_FLOW;
+  // The backend has ignored this SYN before (ADR 79).
+  const struct service *service = lookup(&services_v1, &backend_key.service);
+  if (!service || service->backends < 2 || flow->retries >= RETRIES_MAX) return SAME_FLOW;
+  flow->state |= REFUSED;
+  return NEW_FLOW;
 }

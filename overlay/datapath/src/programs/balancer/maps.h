@@ -57,6 +57,8 @@ struct tuple {
   __u8 protocol, is_fragment;
 } __attribute__((aligned(8)));
 
+#define RETRIES_MAX 3
+
 enum delivery {
   AS_ADDRESSED, // the frame's destination MAC is right
   TO_NEXT_HOP,
@@ -71,6 +73,7 @@ enum tcp_state {
   // Only in the reply direction:
   AWAITS_SYN = 8,
   UNANSWERED = 16, // the backend has sent nothing but resets
+  DRAINING = 64,   // the flow has moved to another backend, and only late replies are translated
   // Only in the request direction:
   REFUSED = 32, // the next SYN goes to another backend
 };
@@ -83,7 +86,7 @@ struct flow {
   __u32 sequence; // of the SYN, to recognise a retransmission
   struct mac next_hop;
   __u8 delivery, is_reply, state;
-  __u8 retries; // the number of backends that have refused the SYN
+  __u8 retries; // the number of backends that have refused or ignored the SYN
   __u16 slot;   // of the backend, when it was selected
 };
 

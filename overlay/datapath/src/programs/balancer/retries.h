@@ -5,8 +5,6 @@
 #pragma once
 #include "maps.h"
 
-#define RETRIES_MAX 3
-
 // The ports of virtual IPs at which a backend has accepted a connection. Other ports get only one
 // retry, because further retries wait for the client's timer, which would delay each refusal.
 MAP(open_ports, BPF_MAP_TYPE_LRU_HASH, struct tuple, __u8, 4096, 0);

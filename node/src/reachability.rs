@@ -1,0 +1,314 @@
+//! Decides whether this host reaches its peers' hosts, from the replies to tunnel probes (ADR 79).
+//!
+//! Gossip shows whether some peer reaches a host's agent. A client needs to know whether its own
+//! host reaches that host's kernel. The verdicts are local, and never change the membership.
+
+mod peers;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use weft_api::NodeId;
+use weft_collections::{SharedSort, SortedMap};
+use weft_planner::FailedHosts;
+
+pub use peers::{Peers, Target, Tunnel};
+
+/// The interval between the probes of a tunnel that [is used](Target::is_used).
+const INTERVAL: Duration = Duration::from_millis(250);
+/// With more such tunnels than this, the interval grows in proportion.
+const FAST_TUNNELS_MAX: usize = 12;
+/// The interval between probes after a miss.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// The minimum interval between the probes that an agent answers.
+const AGENT_INTERVAL: Duration = Duration::from_secs(1);
+/// The minimum interval for any other tunnel. All of those share one probe per second.
+const UNUSED_INTERVAL: Duration = Duration::from_secs(5);
+/// The most probes that are sent at once, and the pause after them.
+const BURST_MAX: usize = 24;
+const BURST_PAUSE: Duration = Duration::from_millis(25);
+/// A verdict needs this many unanswered probes, so that a stalled agent accuses no peer.
+const MISSES: u32 = 6;
+/// The least silence after which a kernel counts as unreachable.
+const KERNEL_TIMEOUT: Duration = Duration::from_millis(500);
+/// The same for an agent, which can stall or restart.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(7);
+/// Longer round trips do not raise the timeout, and may be caused by a stall of this agent.
+const ROUND_TRIP_MAX: Duration = Duration::from_millis(750);
+/// Later replies are ignored.
+const REPLY_AGE_MAX: Duration = Duration::from_secs(10);
+/// The silence after which a tunnel is [`Verdict::Down`].
+const DOWN_AFTER: Duration = Duration::from_secs(3);
+/// For how long a host must answer before it is used again. Each flap doubles this.
+const HOLD_MIN: Duration = Duration::from_secs(1);
+const HOLD_MAX: Duration = Duration::from_secs(30);
+/// A tunnel flaps if it fails this soon after it was used again.
+const FLAP_WINDOW: Duration = Duration::from_secs(10);
+/// For how long the containers of a stopped agent stay in use. No health check runs meanwhile.
+const AGENTLESS_MAX: Duration = Duration::from_secs(600);
+/// A host is lost after this many unanswered probes of its gossip port, which span at least 30 s.
+/// Probes are counted instead of time, because this agent may have been stalled.
+const LOST_AFTER_PROBES: u32 = 7;
+
+/// The state of a tunnel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Verdict {
+    /// The peer answers. Gossip decides whether its containers are used.
+    Up,
+    /// The peer's kernel answers, so its containers stay in use although its agent has failed.
+    Agentless,
+    /// New connections avoid the peer, whose probes have just been lost or have just resumed.
+    Silent,
+    /// The silence has lasted for seconds, so UDP flows move too.
+    Down,
+    /// The peer answers, but is avoided because its tunnel has failed repeatedly.
+    Flapping,
+}
+
+impl Verdict {
+    /// Returns whether to use the peer's containers, or `None` if gossip decides.
+    pub const fn is_usable(self) -> Option<bool> {
+        match self {
+            Self::Up => None,
+            Self::Agentless => Some(true),
+            Self::Silent | Self::Down | Self::Flapping => Some(false),
+        }
+    }
+}
+
+/// What [`Reachability`] has decided.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Verdicts {
+    /// A tunnel is missing until it has answered or timed out.
+    pub tunnels: SortedMap<Tunnel, Verdict>,
+    /// The same state by host address, for the data path.
+    pub hosts: FailedHosts,
+}
+
+/// A probe to send.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Probe {
+    /// The tunnel to send it through.
+    pub tunnel: Tunnel,
+    /// The peer.
+    pub target: Target,
+    /// The number that the reply repeats: the tunnel's random token, and the time.
+    pub id: u64,
+}
+
+/// The probe schedule and the verdicts of one node.
+#[derive(Debug)]
+pub struct Reachability {
+    start: Instant,
+    seed: u64,
+    /// By token.
+    paths: SortedMap<u32, Path>,
+    peers: Peers,
+    /// The number of consecutive unanswered probes of each failed peer's gossip port.
+    gossip_misses: SortedMap<NodeId, u32>,
+    /// The earliest time of the next probes.
+    not_before: Instant,
+}
+
+#[derive(Debug)]
+struct Path {
+    tunnel: Tunnel,
+    target: Target,
+    interval: Duration,
+    last_probe: Option<Instant>,
+    /// Whether the last reply came from the kernel. `None` before the first reply.
+    is_kernel: Option<bool>,
+    round_trip: Duration,
+    /// The number of probes since the last reply, and the time of the first one.
+    misses: Option<(u32, Instant)>,
+    state: State,
+    hold: Duration,
+    /// When [`Verdict::Agentless`] ends. `None` while the peer's agent is live.
+    agentless_until: Option<Instant>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    /// With the end of the last avoidance.
+    Used(Option<Instant>),
+    Silent,
+    /// With the time of the first reply.
+    Recovering(Instant),
+}
+
+impl Reachability {
+    /// Creates the state without peers. `seed` must be unpredictable, to prevent forged replies.
+    pub fn new(seed: u64, now: Instant) -> Self {
+        let (paths, peers, gossip_misses) = Default::default();
+        Self { start: now, seed, paths, peers, gossip_misses, not_before: now }
+    }
+
+    /// Sets the tunnels to probe.
+    pub fn set_peers(&mut self, peers: Peers, now: Instant) {
+        let used = peers.tunnels.values().filter(|target| target.is_used).count();
+        let times = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+        let of_used = INTERVAL * times(used.div_ceil(FAST_TUNNELS_MAX));
+        let of_unused = UNUSED_INTERVAL.max(AGENT_INTERVAL * times(peers.tunnels.len() - used));
+        let known = std::mem::take(&mut self.paths).into_iter();
+        let mut known: SortedMap<_, _> = known.map(|(_, path)| (path.tunnel, path)).collect();
+        for (&tunnel, &target) in &peers.tunnels {
+            let mut path = known.remove(&tunnel).unwrap_or_else(|| Path::new(tunnel, target, now));
+            path.interval = if target.is_used { of_used } else { of_unused };
+            if path.target.is_live != target.is_live {
+                path.last_probe = None;
+            }
+            path.target = target;
+            let until = path.agentless_until.unwrap_or(now + AGENTLESS_MAX);
+            path.agentless_until = (!target.is_live).then_some(until);
+            let seed = self.seed ^ u64::from(tunnel.is_encrypted);
+            let mut token =
+                xxhash_rust::xxh3::xxh3_64_with_seed(tunnel.node.as_bytes(), seed) as u32;
+            while self.paths.contains_key(&token) {
+                token = token.wrapping_add(1);
+            }
+            self.paths.insert(token, path);
+        }
+        self.gossip_misses.retain(|id, _| peers.members.get(id).is_some_and(|(_, alive)| !alive));
+        self.peers = peers;
+    }
+
+    /// Handles the reply to a [`Probe`].
+    pub fn handle_reply(&mut self, id: u64, is_kernel: bool, now: Instant) {
+        let age = Duration::from_millis(self.millis(now).wrapping_sub(id as u32).into());
+        let path = self.paths.get_mut(&((id >> u32::BITS) as u32));
+        let Some(path) = path.filter(|_| age <= REPLY_AGE_MAX) else { return };
+        let earlier = if path.is_kernel.is_some() { path.round_trip } else { age };
+        path.round_trip = ((earlier * 7 + age.min(ROUND_TRIP_MAX)) / 8).min(ROUND_TRIP_MAX);
+        (path.is_kernel, path.misses) = (Some(is_kernel), None);
+        if path.state == State::Silent {
+            path.state = State::Recovering(now);
+        }
+        self.gossip_misses.remove(&path.tunnel.node);
+    }
+
+    /// Handles a probe of a failed peer's gossip port, where the kernel answers without an agent.
+    /// Returns whether the host has just become lost.
+    pub fn handle_gossip_probe(&mut self, node: NodeId, is_silent: bool) -> bool {
+        let misses = self.gossip_misses.entry(node).or_default();
+        *misses = if is_silent { misses.saturating_add(1) } else { 0 };
+        *misses == LOST_AFTER_PROBES
+    }
+
+    /// Updates the verdicts, and returns the probes to send. Pass all received replies first.
+    pub fn handle_timeout(&mut self, now: Instant) -> Vec<Probe> {
+        let (start, millis) = (self.start, u64::from(self.millis(now)));
+        self.paths.values_mut().for_each(|path| path.update_state(now));
+        let mut due: Vec<_> = self.paths.iter_mut().filter(|it| it.1.due(start) <= now).collect();
+        if due.is_empty() || now < self.not_before {
+            return Vec::new();
+        }
+        self.not_before = now + BURST_PAUSE;
+        due.shared_sort_by_key(|(_, path)| path.due(start));
+        let probes = due.into_iter().take(BURST_MAX).map(|(token, path)| {
+            let (count, since) = path.misses.unwrap_or((0, now));
+            (path.misses, path.last_probe) = (Some((count.saturating_add(1), since)), Some(now));
+            let id = u64::from(*token) << u32::BITS | millis;
+            Probe { tunnel: path.tunnel, target: path.target, id }
+        });
+        probes.collect()
+    }
+
+    /// Returns when to call [`Self::handle_timeout`].
+    pub fn poll_timeout(&self) -> Option<Instant> {
+        self.paths.values().map(|path| path.due(self.start).max(self.not_before)).min()
+    }
+
+    /// Returns the current verdicts.
+    pub fn verdicts(&self, now: Instant) -> Verdicts {
+        let mut all = Verdicts::default();
+        for path in self.paths.values() {
+            let Some(verdict) = path.verdict(now) else { continue };
+            all.tunnels.insert(path.tunnel, verdict);
+            let FailedHosts { vxlan_silent, wireguard_silent, .. } = &mut all.hosts;
+            let silent = if path.tunnel.is_encrypted { wireguard_silent } else { vxlan_silent };
+            silent.extend((verdict == Verdict::Silent).then_some(path.target.address));
+        }
+        let lost = self.gossip_misses.iter().filter(|(_, misses)| **misses >= LOST_AFTER_PROBES);
+        let lost = lost.filter_map(|(id, _)| Some(self.peers.members.get(id)?.0));
+        let mut lost: BTreeSet<_> = lost.collect();
+        if !lost.is_empty() {
+            // A reinstalled host has the address of its failed former node.
+            for (address, _) in self.peers.members.values().filter(|(_, is_alive)| *is_alive) {
+                lost.remove(address);
+            }
+        }
+        all.hosts.lost = lost;
+        all
+    }
+
+    /// The time in a probe's id, which wraps around.
+    fn millis(&self, now: Instant) -> u32 {
+        now.saturating_duration_since(self.start).as_millis() as u32
+    }
+}
+
+impl Path {
+    /// Continues with the previous agent's verdict, so that a restart changes no backend.
+    fn new(tunnel: Tunnel, target: Target, now: Instant) -> Self {
+        Self {
+            tunnel,
+            target,
+            interval: INTERVAL,
+            last_probe: None,
+            is_kernel: target.stored.filter(|is_usable| *is_usable),
+            round_trip: Duration::ZERO,
+            misses: None,
+            state: if target.stored == Some(false) { State::Silent } else { State::Used(None) },
+            hold: HOLD_MIN,
+            agentless_until: (target.is_hidden && target.stored.is_none()).then_some(now),
+        }
+    }
+
+    /// Returns the time of the next probe. Regular probes are aligned to multiples of their
+    /// interval since `start`, so that one wake-up serves all tunnels.
+    fn due(&self, start: Instant) -> Instant {
+        let Some(last) = self.last_probe else { return start };
+        let retry = match self.misses.filter(|_| self.state != State::Silent) {
+            Some(_) if self.is_kernel != Some(true) => Some(AGENT_INTERVAL),
+            Some((1, _)) => Some(RETRY_INTERVAL + self.round_trip * 2),
+            Some(_) => Some(RETRY_INTERVAL),
+            None => None,
+        };
+        let least = if self.is_kernel == Some(false) { AGENT_INTERVAL } else { INTERVAL };
+        let interval = self.interval.max(least);
+        let phase = last.saturating_duration_since(start).as_nanos() % interval.as_nanos();
+        let regular = last + interval - Duration::from_nanos(phase as u64);
+        retry.map_or(regular, |retry| regular.min(last + retry))
+    }
+
+    fn update_state(&mut self, now: Instant) {
+        let timeout = if self.is_kernel == Some(true) { KERNEL_TIMEOUT } else { AGENT_TIMEOUT };
+        let is_silent = self.misses.is_some_and(|(count, since)| {
+            count >= MISSES && now >= since + timeout.max(self.round_trip * 4)
+        });
+        self.state = match self.state {
+            State::Used(since) if is_silent => {
+                let flaps = since.is_some_and(|since| now < since + FLAP_WINDOW);
+                self.hold = if flaps { HOLD_MAX.min(self.hold * 2) } else { HOLD_MIN };
+                State::Silent
+            }
+            State::Recovering(_) if is_silent => State::Silent,
+            State::Recovering(since) if now >= since + self.hold => State::Used(Some(now)),
+            state @ (State::Used(_) | State::Silent | State::Recovering(_)) => state,
+        };
+    }
+
+    fn verdict(&self, now: Instant) -> Option<Verdict> {
+        let is_agentless = self.agentless_until.is_some_and(|until| now < until);
+        let is_down = self.misses.is_some_and(|(_, since)| now >= since + DOWN_AFTER);
+        Some(match self.state {
+            State::Used(_) if self.is_kernel? && is_agentless => Verdict::Agentless,
+            State::Used(_) => Verdict::Up,
+            State::Silent if is_down => Verdict::Down,
+            State::Recovering(_) if self.hold > HOLD_MIN * 2 => Verdict::Flapping,
+            State::Silent | State::Recovering(_) => Verdict::Silent,
+        })
+    }
+}

@@ -1,0 +1,116 @@
+//! Selects the tunnels that a node probes.
+
+use std::net::IpAddr;
+
+use weft_api::{Definition, Mac, NodeId};
+use weft_collections::{SortedMap, SortedSet};
+use weft_networkdb::MemberState;
+
+use crate::{Node, release, tunnel_ends};
+
+/// The VXLAN or WireGuard tunnel to a peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Tunnel {
+    /// The peer.
+    pub node: NodeId,
+    /// Whether this is the tunnel of the encrypted networks.
+    pub is_encrypted: bool,
+}
+
+/// The peer at the end of a tunnel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Target {
+    /// The peer's tunnel address.
+    pub address: IpAddr,
+    /// The destination MAC with which the peer's kernel answers this node.
+    pub reply_mac: Mac,
+    /// The tunnel leads to a backend, or to a container that shares a name with another host's.
+    pub is_used: bool,
+    /// Gossip reaches the peer's agent.
+    pub is_live: bool,
+    /// The agent has failed for so long that gossip alone would exclude its containers.
+    pub is_hidden: bool,
+    /// The catalog's verdict, which may come from the previous agent.
+    pub stored: Option<bool>,
+}
+
+/// A node's view of its peers.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Peers {
+    /// This node's id.
+    pub own: NodeId,
+    /// The hash of this host's boot id.
+    pub host_boot: u16,
+    /// The address of each member that may send probes, and whether gossip shows it as alive.
+    pub members: SortedMap<NodeId, (IpAddr, bool)>,
+    /// The tunnels to probe.
+    pub tunnels: SortedMap<Tunnel, Target>,
+}
+
+impl Peers {
+    /// Selects the tunnels that lead to containers, and those that a new container would need.
+    pub fn of(node: &Node) -> Self {
+        let (db, own, ports) = (node.db(), node.id(), tunnel_ends::ports(node));
+        let (mut is_used, mut with_containers) = (SortedMap::new(), SortedSet::new());
+        // If no network uses VXLAN, a firewall may block the VXLAN port.
+        if db.definitions().any(|network| !network.is_encrypted()) {
+            is_used.extend(ports.keys().map(|&node| (Tunnel { node, is_encrypted: false }, false)));
+        }
+        let networks = db.own_attachments().into_iter().filter_map(|id| db.definition(id));
+        for network in networks.filter(|network| Definition::is_built_in(&network.driver)) {
+            let is_encrypted = network.is_encrypted();
+            let tunnel = |node| Tunnel { node, is_encrypted };
+            // WireGuard ignores the handshakes of a peer whose clock went back. Probes give such a
+            // peer a session, even if this host's containers send nothing.
+            if is_encrypted && node.endpoints().of(network.id).any(|it| it.sandbox.is_some()) {
+                for peer in db.attached(network.id) {
+                    is_used.entry(tunnel(peer)).or_default();
+                }
+            }
+            let known = node.catalog().network(network.id);
+            let mut hosts = SortedMap::new();
+            for (_, one) in known.containers() {
+                with_containers.insert(tunnel(one.node));
+                *is_used.entry(tunnel(one.node)).or_default() |= !one.serves.is_empty();
+                for name in &one.names {
+                    let first = *hosts.entry(name.to_ascii_lowercase()).or_insert(one.node);
+                    if first != one.node {
+                        is_used.extend([first, one.node].map(|node| (tunnel(node), true)));
+                    }
+                }
+            }
+        }
+        let host_boot = |id| db.member(id).and_then(release::host_boot_of).unwrap_or_default();
+        let tunnels = is_used.into_iter().filter_map(|(tunnel, is_used)| {
+            let id = tunnel.node;
+            let member = db.member(id).filter(|_| id != own && ports.contains_key(&id))?;
+            let (is_hidden, stored) = node.tracker.host_state(tunnel);
+            let target = Target {
+                address: member.addr.ip(),
+                reply_mac: Self::reply_mac(own, host_boot(id)),
+                is_used,
+                is_live: member.state.is_live() && !is_hidden,
+                is_hidden,
+                stored,
+            };
+            let is_needed = member.state.is_live() || with_containers.contains(&tunnel);
+            (is_needed && !member.state.is_gone()).then_some((tunnel, target))
+        });
+        let members = db.members().filter(|one| !one.state.is_gone());
+        let members = members.map(|it| (it.id, (it.addr.ip(), it.state == MemberState::Alive)));
+        Self {
+            own,
+            host_boot: host_boot(own),
+            members: members.collect(),
+            tunnels: tunnels.collect(),
+        }
+    }
+
+    /// Returns the MAC of a host's FDB entry for its replies to a node. The MAC depends on the
+    /// host's boot, so that a rebooted host does not answer for the containers that it has lost.
+    pub fn reply_mac(asker: NodeId, host_boot: u16) -> Mac {
+        let hash = xxhash_rust::xxh3::xxh3_64_with_seed(asker.as_bytes(), host_boot.into());
+        let [a, b, c, d, e, ..] = hash.to_be_bytes();
+        Mac::from_bytes([0x06, a, b, c, d, e])
+    }
+}
