@@ -80,6 +80,7 @@ impl TryFrom<Update> for Told {
             | Update::BalancedAtPort(_)
             | Update::SwarmServices(_)
             | Update::TaskReadiness(..)
+            | Update::Avoided(..)
             | Update::EgressFilters(_) => {
                 return Err(update);
             }

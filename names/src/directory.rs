@@ -109,6 +109,7 @@ impl Directory {
                 self.identities.remove((network, endpoint));
                 self.zone.swarm.readiness.remove(&(network, endpoint));
             }
+            Update::Avoided(network, endpoint) => self.zone.set_avoided(network, endpoint, true),
             Update::EgressFilters(all) => self.egress_filters = all,
             Update::SwarmServices(all) => self.zone.swarm.set_services(all),
             Update::TaskReadiness(network, endpoint, Some(is_ready)) => {

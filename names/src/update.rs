@@ -94,6 +94,9 @@ pub enum Update {
     /// Whether a Swarm task is ready, if its node reports that. Precedes the task's record.
     #[doc(hidden)]
     TaskReadiness(NetworkId, EndpointId, Option<bool>),
+    /// New connections avoid a container's host. Follows the container's record, which resets this.
+    #[doc(hidden)]
+    Avoided(NetworkId, EndpointId),
     /// Replaces the policies' verdicts for forwarded queries.
     #[doc(hidden)]
     EgressFilters(Vec<EgressFilter>),

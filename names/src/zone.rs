@@ -91,9 +91,20 @@ struct Entry {
     record: ContainerRecord,
     /// The agent on the container's host is unreachable.
     is_unreachable: bool,
+    /// The tunnel to the container's host does not answer probes.
+    is_avoided: bool,
     /// Whether the record is left over from before the current full synchronisation, and the agent
     /// has not sent the record again yet.
     is_unconfirmed: bool,
+}
+
+impl Entry {
+    /// Only the entries with the highest rank are selected. An avoided host may be a false alarm,
+    /// so it is preferred to one that gossip has lost.
+    fn rank(&self) -> (bool, bool) {
+        let is_sure = !self.is_unreachable && !self.is_unconfirmed;
+        (is_sure, is_sure && !self.is_avoided)
+    }
 }
 
 impl Zone {
@@ -103,6 +114,7 @@ impl Zone {
             && entry.record == record
         {
             entry.is_unconfirmed = false;
+            self.set_avoided(network, endpoint, false);
             return self.set_unreachable(network, endpoint, false);
         }
         self.remove(network, endpoint);
@@ -117,9 +129,9 @@ impl Zone {
         for address in &record.addresses {
             names.by_address.entry(*address).or_default().insert(endpoint);
         }
-        names
-            .entries
-            .insert(endpoint, Entry { record, is_unreachable: false, is_unconfirmed: false });
+        let entry =
+            Entry { record, is_unreachable: false, is_avoided: false, is_unconfirmed: false };
+        names.entries.insert(endpoint, entry);
     }
 
     /// Removes a container's record.
@@ -154,6 +166,13 @@ impl Zone {
         let changes_backends =
             entry.is_unreachable != is_unreachable && !entry.record.serves.is_empty();
         entry.is_unreachable = is_unreachable;
+        self.revision += u64::from(changes_backends);
+    }
+
+    pub(crate) fn set_avoided(&mut self, network: NetworkId, endpoint: EndpointId, value: bool) {
+        let Some(entry) = self.entry_mut(network, endpoint) else { return };
+        let has_changed = std::mem::replace(&mut entry.is_avoided, value) != value;
+        let changes_backends = has_changed && !entry.record.serves.is_empty();
         self.revision += u64::from(changes_backends);
     }
 
@@ -207,9 +226,8 @@ impl Zone {
         if found.is_empty() {
             return None;
         }
-        let is_sure = |entry: &&&Entry| !entry.is_unreachable && !entry.is_unconfirmed;
-        let any_confirmed = found.iter().any(|entry| is_sure(&entry));
-        let there = found.iter().filter(|entry| !any_confirmed || is_sure(entry));
+        let best = found.iter().map(|entry| entry.rank()).max();
+        let there = found.iter().filter(|entry| Some(entry.rank()) == best);
         Some(there.flat_map(|entry| entry.record.addresses.iter().copied()).collect())
     }
 
@@ -271,8 +289,9 @@ impl Zone {
             all.map(|(address, endpoints)| {
                 let all = endpoints.iter().filter_map(|endpoint| names.entries.get(endpoint));
                 let all: Vec<&Entry> = all.collect();
-                let any_reachable = all.iter().any(|entry| !entry.is_unreachable);
-                let there = all.into_iter().filter(|entry| !any_reachable || !entry.is_unreachable);
+                let rank = |it: &&Entry| (!it.is_unreachable, !it.is_unreachable && !it.is_avoided);
+                let best = all.iter().map(rank).max();
+                let there = all.into_iter().filter(|entry| Some(rank(entry)) == best);
                 (*address, there.flat_map(|entry| entry.record.addresses.clone()).collect())
             })
         });
@@ -304,18 +323,16 @@ impl Names {
         !record.serves.is_empty() || record.addresses.iter().any(was_virtual)
     }
 
-    /// Filters out endpoints whose host is unreachable, or whose record the current synchronisation
-    /// has not sent again yet. If that would leave no endpoints, returns all of them.
+    /// Filters out endpoints whose host is unreachable or avoided, or whose record the current
+    /// synchronisation has not sent again yet, unless that would leave no endpoints.
     fn prefer_reachable<'e>(
         &self,
         all: impl Iterator<Item = &'e EndpointId>,
     ) -> SortedSet<EndpointId> {
-        let (sure, unsure): (SortedSet<EndpointId>, _) = all.copied().partition(|endpoint| {
-            self.entries
-                .get(endpoint)
-                .is_some_and(|entry| !entry.is_unreachable && !entry.is_unconfirmed)
-        });
-        if sure.is_empty() { unsure } else { sure }
+        let rank = |endpoint| self.entries.get(endpoint).map(Entry::rank).unwrap_or_default();
+        let all: Vec<_> = all.collect();
+        let best = all.iter().map(|endpoint| rank(*endpoint)).max();
+        all.into_iter().filter(|endpoint| Some(rank(*endpoint)) == best).copied().collect()
     }
 
     fn addresses(&self, endpoints: &SortedSet<EndpointId>) -> BTreeSet<IpAddr> {

@@ -74,3 +74,16 @@ fn an_alias_resolves_to_the_virtual_ip_in_the_encrypted_network() {
     assert_eq!(resolve(all, "www"), Some(vec![ip(20)]));
     assert_eq!(resolve(all, "tasks.www"), Some(vec![ip(21)]));
 }
+
+#[test]
+fn an_avoided_host_is_preferred_only_to_one_that_gossip_has_lost() {
+    let mut all = Directory::default();
+    add_task(&mut all, PLAIN, "web", 10, true);
+    add_task(&mut all, PLAIN, "web", 20, false);
+    all.apply(Update::Avoided(PLAIN, EndpointId::from_bytes([20; 16])));
+    assert_eq!(resolve(&all, "tasks.web"), Some(vec![ip(21)]));
+    add_task(&mut all, PLAIN, "web", 30, false);
+    assert_eq!(resolve(&all, "tasks.web"), Some(vec![ip(31)]));
+    add_task(&mut all, PLAIN, "web", 20, false);
+    assert_eq!(resolve(&all, "tasks.web").map(|addresses| addresses.len()), Some(2));
+}

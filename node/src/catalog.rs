@@ -233,8 +233,10 @@ impl Catalog {
                     updates.push(Update::TaskReadiness(network, endpoint, container.is_ready));
                 }
                 let record = ContainerRecord { names, addresses, serves };
-                let is_unreachable = !container.is_usable();
+                let is_unreachable = !container.is_usable() && !container.is_reachable;
                 updates.push(Update::Container { network, endpoint, record, is_unreachable });
+                updates
+                    .extend((!container.is_usable()).then_some(Update::Avoided(network, endpoint)));
             } else if earlier.container(network, endpoint).as_ref().is_some_and(is_named) {
                 updates.push(Update::ContainerRemoved { network, endpoint });
             }

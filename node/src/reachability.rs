@@ -46,8 +46,9 @@ const HOLD_MIN: Duration = Duration::from_secs(1);
 const HOLD_MAX: Duration = Duration::from_secs(30);
 /// A tunnel flaps if it fails this soon after it was used again.
 const FLAP_WINDOW: Duration = Duration::from_secs(10);
-/// For how long the containers of a stopped agent stay in use. No health check runs meanwhile.
-const AGENTLESS_MAX: Duration = Duration::from_secs(600);
+/// For how long the containers of a failed agent stay in use, without health checks. With the time
+/// that gossip needs to notice the failure, this is at most ten minutes.
+const AGENTLESS_MAX: Duration = Duration::from_secs(570);
 /// A host is lost after this many unanswered probes of its gossip port, which span at least 30 s.
 /// Probes are counted instead of time, because this agent may have been stalled.
 const LOST_AFTER_PROBES: u32 = 7;

@@ -225,14 +225,12 @@ impl Tunnels {
         }
     }
 
-    /// Each reply has its own source port, so that the replies take all paths.
     fn answer(&self, request: &Frame) {
         let Some((to, _)) = self.peers.borrow().members.get(&request.asker).copied() else {
             return;
         };
-        let reply = Frame { kind: Kind::Reply, reply_mac: None, ..*request }.encode();
-        let sender = Sender::open(self.local, request.fragmentation);
-        if let Err(error) = sender.and_then(|it| it.send_to(&reply, (to, self.port).into())) {
+        let reply = Frame { kind: Kind::Reply, reply_mac: None, ..*request };
+        if let Err(error) = Sender::send_in_flow(self.local, &reply, (to, self.port).into()) {
             tracing::debug!(%to, %error, "cannot reply to a probe");
         }
     }

@@ -110,6 +110,17 @@ impl Host {
         self.run_dir.clone()
     }
 
+    /// The namespace of one of this host's networks.
+    ///
+    /// # Panics
+    /// The host has no network.
+    pub fn network_namespace(&self) -> PathBuf {
+        let pins = fs::read_dir(self.run_dir.join("netns")).expect("the pins").flatten();
+        let mut pins =
+            pins.filter(|pin| weft_overlay::names::is_ours(&pin.file_name().to_string_lossy()));
+        pins.next().expect("a network").path()
+    }
+
     /// The agent's standard output and standard error, across all starts.
     pub fn log(&self) -> String {
         fs::read_to_string(self.directory.join("log")).unwrap_or_default()

@@ -10,7 +10,9 @@ use weft_agent_client::views::TraceStatus;
 use weft_overlay::netlink::Namespace;
 use weft_tests::failover::{Fault, OUTSIDE, PORT, PUBLISHED, Scenario, VICTIM};
 use weft_tests::testbed::reporter::{self, ATTEMPT};
-use weft_tests::testbed::{Cut, PATIENCE, Release, Testbed, Underlay, eventually};
+use weft_tests::testbed::{
+    Cut, PATIENCE, Release, Testbed, Underlay, eventually, eventually_within,
+};
 
 use crate::port_filter::launcher_without_bpf;
 
@@ -122,11 +124,15 @@ mod tier_long {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_verdict_never_removes_the_last_backend() {
         let mut scenario = Scenario::new().await;
-        SURVIVORS.into_iter().for_each(|host| scenario.backends[host].server = None);
+        scenario.backends[0].server = None;
+        // The second host is dead, and must not be used in place of the avoided one.
+        scenario.stop_agent_until_it_has_failed(1).await;
+        scenario.testbed.cut(&[Cut::Both(1)]);
         disturbances::drop_probes(&scenario.testbed.hosts[VICTIM], true);
         lists(&scenario, &["service", "ls"], "0/3").await;
-        for (from, to) in entrances(&scenario) {
-            assert_eq!(reporter::tcp(from, to, PATIENCE).unwrap().server, "2");
+        for (from, to) in entrances(&scenario).into_iter().cycle().take(40) {
+            let socket = reporter::udp_socket(from, to);
+            assert_eq!(reporter::udp(&socket, 1, PATIENCE).unwrap().server, "2");
         }
     }
 
@@ -294,9 +300,15 @@ mod tier_long {
                 assert!(trace.report.verdict.contains("% of flows are lost"), "{trace:#?}");
             }
         }
-        lists(&scenario, &["events"], "% of flows are lost").await;
+        // The background check sends only one full-size probe in ten seconds.
+        let is_reported = async || host.weft(&["events"]).stdout.find("% of flows are lost");
+        eventually_within(PATIENCE * 6, "an event reports the loss", is_reported).await;
+        scenario.testbed.cut(&[Cut::Loss(5)]);
+        for _ in 0..5 {
+            let checks = host.doctor().checks;
+            assert!(checks.iter().all(|it| !it.detail.contains("of flows")), "{checks:#?}");
+        }
         scenario.testbed.cut(&[]);
-        host.finds_well("tunnel h3").await;
         lists(&scenario, &["events"], "is up again").await;
     }
 }

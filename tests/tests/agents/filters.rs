@@ -96,8 +96,7 @@ impl Fixture {
     /// Runs a script in the network's namespace on the first host.
     fn in_network(&self, script: &str) -> String {
         let (host, output) = (&self.testbed.hosts[0], self.testbed.path("output"));
-        let pins = host.run_dir().join("netns");
-        let enter = format!("nsenter --net=$(echo {}/weft-*)", pins.display());
+        let enter = format!("nsenter --net={}", host.network_namespace().display());
         host.run("sh", &["-c", &format!("{enter} sh -ec \"$0\" >{}", output.display()), script]);
         fs::read_to_string(output).expect("the output")
     }

@@ -123,8 +123,11 @@ mod tier_long {
         let lists = |host: &Host, text: &str| host.weft(&["ps"]).stdout.find(text);
         eventually("the container is listed", async || lists(&testbed.hosts[0], "h2")).await;
         testbed.hosts[1].kill();
+        testbed.cut(&[weft_tests::testbed::Cut::Both(1)]);
         let (host, sandbox) = (&testbed.hosts[0], testbed.sandbox("new"));
         eventually("its host is marked", async || lists(host, "h2 (unreachable)")).await;
+        let has_failed = async || host.weft(&["members"]).stdout.find("failed");
+        eventually("its node has failed", has_failed).await;
         let attach = || host.weft(&["attach", "blue", "--name", "db", "--netns", sandbox.text()]);
         let refused = attach();
         host.weft(&hinted_command(&refused)).done();

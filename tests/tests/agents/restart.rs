@@ -311,8 +311,7 @@ mod tier_long {
         // Add a kernel entry that belongs to no endpoint. The restarted agent removes it only after
         // it has stopped waiting for other nodes' endpoint records, so the test can wait for that
         // removal.
-        let pins = std::fs::read_dir(testbed.hosts[0].run_dir().join("netns")).unwrap();
-        let network = format!("--net={}", pins.flatten().next().unwrap().path().display());
+        let network = format!("--net={}", testbed.hosts[0].network_namespace().display());
         let in_network = |script: &str| {
             let ran = Command::new("nsenter").args([&network, "sh", "-ec", script]).status();
             ran.unwrap().success()

@@ -7,7 +7,7 @@ use weft_api::control::MemberState;
 use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::caller::{Caller, SERVER};
 use weft_tests::testbed::router::assert_fast_path_use;
-use weft_tests::testbed::{Container, Cut, Docker, IMAGE, eventually};
+use weft_tests::testbed::{Container, Cut, Docker, IMAGE, eventually, knows};
 
 const NETWORK: &str = "blue";
 const SERVICE: &str = "web";
@@ -110,6 +110,11 @@ mod tier_long {
         answers(&[0, 1]).await;
         calls.all_succeeded();
 
+        docker.testbed.cut(&[Cut::Tunnel(1)]);
+        answers(&[0]).await;
+        docker.testbed.cut(&[]);
+        answers(&[0, 1]).await;
+
         docker.testbed.cut(&[Cut::Both(1)]);
         eventually("the host is marked as failed", async || {
             let members = docker.testbed.hosts[0].client.members().await.ok()?;
@@ -123,6 +128,39 @@ mod tier_long {
         docker.testbed.cut(&[]);
         docker.agents_know(2).await;
         answers(&[0, 1]).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_standalone_service_skips_a_dead_tunnel_and_keeps_a_stopped_agents_backend() {
+        let mut docker = Docker::cluster(2).await;
+        docker.testbed.hosts[0].weft(&["network", "create", NETWORK]).done();
+        knows(&docker.testbed.hosts[1].client, NETWORK).await;
+        let flags = ["--network", NETWORK, "--network-alias=web", "--label=weft.service=web"];
+        let backends = [0, 1].map(|host| {
+            docker.engines[host].create_network(NETWORK, &[]);
+            docker.engines[host].run_program(&flags, &["sh", "-c", SERVER])
+        });
+        let guest = docker.engines[0].run(&["--network", NETWORK]);
+        let address = eventually("the service exists", async || {
+            let services = docker.testbed.hosts[0].client.services(&Default::default()).await;
+            services.ok()?.first()?.addresses.first().copied()
+        })
+        .await;
+        let caller = Caller::inside(guest.sandbox().namespace());
+        let answers = async |count: usize| {
+            let of: BTreeSet<String> = backends[..count].iter().map(name).collect();
+            let answer = async || (caller.calls(address, 40).ok()?.0 == of).then_some(());
+            eventually(&format!("{of:?} answer"), answer).await;
+        };
+        answers(2).await;
+        docker.testbed.hosts[1].stop();
+        // Gossip alone would remove the backend after about 10 s.
+        tokio::time::sleep(std::time::Duration::from_secs(15)).await;
+        answers(2).await;
+        docker.testbed.cut(&[Cut::Tunnel(1)]);
+        answers(1).await;
+        docker.testbed.cut(&[]);
+        answers(2).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -87,10 +87,9 @@ impl Prober {
     /// Passes the verdicts to the data path and to the catalog, until cancelled.
     pub(crate) async fn apply_verdicts(self: Arc<Self>) {
         let (mut verdicts, mut applied) = (self.tunnels.verdicts(), FailedHosts::default());
-        // Until the first verdict, the catalog keeps those of the previous agent.
-        if *verdicts.borrow() != Verdicts::default() {
-            verdicts.mark_changed();
-        }
+        // The catalog keeps the previous agent's verdicts until the prober has started.
+        drop(timeout(START_GRACE, verdicts.changed()).await);
+        verdicts.mark_changed();
         while verdicts.changed().await.is_ok() {
             let Verdicts { tunnels, hosts } = verdicts.borrow_and_update().clone();
             // The data path comes first. It must know which of the removed backends may reply.
@@ -147,8 +146,14 @@ impl Prober {
         let explored = stream::iter(alive).map(|member| {
             let port = ports.get(&member.id).copied();
             let peer = Peer { asker, address: member.address.ip() };
+            // In a large cluster, the tests of all nodes together would be too many packets.
+            let tests_flows = unprobed.is_empty() || known.contains_key(&member.id);
             async move {
-                let (outcome, loss) = self.try_flows(member.id, peer, port, size, deadline).await;
+                let (outcome, loss) = if tests_flows {
+                    self.try_flows(member.id, peer, port, size, deadline).await
+                } else {
+                    (self.try_path(member.id, peer, port, size, deadline).await, None)
+                };
                 let lossy = loss.map(|percent| tunnels::lossy(&member.name, percent));
                 (PeerProbe { id: member.id, name: member.name, outcome }, lossy)
             }

@@ -108,8 +108,8 @@ pub fn congestion(
 pub fn lossy(peer: &str, percent: usize) -> Check {
     Check::fail(
         format!("tunnel {peer}"),
-        format!("about {percent} % of flows are lost, by probes from different source ports"),
-        "check each ECMP path and bond member between the hosts, and the links' error counters",
+        format!("about {percent} % of flows are lost: only some UDP source ports pass"),
+        "check each ECMP path and bond member between the hosts, and firewall rules on source ports",
     )
 }
 

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use weft_api::NodeId;
+use weft_collections::SortedSet;
 
 use super::Tunnels;
 use super::frame::{Fragmentation, Frame, Kind, SIZE_MIN};
@@ -24,7 +25,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(900);
 const SIZES: usize = 16;
 /// The number of flows, each with its own source port, that measure the share of lost flows.
 const FLOWS: usize = 64;
-/// Fewer lost flows are attributed to random loss.
+/// Fewer lost flows are not reported.
 const LOST_FLOWS_MIN: usize = 3;
 
 /// The target of a probe.
@@ -94,25 +95,29 @@ impl Tunnels {
     /// path or bond member causes that.
     #[doc(hidden)]
     pub async fn lost_flows(&self, peer: Peer) -> Option<usize> {
-        // The first, smaller test is enough for a tunnel that passes all flows or none.
-        self.count_lost(peer, FLOWS / 2).await.filter(|lost| (1..FLOWS / 2).contains(lost))?;
-        let lost = self.count_lost(peer, FLOWS).await?;
-        (LOST_FLOWS_MIN..FLOWS).contains(&lost).then_some(lost * 100 / FLOWS)
+        let requests = (0..FLOWS).map(|_| request(peer, SIZE_MIN, Fragmentation::Allowed));
+        let requests: Vec<_> = requests.collect::<Option<_>>()?;
+        let is_partial = |lost: &SortedSet<u64>| (LOST_FLOWS_MIN..FLOWS).contains(&lost.len());
+        let first = self.unanswered(peer, &requests).await.filter(is_partial)?;
+        // A dead path loses the same flows again, unlike random loss.
+        let second = self.unanswered(peer, &requests).await.filter(is_partial)?;
+        let both = first.iter().filter(|number| second.contains(*number)).count();
+        let is_repeated = both >= LOST_FLOWS_MIN && both * 4 >= first.len().max(second.len()) * 3;
+        is_repeated.then_some(both * 100 / FLOWS)
     }
 
-    async fn count_lost(&self, peer: Peer, flows: usize) -> Option<usize> {
+    /// Sends requests, and returns the ids of those without a reply.
+    async fn unanswered(&self, peer: Peer, requests: &[Frame]) -> Option<SortedSet<u64>> {
         let mut expected = Vec::new();
-        for _ in 0..flows {
+        for request in requests {
             // Let the replies be read, so that concurrent tests do not overflow the socket.
             tokio::task::yield_now().await;
-            let request = request(peer, SIZE_MIN, Fragmentation::Allowed)?;
-            let sender = Sender::open(self.local, Fragmentation::Allowed).ok()?;
-            expected.push(self.expect(request.number));
-            sender.send_to(&request.encode(), (peer.address, self.port).into()).ok()?;
+            expected.push((request.number, self.expect(request.number)));
+            Sender::send_in_flow(self.local, request, (peer.address, self.port).into()).ok()?;
         }
-        let (deadline, mut lost) = (tokio::time::Instant::now() + REPLY_TIMEOUT, 0);
-        for (reply, _registration) in expected {
-            lost += usize::from(tokio::time::timeout_at(deadline, reply).await.is_err());
+        let (deadline, mut lost) = (tokio::time::Instant::now() + REPLY_TIMEOUT, SortedSet::new());
+        for (number, (reply, _registration)) in expected {
+            lost.extend(tokio::time::timeout_at(deadline, reply).await.err().map(|_| number));
         }
         Some(lost)
     }

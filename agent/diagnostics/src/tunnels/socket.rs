@@ -12,7 +12,10 @@ use socket2::{Domain, Protocol, Socket, Type};
 use weft_datapath::kernel::namespace::{Namespace, run_in};
 use weft_datapath::kernel::sysctl;
 
-use super::frame::Fragmentation;
+use super::frame::{Fragmentation, Frame};
+
+/// The default range of ephemeral ports, from which VXLAN devices also take their source ports.
+const PORTS: std::ops::Range<u16> = 32_768..61_000;
 
 /// A socket that sends from the local tunnel endpoint address.
 #[derive(Debug)]
@@ -21,9 +24,21 @@ pub(super) struct Sender(UdpSocket);
 impl Sender {
     /// Opens a socket whose oversized packets are either fragmented or dropped.
     pub(super) fn open(local: IpAddr, fragmentation: Fragmentation) -> io::Result<Self> {
-        let socket = UdpSocket::bind(SocketAddr::new(local, 0))?;
+        Self::bind(SocketAddr::new(local, 0), fragmentation)
+    }
+
+    /// Sends a frame from the port that its id selects, if that port is free. Different probes thus
+    /// take different ECMP paths, and a repeated probe takes the same path.
+    pub(super) fn send_in_flow(local: IpAddr, frame: &Frame, to: SocketAddr) -> io::Result<()> {
+        let port = PORTS.start + (frame.number % PORTS.len() as u64) as u16;
+        let sender = Self::bind(SocketAddr::new(local, port), frame.fragmentation);
+        sender.or_else(|_| Self::open(local, frame.fragmentation))?.send_to(&frame.encode(), to)
+    }
+
+    fn bind(local: SocketAddr, fragmentation: Fragmentation) -> io::Result<Self> {
+        let socket = UdpSocket::bind(local)?;
         socket.set_nonblocking(true)?;
-        match (local, fragmentation) {
+        match (local.ip(), fragmentation) {
             // `PROBE` sets "don't fragment" and ignores the kernel's cached path MTU, so that the
             // real path is tested.
             (IpAddr::V4(_), Fragmentation::Forbidden) => {

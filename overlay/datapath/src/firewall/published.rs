@@ -159,12 +159,14 @@ pub(super) fn add_timeouts(table: &mut Table) {
     let new = Attributes::default;
     let timeouts = new().number(FIN_WAIT, FIN_WAIT_SECONDS).number(CLOSE_WAIT, CLOSE_WAIT_SECONDS);
     let all = Expressions::default().group(Meta::OutGroup, Is::Equal, EGRESS_GROUP).redirected();
-    let own = all.clone().connection_mark(Is::Equal, CONNECTION_MARK);
+    let [own, others] =
+        [Is::Equal, Is::Other].map(|is| all.clone().connection_mark(is, CONNECTION_MARK));
     // A policy can be set only on a connection's first packet, and a NAT chain sees no other.
     table.base_chain("timeouts", Hook::nat(POSTROUTING_HOOK, FIRST_NAT));
-    for (name, matching, timeouts) in
-        [("half-closed", all, timeouts.clone()), ("unanswered", own, timeouts.number(SYN_SENT, 1))]
-    {
+    for (name, matching, timeouts) in [
+        ("half-closed", others, timeouts.clone()),
+        ("unanswered", own, timeouts.number(SYN_SENT, 1)),
+    ] {
         // Declare the policy as IPv4, because `nft` cannot load a saved ruleset with `l3proto
         // inet`. The kernel applies the policy to both address families anyway.
         let ipv4 = new().bytes(1, &(Family::Ip as u16).to_be_bytes());

@@ -49,8 +49,7 @@ fn connect((from, to): Path<'_>) -> TcpStream {
 
 /// Runs a script in the network's namespace.
 fn in_network(host: &Host, script: &str) -> String {
-    let pins = host.run_dir().join("netns");
-    let entered = format!("nsenter --net=$(echo {}/weft-*) sh -ec '{script}'", pins.display());
+    let entered = format!("nsenter --net={} sh -ec '{script}'", host.network_namespace().display());
     sh(&host.namespace, &entered)
 }
 

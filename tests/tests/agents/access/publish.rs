@@ -251,10 +251,9 @@ mod tier_long {
             sh(&late.namespace, damage);
             reporter::reaches(outside, entrance).await;
         }
-        let pins = fixture.nodes()[1].run_dir().join("netns");
         let strip = "for link in $(ip -br link | grep -o '^w[px][0-9a-f]*'); do \
                      tc filter del dev $link ingress prio 7910; done";
-        let pinned = std::fs::read_dir(pins).unwrap().next().unwrap().unwrap().path();
+        let pinned = fixture.nodes()[1].network_namespace();
         sh(&Namespace::open(pinned).unwrap(), strip);
         // Also flush one of Weft's nftables chains. The kernel notifies the agent of that change,
         // so the agent starts its next check and repair early.

@@ -5,9 +5,11 @@ use std::net::IpAddr;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::net::UnixStream;
+use weft_overlay::names::PROBE_NAMESPACE;
+use weft_overlay::netlink::namespace::unpin;
 use weft_tests::testbed::lookup::{Client, SERVER};
 use weft_tests::testbed::reporter::{self, ATTEMPT};
-use weft_tests::testbed::{PATIENCE, Runtime, eventually, pod};
+use weft_tests::testbed::{Cut, PATIENCE, Runtime, eventually, pod};
 
 use super::fixture::{Container, Fixture, weft};
 
@@ -77,6 +79,7 @@ mod tier_long {
         let service = fixture.service()[0];
         fixture.client.reaches(service, &["near", "far"]).await;
         fixture.testbed.hosts[1].stop();
+        fixture.testbed.cut(&[Cut::Tunnel(1)]);
         let restart = async |fixture: &mut Fixture| {
             let host = &mut fixture.testbed.hosts[0];
             host.kill();
@@ -96,6 +99,7 @@ mod tier_long {
         resolves(&fixture.client, "db", db.addresses[0]).await;
         assert!(weft(&fixture.testbed, "ps --json").contains("\"db\""));
         near.server = None;
+        fixture.testbed.cut(&[]);
         fixture.client.reaches(service, &["far"]).await;
     }
 
@@ -108,6 +112,10 @@ mod tier_long {
         fixture.testbed.hosts[1].kill();
         drop(far.server);
         far.sandbox.vanish();
+        // As after a power loss, the host's kernel no longer answers probes.
+        unpin(fixture.testbed.hosts[1].run_dir().join("netns").join(PROBE_NAMESPACE)).unwrap();
+        let has_failed = async || weft(&fixture.testbed, "members").find("failed");
+        eventually("the node has failed", has_failed).await;
         fixture.client.reaches(service, &["near"]).await;
 
         resolves(&fixture.client, "tasks.web", near.addresses[0]).await;

@@ -65,11 +65,9 @@ async fn removed_filters_are_restored_and_a_removed_policy_leaves_none() {
     let fixture = Fixture::new().await;
     fixture.host().enforce(POLICY);
     let each_link = |command: &str| {
-        let pins = fixture.host().run_dir().join("netns").display().to_string();
+        let pin = fixture.host().network_namespace().display().to_string();
         let links = "$(ip -o link | cut -d' ' -f2 | sed 's/[@:].*//')".replace('\'', "\"");
-        let script = format!(
-            "nsenter --net=$(echo {pins}/weft-*) sh -c 'for link in {links}; do {command}; done'"
-        );
+        let script = format!("nsenter --net={pin} sh -c 'for link in {links}; do {command}; done'");
         let output = fixture.testbed.path("filters");
         fixture.host().run("sh", &["-c", &format!("{script} >{}", output.display())]);
         std::fs::read_to_string(output).expect("the output")

@@ -182,7 +182,9 @@ INLINE enum continuation continuation_of(const struct tuple *key, struct flow *f
   }
   if (!belongs_to(reply, key)) return NEW_FLOW;
   if (!is_tcp || !is_syn(packet) || !(reply->state & UNANSWERED)) return SAME_FLOW;
-  // The backend has ignored this SYN before (ADR 79).
+  // The backend has ignored this SYN before (ADR 79). Each further backend gets one more
+  // retransmission, so that a round trip of over a second does not restart the handshake forever.
+  if (reply->retries++ < flow->retries) return SAME_FLOW;
   const struct service *service = lookup(&services_v1, &backend_key.service);
   if (!service || service->backends < 2 || flow->retries >= RETRIES_MAX) return SAME_FLOW;
   flow->state |= REFUSED;

@@ -86,7 +86,7 @@ struct flow {
   __u32 sequence; // of the SYN, to recognise a retransmission
   struct mac next_hop;
   __u8 delivery, is_reply, state;
-  __u8 retries; // the number of backends that have refused or ignored the SYN
+  __u8 retries; // the backends that have refused or ignored the SYN; in a reply, its repetitions
   __u16 slot;   // of the backend, when it was selected
 };
 
