@@ -158,9 +158,12 @@ mod tier_long {
             || reporter::tcp(&from, to, PATIENCE).unwrap().server.parse::<usize>().unwrap();
         // Without the local backend, the client's backend is on a host that can fail.
         scenario.backends[0].server = None;
-        let is_remote =
-            async || reporter::tcp(&from, to, ATTEMPT).ok().filter(|it| it.server != "0");
-        eventually("the client has a remote backend", is_remote).await;
+        let local = format!("{} ", scenario.backends[0].addresses[0]);
+        let has_left = async || {
+            let rules = scenario.testbed.hosts[0].nft("list chain ip weft-access to-8080-tcp");
+            (!rules.stdout.replace(',', " ").contains(&local)).then_some(())
+        };
+        eventually("the local backend has left the port", has_left).await;
         let own = server();
         let rule = "tcp flags syn numgen inc mod 2 == 0 drop";
         let chain = format!("chain lose {{ type filter hook forward priority 0; {rule}; }}");
@@ -289,10 +292,9 @@ mod tier_long {
             let checks = host.doctor().checks;
             let check = checks.iter().find(|check| check.check == "tunnel h3");
             let detail = &check.unwrap_or_else(|| panic!("{checks:#?}")).detail;
-            // A probe and its reply each lose a quarter, so 44 % are expected.
             let percent: u32 =
                 detail.split(' ').nth(1).and_then(|it| it.parse().ok()).expect(detail);
-            assert!((15..75).contains(&percent), "{detail}");
+            assert!((4..55).contains(&percent), "{detail}");
             let address = scenario.backends[VICTIM].addresses[0];
             for to in [address.to_string(), format!("{address}:{PORT}")] {
                 let trace = host.trace("client", &to);

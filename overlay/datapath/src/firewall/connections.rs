@@ -98,6 +98,12 @@ impl Firewall {
         may_reply: impl Fn(IpAddr) -> bool,
     ) -> Result<bool, NetlinkError> {
         let (local, mut is_complete) = (local_addresses(host).await?, true);
+        // A handshake can complete between the listing and the deletion, which would break the
+        // connection. So unanswered TCP flows to a backend are left to expire, if they do so soon.
+        let lacks_timeouts = self.lacks_timeouts;
+        let is_stuck = |flow: &Flow| {
+            flow.status & SEEN_REPLY == 0 && (lacks_timeouts || flow.to == flow.backend)
+        };
         let is_stale = |flow: &Flow| {
             let is_local = flow.to.ip().is_loopback() || local.contains(&flow.to.ip());
             let goes_to = |destination: &Destination| match destination {
@@ -109,7 +115,7 @@ impl Firewall {
                         && is_local
                 }
             };
-            let is_stale = (flow.is_udp || flow.status & SEEN_REPLY == 0)
+            let is_stale = (flow.is_udp || is_stuck(flow))
                 && stale.contains(flow.from.ip(), flow.backend.ip(), goes_to);
             let stays = is_stale && flow.is_udp && may_reply(flow.backend.ip());
             is_complete &= !stays;
