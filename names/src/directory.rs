@@ -60,6 +60,9 @@ impl Directory {
             .chain(views)
             .chain(identities)
             .chain(self.records())
+            .chain(
+                self.zone.avoided().map(|(network, endpoint)| Update::Avoided(network, endpoint)),
+            )
     }
 
     /// Applies an update. Returns whether the sandboxes or their DNS search settings (views) may

@@ -102,8 +102,7 @@ impl Entry {
     /// Only the entries with the highest rank are selected. An avoided host may be a false alarm,
     /// so it is preferred to one that gossip has lost.
     fn rank(&self) -> (bool, bool) {
-        let is_sure = !self.is_unreachable && !self.is_unconfirmed;
-        (is_sure, is_sure && !self.is_avoided)
+        (!self.is_unreachable && !self.is_unconfirmed, !self.is_avoided)
     }
 }
 
@@ -203,6 +202,13 @@ impl Zone {
         });
     }
 
+    pub(crate) fn avoided(&self) -> impl Iterator<Item = (NetworkId, EndpointId)> {
+        self.networks.iter().flat_map(|(network, names)| {
+            let avoided = names.entries.iter().filter(|(_, entry)| entry.is_avoided);
+            avoided.map(|(endpoint, _)| (*network, *endpoint))
+        })
+    }
+
     /// All containers, each with a flag that is set if its agent is unreachable.
     pub fn all(&self) -> impl Iterator<Item = (NetworkId, EndpointId, &ContainerRecord, bool)> {
         self.networks.iter().flat_map(|(network, names)| {
@@ -289,7 +295,7 @@ impl Zone {
             all.map(|(address, endpoints)| {
                 let all = endpoints.iter().filter_map(|endpoint| names.entries.get(endpoint));
                 let all: Vec<&Entry> = all.collect();
-                let rank = |it: &&Entry| (!it.is_unreachable, !it.is_unreachable && !it.is_avoided);
+                let rank = |it: &&Entry| (!it.is_unreachable, !it.is_avoided);
                 let best = all.iter().map(rank).max();
                 let there = all.into_iter().filter(|entry| Some(rank(entry)) == best);
                 (*address, there.flat_map(|entry| entry.record.addresses.clone()).collect())

@@ -84,6 +84,10 @@ fn an_avoided_host_is_preferred_only_to_one_that_gossip_has_lost() {
     assert_eq!(resolve(&all, "tasks.web"), Some(vec![ip(21)]));
     add_task(&mut all, PLAIN, "web", 30, false);
     assert_eq!(resolve(&all, "tasks.web"), Some(vec![ip(31)]));
+    let mut successor = Directory::default();
+    all.snapshot().for_each(|update| _ = successor.apply(update));
+    successor.apply(Update::SyncStart);
+    assert_eq!(resolve(&successor, "tasks.web").map(|all| all.contains(&ip(21))), Some(false));
     add_task(&mut all, PLAIN, "web", 20, false);
     assert_eq!(resolve(&all, "tasks.web").map(|addresses| addresses.len()), Some(2));
 }

@@ -258,7 +258,8 @@ impl Path {
             target,
             interval: INTERVAL,
             last_probe: None,
-            is_kernel: target.stored.filter(|is_usable| *is_usable),
+            is_kernel: (target.stored == Some(true) || target.is_used && target.expects_kernel)
+                .then_some(true),
             round_trip: Duration::ZERO,
             misses: None,
             state: if target.stored == Some(false) { State::Silent } else { State::Used(None) },

@@ -26,6 +26,8 @@ pub struct Target {
     pub reply_mac: Mac,
     /// The tunnel leads to a backend, or to a container that shares a name with another host's.
     pub is_used: bool,
+    /// The peer's release lets its kernel answer, so a first reply need not allow for stalls.
+    pub expects_kernel: bool,
     /// Gossip reaches the peer's agent.
     pub is_live: bool,
     /// The agent has failed for so long that gossip alone would exclude its containers.
@@ -89,6 +91,7 @@ impl Peers {
                 address: member.addr.ip(),
                 reply_mac: Self::reply_mac(own, host_boot(id)),
                 is_used,
+                expects_kernel: tunnel.is_encrypted || release::runs_0_5(node, member),
                 is_live: member.state.is_live() && !is_hidden,
                 is_hidden,
                 stored,

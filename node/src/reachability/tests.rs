@@ -28,6 +28,7 @@ impl Fixture {
             address,
             reply_mac: Mac::from_bytes([6; 6]),
             is_used: true,
+            expects_kernel: is_kernel,
             is_live: true,
             is_hidden: false,
             stored: None,

@@ -113,3 +113,13 @@ fn a_rebooted_host_does_not_answer_for_its_lost_containers() {
     cluster.nodes.heal();
     cluster.keeps_using(&[0, 1], 10);
 }
+
+#[test]
+fn a_host_that_dies_while_the_local_agent_is_stopped_is_avoided_a_second_after_its_start() {
+    let mut cluster = Cluster::new(1);
+    [0, 2].into_iter().for_each(|host| cluster.nodes.crash(host, Crash::Now));
+    cluster.probers.power_off(2);
+    cluster.nodes.restart(0);
+    cluster.run(SECOND);
+    assert_eq!(cluster.used_by(0), [0, 1]);
+}
