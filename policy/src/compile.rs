@@ -3,7 +3,7 @@
 //! Parties that match the same selectors form a class. The rules are stored per pair of classes. A
 //! rule end such as `all` or `outside` is stored once for the whole zone, not for each class, so a
 //! verdict combines up to four pairs. Ids are hashes of content, so a new container changes only
-//! its own entries.
+//! its own entries. A rule with `same` gives each value of its label its own classes.
 
 mod classes;
 mod port_sets;
@@ -206,15 +206,21 @@ pub(crate) fn compile<'a>(
         let allow = policy.allow.iter().map(|rule| (rule, allowed, Match::Yes));
         let deny = policy.deny.iter().map(|rule| (rule, bits(Flags::DENY), Match::Maybe));
         for (rule, flags, needed) in allow.chain(deny) {
-            let mut clients = classes.select(&rule.from, &rule.except_from, needed);
+            let mut clients = classes.select(&rule.from, rule.exceptions_and_same().0, needed);
             let mut servers = classes.select(&rule.to, &rule.except_to, needed);
             if needed == Match::Maybe && interfaces == Interfaces::Network {
                 clients.extend(classes.formerly_selected(&rule.from, &rule.except_from));
                 servers.extend(classes.formerly_selected(&rule.to, &rule.except_to));
             }
-            draft.count(clients.len() * servers.len() * rule.ports.len().max(1))?;
-            for pair in clients.iter().flat_map(|from| servers.iter().map(|to| (*from, *to))) {
-                draft.matching.entry(pair).or_default().push(draft.numbered.len());
+            let groups = match rule.same_key() {
+                Some(key) => classes.split_by_value(key, [&clients, &servers]),
+                None => vec![[clients, servers]],
+            };
+            for [clients, servers] in groups {
+                draft.count(clients.len() * servers.len() * rule.ports.len().max(1))?;
+                for pair in clients.iter().flat_map(|from| servers.iter().map(|to| (*from, *to))) {
+                    draft.matching.entry(pair).or_default().push(draft.numbered.len());
+                }
             }
             draft.numbered.push((Cow::Borrowed(&rule.ports), flags));
         }

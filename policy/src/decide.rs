@@ -8,6 +8,8 @@ use crate::ports::Port;
 use crate::scoped::{Interfaces, PolicySet, Scope};
 use crate::topology::{Match, Party, Zone};
 
+const NO_ALLOW_RULE: &str = "no allow rule matches";
+
 /// What happens to a connection. The numbers are those of the data path's flow records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -62,13 +64,21 @@ pub(crate) fn decide_in(
     };
     let ends = [("client", from), ("server", to)];
     if verdict != Verdict::Allowed {
-        let mut rules = policies.all().flat_map(|policy| &policy.allow);
+        let rules = || policies.all().flat_map(|policy| &policy.allow);
+        let mut otherwise_matching =
+            rules().filter(|rule| matches_selectors(rule, (from, to), port) == Match::Yes);
         if let Some((end, _)) = ends.iter().find(|(_, party)| party.is_unidentified()) {
             reason += &format!("; the names and labels of the {end} are unknown");
         } else if let Some((end, _)) = ends.iter().find(|(_, party)| party.has_unknown_labels()) {
             reason += &format!("; the `deploy.labels` of the {end} are unknown");
-        } else if rules.any(|rule| matches(rule, (from, to), port) == Match::Maybe) {
+        } else if rules().any(|rule| matches(rule, (from, to), port) == Match::Maybe) {
             reason += "; image labels and host names do not count in allow rules";
+        } else if let Some(label) = otherwise_matching.find_map(Rule::same)
+            && reason.ends_with(NO_ALLOW_RULE)
+            && ends.iter().all(|(_, party)| party.zone == Zone::Container)
+            && rules().all(|rule| matches(rule, (from, to), port) == Match::No)
+        {
+            reason += &format!("; the two ends do not have the same `{label}`");
         }
     }
     Decision { verdict, reason }
@@ -111,7 +121,7 @@ fn evaluate(
         for (direction, end, party, selectors) in sides {
             if party.zone == Zone::Container && party.matches_any(selectors) >= Match::Maybe {
                 return Err(format!(
-                    "policy `{name}` isolates the {end}'s {direction}, and no allow rule matches"
+                    "policy `{name}` isolates the {end}'s {direction}, and {NO_ALLOW_RULE}"
                 ));
             }
         }
@@ -119,9 +129,19 @@ fn evaluate(
     Ok("no policy isolates either end, and no deny rule matches".to_owned())
 }
 
-fn matches(rule: &Rule, (from, to): (&Party, &Party), port: Port) -> Match {
+pub(crate) fn matches(rule: &Rule, (from, to): (&Party, &Party), port: Port) -> Match {
+    let shared = rule.same_key().map_or(Match::Yes, |key| {
+        let pairs = from.values(key).flat_map(|own| to.values(key).map(move |other| (own, other)));
+        let equal = pairs.filter(|(own, other)| own.0 == other.0);
+        equal.map(|(own, other)| own.1.min(other.1)).max().unwrap_or(Match::No)
+    });
+    shared.min(matches_selectors(rule, (from, to), port))
+}
+
+/// Matches a rule without its condition `same`.
+fn matches_selectors(rule: &Rule, (from, to): (&Party, &Party), port: Port) -> Match {
     if !rule.ports.is_empty() && !rule.ports.iter().any(|range| range.contains(port)) {
         return Match::No;
     }
-    from.matches_end(&rule.from, &rule.except_from).min(to.matches_end(&rule.to, &rule.except_to))
+    from.matches_client(rule).min(to.matches_end(&rule.to, &rule.except_to))
 }

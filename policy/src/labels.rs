@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::num::ParseIntError;
+use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
@@ -41,9 +42,12 @@ impl Labels {
     /// Ignores an image's label, which is stored together with its complement.
     #[doc(hidden)]
     pub fn digest_of(&self, key: &str) -> Option<u64> {
-        let first = key_digest(key);
-        let mut all = self.0.range(first..=first | u64::from(u32::MAX)).copied();
-        all.find(|digest| self.match_digest(*digest) == Match::Yes)
+        self.values(key).find(|(_, found)| *found == Match::Yes).map(|(digest, _)| digest)
+    }
+
+    /// Lists the digests of the labels with this key. An image's label comes with `Maybe`.
+    pub(crate) fn values(&self, key: &str) -> impl Iterator<Item = (u64, Match)> {
+        self.0.range(digests_of(key)).map(|it| (*it, self.match_digest(*it)))
     }
 
     /// Whether the label with this key has this value.
@@ -104,11 +108,10 @@ impl Labels {
 
     /// Matches the known labels. No values stand for any value.
     pub(crate) fn matches(&self, key: &str, values: &BTreeSet<String>) -> Match {
-        let first = key_digest(key);
-        let own = self.0.range(first..=first | u64::from(u32::MAX)).copied();
         let is_selected =
-            |own: &u64| values.is_empty() || values.iter().any(|value| digest(key, value) == *own);
-        own.filter(is_selected).map(|own| self.match_digest(own)).max().unwrap_or(Match::No)
+            |own: u64| values.is_empty() || values.iter().any(|it| digest(key, it) == own);
+        let selected = self.values(key).filter(|(own, _)| is_selected(*own));
+        selected.map(|(_, found)| found).max().unwrap_or(Match::No)
     }
 
     fn match_digest(&self, digest: u64) -> Match {
@@ -127,6 +130,12 @@ impl Labels {
 
 pub(crate) fn key_digest(key: &str) -> u64 {
     xxh3_64(key.as_bytes()) >> 32 << 32
+}
+
+/// Returns the range that contains the digests of all labels with this key.
+pub(crate) fn digests_of(key: &str) -> RangeInclusive<u64> {
+    let first = key_digest(key);
+    first..=first | u64::from(u32::MAX)
 }
 
 pub(crate) fn digest(key: &str, value: &str) -> u64 {

@@ -18,6 +18,7 @@ mod policy;
 mod ports;
 mod predict;
 mod review;
+mod same;
 mod scoped;
 mod selector;
 mod site;
@@ -44,6 +45,7 @@ pub use topology::{Identity, Member, Party, Topology, Zone};
 pub use {
     compile::{MESH_CLASS, MESH_MAC},
     gaps::Gaps,
+    learn::keep_general_rules,
     overlap::adds_to,
     perimeter::{Binding, Perimeter, PublishedPort, Publisher},
     predict::{Prediction, Predictor},

@@ -20,11 +20,14 @@ pub fn adds_to(other: &Policy, policy: &Policy, topology: &Topology) -> bool {
         let all = all.chain([&Selector::Containers]).flat_map(|it| topology.other_parties(it));
         Vec::from_iter(all.map(|(_, party)| party))
     };
+    let can_share =
+        |party: &Party, rule: &Rule| rule.same().is_none_or(|it| party.matches(it) == Match::Yes);
     let is_server = |party: &Party, rules: &[Rule]| {
-        rules.iter().any(|rule| party.matches_end(&rule.to, &rule.except_to) == Match::Yes)
+        let mut rules = rules.iter().filter(|rule| can_share(party, rule));
+        rules.any(|rule| party.matches_end(&rule.to, &rule.except_to) == Match::Yes)
     };
     let is_client = |party: &Party, rules: &[Rule]| {
-        rules.iter().any(|rule| party.matches_end(&rule.from, &rule.except_from) == Match::Yes)
+        rules.iter().any(|rule| can_share(party, rule) && party.matches_client(rule) == Match::Yes)
     };
     let is_shared = |party: &Party| {
         let isolates = |selectors: &[Selector]| party.matches_any(selectors) == Match::Yes;

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ports::{Port, Ports};
+use crate::same::{RuleJson, deny_rules};
 use crate::selector::Selector;
 
 /// The maximum number of policies per network.
@@ -46,26 +47,30 @@ pub struct Isolation {
 
 /// Matches connections. In each list, any one item must match.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(try_from = "RuleJson", into = "RuleJson")]
 pub struct Rule {
     /// The clients.
     pub from: Vec<Selector>,
-    /// Clients that the rule leaves out.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    /// Clients that the rule leaves out. If a rule was read with `same`, the last two items store
+    /// that condition, and must stay last.
     pub except_from: Vec<Selector>,
     /// The servers.
     pub to: Vec<Selector>,
     /// Servers that the rule leaves out.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub except_to: Vec<Selector>,
     /// The servers' ports. Empty matches every protocol.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<Ports>,
 }
 
 impl Rule {
     fn selectors(&self) -> impl Iterator<Item = &Selector> {
-        [&self.from, &self.except_from, &self.to, &self.except_to].into_iter().flatten()
+        let (except_from, same) = self.exceptions_and_same();
+        [&self.from[..], except_from, &self.to, &self.except_to].into_iter().flatten().chain(same)
+    }
+
+    /// Whether the rule has `same` or a name prefix, and so covers services that it does not name.
+    pub(crate) fn is_general(&self) -> bool {
+        self.same().is_some() || self.selectors().any(|it| it.prefix().is_some())
     }
 }
 
@@ -112,7 +117,7 @@ pub struct Policy {
     #[serde(default)]
     pub allow: Vec<Rule>,
     /// Connections that no allow rule can permit.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "deny_rules")]
     pub deny: Vec<Rule>,
     /// Statements that held when the policy was applied.
     #[serde(default)]
@@ -172,6 +177,13 @@ impl Policy {
     #[doc(hidden)]
     pub fn restricts(&self) -> bool {
         self.isolate != Isolation::default() || !self.deny.is_empty()
+    }
+
+    /// Whether the policy has `same` or a name prefix, which releases before 0.5.0 lack.
+    #[doc(hidden)]
+    pub fn needs_0_5(&self) -> bool {
+        self.allow.iter().any(|rule| rule.same().is_some())
+            || self.all_selectors().any(|it| it.prefix().is_some())
     }
 
     /// Returns the selectors of the rules, of the isolation and of the tests.

@@ -6,7 +6,14 @@ use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value, from_value};
 
-use crate::policy::{Mode, Policy};
+use crate::policy::{Mode, Policy, Rule};
+use crate::selector::Selector;
+
+/// Precedes a policy in a record that also has a substitute for release 0.4.0. In other records, a
+/// text follows this key.
+const BEFORE_POLICY: &[u8] = br#"{"name":"#;
+/// Appears in the substitute's rule, so that the commands of release 0.4.0 show the cause.
+const UPGRADE_NOTE: &str = "this-policy-needs-weft-0.5.0";
 
 /// The interfaces on which a policy isolates and denies.
 #[doc(hidden)]
@@ -44,7 +51,19 @@ impl ScopedPolicy {
 
     /// Returns the replicated form. Release 0.3.0 closes a network whose policy has an unknown key,
     /// but an audit must block nothing. So a final newline replaces the key in audit mode.
+    ///
+    /// Release 0.4.0 keeps outdated rules in force if it cannot read a policy. A policy that needs
+    /// 0.5.0 is therefore the value of a repeated key, which 0.4.0 discards, in a substitute that
+    /// denies everything (ADR 83).
     pub fn to_record(&self) -> Vec<u8> {
+        if self.needs_0_5() {
+            let from = vec![Selector::All, Selector::Name(UPGRADE_NOTE.to_owned())];
+            let deny = vec![Rule { from, to: vec![Selector::All], ..Rule::default() }];
+            let (name, network) = (self.name.clone(), self.network.clone());
+            let policy = Policy { name, network, mode: self.mode, deny, ..Policy::default() };
+            let substitute = Self { policy, interfaces: self.interfaces }.to_record();
+            return [BEFORE_POLICY, &self.to_json(), b",", &substitute[1..]].concat();
+        }
         if self.covers_all() && self.mode == Mode::Audit {
             return [&self.policy.to_json()[..], b"\n"].concat();
         }
@@ -56,6 +75,9 @@ impl ScopedPolicy {
     /// # Errors
     /// The record is malformed, or has a key of a later release.
     pub fn from_record(record: &[u8]) -> serde_json::Result<Self> {
+        if let Some(rest) = record.strip_prefix(BEFORE_POLICY).filter(|it| it.starts_with(b"{")) {
+            return Self::deserialize(&mut serde_json::Deserializer::from_slice(rest));
+        }
         let policy = serde_json::from_slice(record)?;
         Ok(if record.ends_with(b"\n") {
             Self { interfaces: Interfaces::All, ..policy }

@@ -24,9 +24,9 @@ pub enum Selector {
     Host,
     /// Everything that is neither a container of the network nor a host.
     Outside,
-    /// The container with this name, in lower case.
+    /// The container with this name, in lower case. A final `*` makes the name a prefix.
     Name(String),
-    /// The containers that have this DNS name, in lower case.
+    /// The containers that have this DNS name, in lower case. A final `*` makes the name a prefix.
     Service(String),
     /// The containers with a label.
     Label {
@@ -49,7 +49,7 @@ pub enum SelectorError {
     #[error("a selector may have at most {BYTES_MAX} bytes")]
     TooLong,
     /// A name is empty, or has characters that DNS names do not have.
-    #[error("`{0}` is not a name: use letters, digits, `-`, `_` and `.`")]
+    #[error("`{0}` is not a name: use letters, digits, `-`, `_` and `.`; a prefix ends with `*`")]
     Name(String),
     /// A label expression has none of the three supported forms.
     #[error("`{0}` is not a label expression: write KEY, KEY=VALUE or KEY in (VALUE,VALUE)")]
@@ -70,6 +70,20 @@ impl Selector {
     /// Whether the selector matches by a container's names or labels.
     pub const fn is_identity(&self) -> bool {
         matches!(self, Self::Name(_) | Self::Service(_) | Self::Label { .. })
+    }
+
+    /// Returns the text before the `*` of a selector such as `service:shop-*`.
+    #[doc(hidden)]
+    pub fn prefix(&self) -> Option<&str> {
+        let (Self::Name(name) | Self::Service(name)) = self else { return None };
+        name.strip_suffix('*')
+    }
+
+    /// Whether the selector can match a task by what only a Swarm manager reports: its
+    /// `deploy.labels`, or an alias. A worker can look up a whole alias, but not a prefix.
+    #[doc(hidden)]
+    pub fn needs_manager(&self) -> bool {
+        matches!(self, Self::Label { .. }) || matches!(self, Self::Service(it) if it.ends_with('*'))
     }
 }
 
@@ -103,8 +117,9 @@ impl FromStr for Selector {
 }
 
 fn name(text: &str) -> Result<String, SelectorError> {
-    let is_valid = (1..=NAME_BYTES_MAX).contains(&text.len())
-        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    let start = text.strip_suffix('*').unwrap_or(text);
+    let is_valid = (1..=NAME_BYTES_MAX).contains(&start.len())
+        && start.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
     if is_valid { Ok(text.to_ascii_lowercase()) } else { Err(SelectorError::Name(text.to_owned())) }
 }
 
@@ -188,6 +203,7 @@ mod tests {
             (" ALL ", "all"),
             ("hosts", "host"),
             ("Service: Web", "service:web"),
+            ("service:Shop-*", "service:shop-*"),
             ("label:role", "label:role"),
             ("label: role = Back end", "label:role=Back end"),
             ("label:role in( b, a )", "label:role in (a,b)"),
@@ -211,7 +227,10 @@ mod tests {
             "db",
             "host:h1",
             "name:",
-            "name:web*",
+            "name:*",
+            "name:*-web",
+            "service:shop-*-db",
+            "service:shop**",
             "label:a!=b",
             "label:a==b",
             "label:a=1,b=2",

@@ -1,5 +1,7 @@
 //! The compiled tables against rule-by-rule evaluation, and examples of the rules' meaning.
 
+mod projects;
+
 use std::net::IpAddr;
 
 use proptest::collection::vec;
@@ -10,7 +12,7 @@ use weft_api::{EndpointId, Mac, NodeId};
 
 use super::*;
 
-const SELECTORS: [&str; 17] = [
+const SELECTORS: [&str; 20] = [
     "all",
     "containers",
     "host",
@@ -19,6 +21,9 @@ const SELECTORS: [&str; 17] = [
     "name:db",
     "service:web",
     "service:none",
+    "name:web-*",
+    "service:we*",
+    "service:d*",
     "label:env",
     "label:env=prod",
     "label:env in (test,stage)",
@@ -104,8 +109,14 @@ fn any_policy() -> impl Strategy<Value = Policy> {
             except_to,
             ports,
         });
+    let same =
+        select(vec![None, None, Some("label:env"), Some("label:com.docker.compose.service")]);
+    let allow = (rule.clone(), same).prop_map(|(rule, same)| match same {
+        Some(label) => rule.with_same(label.parse().unwrap()).unwrap(),
+        None => rule,
+    });
     let mode = select(vec![Mode::Enforce, Mode::Audit]);
-    (mode, selectors(0..3), selectors(0..2), vec(rule.clone(), 0..8), vec(rule, 0..3)).prop_map(
+    (mode, selectors(0..3), selectors(0..2), vec(allow, 0..8), vec(rule, 0..3)).prop_map(
         |(mode, ingress, egress, allow, deny)| Policy {
             mode,
             isolate: Isolation { ingress, egress },
@@ -176,7 +187,7 @@ fn an_unidentified_container_matches_deny_rules_and_no_allow_rule() {
 fn image_labels_host_names_and_unknown_labels_restrict_but_never_allow() {
     let cases =
         [("label:env=prod", 6), ("label:env", 6), ("service:web", 6), ("label:env=prod", 7)];
-    for (selector, number) in cases {
+    for (selector, number) in cases.into_iter().chain([("service:we*", 6), ("service:we*", 7)]) {
         let rule = json!({"from": [selector], "to": ["all"]});
         let except = json!({"from": ["all"], "except_from": [selector], "to": ["all"]});
         for fields in [

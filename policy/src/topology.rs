@@ -8,10 +8,13 @@ use serde::{Deserialize, Serialize};
 use weft_api::{EndpointId, Mac, NodeId};
 
 use crate::labels::Labels;
+use crate::policy::Rule;
 use crate::selector::Selector;
 
 /// The prefix of the DNS name that lists the tasks of a Swarm service.
 const TASKS: &str = "tasks.";
+/// Docker gives each container a DNS name with this many digits of its id.
+const SHORT_ID_DIGITS: usize = 12;
 const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 
@@ -40,18 +43,32 @@ impl Identity {
         if let Selector::Label { key, values } = selector {
             return self.labels.matches(key, values);
         }
+        let prefix = selector.prefix();
         let Selector::Service(name) = selector else {
-            let is_named = matches!(selector, Selector::Name(it) if self.names.first() == Some(it));
+            let is_named = self.names.first().is_some_and(|own| match prefix {
+                Some(prefix) => own.starts_with(prefix),
+                None => matches!(selector, Selector::Name(it) if it == own),
+            });
             return if is_named { Match::Yes } else { Match::No };
         };
         let suffix = self.names.iter().find(|name| name.starts_with('.'));
         let short = suffix.and_then(|suffix| name.strip_suffix(suffix.as_str()));
         let own = self.names.iter().filter(|own| !own.starts_with('.'));
-        let own = own.filter(|own| *own == name || Some(own.as_str()) == short);
+        let own = own.filter(|own| match prefix {
+            Some(prefix) => has_prefix(own, prefix),
+            None => *own == name || Some(own.as_str()) == short,
+        });
         let found =
             own.map(|own| if self.labels.is_host_name(own) { Match::Maybe } else { Match::Yes });
         found.max().unwrap_or(Match::No)
     }
+}
+
+/// Ignores the names that Docker generates. Otherwise `service:db*` would match one container in
+/// 256 by its id, and `service:task*` would match every task.
+fn has_prefix(name: &str, prefix: &str) -> bool {
+    let is_id = name.len() == SHORT_ID_DIGITS && name.bytes().all(|it| it.is_ascii_hexdigit());
+    name.starts_with(prefix) && !is_id && name.starts_with(TASKS) == prefix.starts_with(TASKS)
 }
 
 /// A container in the network.
@@ -122,6 +139,15 @@ impl Party {
         self.ranges.first().filter(|_| self.zone == Zone::Host).map(IpNetwork::ip)
     }
 
+    /// Lists the digests of the known labels with this key.
+    pub(crate) fn values(&self, key: &str) -> impl Iterator<Item = (u64, Match)> {
+        self.identity.iter().flat_map(move |identity| identity.labels.values(key))
+    }
+
+    pub(crate) fn matches_client(&self, rule: &Rule) -> Match {
+        self.matches_end(&rule.from, rule.exceptions_and_same().0)
+    }
+
     /// Matches one end of a rule.
     pub(crate) fn matches_end(&self, selected: &[Selector], excepted: &[Selector]) -> Match {
         let remains = match self.matches_any(excepted) {
@@ -139,7 +165,9 @@ impl Party {
             Selector::Containers => is(self.zone == Zone::Container),
             Selector::Host => is(self.zone == Zone::Host),
             Selector::Outside => is(self.zone == Zone::Outside),
-            Selector::Label { .. } if self.has_unknown_labels() => {
+            Selector::Service(_) | Selector::Label { .. }
+                if selector.needs_manager() && self.has_unknown_labels() =>
+            {
                 let known = self.identity.as_ref().map(|identity| identity.matches(selector));
                 known.unwrap_or(Match::No).max(Match::Maybe)
             }
@@ -258,8 +286,9 @@ impl Topology {
             let (key, values) = (COMPOSE_SERVICE.to_owned(), [service.to_owned()].into());
             return Some(Selector::Label { key, values });
         }
-        // No allow rule matches a host name.
-        let names = Vec::from_iter(names.iter().filter(|it| !labels.is_host_name(it)).cloned());
+        // No allow rule matches a host name, and an alias must not become a prefix.
+        let names = names.iter().filter(|it| !labels.is_host_name(it) && !it.ends_with('*'));
+        let names = Vec::from_iter(names.cloned());
         let mut all = names.iter().map(String::as_str);
         let swarm = all.clone().find_map(|name| name.strip_prefix(TASKS));
         let compose =

@@ -11,7 +11,7 @@ fn scalar(value: &impl Display) -> String {
     let is_plain = text.starts_with(|c: char| c.is_ascii_alphanumeric())
         && !text.ends_with(':')
         && !text.eq_ignore_ascii_case("null")
-        && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:=".contains(c));
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:=*".contains(c));
     if is_plain { text } else { serde_json::Value::from(text).to_string() }
 }
 
@@ -25,8 +25,9 @@ fn list(items: &[impl Display]) -> String {
 impl Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{{from: {}", list(&self.from))?;
-        if !self.except_from.is_empty() {
-            write!(f, ", except_from: {}", list(&self.except_from))?;
+        let (except_from, same) = self.exceptions_and_same();
+        if !except_from.is_empty() {
+            write!(f, ", except_from: {}", list(except_from))?;
         }
         write!(f, ", to: {}", list(&self.to))?;
         if !self.except_to.is_empty() {
@@ -34,6 +35,9 @@ impl Display for Rule {
         }
         if !self.ports.is_empty() {
             write!(f, ", ports: {}", list(&self.ports))?;
+        }
+        if let Some(label) = same {
+            write!(f, ", same: {}", scalar(label))?;
         }
         f.write_str("}")
     }

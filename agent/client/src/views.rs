@@ -166,7 +166,7 @@ pub struct InventoryItem {
     pub project: Option<String>,
     /// The selector under which the container's flows are listed.
     pub selector: Option<Selector>,
-    /// The label selectors of the network's policies that match the container.
+    /// The label selectors and name prefixes of the network's policies that match the container.
     pub labels: Vec<Selector>,
     /// The published ports, except those of Weft's services.
     pub ports: Vec<Binding>,

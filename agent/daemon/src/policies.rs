@@ -26,7 +26,7 @@ use weft_node::policies::{self, Version};
 use weft_node::release::older_members;
 use weft_policy::{
     Interfaces, Isolation, Mode, Perimeter, Policy, PolicySet, Port, Prediction, Predictor,
-    ScopedPolicy, Selector, Site, TooLarge, Verdict,
+    ScopedPolicy, Selector, Site, TooLarge, Verdict, keep_general_rules,
 };
 
 use crate::control::{Answer, NetworkRef};
@@ -36,7 +36,7 @@ use crate::networks::check_network_name;
 use crate::runtime::settings::Settings;
 use editing::{check_name, ends_of, open_under, review_beside};
 use enforcer::{Enforced, Enforcer, backends_at, compiling};
-use learning::{LEARNED, describe_exited, describe_loss, replaced_by_learning};
+use learning::{LEARNED, describe_exited, describe_kept, describe_loss, replaced_by_learning};
 
 pub(crate) use surveys::Surveys;
 
@@ -263,12 +263,15 @@ impl Policies {
                 let servers = backends.into_iter().chain([(server, port)]);
                 flows.extend(servers.map(|(server, port)| (client.clone(), server, port)));
             }
-            let learned = weft_policy::learn(isolate, &site.topology, flows);
-            let exited = describe_exited(&learned, &site.topology);
-            Ok((learned, exited))
+            let mut learned = weft_policy::learn(isolate, &site.topology, flows);
+            let replaced = replaced_by_learning(enforced.scoped().collect());
+            let kept = replaced.filter(|old| keep_general_rules(old, &mut learned, &site.topology));
+            let mut notes = describe_exited(&learned, &site.topology);
+            notes.extend(kept.map(|old| describe_kept(&old.policy)));
+            Ok((learned, notes))
         });
-        let (learned, exited) = learned.await?;
-        warnings.extend(exited);
+        let (learned, notes) = learned.await?;
+        warnings.extend(notes);
         let replaced = replaced_by_learning(current.scoped().collect());
         warnings.extend(replaced.and_then(|old| describe_loss(old, &learned)));
         let name = replaced.map_or(LEARNED, |policy| &policy.name).to_owned();

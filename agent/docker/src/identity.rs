@@ -86,7 +86,9 @@ pub fn affected_by_distrust(
                 }
                 let Selector::Service(name) = selector else { return false };
                 let names = [name.as_str(), name.strip_suffix(&suffix).unwrap_or(name)];
-                place.host_name.as_deref().is_some_and(|own| names.contains(&own))
+                place.host_name.as_deref().is_some_and(|own| {
+                    names.contains(&own) || selector.prefix().is_some_and(|it| own.starts_with(it))
+                })
             });
             own.or_else(|| selected.map(ToString::to_string))
         })?;
@@ -97,7 +99,8 @@ pub fn affected_by_distrust(
 
 /// Lists the selectors whose match lets a connection pass.
 fn granting_selectors(policy: &Policy) -> impl Iterator<Item = &Selector> {
-    let allowed = policy.allow.iter().flat_map(|rule| rule.from.iter().chain(&rule.to));
+    let allowed =
+        policy.allow.iter().flat_map(|rule| rule.from.iter().chain(&rule.to).chain(rule.same()));
     allowed
         .chain(policy.deny.iter().flat_map(|rule| rule.except_from.iter().chain(&rule.except_to)))
 }

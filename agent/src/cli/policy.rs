@@ -159,7 +159,8 @@ pub(crate) struct PolicyAuditArgs {
 /// Prints a policy that allows the flows that a network has had, and denies all others.
 ///
 /// Flows are recorded while the network has a policy, so run `weft policy audit` first. Review
-/// the result before you apply it: it also allows any unwanted traffic that occurred.
+/// the result before you apply it: it also allows any unwanted traffic that occurred. Allow rules
+/// with `same` or a name prefix are kept from the policy that the result replaces.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft policy learn blue > shop.yml")]
 pub(crate) struct PolicyLearnArgs {

@@ -15,7 +15,7 @@
  *   ports: Binding[]}} InventoryItem
  * @typedef {{containers: Record<string, InventoryItem | undefined>, missing: string[]}} Inventory
  * @typedef {{from: string[], to: string[], except_from?: string[], except_to?: string[],
- *   ports?: string[]}} Rule
+ *   ports?: string[], same?: string}} Rule
  * @typedef {{name: string, network: string, mode: string, interfaces: string, applied_on: string,
  *   waiting?: boolean, error?: string, isolate: {ingress: string[], egress: string[]},
  *   allow: Rule[], deny: Rule[]}} Policy

@@ -32,7 +32,8 @@ const ruleTable = (rules, empty) =>
   table(rules, empty, {
     Rule: (rule) => badge(rule.action, `${rule.action} ${rule.position}`),
     From: (rule) => describe(rule.from, rule.except_from),
-    To: (rule) => describe(rule.to, rule.except_to),
+    To: (rule) =>
+      describe(rule.to, rule.except_to) + (rule.same ? ` with the same ${rule.same}` : ""),
     Ports: (rule) => rule.ports?.join(", ") ?? "all",
   });
 
@@ -67,12 +68,15 @@ export function rulesFor({ policies }, { tasks }) {
   const sections = policies.flatMap((policy) => {
     const matchers = tasks.filter((task) => task.network === policy.network).map(matcher);
     if (!matchers.length) return [];
-    /** @type {(selectors: string[], except?: string[]) => boolean} */
-    const selects = (selectors, except) =>
-      matchers.some((matches) => selectors.some(matches) && !except?.some(matches));
+    /** @type {(selectors: string[], except?: string[], same?: string) => boolean} */
+    const selects = (selectors, except, same) =>
+      matchers.some(
+        (matches) => selectors.some(matches) && !except?.some(matches) && (!same || matches(same)),
+      );
     const isolated = DIRECTIONS.filter((direction) => selects(policy.isolate[direction]));
     const rules = rulesOf(policy).filter(
-      (rule) => selects(rule.from, rule.except_from) || selects(rule.to, rule.except_to),
+      ({ from, except_from, to, except_to, same }) =>
+        selects(from, except_from, same) || selects(to, except_to, same),
     );
     const isolation = isolated.length ? ` isolates this service's ${isolated.join(" and ")}.` : "";
     return [

@@ -7,7 +7,7 @@ use xxhash_rust::xxh3::Xxh3;
 use super::Class;
 use crate::labels;
 use crate::perimeter::Perimeter;
-use crate::policy::Policy;
+use crate::policy::{Policy, Rule};
 use crate::selector::Selector;
 use crate::topology::{Identity, Match, Party, Zone};
 
@@ -19,6 +19,10 @@ struct Index<'a> {
     by_label: SortedMap<u64, Vec<usize>>,
     /// The prefix lengths of the CIDRs.
     lengths: SortedSet<u8>,
+    /// The lengths of the name prefixes.
+    name_lengths: SortedSet<usize>,
+    /// The keys of the labels that rules compare with `same`.
+    compared: SortedSet<&'a str>,
 }
 
 impl<'a> Index<'a> {
@@ -28,6 +32,7 @@ impl<'a> Index<'a> {
         for (number, selector) in all.into_iter().enumerate() {
             index.numbers.insert(selector, number);
             index.selectors.push(selector);
+            index.name_lengths.extend(selector.prefix().map(str::len));
             if let Selector::Cidr(range) = selector {
                 index.lengths.insert(range.prefix());
             } else if let Selector::Label { key, values } = selector {
@@ -37,6 +42,7 @@ impl<'a> Index<'a> {
                 }
             }
         }
+        index.compared.extend(policies.iter().flat_map(|it| &it.allow).filter_map(Rule::same_key));
         index
     }
 
@@ -56,6 +62,16 @@ impl<'a> Index<'a> {
                 IpNetwork::new(first, *length).ok().map(Selector::Cidr)
             })
         });
+        let prefixes = party.identity.iter().flat_map(|identity| {
+            let starts = self
+                .name_lengths
+                .iter()
+                .flat_map(|length| identity.names.iter().filter_map(|name| name.get(..*length)));
+            let starts = starts.map(|start| format!("{start}*"));
+            let all = starts.flat_map(|it| [Selector::Name(it.clone()), Selector::Service(it)]);
+            all.filter(|selector| identity.matches(selector) != Match::No)
+        });
+        let names = names.chain(prefixes);
         let candidates = [Selector::All, zone].into_iter().chain(names).chain(ranges);
         let found = candidates.filter_map(|selector| self.numbers.get(&selector).copied());
         let digests = party.identity.iter().flat_map(|identity| identity.labels.index_keys());
@@ -71,6 +87,8 @@ pub(super) struct Classes<'a> {
     ids: Vec<u64>,
     /// By selector number, the classes that the selector certainly matches.
     certain: Vec<Vec<u64>>,
+    /// By the digest of a compared label, the classes that certainly have that label.
+    by_value: SortedMap<u64, Vec<u64>>,
     /// The classes that some selectors match with `Maybe`, each with one of its parties.
     uncertain: Vec<(u64, &'a Party)>,
     /// The classes of secondary host addresses, each with its party now and in release 0.3.0.
@@ -85,8 +103,8 @@ impl<'a> Classes<'a> {
     ) -> Self {
         let index = Index::new(policies);
         let certain = vec![Vec::new(); index.numbers.len()];
-        let (classes, ids, uncertain, secondary) = Default::default();
-        let mut all = Self { index, classes, ids, certain, uncertain, secondary };
+        let (classes, ids, by_value, uncertain, secondary) = Default::default();
+        let mut all = Self { index, classes, ids, certain, by_value, uncertain, secondary };
         parties.iter().for_each(|party| all.add(party, perimeter));
         all
     }
@@ -105,11 +123,19 @@ impl<'a> Classes<'a> {
         if has_unknown_labels {
             hash.update(b"unknown labels");
         }
+        let values = Vec::from_iter(self.index.compared.iter().flat_map(|key| party.values(key)));
+        for (digest, found) in &values {
+            hash.update(&digest.to_le_bytes());
+            hash.update(&[*found as u8]);
+        }
         hash.update(&perimeter.distinction(party));
         let id = hash.digest() | 1 << 63;
         self.ids.push(id);
         if self.classes.insert(id, Class { id, zone: party.zone, isolation: 0 }).is_none() {
             numbers.iter().for_each(|number| self.certain[*number].push(id));
+            for (digest, _) in values.iter().filter(|(_, found)| *found == Match::Yes) {
+                self.by_value.entry(*digest).or_default().push(id);
+            }
             let is_uncertain =
                 party.is_unidentified() || has_unknown_labels || !untrusted.is_empty();
             self.uncertain.extend(is_uncertain.then_some((id, party)));
@@ -144,6 +170,20 @@ impl<'a> Classes<'a> {
             ids.remove(&id);
         }
         ids
+    }
+
+    /// Splits a rule's clients and servers into one group for each value of a label.
+    pub(super) fn split_by_value(
+        &self,
+        key: &str,
+        ends: [&SortedSet<u64>; 2],
+    ) -> Vec<[SortedSet<u64>; 2]> {
+        let among = |ids: &[u64], end: &SortedSet<u64>| {
+            let has_all = end.contains(&(Zone::Container as u64));
+            ids.iter().copied().filter(|id| has_all || end.contains(id)).collect::<SortedSet<_>>()
+        };
+        let groups = self.by_value.range(labels::digests_of(key));
+        groups.map(|(_, ids)| ends.map(|end| among(ids, end))).collect()
     }
 
     /// Returns the classes that one end of a rule matched in release 0.3.0, and no longer matches.

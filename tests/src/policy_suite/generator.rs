@@ -12,12 +12,15 @@ use super::model::{Isolation, Mode, Policy, Rule};
 use super::scene::{Party, Path, Scene};
 
 /// The selectors that can match several containers.
-pub(super) const GROUPS: [&str; 10] = [
+pub(super) const GROUPS: [&str; 13] = [
     "all",
     "containers",
     "service:web",
     "service:db",
     "service:api",
+    "service:a*",
+    "service:d*",
+    "name:c*",
     "label:com.docker.compose.project=blog",
     "label:com.docker.swarm.service.name=api",
     "label:env",
@@ -104,7 +107,20 @@ fn rule(rng: &mut ChaCha8Rng, scene: &Scene) -> Rule {
     let [except_from, except_to] =
         [(); 2].map(|()| Vec::from_iter(rng.random_bool(0.2).then(|| selector(rng, scene))));
     let ports = list(rng, 0..=2, |rng| pick(rng, &RANGES).to_owned());
-    Rule { from, except_from, to, except_to, ports }
+    Rule { from, except_from, to, except_to, ports, same: None }
+}
+
+/// Few random selectors match two containers of a project, so half of the rules with `same` select
+/// all containers.
+fn allow_rule(rng: &mut ChaCha8Rng, scene: &Scene) -> Rule {
+    let mut rule = rule(rng, scene);
+    if rng.random_bool(0.3) {
+        rule.same = Some(pick(rng, &["label:env", "label:com.docker.compose.project"]).to_owned());
+        if rng.random_bool(0.5) {
+            (rule.from, rule.to) = (vec!["containers".to_owned()], vec!["all".to_owned()]);
+        }
+    }
+    rule
 }
 
 /// Draws one to three policies. The first has the network's name, as an audit does.
@@ -119,7 +135,7 @@ pub(super) fn policies(rng: &mut ChaCha8Rng, scene: &Scene) -> Vec<Policy> {
             ingress: list(rng, 0..=2, |rng| containers(rng, scene)),
             egress: list(rng, 0..=1, |rng| containers(rng, scene)),
         },
-        allow: list(rng, 1..=6, |rng| rule(rng, scene)),
+        allow: list(rng, 1..=6, |rng| allow_rule(rng, scene)),
         deny: list(rng, 0..=2, |rng| rule(rng, scene)),
     };
     [scene.network.as_str(), "second", "third"].into_iter().take(count).map(policy).collect()

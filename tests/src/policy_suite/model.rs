@@ -54,6 +54,8 @@ pub(super) struct Rule {
     pub(super) except_to: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) ports: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) same: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
@@ -111,20 +113,31 @@ impl Scene {
             | (("containers", _), End::Container(_))
             | (("host", _), End::Host(_))
             | (("outside", _), End::Outside(_)) => true,
-            (("name", name), End::Container(it)) => self.parties[it].name == name,
+            (("name", name), End::Container(it)) => has_name(name, &self.parties[it].name),
             (("service", name), End::Container(it)) => {
                 let party = &self.parties[it];
-                party.name == name
-                    || [party.service, party.identity.swarm_service].contains(&Some(name))
+                let names = [Some(&*party.name), party.service, party.identity.swarm_service];
+                names.into_iter().flatten().any(|it| has_name(name, it))
             }
-            (("label", test), End::Container(it)) => {
-                let env = self.parties[it].env.map(|value| format!("env={value}"));
-                env.iter().chain(&self.parties[it].identity.labels).any(|it| has_label(test, it))
-            }
-            (("containers" | "host" | "outside" | "name" | "service" | "label", _), _) => false,
+            (("label", test), _) => self.labels(end).iter().any(|it| has_label(test, it)),
+            (("containers" | "host" | "outside" | "name" | "service", _), _) => false,
             (_, End::Container(it)) => self.parties[it].global_addresses().any(contains),
             (_, End::Host(ip) | End::Outside(ip)) => contains(ip),
         }
+    }
+
+    /// Lists the labels that count in allow rules, each as `KEY=VALUE`.
+    fn labels(&self, end: End) -> Vec<String> {
+        let End::Container(it) = end else { return Vec::new() };
+        let env = self.parties[it].env.map(|value| format!("env={value}"));
+        env.into_iter().chain(self.parties[it].identity.labels.clone()).collect()
+    }
+
+    /// The section "Projects".
+    fn have_same(&self, label: &str, ends: [End; 2]) -> bool {
+        let key = label.strip_prefix("label:").expect("a label");
+        let [own, other] = ends.map(|end| self.labels(end));
+        own.iter().any(|it| has_label(key, it) && other.contains(it))
     }
 
     /// The section "Image labels and host names": whether a selector matches where that restricts.
@@ -133,7 +146,7 @@ impl Scene {
         let identity = &self.parties[it].identity;
         self.matches(selector, end)
             || match selector.split_once(':') {
-                Some(("service", name)) => identity.host_name == Some(name),
+                Some(("service", name)) => identity.host_name.is_some_and(|it| has_name(name, it)),
                 Some(("label", test)) => identity.image_labels.iter().any(|it| has_label(test, it)),
                 _ => false,
             }
@@ -199,6 +212,11 @@ impl Scene {
     }
 }
 
+/// Whether the text after `name:` or `service:` matches a name.
+fn has_name(test: &str, name: &str) -> bool {
+    test.strip_suffix('*').map_or(name == test, |prefix| name.starts_with(prefix))
+}
+
 /// Whether the text after `label:` matches a label of the form `KEY=VALUE`.
 fn has_label(test: &str, label: &str) -> bool {
     let (key, value) = label.split_once('=').expect("a label");
@@ -254,6 +272,7 @@ impl<'a> Model<'a> {
             rules.iter().any(|rule| {
                 selects(&rule.from, &rule.except_from, from)
                     && selects(&rule.to, &rule.except_to, to)
+                    && rule.same.as_ref().is_none_or(|it| self.scene.have_same(it, [from, to]))
                     && (rule.ports.is_empty() || rule.ports.iter().any(|it| has_port(it, leg)))
             })
         };

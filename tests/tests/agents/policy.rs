@@ -7,4 +7,5 @@ mod fail_closed;
 mod fixture;
 mod flows;
 mod limits;
+mod projects;
 mod replication;

@@ -14,7 +14,7 @@ use crate::text::nearest;
 const POLICY_KEYS: [&str; 8] =
     ["name", "network", "mode", "interfaces", "isolate", "allow", "deny", "tests"];
 const ISOLATE_KEYS: [&str; 2] = ["ingress", "egress"];
-const RULE_KEYS: [&str; 5] = ["from", "except_from", "to", "except_to", "ports"];
+const RULE_KEYS: [&str; 6] = ["from", "except_from", "to", "except_to", "ports", "same"];
 const TEST_KEYS: [&str; 4] = ["from", "to", "port", "is"];
 /// Keys of other products' policies, each with the key that has the same meaning here.
 const FOREIGN_KEYS: [(&str, &str); 8] = [
@@ -206,12 +206,23 @@ fn rule(node: &Node) -> Parsed<Rule> {
             .required(key)
             .map_err(|e| e.with_hint(format!("`{key}: all` matches everything")))?;
     }
-    Ok(Rule {
+    let rule = Rule {
         from: fields.filled("from", selector)?,
         except_from: fields.list("except_from", selector)?,
         to: fields.filled("to", selector)?,
         except_to: fields.list("except_to", selector)?,
         ports: fields.filled("ports", parsed)?,
+    };
+    let Some(same) = fields.values.get("same") else { return Ok(rule) };
+    let hint = "write one label without a value, as in `same: label:com.docker.stack.namespace`";
+    let label = selector(same).map_err(|error| error.with_hint(hint))?;
+    rule.with_same(label).map_err(|cause| FileError::at(same.line, cause).with_hint(hint))
+}
+
+fn deny_rule(node: &Node) -> Parsed<Rule> {
+    Some(rule(node)?).filter(|rule| rule.same().is_none()).ok_or_else(|| {
+        FileError::at(node.line, "only allow rules can have `same`")
+            .with_hint("to keep projects apart, isolate all containers and use an allow rule")
     })
 }
 
@@ -245,7 +256,7 @@ pub fn parse(source: &str, default_name: Option<&str>) -> Result<ScopedPolicy, F
         mode: optional("mode").map_or(Ok(Mode::Enforce), |node| choice(node, modes))?,
         isolate: optional("isolate").map(isolation).transpose()?.unwrap_or_default(),
         allow: fields.list("allow", rule)?,
-        deny: fields.list("deny", rule)?,
+        deny: fields.list("deny", deny_rule)?,
         tests: fields.list("tests", test)?,
     };
     if let Some(allow) = optional("allow").filter(|_| !policy.allow.is_empty())

@@ -219,7 +219,9 @@ impl Listings {
         let enforced = self.enforcer.networks().remove(&network);
         compiling(move || {
             let all = enforced.iter().flat_map(|it| it.scoped()).flat_map(|it| it.selectors());
-            let labels = all.filter(|it| matches!(it, Selector::Label { .. })).collect();
+            let labels =
+                all.filter(|it| matches!(it, Selector::Label { .. }) || it.prefix().is_some());
+            let labels = labels.collect();
             Ok(Inventory { containers: items(&name, &site, &labels), missing })
         })
         .await

@@ -113,7 +113,7 @@ impl Reconciler {
         let selectors = network.policies().into_iter().flat_map(|policy| policy.selectors());
         let names = selectors.filter_map(|selector| {
             let Selector::Service(name) = selector else { return None };
-            Some(name.clone())
+            selector.prefix().is_none().then(|| name.clone())
         });
         names.collect()
     }

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use weft_agent_client::policy::{Applied, ApplyRequest, Flow, FlowKey, FlowQuery};
 use weft_agent_client::views::{Severity, Topic};
@@ -13,6 +14,7 @@ use weft_collections::{SortedMap, SortedSet};
 use weft_node::Node;
 use weft_node::access::BY_NAME;
 use weft_node::policies::{self, waiting};
+use weft_node::release::members_before_0_5;
 use weft_node::swarm::swarm_network_id;
 use weft_policy::{
     Gaps, Mode, POLICIES_MAX, Policy, PolicySet, Predictor, Protocol, Review, ScopedPolicy,
@@ -28,6 +30,8 @@ use crate::runtime::errors::record_error;
 /// A flow of a protocol without connections counts as live for this long after its last record.
 const DATAGRAM_FLOW_S: u64 = 180;
 const PARTIAL_LISTED_MAX: usize = 50;
+/// How long a member that has just joined or restarted may take to publish its release.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Policies {
     pub(crate) async fn apply_policy(&self, request: ApplyRequest) -> Answer<Applied> {
@@ -40,6 +44,9 @@ impl Policies {
                 policy.name
             ))
             .with_hint("upgrade that node, or remove the key until then"));
+        }
+        if policy.needs_0_5() {
+            self.require_0_5(&policy.name).await?;
         }
         let network = match self.definitions.resolve(&NetworkRef::new(&policy.network)).await {
             _ if before_network && self.definitions.named(&policy.network).await?.is_none() => {
@@ -101,6 +108,20 @@ impl Policies {
         let waiting = key.0 == BY_NAME;
         let pending = self.surveys.await_edit(key, stamp).await?;
         Ok(Applied { changed, warnings, pending, waiting, ..Applied::default() })
+    }
+
+    /// Fails if any member, also a failed one, may run a release that cannot evaluate the policy.
+    async fn require_0_5(&self, name: &str) -> Answer<()> {
+        let older = |node: &Node| members_before_0_5(node).next().map(|one| one.name.clone());
+        self.core.wait_until(RELEASE_TIMEOUT, move |node, _| older(node).is_none()).await?;
+        let Some(member) = self.core.with_node(move |node, _| older(node)).await? else {
+            return Ok(());
+        };
+        Err(ControlError::forbidden(format!(
+            "policy `{name}` has `same` or a name prefix, but node `{member}` may run a release \
+             before 0.5.0"
+        ))
+        .with_hint("upgrade that node, or remove it with `weft forget` if it no longer exists"))
     }
 
     pub(crate) async fn remove_policy(&self, network: NetworkRef, name: String) -> Answer<Applied> {

@@ -23,7 +23,7 @@ pub(super) fn replaced_by_learning(mut all: Vec<&ScopedPolicy>) -> Option<&Scope
 pub(super) fn describe_loss(old: &Policy, learned: &Policy) -> Option<String> {
     let loses_egress = learned.isolate.egress.is_empty() && !old.isolate.egress.is_empty();
     let parts = [
-        (!old.deny.is_empty(), "deny rules"),
+        (old.deny != learned.deny, "deny rules"),
         (loses_egress, "egress isolation"),
         (!old.tests.is_empty(), "tests"),
     ];
@@ -37,9 +37,19 @@ pub(super) fn describe_loss(old: &Policy, learned: &Policy) -> Option<String> {
     })
 }
 
+/// Warns that the result allows more than the recorded flows.
+pub(super) fn describe_kept(Policy { name, .. }: &Policy) -> String {
+    format!(
+        "the result keeps the allow rules of policy `{name}` that have `same` or a name prefix, \
+         so it allows more than the recorded flows"
+    )
+}
+
 /// Warns of the rules that name an exited container, whose next run may have another name.
 pub(super) fn describe_exited(learned: &Policy, topology: &Topology) -> Vec<String> {
-    let names = learned.all_selectors().filter(|it| matches!(it, Selector::Name(_)));
+    let names = learned
+        .all_selectors()
+        .filter(|it| matches!(it, Selector::Name(_)) && it.prefix().is_none());
     let describe = |selector| {
         format!(
             "`{selector}` has exited; if its next run has another name, give it a label, and \

@@ -12,7 +12,7 @@ use weft_agent_diagnostics::peer_messages::{
 };
 use weft_agent_diagnostics::probe::sockets::tcp_connections;
 use weft_api::control::{Check, ControlError};
-use weft_api::{Definition, Mac, NetworkId, Stamp};
+use weft_api::{Definition, Mac, NetworkId, NodeId, Stamp};
 use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::filters::engine_interfaces;
 use weft_datapath::kernel::connection::Connection;
@@ -258,7 +258,28 @@ impl Surveys {
         }
         site.topology.members = members.into_values().collect();
         site.perimeter = perimeter.build(&mut site.topology);
+        site.doubts.extend(self.closed_nodes(network).await?);
         Ok(ClusterSurvey { site, ..all })
+    }
+
+    /// Lists the nodes that have joined or rolled back with a release that lacks a feature of an
+    /// enforced policy, each with a sentence about the effect.
+    async fn closed_nodes(&self, network: NetworkId) -> Answer<Vec<(NodeId, String)>> {
+        let enforced = self.enforcer.networks().remove(&network);
+        let all = enforced.as_ref().map(|it| it.policies()).unwrap_or_default();
+        let Some(policy) = all.iter().find(|it| it.mode == Mode::Enforce && it.needs_0_5()) else {
+            return Ok(Vec::new());
+        };
+        let effect = format!(
+            "may run a release before 0.5.0, which denies all traffic of `{}` because policy `{}` \
+             has `same` or a name prefix",
+            policy.network, policy.name
+        );
+        let read = self.core.with_node(move |node, _| {
+            let older = release::members_before_0_5(node);
+            older.map(|one| (one.id, format!("node `{}` {effect}", one.name))).collect::<Vec<_>>()
+        });
+        read.await
     }
 
     /// Evaluates a network's policies for the connections between two selectors, denied ones first.
@@ -372,10 +393,12 @@ impl Surveys {
     /// Returns the `weft doctor` checks of the network policies.
     pub(crate) async fn checks(&self) -> Answer<Vec<Check>> {
         let (mut observations, mut status) = (Vec::new(), self.overlay.policy_status().await);
+        let mut closed = Vec::new();
         for (id, network) in self.enforcer.networks() {
             if self.core.with_node(move |node, _| node.db().is_deleted(id)).await? {
                 continue;
             }
+            closed.append(&mut self.closed_nodes(id).await?);
             let survey = self.survey(id, SurveyDepth::Members).await?;
             let fault = survey.paths.as_ref().and_then(|paths| paths.fault.clone());
             if network.error.is_none() && network.scoped().any(|it| it.covers_all()) {
@@ -395,7 +418,7 @@ impl Surveys {
             let (gaps, unmatched) = examined.await?;
             let members = network.topology.members.clone();
             let mut selectors = network.scoped().flat_map(|it| it.selectors());
-            let uses_labels = selectors.any(|it| matches!(it, weft_policy::Selector::Label { .. }));
+            let uses_labels = selectors.any(|it| it.needs_manager());
             let unlabelled = members.iter().filter(|member| {
                 uses_labels && member.identity.iter().any(|it| it.labels.is_incomplete())
             });
@@ -431,6 +454,8 @@ impl Surveys {
             conflicts.map(describe).collect::<Vec<_>>()
         });
         let mut checks = self.core.with_node(|node, _| unbound_checks(node)).await?;
+        let hint = "upgrade that node, or apply the policy without `same` and prefixes";
+        checks.extend(closed.into_iter().map(|(_, detail)| Check::warn("policy", detail, hint)));
         checks.extend(policy::checks(&status, &observations, &conflicts.await?));
         Ok(checks)
     }

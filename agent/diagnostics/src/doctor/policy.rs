@@ -35,7 +35,7 @@ pub struct NetworkObservation {
     pub containers: Vec<String>,
     /// The node and name of each container whose names and labels are unknown or untrusted.
     pub unidentified: Vec<(String, String)>,
-    /// The tasks whose `deploy.labels` are unknown, if a policy selects by label.
+    /// The tasks whose `deploy.labels` are unknown, if a policy selects by label or by prefix.
     pub unlabelled: Vec<String>,
     /// The traffic of this node's containers that evades the policies.
     pub gaps: Gaps,
@@ -73,6 +73,10 @@ impl Unmatched {
             let (Selector::Name(name) | Selector::Service(name)) = selector else {
                 return Self { text, is_typo: false };
             };
+            // A prefix differs little from the names of other projects, and is rarely a typo.
+            if selector.prefix().is_some() {
+                return Self { text, is_typo: false };
+            }
             let similar = nearest(name, names.iter().copied());
             if let Some(meant) = similar {
                 text += &format!("; did you mean `service:{meant}`?");
@@ -214,8 +218,8 @@ fn of_network(status: &PolicyStatus, network: &NetworkObservation) -> Vec<Check>
         checks.push(Check::warn(
             "policy",
             format!("the `deploy.labels` of these tasks of `{name}` are unknown: {listed}"),
-            "start the agent on a Swarm manager; until then, every `label:` selector in deny rules \
-             and `isolate` matches these tasks",
+            "start the agent on a Swarm manager; until then, every `label:` selector and \
+             `service:` prefix in deny rules and `isolate` matches these tasks",
         ));
     }
     let typos = network.unmatched.iter().filter(|one| one.is_typo).take(LISTED_MAX);

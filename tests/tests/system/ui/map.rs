@@ -57,6 +57,17 @@ async fn a_denied_flow_leads_to_its_rule_and_its_trace() {
     lists(browser, ".edge", &edges[..2]);
     visit(browser, "policies");
     browser.shows("deny 1\tname:proxy");
+
+    let allow = "[{from: all, to: all, same: label:tier}, {from: name:pro*, to: service:we*}]";
+    testbed.hosts[0].enforce(&format!("network: blue\nisolate: {{ingress: all}}\nallow: {allow}"));
+    let rules = ["allow 1\tall\tall with the same label:tier", "allow 2\tname:pro*\tservice:we*"];
+    browser.shows(rules[0]);
+    visit(browser, "map");
+    for (name, own, other) in [("db", rules[0], "allow 2"), ("web", rules[1], "allow 1")] {
+        click(browser, &format!(".card[data-key='{name}@blue']"));
+        browser.shows(own);
+        browser.until(&format!("!details.innerText.includes('{other}')"));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

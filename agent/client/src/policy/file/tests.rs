@@ -70,6 +70,30 @@ fn a_mistake_is_reported_with_its_line_and_a_correction() {
 }
 
 #[test]
+fn project_rules_are_read_back_and_their_mistakes_are_explained() {
+    let rule = "{from: service:Shop-*, except_from: name:x, to: all, same: label:team}";
+    let file = format!("network: blue\nisolate: {{ingress: all}}\nallow:\n  - {rule}\n");
+    let policy = parse(&file, Some("shop")).unwrap();
+    assert_eq!(policy.allow[0].to_string(), rule.to_lowercase());
+    let json = String::from_utf8(policy.to_json()).unwrap();
+    for text in [json, policy.to_string(), file.replace("label:team", "{label: team}")] {
+        assert_eq!(parse(&text, Some("shop")).as_ref(), Ok(&policy), "{text}");
+    }
+    for (right, wrong, words) in [
+        ("label:team", "label:team=a", "without a value"),
+        ("label:team", "team", "same: label:"),
+        ("label:team", "[label:a, label:b]", "one label"),
+        ("label:team", "", "a value is missing"),
+        ("allow", "deny", "only allow rules"),
+        ("Shop-*", "*-db", "a prefix ends with `*`"),
+    ] {
+        let error = parse(&file.replace(right, wrong), Some("shop")).unwrap_err();
+        let report = format!("{error} {:?}", error.hint);
+        assert!(error.line == 4 && report.contains(words), "{wrong}: {report}");
+    }
+}
+
+#[test]
 fn files_past_a_limit_are_refused() {
     let levels = (1..30).map(|n| format!("a{n}: &a{n} [*a{0}, *a{0}, *a{0}]\n", n - 1));
     let rules = "  - {from: all, to: all}\n".repeat(10_001);

@@ -1,0 +1,102 @@
+//! The condition `same`, and selectors with a name prefix.
+
+use super::*;
+
+fn same_env() -> Policy {
+    let allow = json!([{"from": ["all"], "to": ["all"], "same": "label:env"}]);
+    policy(json!({"isolate": {"ingress": ["all"]}, "allow": allow}))
+}
+
+fn selects(selector: &str, names: &[&str]) -> bool {
+    let topology = Topology { members: vec![member(2, names, &[])], ..topology() };
+    unmatched([&selector.parse().unwrap()], &topology).is_empty()
+}
+
+#[test]
+fn same_needs_an_equal_trusted_label_at_both_ends() {
+    let mut topology = topology();
+    topology.members.extend([member(8, &["other"], &[]), member(9, &["x"], &[("env", "prod")])]);
+    let table = Table::compile(&[&same_env()], &topology).unwrap();
+    let pairs = (1..10).flat_map(|from| (2..10).map(move |to| (from, to)));
+    let allowed = pairs.filter(|&(from, to)| {
+        let verdict = table.verdict([10, 1, 0, from].into(), [10, 1, 0, to].into(), tcp(80));
+        from != to && verdict == Verdict::Allowed
+    });
+    assert_eq!(Vec::from_iter(allowed), [(2, 9), (3, 7), (7, 3), (9, 2)]);
+}
+
+fn tcp(number: u16) -> Port {
+    Port { protocol: Protocol::TCP, number }
+}
+
+#[test]
+fn each_project_costs_one_table_entry() {
+    let project = |number: u32| member(2, &["web"], &[("env", &number.to_string())]);
+    let topology = Topology { members: (0..5000).map(project).collect(), ..topology() };
+    assert_eq!(Table::compile(&[&same_env()], &topology).unwrap().pairs().len(), 5000);
+}
+
+#[test]
+fn a_prefix_ignores_the_names_that_docker_generates() {
+    let names = ["shop_web.1.x", "db0123456789", "tasks.shop_web", "shop_web", "web", ".blue"];
+    for selector in ["name:shop_*", "service:shop_*", "service:web*", "service:tasks.shop*"] {
+        assert!(selects(selector, &names), "{selector}");
+    }
+    for selector in ["name:web*", "service:shop-*", "service:db*", "service:task*", "service:.*"] {
+        assert!(!selects(selector, &names), "{selector}");
+    }
+}
+
+#[test]
+fn an_alias_with_a_star_is_not_learned_as_a_prefix() {
+    let selector = topology().selector_of(&member(9, &["api", "api.*"], &[]));
+    assert_eq!(selector, Some(Selector::Name("api".to_owned())));
+}
+
+#[test]
+fn a_malformed_condition_is_refused() {
+    let read = |kind: &str, same| {
+        let rule = json!({"from": ["all"], "to": ["all"], "same": same});
+        serde_json::from_value::<ScopedPolicy>(json!({"name": "p", "network": "n", kind: [rule]}))
+    };
+    assert!(read("allow", json!("label:env")).is_ok());
+    assert!(read("deny", json!("label:env")).is_err());
+    for same in [json!(null), json!("label:env=a"), json!("all"), json!(["label:env"])] {
+        assert!(read("allow", same).is_err());
+    }
+}
+
+#[test]
+fn a_record_has_a_substitute_that_keeps_the_mode_and_the_interfaces() {
+    let prefix = policy(json!({"isolate": {"ingress": ["service:web*"]}}));
+    for policy in [same_env(), prefix] {
+        for (mode, interfaces) in [Mode::Enforce, Mode::Audit]
+            .into_iter()
+            .flat_map(|mode| [(mode, Interfaces::All), (mode, Interfaces::Network)])
+        {
+            let policy = ScopedPolicy { policy: Policy { mode, ..policy.clone() }, interfaces };
+            let record = policy.to_record();
+            assert_eq!(ScopedPolicy::from_record(&record).unwrap(), policy);
+            // With a leading space, the record is decoded as in release 0.4.0.
+            let older = ScopedPolicy::from_record(&[&b" "[..], &record].concat()).unwrap();
+            assert!(!older.needs_0_5() && (older.mode, older.interfaces) == (mode, interfaces));
+            assert_ne!(verdict(&[&older], "10.1.0.2", "192.0.2.7", "80"), Verdict::Allowed);
+        }
+    }
+}
+
+#[test]
+fn learning_does_not_connect_equal_services_of_different_projects() {
+    let services = [("web", "a"), ("db", "a"), ("web", "b"), ("db", "b"), ("backup", "c")];
+    let members = (2..).zip(services).map(|(at, (it, env))| member(at, &[it], &[("env", env)]));
+    let topology = Topology { members: members.collect(), ..topology() };
+    let flows = ["service:web", "service:backup"]
+        .map(|from| (from.parse().unwrap(), "service:db".parse().unwrap(), tcp(5432)));
+    let mut learned = learn(same_env().isolate, &topology, flows);
+    assert!(keep_general_rules(&same_env(), &mut learned, &topology));
+    let expected = [
+        "{from: all, to: all, same: label:env}",
+        "{from: service:backup, to: service:db, ports: 5432/tcp}",
+    ];
+    assert_eq!(Vec::from_iter(learned.allow.iter().map(ToString::to_string)), expected);
+}

@@ -1,0 +1,195 @@
+//! Projects that share a network, under the policy of the guide's section "Isolate projects".
+
+use weft_tests::testbed::policy::{Labelled, Sink, send};
+use weft_tests::testbed::reporter::{self, Reporter};
+use weft_tests::testbed::{Host, Release, Testbed, eventually, knows, weft_binary};
+
+use super::fixture::{PORT, sh, weft};
+
+const GUIDE: &str = include_str!("../../../../docs/guides/policies.md");
+const STACK: &str = "com.docker.stack.namespace";
+
+fn guide_policy() -> &'static str {
+    let (_, section) = GUIDE.split_once("## Isolate projects").expect("the section");
+    let (_, rest) = section.split_once("```yaml\n").expect("a policy");
+    rest.split_once("```").expect("the end of the policy").0
+}
+
+async fn cluster() -> Testbed {
+    let testbed = Testbed::cluster(2).await;
+    weft(&testbed.hosts[0], "network create apps").done();
+    knows(&testbed.hosts[1].client, "apps").await;
+    testbed
+}
+
+/// Attaches a container. The part of its name before a `_` is its stack.
+fn attach(testbed: &Testbed, host: usize, name: &'static str) -> (&'static str, Labelled) {
+    let label = name.split_once('_').map(|(stack, _)| format!("-o weft.label.{STACK}={stack}"));
+    (name, testbed.container(host, name, &format!("apps {}", label.unwrap_or_default())))
+}
+
+/// Sends datagrams between all containers until the `expected` ones have arrived, and then once
+/// more. No other datagram may arrive.
+async fn only_these_pass(all: &[(&str, Labelled)], expected: &[impl AsRef<str>]) {
+    let mut sinks = Vec::from_iter(all.iter().map(|(_, it)| Sink::on(it.namespace(), PORT)));
+    let is_expected = |text: &String| expected.iter().any(|it| it.as_ref() == text);
+    for (_, client) in all {
+        // A leak could otherwise wait for ARP until the test has ended.
+        for (_, server) in all.iter().filter(|(_, it)| it.mac != client.mac) {
+            let (ip, mac) = (server.addresses[0], server.mac);
+            sh(client.namespace(), &format!("ip neigh replace {ip} lladdr {mac} dev eth0"));
+        }
+    }
+    for _ in 0..2 {
+        let mut arrived = Vec::new();
+        eventually("the allowed datagrams arrive", async || {
+            for (from, client) in all {
+                for (to, server) in all.iter().filter(|(to, _)| to != from) {
+                    send(client.namespace(), server.at(PORT), &format!("{from}>{to}"));
+                }
+            }
+            arrived = sinks.iter_mut().flat_map(|sink| sink.received().clone()).collect();
+            assert!(arrived.iter().all(is_expected), "{arrived:?}");
+            (arrived.len() == expected.len()).then_some(())
+        })
+        .await;
+    }
+}
+
+fn prints(host: &Host, command: &str, code: i32, words: &str) {
+    let ran = weft(host, command);
+    assert!(ran.code == code && ran.stdout.contains(words), "{command}: {ran:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_policy_isolates_present_and_future_projects_and_admits_the_proxy() {
+    let testbed = cluster().await;
+    let host = &testbed.hosts[0];
+    let first = [(0, "proxy"), (0, "blog_web"), (1, "blog_db"), (0, "plain"), (1, "shop-web")];
+    let mut all = Vec::from(first.map(|(host, name)| attach(&testbed, host, name)));
+    host.enforce(guide_policy());
+    let later = [(1, "wiki_web"), (1, "wiki_db"), (0, "shop-db"), (1, "shopping")];
+    all.extend(later.map(|(host, name)| attach(&testbed, host, name)));
+    let mut expected = Vec::from_iter(all[1..].iter().map(|(name, _)| format!("proxy>{name}")));
+    for project in ["blog_", "wiki_", "shop-"] {
+        expected.extend([format!("{project}web>{project}db"), format!("{project}db>{project}web")]);
+    }
+    only_these_pass(&all, &expected).await;
+    testbed.hosts[1].finds_well("policy").await;
+
+    let cause = format!("do not have the same `label:{STACK}`");
+    prints(host, "policy check blog_web blog_db 80", 0, &format!("same: label:{STACK}}}"));
+    prints(host, "policy check blog_web wiki_db 80", 1, &cause);
+    prints(host, "policy check plain shopping 80", 1, &cause);
+    prints(host, "policy check shop-* shop-* 80", 0, "{from: name:shop-*, to: name:shop-*}");
+    prints(host, "policy check blog_* shop-* 80", 1, "shop-db");
+    prints(host, "trace blog_web wiki_db:80", 1, &cause);
+    let inspected = weft(&testbed.hosts[1], "policy inspect test").stdout;
+    let applied = host.apply_policy(&inspected, &["--json"]);
+    assert_eq!(applied.json::<serde_json::Value>()["changed"], false, "{inspected}");
+
+    // Tests hold for projects that do not exist yet.
+    let test = |to: &str| {
+        let test =
+            format!("{{from: label:{STACK}=a, to: label:{STACK}={to}, port: 1, is: denied}}");
+        host.apply_policy(&format!("{inspected}tests: [{test}]"), &["--dry-run"])
+    };
+    assert_eq!((test("b").code, test("a").code), (0, 1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn learning_keeps_the_project_rules_and_adds_only_the_exceptions() {
+    let testbed = cluster().await;
+    let host = &testbed.hosts[0];
+    let all = ["blog_web", "blog_db", "shop-web", "shop-db"].map(|it| attach(&testbed, 0, it));
+    let _servers = [1, 3].map(|it| Reporter::start(all[it].1.namespace(), "db", PORT));
+    let deny = "deny:\n  - {from: name:shop-db, to: all}\n";
+    assert_eq!(host.apply_policy(&format!("{}{deny}", guide_policy()), &["--audit"]).code, 0);
+    for (from, to) in [(0, 1), (2, 3), (2, 1)] {
+        reporter::reaches(all[from].1.namespace(), all[to].1.at(PORT)).await;
+    }
+    let learned = weft(host, "policy learn apps");
+    let rules = format!(
+        "allow:
+  - {{from: containers, to: containers, same: label:{STACK}}}
+  - {{from: name:shop-*, to: name:shop-*}}
+  - {{from: name:shop-web, to: name:blog_db, ports: 5432/tcp}}
+{deny}"
+    );
+    assert!(learned.stdout.ends_with(&rules), "{learned:?}");
+    assert_eq!(learned.stderr.matches("warning").count(), 1, "{learned:?}");
+    assert!(learned.stderr.contains("keeps the allow rules of policy `test`"), "{learned:?}");
+    host.enforce(&learned.stdout);
+}
+
+mod tier_long {
+    use super::*;
+
+    const REFUSAL: &str = "has `same` or a name prefix, but node `h2` may run a release before";
+
+    async fn restart(testbed: &mut Testbed, program: &std::path::Path) {
+        testbed.hosts[1].install(program);
+        testbed.hosts[1].start(&[]);
+        testbed.settled().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_node_that_rolls_back_to_0_4_0_denies_everything_and_blocks_project_rules() {
+        let older = Release::V0_4_0.binary();
+        let mut testbed = cluster().await;
+        let all = [(0, "blog_web"), (0, "blog_cache"), (1, "blog_db"), (1, "wiki_db")];
+        let all = all.map(|(host, name)| attach(&testbed, host, name));
+        // The node misses the change, so its last good table allows everything.
+        testbed.hosts[0].enforce("network: apps\nmode: audit");
+        testbed.hosts[1].stop();
+        eventually("the policy is applied without the stopped node", async || {
+            (testbed.hosts[0].apply_policy(guide_policy(), &[]).code == 0).then_some(())
+        })
+        .await;
+        restart(&mut testbed, &older).await;
+        eventually("the older node has the substitute", async || {
+            let shown = weft(&testbed.hosts[1], "policy inspect test").stdout;
+            (shown.contains("needs-weft-0.5.0") && shown.contains("interfaces: all")).then_some(())
+        })
+        .await;
+        let on_first = ["blog_web>blog_cache", "blog_cache>blog_web"];
+        only_these_pass(&all, &on_first).await;
+        let host = &testbed.hosts[0];
+        host.finds("policy", "`h2` may run a release before 0.5.0, which denies all").await;
+        prints(host, "policy check blog_web blog_db 80", 0, "which denies all traffic");
+        host.apply_policy(guide_policy(), &[]).fails(1, REFUSAL);
+        host.apply_policy("network: later\nisolate: {ingress: name:a*}", &["--before-network"])
+            .fails(1, REFUSAL);
+
+        // The older node has stored the record unchanged.
+        testbed.hosts[1].stop();
+        restart(&mut testbed, &weft_binary()).await;
+        let others = ["web>blog_db", "cache>blog_db", "db>blog_web", "db>blog_cache"];
+        let expected = [&others.map(|it| format!("blog_{it}"))[..], &on_first.map(String::from)];
+        only_these_pass(&all, &expected.concat()).await;
+        testbed.hosts[0].finds_well("policy").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_0_4_0_node_that_joins_later_blocks_traffic_unless_the_policy_is_an_audit() {
+        let older = Release::V0_4_0.binary();
+        let mut testbed = Testbed::cluster(1).await;
+        for network in ["apps", "audited"] {
+            weft(&testbed.hosts[0], &format!("network create {network}")).done();
+        }
+        testbed.hosts[0].enforce(guide_policy());
+        let audit = guide_policy().replace("network: apps", "network: audited\nmode: audit");
+        testbed.hosts[0].enforce(&audit);
+        let old = testbed.add_host().await;
+        testbed.hosts[old].install(&older);
+        testbed.hosts[old].start(&[]);
+        testbed.hosts[old].answers().await;
+        testbed.join(old).await;
+        testbed.settled().await;
+        let all = [(0, "blog_web"), (0, "blog_cache"), (old, "blog_db"), (old, "wiki_db")];
+        let all = all.map(|(host, name)| attach(&testbed, host, name));
+        only_these_pass(&all, &["blog_web>blog_cache", "blog_cache>blog_web"]).await;
+        let [one, other] = ["one", "other"].map(|name| testbed.container(old, name, "audited"));
+        one.sandbox.reaches(&other.addresses).await;
+    }
+}
