@@ -106,6 +106,7 @@ pub struct App {
     metrics: Option<MetricsServer>,
     readiness: Readiness,
     guard: VxlanGuard,
+    health: HealthChecker,
 }
 
 impl App {
@@ -245,6 +246,9 @@ impl App {
             .as_ref()
             .zip(plugin_server)
             .map(|(docker, server)| (server, controller.new_plugin(docker, trust)));
+        let health = cloned!(controller => HealthChecker {
+            core, engine, endpoints; connect_interval: limits.health_connect_interval()
+        });
         Ok(Self {
             config,
             core,
@@ -265,6 +269,7 @@ impl App {
             metrics,
             readiness,
             guard,
+            health,
         })
     }
 
@@ -314,6 +319,7 @@ impl App {
             tasks.servers.essential("metrics", |stop| metrics.run(api.metrics.clone(), stop));
         }
         start_discovery(&controller, self.catalog, &mut tasks.background);
+        tasks.background.supervise("health checks", &Arc::new(self.health), |this, _| this.run());
         let discovered = start_docker(self.docker, &config.start_up, &controller, &mut tasks).await;
         let found = Bootstrap { configured: config.start_up, port: config.port, discovered };
         if matches!(found.configured, StartUp::Join { .. }) {
@@ -420,10 +426,8 @@ fn start_discovery(controller: &Controller, catalog: CatalogHandle, tasks: &mut 
         core, settings, dns, engine, enforcer;
         catalog: catalog.clone(), balancer: balancing.progress()
     });
-    let health = cloned!(controller => HealthChecker { core, engine, endpoints });
     tasks.essential("load balancer", |_| balancing.run(catalog));
     tasks.supervise("DNS", &Arc::new(dns), |this, _| this.run());
-    tasks.supervise("health checks", &Arc::new(health), |this, _| this.run());
 }
 
 /// Serves the Docker plugin, if there is one. Returns the Swarm nodes that the engine reports.

@@ -19,6 +19,7 @@ pub mod fdb;
 pub(crate) mod flood_lists;
 pub(crate) mod identifiers;
 pub mod link;
+pub mod listeners;
 pub(crate) mod message;
 pub mod namespace;
 pub mod neigh;

@@ -28,6 +28,7 @@ mod faults;
 mod filters;
 mod firewall;
 mod forget;
+mod health_checks;
 mod host;
 mod keys;
 mod limits;

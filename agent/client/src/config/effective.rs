@@ -39,7 +39,7 @@ pub fn explain(sources: &Sources, host: &dyn Host) -> Result<(Config, Vec<Settin
         .chain(limit_settings(sources))
         .chain([image_setting(sources)])
         .chain([removal_setting(sources), vxlan_filter_setting(sources)])
-        .chain([plaintext_setting(sources)])
+        .chain([plaintext_setting(sources), health_setting(sources)])
         .collect();
     Ok((config, settings))
 }
@@ -49,6 +49,12 @@ fn plaintext_setting(sources: &Sources) -> Setting {
     let effect = if value { "no" } else { "a" };
     let meaning = format!("unencrypted networks on public addresses cause {effect} warning");
     Setting { key, value: value.into(), source: sources.of(key), meaning }
+}
+
+fn health_setting(sources: &Sources) -> Setting {
+    let (key, value) = ("health_connect_interval_ms", sources.limits().health_connect_interval());
+    let meaning = "health checks connect this often to a port without a visible listener".into();
+    Setting { key, value: (value.as_millis() as u64).into(), source: sources.of(key), meaning }
 }
 
 fn removal_setting(sources: &Sources) -> Setting {

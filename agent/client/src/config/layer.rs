@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use ipnetwork::{IpNetwork, Ipv4Network, Ipv6Network};
 use serde::{Deserialize, Serialize};
@@ -89,6 +90,15 @@ layer! {
     vxlan_members_only: bool = switch, "true or false";
     /// Do not warn about unencrypted networks on public addresses.
     accept_plaintext: bool = switch, "true or false";
+    /// The minimum time between a health check's connections to an invisible listener.
+    health_connect_interval_ms: u32 = between::<500, 3_600_000>, "a number from 500 to 3600000";
+}
+
+impl Limits {
+    /// Returns `health_connect_interval_ms`, or its default.
+    pub fn health_connect_interval(&self) -> Duration {
+        Duration::from_millis(self.health_connect_interval_ms.unwrap_or(500).into())
+    }
 }
 
 layer! {

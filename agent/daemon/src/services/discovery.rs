@@ -6,6 +6,7 @@
 mod balancing;
 mod dns_sync;
 mod health_checks;
+mod port_checks;
 mod services;
 
 pub(crate) use balancing::Balancing;

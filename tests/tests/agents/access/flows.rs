@@ -166,7 +166,6 @@ mod tier_long {
         closed.read_to_end(&mut Vec::new()).unwrap();
 
         // Like a server that still waits for the last ACK, this one does not accept the next SYN.
-        // The health checks of the service must still pass.
         let from = format!("tcp sport {CLIENT_PORT}");
         let rules = format!("{from} tcp window 7 counter drop; {from} tcp flags syn drop");
         let chain = format!("chain c {{ type filter hook input priority 0; {rules}; }}");

@@ -66,7 +66,7 @@ mod tier_long {
         assert!(table.contains(SERVICE) && table.contains("h1, h2"), "{table}");
 
         // A backend that fails its health check gets no connections.
-        // `killall httpd` would fail if a process that answers a health check exits meanwhile.
+        // `killall httpd` would fail if a process that answers a request exits meanwhile.
         servers[1].exec(&["sh", "-c", "kill $(cat /server.pid)"]);
         answered_by(&caller, address, &both[..1]).await;
         serve(&servers[1]);

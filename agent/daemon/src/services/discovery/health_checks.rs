@@ -2,32 +2,27 @@
 //! name and accepts connections on its port. The results are replicated to all nodes.
 
 use std::collections::BTreeSet;
-use std::io;
-use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use weft_agent_dns::open_namespace;
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::SortedMap;
-use weft_datapath::kernel::namespace::run_in;
 use weft_node::access::declarations::health_check_ports;
 use weft_node::access::stopping;
 use weft_node::endpoints::Endpoint;
 use weft_node::services::Service;
 use weft_node::{Node, SERVES_MAX};
 
+use super::port_checks::{Health, PortChecker};
 use crate::control::Answer;
 use crate::core::{CoreHandle, Revision};
 use crate::endpoints::Endpoints;
 use crate::engine::EngineState;
-use crate::runtime::errors::is_shortage;
 
 /// Interval between health checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Timeout for a health check's connection, which is opened inside the container.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Maximum number of concurrent health checks.
 const CONCURRENT_CHECKS: usize = 16;
 
@@ -48,17 +43,7 @@ struct LastRound {
     /// Backends whose check was inconclusive. One such check is tolerated, because a backend may be
     /// busy.
     inconclusive: BTreeSet<EndpointId>,
-}
-
-/// The result of one health check.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Health {
-    Healthy,
-    Unhealthy,
-    /// The backend neither accepted nor refused the connection.
-    Inconclusive,
-    /// The agent could not run the check, so the backend keeps its state.
-    Unchecked,
+    checkers: SortedMap<EndpointId, PortChecker>,
 }
 
 /// A container that may be a service's backend.
@@ -86,6 +71,8 @@ pub(crate) struct HealthChecker {
     pub(crate) core: CoreHandle,
     pub(crate) engine: EngineState,
     pub(crate) endpoints: Arc<Endpoints>,
+    /// The setting `health_connect_interval_ms`.
+    pub(crate) connect_interval: Duration,
 }
 
 impl HealthChecker {
@@ -105,6 +92,8 @@ impl HealthChecker {
     }
 
     async fn check_backends(&self, known: &mut LastRound) -> Answer<()> {
+        // The checkers that this round does not use release their namespaces.
+        let mut checkers = std::mem::take(&mut known.checkers);
         self.read_changes(known).await?;
         let draining = self.draining(known).await?;
         let ids: BTreeSet<_> = draining.keys().copied().collect();
@@ -128,15 +117,20 @@ impl HealthChecker {
                     _ => one.needs_check.then(|| one.clone()),
                 }
             });
-            to_check.collect::<Vec<_>>()
+            let with_checker =
+                |one: Arc<Candidate>| (checkers.remove(&one.endpoint).unwrap_or_default(), one);
+            to_check.map(with_checker).collect::<Vec<_>>()
         };
-        let inconclusive = &known.inconclusive;
+        let (inconclusive, interval) = (&known.inconclusive, self.connect_interval);
         let checked = futures_util::stream::iter(ours)
-            .map(async |candidate| (candidate.served(inconclusive).await, candidate))
+            .map(|(mut checker, candidate)| async move {
+                (candidate.served(&mut checker, interval, inconclusive).await, checker, candidate)
+            })
             .buffer_unordered(CONCURRENT_CHECKS)
             .collect::<Vec<_>>();
         let mut inconclusive = BTreeSet::new();
-        for ((mut serves, is_inconclusive), candidate) in checked.await {
+        for ((mut serves, is_inconclusive), checker, candidate) in checked.await {
+            known.checkers.insert(candidate.endpoint, checker);
             if let Some(kept) = draining.get(&candidate.endpoint) {
                 serves.retain(|address| kept.contains(address));
             }
@@ -263,14 +257,30 @@ impl Candidate {
 
     /// Checks this container, and returns the virtual addresses of the services for which it is a
     /// healthy backend. Also returns whether any check was inconclusive.
-    async fn served(&self, inconclusive: &BTreeSet<EndpointId>) -> (Vec<IpAddr>, bool) {
+    async fn served(
+        &self,
+        checker: &mut PortChecker,
+        connect_interval: Duration,
+        inconclusive: &BTreeSet<EndpointId>,
+    ) -> (Vec<IpAddr>, bool) {
         let (mut serves, mut is_inconclusive) = (Vec::new(), false);
+        // Services can share a port, whose accept queue would not change between their checks.
+        let mut results = SortedMap::new();
         for (addresses, port) in &self.services {
             // A server may listen on only one IP version.
             for address in addresses {
-                let health = match port {
-                    Some(port) => self.check(*port, address.is_ipv4()).await,
-                    None => Health::Healthy,
+                let own = self.addresses.iter().find(|ip| ip.is_ipv4() == address.is_ipv4());
+                let health = match (*port, own) {
+                    (None, _) => Health::Healthy,
+                    (Some(_), None) => Health::Unhealthy,
+                    (Some(port), Some(own)) => {
+                        let at = SocketAddr::new(*own, port);
+                        if !results.contains_key(&at) {
+                            let health = checker.check(&self.sandbox, at, connect_interval).await;
+                            results.insert(at, health);
+                        }
+                        results[&at]
+                    }
                 };
                 is_inconclusive |= health == Health::Inconclusive;
                 let was_healthy = self.published.contains(address);
@@ -284,30 +294,10 @@ impl Candidate {
             }
         }
         serves.truncate(SERVES_MAX);
-        (serves, is_inconclusive)
-    }
-
-    /// Checks whether the port accepts connections over one IP version.
-    async fn check(&self, port: u16, by_ipv4: bool) -> Health {
-        let Some(address) = self.addresses.iter().copied().find(|ip| ip.is_ipv4() == by_ipv4)
-        else {
-            return Health::Unhealthy;
-        };
-        let sandbox = self.sandbox.clone();
-        let connect = move || {
-            let connect =
-                || TcpStream::connect_timeout(&SocketAddr::new(address, port), CONNECT_TIMEOUT);
-            open_namespace(&sandbox)?.map(|namespace| run_in(&namespace, connect)).transpose()
-        };
-        let Ok(Ok(connected)) = tokio::task::spawn_blocking(connect).await else {
-            return Health::Unchecked;
-        };
-        match connected {
-            Some(Ok(_)) => Health::Healthy,
-            Some(Err(it)) if it.kind() == io::ErrorKind::ConnectionRefused => Health::Unhealthy,
-            Some(Err(it)) if is_shortage(it.raw_os_error()) => Health::Unchecked,
-            Some(Err(_)) | None => Health::Inconclusive,
+        if results.is_empty() {
+            *checker = PortChecker::default();
         }
+        (serves, is_inconclusive)
     }
 }
 
