@@ -1,5 +1,6 @@
 //! `weft network create --docker`, with standalone engines and in a Swarm.
 
+mod doctor;
 mod standalone;
 mod swarm;
 

@@ -1,5 +1,6 @@
 //! Collects the observations that [`weft_agent_diagnostics::doctor`] evaluates.
 
+mod containers;
 mod engine;
 mod gossip;
 mod host_paths;

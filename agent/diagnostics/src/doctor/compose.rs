@@ -1,11 +1,17 @@
 //! Checks for common mistakes of Compose projects and standalone engines on several hosts.
 
-use weft_api::NetworkId;
-use weft_api::control::{Check, ContainerResource};
+use weft_api::control::{Check, ContainerResource, ServiceResource};
+use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SortedMap, SortedSet};
 
 /// Maps the name of each network in a Docker Engine to the id of the Weft network that it uses.
 pub type NetworksByName = SortedMap<String, NetworkId>;
+
+/// Maps each endpoint of a stateful container to one of that container's named volumes.
+pub type Volumes = SortedMap<EndpointId, String>;
+
+/// The containers that each DNS name in a network resolves to. The names are in lower case.
+pub type SharedNames<'a> = SortedMap<(NetworkId, String), Vec<&'a ContainerResource>>;
 
 /// The parts of a Compose container's name: `PROJECT-SERVICE-NUMBER`, with `_` in Compose 1.
 struct ComposeName<'a> {
@@ -60,6 +66,70 @@ pub fn projects(containers: &[ContainerResource]) -> Vec<Check> {
         )
     });
     repeated.chain(shared).collect()
+}
+
+/// Finds the DNS names that containers on several hosts share without a service.
+pub fn shared_names<'a>(
+    containers: &'a [ContainerResource],
+    services: &[ServiceResource],
+) -> SharedNames<'a> {
+    let mut all = SharedNames::new();
+    for one in containers {
+        for name in &one.names {
+            all.entry((one.network_id, name.to_ascii_lowercase())).or_default().push(one);
+        }
+    }
+    // A service also covers its backends' other names, such as their container names.
+    let backends = services.iter().filter_map(|it| all.get(&(it.network_id, it.name.clone())));
+    let backends: SortedSet<EndpointId> = backends.flatten().map(|one| one.endpoint).collect();
+    all.retain(|_, group| {
+        group.iter().any(|one| one.node != group[0].node)
+            && group.iter().any(|one| !backends.contains(&one.endpoint))
+    });
+    all
+}
+
+/// Reports names that resolve to stateful containers on several hosts. A container may be stateful
+/// if its node is not in `volumes`.
+pub fn stateful_names(names: &SharedNames<'_>, volumes: &SortedMap<NodeId, Volumes>) -> Vec<Check> {
+    // Containers share several names. Report the shortest, which is a Compose service's.
+    let mut shortest = SortedMap::<_, &String>::new();
+    for ((_, name), group) in names {
+        let stateful = group.iter().filter_map(|one| {
+            let volume = match volumes.get(&one.node) {
+                Some(all) => format!("volume `{}`", all.get(&one.endpoint)?),
+                None => "volumes unknown".to_owned(),
+            };
+            Some((&one.host, format!("`{}` on `{}` ({volume})", one.name, one.host)))
+        });
+        let (hosts, list): (SortedSet<&String>, Vec<String>) = stateful.unzip();
+        if hosts.len() > 1 {
+            let known = shortest.entry((&group[0].network, list.join(", "))).or_insert(name);
+            *known = if name.len() < known.len() { name } else { *known };
+        }
+    }
+    let checks = shortest.into_iter().map(|((network, list), name)| {
+        let detail =
+            format!("`{name}` in `{network}` resolves to containers with separate data: {list}");
+        let hint = format!(
+            "keep the container that has your data, remove the others with `docker rm --force`, \
+             and give `{name}` a Compose profile that only its host enables; if they are replicas, \
+             add the label `weft.service={name}`"
+        );
+        Check::warn("stateful name", detail, hint)
+    });
+    checks.collect()
+}
+
+/// Reports a stopped container that refers to an earlier Docker network of this name.
+pub fn stranded((container, network): (&str, &str)) -> Check {
+    let detail =
+        format!("`{container}` cannot start, because Docker's network `{network}` was re-created");
+    let hint = format!(
+        "run `docker compose up -d --force-recreate`, or outside Compose `docker network disconnect \
+         {network} {container}` and `docker network connect {network} {container}`"
+    );
+    Check::warn("stopped container", detail, hint)
 }
 
 /// Reports Docker networks that have the same name on this host and on a peer, but use different

@@ -66,6 +66,9 @@ pub enum Call {
     /// Lists the endpoints whose namespace a Docker container on the receiver's host shares through
     /// `--network container:`. The response is a `Vec<ContainerResource>`.
     SharedEndpoints(String),
+    /// Lists the receiver's endpoints whose container stores data in a named volume on that host.
+    /// The response is a [`Volumes`](crate::doctor::compose::Volumes).
+    Volumes,
 }
 
 /// The creation or deletion of a network with `--docker`.

@@ -48,6 +48,25 @@ pub struct Inspection {
     #[serde(default)]
     pub(super) state: State,
     pub(super) network_settings: NetworkSettings,
+    pub(super) mounts: Option<Vec<Mount>>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct Mount {
+    name: String,
+    driver: String,
+    #[serde(rename = "RW")]
+    is_writable: bool,
+}
+
+impl Mount {
+    /// Returns the name of a writable named volume of the driver `local`.
+    pub(super) fn named_volume(&self) -> Option<String> {
+        let is_anonymous =
+            self.name.len() == 64 && self.name.bytes().all(|b| b.is_ascii_hexdigit());
+        (self.is_writable && self.driver == "local" && !is_anonymous).then(|| self.name.clone())
+    }
 }
 
 #[derive(Deserialize, Default)]
@@ -120,7 +139,7 @@ pub(super) struct EndpointSettings {
     #[serde(rename = "EndpointID", default)]
     pub(super) endpoint_id: String,
     #[serde(rename = "NetworkID", default)]
-    network_id: String,
+    pub(super) network_id: String,
     #[serde(default)]
     gw_priority: i64,
     #[serde(rename = "IPAddress", default)]

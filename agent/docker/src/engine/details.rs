@@ -7,7 +7,7 @@ use weft_agent_client::docker_names::SHORT_ID_LENGTH;
 use weft_collections::SortedMap;
 use weft_policy::{Binding, Port, Publisher};
 
-use super::container::{Inspection, SERVICE, SERVICE_ID};
+use super::container::{Inspection, Mount, SERVICE, SERVICE_ID};
 
 pub(super) const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 /// Marks a container of `docker compose run`, which has its service's labels but is no backend.
@@ -36,6 +36,8 @@ pub struct Details {
     pub is_one_off: bool,
     /// The `weft.*` labels of those of the container's networks that have any, by network name.
     pub network_labels: SortedMap<String, Labels>,
+    /// The writable named volumes of the driver `local`.
+    pub volumes: Vec<String>,
     /// The published ports, except those of Swarm's routing mesh.
     pub(super) ports: Vec<Binding>,
     /// The engine's timestamp, which identifies one run of the container.
@@ -68,6 +70,7 @@ impl Details {
             labels: weft_labels(labels),
             is_one_off,
             network_labels: SortedMap::new(),
+            volumes: container.mounts.iter().flatten().filter_map(Mount::named_volume).collect(),
             ports: ports_of(container),
             started_at: container.state.started_at.clone(),
             stop_signal: signal_number(container.config.stop_signal.as_deref().unwrap_or("TERM")),

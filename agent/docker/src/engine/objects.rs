@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use ipnetwork::IpNetwork;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
-use weft_agent_client::docker_networks::CLUSTER_NETWORK_OPTION;
+use weft_agent_client::docker_networks::{CLUSTER_NETWORK_OPTION, DOCKER_OPTION};
 use weft_api::NetworkId;
 
-use super::container::NetworkSettings;
+use super::container::{NetworkSettings, SERVICE};
 
 /// The `filters` of `GET /events`.
 pub const EVENT_FILTER: &str = concat!(
@@ -58,6 +58,21 @@ pub struct ContainerSummary {
     pub(super) status: String,
     #[serde(default, deserialize_with = "or_empty")]
     pub(super) network_settings: NetworkSettings,
+    #[serde(default, deserialize_with = "or_empty")]
+    labels: BTreeMap<String, String>,
+}
+
+impl ContainerSummary {
+    /// Returns the container's name and the network's, if the container refers to a removed network
+    /// of that name. A Swarm replaces its tasks, so they are omitted.
+    pub fn stranded<'a>(&'a self, network: &'a Network) -> Option<(&'a str, &'a str)> {
+        let id = &self.network_settings.networks.as_ref()?.get(&network.name)?.network_id;
+        // A container that has never run has no id here.
+        let is_stranded = id.len() == network.id.len() && *id != network.id;
+        let name =
+            self.names.iter().filter_map(|it| it.strip_prefix('/')).find(|it| !it.contains('/'))?;
+        (is_stranded && !self.labels.contains_key(SERVICE)).then_some((name, &network.name))
+    }
 }
 
 /// An item of `GET /networks`.
@@ -96,6 +111,11 @@ impl Network {
     /// Returns a driver option.
     pub fn option(&self, key: &str) -> Option<&str> {
         self.options.get(key).map(String::as_str)
+    }
+
+    /// Returns whether an agent created the network for `weft network create --docker`.
+    pub fn is_provisioned(&self) -> bool {
+        self.labels.contains_key(DOCKER_OPTION)
     }
 
     pub(crate) fn is_swarms(&self) -> bool {

@@ -35,6 +35,7 @@ impl Handler for Handlers {
         match call {
             Call::ProbeStatus => json(Ok(self.prober.status())),
             Call::EngineNetworks => json(self.doctor.networks_by_name().await),
+            Call::Volumes => json(self.doctor.volumes().await),
             Call::Containers(network) => json(self.listings.attached_containers(network).await),
             Call::Doctor(depth) => json(self.doctor.diagnose(depth).await),
             Call::Resolve(endpoint, name) => {

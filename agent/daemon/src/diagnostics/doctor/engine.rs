@@ -29,7 +29,7 @@ use crate::core::containers::list_containers;
 use crate::engine::has_unallocated;
 use crate::peer_calls::Timeouts;
 
-const TIMEOUTS: Timeouts = Timeouts::from_millis(1000, 1500);
+pub(super) const TIMEOUTS: Timeouts = Timeouts::from_millis(1000, 1500);
 
 /// Timeout for the engine's API. An engine does not respond while it starts, or while it is a Swarm
 /// manager without a quorum.
@@ -73,6 +73,9 @@ impl Doctor {
                 }
             };
             let result = timeout(ENGINE_TIMEOUT, read).await;
+            if matches!(result, Ok(Ok(()))) {
+                checks.extend(self.stranded_containers().await);
+            }
             checks.push(match result.unwrap_or_else(|_| Err("the request timed out".to_owned())) {
                 Err(_) if api.is_stopped() => engine::stopped(),
                 result => engine::names(api.socket(), result),
@@ -172,6 +175,7 @@ impl Doctor {
             list_containers(&self.core, &self.definitions, ContainerQuery::default()).await?;
         containers.retain(|container| alive().any(|member| member.id == container.node));
         let mut checks = compose::projects(&containers);
+        checks.extend(self.stateful_names(&containers).await?);
         // Compare across hosts only the networks that Weft named after Docker's network id. If the
         // user selected a Weft network with the option `network`, any difference between hosts is
         // intentional.

@@ -1,0 +1,89 @@
+//! Observes the engine's volumes and stopped containers for `weft doctor`.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::time::timeout;
+use weft_agent_client::engine::swarm::items;
+use weft_agent_diagnostics::doctor::compose::{self, Volumes};
+use weft_agent_diagnostics::peer_messages::Call;
+use weft_agent_docker::engine::ContainerSummary;
+use weft_api::control::{Check, ContainerResource, ControlError, ServiceQuery};
+use weft_collections::{SortedMap, SortedSet};
+
+use super::Doctor;
+use super::engine::TIMEOUTS;
+use crate::control::Answer;
+
+/// The limit for one request to the engine. It is below the timeout of a peer's call.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Doctor {
+    /// Checks the names that this host's stateful containers share with other hosts' containers.
+    pub(super) async fn stateful_names(&self, all: &[ContainerResource]) -> Answer<Vec<Check>> {
+        let services = self.services.list_services(ServiceQuery::default()).await?;
+        let mut names = compose::shared_names(all, &services);
+        // The check `docker names` reports an unreadable engine.
+        let own = if names.is_empty() { None } else { self.volumes().await.ok() };
+        let own = own.unwrap_or_default();
+        names.retain(|_, group| group.iter().any(|one| own.contains_key(&one.endpoint)));
+        let nodes: SortedSet<_> = names.values().flatten().map(|one| one.node).collect();
+        let calls = nodes.into_iter().map(|node| async move {
+            Some((node, self.peers.call::<Volumes>(node, TIMEOUTS, Call::Volumes).await.ok()?))
+        });
+        let volumes = join_all(calls.collect::<Vec<_>>()).await.into_iter().flatten().collect();
+        Ok(compose::stateful_names(&names, &volumes))
+    }
+
+    /// Lists the stateful containers, except Swarm tasks, whose service is declared.
+    pub(crate) async fn volumes(&self) -> Answer<Volumes> {
+        let containers = self.engine.containers();
+        if containers.is_loading || containers.is_unreadable {
+            return Err(ControlError::unavailable("cannot read Docker's containers"));
+        }
+        // NFS and CIFS volumes are shared. Without the list, every volume counts as this host's.
+        let is_used = containers.running().any(|(one, _)| !one.volumes.is_empty());
+        let listed: Option<Value> = if is_used { self.read_engine("/volumes").await } else { None };
+        let listed = listed.unwrap_or_default();
+        let is_shared = |name: &str| {
+            let volume = items(&listed["Volumes"]).find(|it| it["Name"] == name);
+            let device = volume.and_then(|it| it["Options"]["device"].as_str());
+            device.is_some_and(|it| it.contains(":/") || it.starts_with("//"))
+        };
+        let mut volumes = SortedMap::<String, String>::new();
+        for (one, places) in containers.running().filter(|(one, _)| one.swarm_service.is_none()) {
+            let Some(volume) = one.volumes.iter().find(|name| !is_shared(name)) else { continue };
+            volumes.extend(places.iter().map(|place| (place.endpoint.clone(), volume.clone())));
+        }
+        let by_endpoint = self.core.with_endpoints(move |all| {
+            let found = all.all().filter_map(|it| {
+                Some((it.id, volumes.remove(&it.engine.as_ref()?.engine_endpoint)?))
+            });
+            found.collect()
+        });
+        by_endpoint.await
+    }
+
+    /// Reports the containers that were stopped when `docker network prune` removed their network.
+    pub(super) async fn stranded_containers(&self) -> Vec<Check> {
+        let snapshot = self.engine.snapshot();
+        let networks = snapshot.networks.get().into_iter().flat_map(|all| all.iter());
+        let networks: Vec<_> = networks.filter(|it| it.is_provisioned()).collect();
+        if networks.is_empty() {
+            return Vec::new();
+        }
+        let all: Vec<ContainerSummary> =
+            self.read_engine("/containers/json?all=1").await.unwrap_or_default();
+        let found =
+            all.iter().flat_map(|one| networks.iter().filter_map(move |it| one.stranded(it)));
+        found.map(compose::stranded).collect()
+    }
+
+    async fn read_engine<T: DeserializeOwned>(&self, path: &str) -> Option<T> {
+        let api = &self.docker.as_ref()?.engine;
+        let read = async { api.client().await?.read(path).await };
+        timeout(READ_TIMEOUT, read).await.ok()?.ok()
+    }
+}

@@ -1,0 +1,68 @@
+//! Doctor's warnings about split databases, and about containers that a prune has stranded.
+
+use weft_tests::testbed::{Docker, IMAGE, eventually};
+
+use super::{cli, id, weft};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_name_with_separate_volumes_on_two_hosts_is_reported_until_it_is_a_service() {
+    let docker = Docker::cluster(2).await;
+    let (hosts, engines) = (&docker.testbed.hosts, &docker.engines);
+    weft(&hosts[0], "network create shop --docker").done();
+    for engine in engines {
+        for flags in [
+            "--name=shop-db-1 --network-alias=db -v data:/data",
+            "--name=reader -v data:/data:ro -v /scratch",
+        ] {
+            engine.run(&Vec::from_iter(flags.split(' ').chain(["--network=shop"])));
+        }
+    }
+    let warning = "`db` in `shop` resolves to containers with separate data: `shop-db-1` on `h1` \
+                   (volume `data`), `shop-db-1` on `h2` (volume `data`)";
+    for host in hosts {
+        let is_listed =
+            async || (weft(host, "ps").stdout.matches("reader").count() >= 2).then_some(());
+        eventually("both readers are listed", is_listed).await;
+        host.finds("stateful name", warning).await;
+        let mut checks = host.doctor().checks;
+        checks.retain(|one| one.check == "stateful name");
+        assert_eq!(checks.len(), 1, "{checks:#?}");
+    }
+    let shown = weft(&hosts[0], "doctor --cluster").stdout;
+    assert!(shown.contains("stateful name") && shown.contains("weft.service=db"), "{shown}");
+    weft(&hosts[0], "service create db --network shop").done();
+    for host in hosts {
+        host.finds_well("stateful name").await;
+    }
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_hint_repairs_a_container_that_was_stopped_during_a_prune() {
+        let docker = Docker::cluster(1).await;
+        let (host, engine) = (&docker.testbed.hosts[0], &docker.engines[0]);
+        weft(host, "network create shop --docker").done();
+        let before = id(engine, "shop");
+        engine.run(&["--network=shop", "--name=db"]);
+        cli(engine, &format!("create --network=shop --name=unstarted {IMAGE}")).done();
+        cli(engine, "stop -t0 db").done();
+        host.finds_well("stopped container").await;
+        assert!(cli(engine, "network prune --force").stdout.contains("shop"));
+        let is_new = async || id(engine, "shop").filter(|new| Some(new) != before.as_ref());
+        eventually("the network is re-created", is_new).await;
+        cli(engine, "start db").refuses(&["not found"]);
+        host.finds("stopped container", "`db` cannot start").await;
+
+        let mut checks = host.doctor().checks;
+        checks.retain(|one| one.check == "stopped container");
+        assert_eq!(checks.len(), 1, "{checks:#?}");
+        let hint = checks.remove(0).hint.expect("a hint");
+        for command in hint.split('`').filter(|part| part.starts_with("docker network ")) {
+            cli(engine, command.trim_start_matches("docker ")).done();
+        }
+        host.finds_well("stopped container").await;
+        cli(engine, "start db unstarted").done();
+    }
+}
