@@ -1,11 +1,13 @@
 //! The commands of the README and the guides, on hosts with systemd, apt and Docker Engine 28. Part
 //! of `.ci/long`, through `scripts/guides`.
 
+mod compose;
 mod dns;
 mod docker;
 mod getting_started;
 mod page;
 mod policy;
+mod purge;
 mod shell;
 mod swarm;
 mod upgrades;
