@@ -72,7 +72,7 @@ pub(crate) use policy::{
 pub(crate) use quorum::{QuorumArgs, QuorumCommand};
 pub(crate) use service::{LocalScope, ServiceInspectArgs, ServiceInvocation, ServiceOptions};
 pub use service::{ServiceCreateArgs, ServiceLsArgs, ServiceRmArgs};
-pub(crate) use swarm::{SwarmArgs, SwarmCommand, SwarmNodeArgs, SwarmSetupArgs};
+pub(crate) use swarm::{SwarmAdoptArgs, SwarmArgs, SwarmCommand, SwarmNodeArgs, SwarmSetupArgs};
 pub use table::{
     TableArgs, TableCommand, TableDeleteArgs, TableGetArgs, TableLsArgs, TableWatchArgs,
     TableWriteArgs,

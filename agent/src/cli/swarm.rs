@@ -25,6 +25,7 @@ pub(crate) struct SwarmArgs {
 #[derive(Debug, Subcommand)]
 pub(crate) enum SwarmCommand {
     Setup(SwarmSetupArgs),
+    Adopt(SwarmAdoptArgs),
     Migrate(SwarmMigrateArgs),
     Deploy(SwarmDeployArgs),
     Remove(SwarmRemoveArgs),
@@ -74,6 +75,25 @@ pub(crate) struct SwarmSetupArgs {
     #[arg(long, env = "WEFT_CONFIG", default_value = DEFAULT_FILE)]
     #[arg(value_parser = path(), value_name = "FILE")]
     pub(crate) config: PathBuf,
+}
+
+/// Replaces a Docker overlay with a Weft network of the same name.
+///
+/// The network's services restart, and this host's containers are reconnected. Run the command on a
+/// manager. It checks all nodes, shows its plan and asks. Repeat it after an interruption.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  weft swarm adopt dokploy-network")]
+pub(crate) struct SwarmAdoptArgs {
+    #[command(flatten)]
+    pub(crate) node: SwarmNodeArgs,
+    /// The network's name
+    pub(crate) network: String,
+    /// Return to Docker's overlay, also from an unfinished move
+    #[arg(long)]
+    pub(crate) undo: bool,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    pub(crate) yes: bool,
 }
 
 /// Moves this node from the full managed plugin to the package.

@@ -388,10 +388,12 @@ fn report_creation(network: &NetworkResource, engines: &[NodeEngine]) -> Result<
     let failed =
         nodes(engines, |it| matches!(it, EngineState::Pending(_) | EngineState::Failed(_)));
     let Some(failed) = failed else { return Ok(()) };
+    let adopt = format!("; to replace an overlay, then run `weft swarm adopt {name}`");
+    let adopt = if is_swarms { adopt.as_str() } else { "" };
     Err(Failure::failed(format!("`{name}` exists, but Docker cannot use it on {failed}"))
         .with_hint(format!(
             "remove the cause on those hosts, and Weft retries by itself; to choose another name \
-             or subnet, run `weft network rm {name}`"
+             or subnet, run `weft network rm {name}`{adopt}"
         )))
 }
 

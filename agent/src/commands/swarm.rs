@@ -4,10 +4,11 @@ use serde_json::json;
 use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::token::{TokenSource, read_credential};
+use weft_agent_swarm::adoption::{Adoption, Driver};
 use weft_agent_swarm::setup::Entry;
 use weft_agent_swarm::{LocalNode, deployment, installer, migration, relay, setup};
 
-use crate::cli::{SwarmCommand, SwarmNodeArgs, SwarmSetupArgs};
+use crate::cli::{SwarmAdoptArgs, SwarmCommand, SwarmNodeArgs, SwarmSetupArgs};
 use crate::commands::{join, output, plaintext};
 
 const READY: &str = "ready: use `weft network create NAME --docker` on a manager; the Swarm takes \
@@ -35,6 +36,10 @@ pub(crate) async fn exec(command: SwarmCommand) -> Result<(), Failure> {
             join::check_tunnel(&args.node.connection.socket).await;
             Ok(())
         }
+        SwarmCommand::Adopt(args) => {
+            let done = format!("the network uses {}", if args.undo { "overlay" } else { "Weft" });
+            on_node(&args.node, &done, async |node| adopt(node, &args).await).await
+        }
         SwarmCommand::Migrate(args) => {
             let done = "this node uses the agent from the Weft package";
             on_node(&args.node, done, async |node| migration::run(node, &args.config).await).await
@@ -60,6 +65,26 @@ pub(crate) async fn exec(command: SwarmCommand) -> Result<(), Failure> {
             on_node(&args.node, "the task is finished", task).await
         }
     }
+}
+
+async fn adopt(node: &mut LocalNode, args: &SwarmAdoptArgs) -> Result<(), Failure> {
+    let target = if args.undo { Driver::Overlay } else { Driver::Weft };
+    let Some(planned) = Adoption::read(node, &args.network, target).await? else { return Ok(()) };
+    output::say(&planned.plan(node).await?);
+    if args.undo {
+        output::say("warning: Docker's overlay ignores Weft's policies and labels");
+    }
+    if !args.yes {
+        output::say("continue? [y/N]");
+        let answer = std::io::stdin().lines().next().and_then(Result::ok).unwrap_or_default();
+        if !matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
+            return Err(Failure::failed("not confirmed; nothing was changed")
+                .with_hint("answer `y`, or add --yes"));
+        }
+    }
+    // Services and containers may have changed during the checks and the question.
+    let Some(adoption) = Adoption::read(node, &args.network, target).await? else { return Ok(()) };
+    adoption.run(node).await
 }
 
 fn entry(args: &SwarmSetupArgs) -> Result<Entry, Failure> {

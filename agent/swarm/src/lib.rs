@@ -10,6 +10,7 @@
 //!
 //! This crate is internal.
 
+pub mod adoption;
 pub mod agent_plugin;
 mod archive;
 pub mod deployment;

@@ -20,6 +20,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Debug)]
 pub struct LocalNode {
     pub(crate) engine: Engine,
+    /// Uses the engine's newest API version, because an older one drops a service's newer settings.
+    pub(crate) newest_api: Engine,
     pub(crate) host: EngineHost,
     pub(crate) agent: Client,
     progress: fn(&str),
@@ -29,9 +31,10 @@ pub struct LocalNode {
 impl LocalNode {
     /// Connects to the engine. `progress` shows each step before it is taken.
     pub async fn connect(engine: &Path, agent: &Path, progress: fn(&str)) -> Result<Self, Failure> {
+        let (newest_api, agent) = (Engine::new(engine), Client::new(agent));
         let engine = Engine::connect(engine).await?;
         let host = engine.host().await?;
-        Ok(Self { engine, host, agent: Client::new(agent), progress, steps: Vec::new() })
+        Ok(Self { engine, newest_api, host, agent, progress, steps: Vec::new() })
     }
 
     /// Returns a description of each change that the command has made so far.

@@ -1,7 +1,10 @@
 //! Installing Weft in a running Swarm with `weft swarm`, and keeping it there.
 
 mod image;
+mod interruptions;
+mod overlay;
 pub(super) mod package;
+mod platforms;
 mod pools;
 mod redeployment;
 mod stack;

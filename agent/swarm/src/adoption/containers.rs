@@ -1,0 +1,93 @@
+//! Disconnects this host's standalone containers from a network, and connects them again.
+
+use std::fs;
+
+use serde_json::{Map, Value, json};
+use weft_agent_client::client::segment;
+use weft_agent_client::docker_names::SHORT_ID_LENGTH;
+use weft_agent_client::engine::swarm::text;
+use weft_agent_client::failure::Failure;
+
+use super::{Outcome, fields};
+use crate::node::LocalNode;
+
+type Filter = fn(&Value) -> bool;
+
+/// Describes the running and stopped containers of a network, by id.
+pub(super) async fn attached(node: &LocalNode, network: &Value) -> Outcome<Map<String, Value>> {
+    let (mut attached, network_id) = (Map::new(), text(&network["Id"]));
+    let is_id = |key: &str| key.len() >= SHORT_ID_LENGTH && network_id.starts_with(key);
+    for listed in node.engine.read::<Vec<Value>>("/containers/json?all=1").await? {
+        let is_task = !listed["Labels"]["com.docker.swarm.task.id"].is_null();
+        let mut all = fields(&listed["NetworkSettings"]["Networks"]).map(|(key, _)| key);
+        let key = all.find(|key| network["Name"] == **key || is_id(key));
+        let Some(key) = key.filter(|_| !is_task && listed["State"] != "dead") else { continue };
+        // The API reports every address in a Swarm network as a fixed one. Only the engine's file
+        // shows whether the user chose the address.
+        let id = text(&listed["Id"]);
+        let path = node.host.docker_root_dir.join(format!("containers/{id}/config.v2.json"));
+        let read = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+        let stored: Value = read.map_err(|error| {
+            Failure::failed(format!("cannot read `{}`: {error}", path.display()))
+                .with_hint("run this command as root, with access to Docker's data directory")
+        })?;
+        let name = text(&stored["Name"]).replace('/', "");
+        if is_id(&text(&listed["HostConfig"]["NetworkMode"])) {
+            return Err(Failure::failed(format!("container `{name}` depends on the network's ID"))
+                .with_hint("create the container again, with the network's name in --network"));
+        }
+        let old = &stored["NetworkSettings"]["Networks"][key];
+        let has_address = fields(&old["IPAMConfig"]).any(|(_, value)| !value.is_null());
+        let fixed = (has_address && old["IPAMOperational"] != true).then(|| &old["IPAMConfig"]);
+        let endpoint = json!({"Aliases": old["Aliases"], "DriverOpts": old["DriverOpts"],
+            "Links": old["Links"], "GwPriority": old["GwPriority"],
+            "MacAddress": old["DesiredMacAddress"], "IPAMConfig": fixed});
+        let runs = &stored["State"]["Running"];
+        attached.insert(id, json!({"Name": name, "Key": key, "Runs": runs, "Endpoint": endpoint}));
+    }
+    Ok(attached)
+}
+
+pub(super) async fn disconnect(node: &mut LocalNode, attached: &Map<String, Value>) -> Outcome {
+    for (id, saved) in attached {
+        node.step(format!("disconnecting the container `{}`", text(&saved["Name"])));
+        let Some(_) = settled(node, id).await? else { continue };
+        let path = format!("/networks/{}/disconnect", segment(&text(&saved["Key"])));
+        node.engine.send(&path, &json!({"Container": id, "Force": true})).await?;
+    }
+    Ok(())
+}
+
+/// Connects the saved containers whose `IPAMConfig` matches `selects`, unless they are gone.
+pub(super) async fn connect(node: &mut LocalNode, record: &Value, selects: Filter) -> Outcome {
+    let (network, all) = (&text(&record["Overlay"]["Name"]), fields(&record["Containers"]));
+    for (id, saved) in all.filter(|(_, saved)| selects(&saved["Endpoint"]["IPAMConfig"])) {
+        let Some(container) = settled(node, id).await? else { continue };
+        let (name, state) = (text(&saved["Name"]), &container["State"]);
+        if container["NetworkSettings"]["Networks"][network].is_null() {
+            node.step(format!("connecting the container `{name}`"));
+            let request = json!({"Container": id, "EndpointConfig": saved["Endpoint"]});
+            node.engine.send(&format!("/networks/{}/connect", segment(network)), &request).await?;
+        }
+        // Start what the engine would have restarted, but no job that has ended by itself.
+        let policy = text(&container["HostConfig"]["RestartPolicy"]["Name"]);
+        let restarts = matches!(policy.as_str(), "always" | "unless-stopped")
+            || (policy == "on-failure" && state["ExitCode"] != 0);
+        let is_down = state["Running"] != true || state["Restarting"] == true;
+        if restarts && is_down && saved["Runs"] == true {
+            node.step(format!("starting the container `{name}`"));
+            node.engine.post(&format!("/containers/{id}/start")).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Inspects a container. Then stops it if it is waiting for a restart, for example after the loss
+/// of its network, because the engine cannot change its networks in that state.
+async fn settled(node: &LocalNode, id: &str) -> Outcome<Option<Value>> {
+    let container: Option<Value> = node.engine.find(&format!("/containers/{id}/json")).await?;
+    if container.as_ref().is_some_and(|container| container["State"]["Restarting"] == true) {
+        node.engine.post(&format!("/containers/{id}/stop")).await?;
+    }
+    Ok(container)
+}

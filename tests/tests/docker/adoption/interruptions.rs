@@ -1,0 +1,146 @@
+//! Kills `weft swarm adopt` after each change that it makes through the engine's API.
+
+use std::io::{self, Read, Write};
+use std::net::Shutdown;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread;
+
+use nix::sys::signal::{Signal, kill};
+use nix::sys::socket::{getsockopt, sockopt};
+use nix::unistd::Pid;
+use serde_json::json;
+use weft_agent_client::engine::Engine;
+use weft_tests::testbed::{Docker, IMAGE};
+
+use super::overlay::{
+    CREATE, SERVER, adopt, assert_moved, await_no_weft_network, await_tasks, cli, engine_socket,
+    reaches, settings, swarm,
+};
+
+const STEPS_MAX: usize = 50;
+
+/// Runs the command through a proxy, which kills it in place of the response to its `changes`th
+/// change. Returns `false` if the command finished first.
+fn is_killed_after(docker: &Docker, line: &str, changes: usize) -> bool {
+    let (path, engine) = (docker.testbed.path("proxy.sock"), engine_socket(docker, 0));
+    let listener = UnixListener::bind(&path).expect("a socket");
+    let (left, has_ended) = (AtomicUsize::new(changes), AtomicBool::new(false));
+    let ran = thread::scope(|scope| {
+        scope.spawn(|| {
+            let clients = listener.incoming().map_while(Result::ok);
+            for client in clients.take_while(|_| !has_ended.load(Ordering::SeqCst)) {
+                let (engine, left) = (&engine, &left);
+                scope.spawn(move || drop(forward(&client, engine, left)));
+            }
+        });
+        let ran = adopt(docker, &format!("{line} --yes --engine {}", path.display()));
+        has_ended.store(true, Ordering::SeqCst);
+        UnixStream::connect(&path).expect("the proxy");
+        ran
+    });
+    std::fs::remove_file(path).expect("a socket");
+    let is_killed = left.into_inner() == 0;
+    assert_eq!(ran.code == 0, !is_killed, "{ran:?}");
+    eprintln!("{line}, killed: {is_killed}: {}", ran.stderr.lines().last().unwrap_or_default());
+    is_killed
+}
+
+/// Forwards one connection, which has one request.
+fn forward(mut client: &UnixStream, engine: &Path, left: &AtomicUsize) -> io::Result<()> {
+    let (engine, mut buffer) = (UnixStream::connect(engine)?, [0; 4096]);
+    let length = client.read(&mut buffer)?;
+    (&engine).write_all(&buffer[..length])?;
+    let request = String::from_utf8_lossy(&buffer[..length]);
+    // Every resumed run saves its record again.
+    let is_change = !request.starts_with("GET") && !request.contains("/weft-adoption/update");
+    thread::scope(|scope| {
+        let (mut from, mut to) = (client, &engine);
+        scope.spawn(move || {
+            drop(io::copy(&mut from, &mut to));
+            to.shutdown(Shutdown::Both)
+        });
+        let mut status = [0; 10];
+        (&engine).read_exact(&mut status)?;
+        if is_change && status == *b"HTTP/1.1 2" && left.fetch_sub(1, Ordering::SeqCst) == 1 {
+            let command = getsockopt(client, sockopt::PeerCredentials)?.pid();
+            return Ok(kill(Pid::from_raw(command), Signal::SIGKILL)?);
+        }
+        client.write_all(&status)?;
+        io::copy(&mut &engine, &mut client).map(drop)
+    })
+}
+
+/// Repeats the command, and kills it after its first change each time. Returns how often.
+fn kill_at_each_step(docker: &Docker, line: &str) -> usize {
+    (0..STEPS_MAX).find(|_| !is_killed_after(docker, line, 1)).expect("the move ends")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_move_resumes_when_it_is_killed_at_each_step() {
+    let docker = swarm(1).await;
+    let run = |line: &str| cli(&docker, 0, line);
+    run("network create -d overlay --attachable --subnet 10.9.0.0/24 --label team=a shop");
+    run("network create -d overlay other");
+    run(&format!("run --detach --name fixed --network shop --ip 10.9.0.2 {IMAGE} {SERVER}"));
+    run(&format!(
+        "run --detach --name client --network name=shop,alias=me,driver-opt=a=b {IMAGE} {SERVER}"
+    ));
+    run(&format!(
+        "run --detach --name stopped --network shop --network-alias old {IMAGE} {SERVER}"
+    ));
+    run("kill stopped");
+    let networks = "--network name=shop,alias=www,driver-opt=a=b --network other";
+    run(&format!("{CREATE} --name web --replicas 2 {networks} {IMAGE} {SERVER}"));
+    let global = "--mode global --constraint node.role==manager --endpoint-mode dnsrr";
+    run(&format!("{CREATE} --name logs {global} --network shop {IMAGE} {SERVER}"));
+    // Older clients name the networks outside the task's template.
+    let task = json!({"ContainerSpec": {"Image": IMAGE}});
+    let legacy = json!({"Name": "legacy", "TaskTemplate": task, "Networks": [{"Target": "shop"}]});
+    let api = Engine::new(&engine_socket(&docker, 0));
+    api.send("/v1.41/services/create", &legacy).await.unwrap();
+    await_tasks(&docker, 4).await;
+    let before = settings(&docker);
+
+    // Two changes of the config and of the network, four of each service, and two of a container.
+    assert_eq!(kill_at_each_step(&docker, "shop"), 2 + 2 + 3 * 4 + 3 * 2);
+    assert_moved(&docker, "shop", "weft:latest", &before);
+    await_tasks(&docker, 4).await;
+    run("start stopped");
+    reaches(&docker, 0, "client", "web www logs old fixed 10.9.0.2").await;
+    reaches(&docker, 0, "stopped", "me").await;
+    run("kill client");
+    let attachment =
+        &docker.engines[0].container("client").inspect()["NetworkSettings"]["Networks"];
+    assert!(attachment["shop"]["IPAMConfig"].is_null(), "the address became fixed: {attachment}");
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn undo_reverses_a_move_from_each_step_and_resumes_itself() {
+        let docker = swarm(1).await;
+        cli(&docker, 0, "network create -d overlay --attachable shop");
+        let web = "--name web --endpoint-mode dnsrr --network name=shop,alias=www";
+        cli(&docker, 0, &format!("{CREATE} {web} {IMAGE} {SERVER}"));
+        await_tasks(&docker, 1).await;
+        cli(&docker, 0, &format!("run --detach --name client --network shop {IMAGE}"));
+        let before = settings(&docker);
+        let is_restored = async || {
+            assert_moved(&docker, "shop", "overlay", &before);
+            reaches(&docker, 0, "client", "www").await;
+            await_no_weft_network(&docker).await;
+        };
+        for changes in 1..10 {
+            assert!(is_killed_after(&docker, "shop", changes));
+            adopt(&docker, "ingress --yes").fails(1, "a move is unfinished: shop");
+            adopt(&docker, "shop --yes --undo").done();
+            is_restored().await;
+        }
+        adopt(&docker, "shop --yes").done();
+        assert_eq!(kill_at_each_step(&docker, "shop --undo"), 10);
+        is_restored().await;
+    }
+}
