@@ -164,6 +164,10 @@ mod tier_long {
         for name in ["missing", "bridge", "ingress", "../info"] {
             refuses(&format!("{name} --yes"), "is not an overlay that Weft can replace");
         }
+        cli(&docker, 0, "network create -d overlay --ipv6 six");
+        let is_refused = async || adopt(&docker, "six").stderr.contains("no IPv6").then_some(());
+        eventually("a network without an IPv6 subnet is refused", is_refused).await;
+        cli(&docker, 0, "network rm six");
         let far = cli(&docker, 1, &format!("run --detach --network shop {IMAGE}"));
         refuses("shop --yes", &format!("use the network: {} on h2", &far[..12]));
         cli(&docker, 1, &format!("rm --force {far}"));
@@ -192,9 +196,28 @@ mod tier_long {
         await_no_weft_network(&docker).await;
 
         docker.testbed.hosts[1].stop();
-        adopt(&docker, "shop --yes").refuses(&["hint: "]);
+        adopt(&docker, "shop --yes").fails(1, "too few agents respond: 1 of 2");
+        await_no_weft_network(&docker).await;
         assert_moved(&docker, "shop", "overlay", &before);
         assert_eq!(tasks(&docker), first_tasks);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_stack_keeps_its_file_after_its_own_network_has_moved() {
+        let docker = swarm(1).await;
+        let (file, web) = (docker.testbed.path("stack.yml"), json!({"image": IMAGE}));
+        let stack = json!({"version": "3.8", "services": {"web": web}});
+        std::fs::write(&file, stack.to_string()).unwrap();
+        let deploy = format!("stack deploy --resolve-image=never -c {} shop", file.display());
+        cli(&docker, 0, &deploy);
+        await_tasks(&docker, 1).await;
+        let before = settings(&docker);
+        adopt(&docker, "shop_default --yes").done();
+        assert_eq!(adopt(&docker, "shop_default --json").json::<Value>(), json!({"steps": []}));
+        cli(&docker, 0, &deploy);
+        assert_moved(&docker, "shop_default", "weft:latest", &before);
+        cli(&docker, 0, "stack rm shop");
+        await_no_weft_network(&docker).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
