@@ -107,6 +107,8 @@ impl Adoption {
         let hint = "the move is unfinished; repeat `weft swarm adopt` with or without --undo";
         self.replace(node).await.map_err(|failure| failure.with_hint(hint))?;
         let started = services::await_started(node, &self.record["Tasks"]).await;
+        // A container may exit until the services run, and the engine can fail to restart it.
+        let started = started.and(containers::connect(node, &self.record, |_| true).await);
         node.step(format!("removing the config `{NAME}`"));
         node.engine.delete(&format!("/configs/{NAME}")).await?;
         let hint = "the network has moved; see `docker service ps --no-trunc SERVICE`";
