@@ -83,7 +83,7 @@ impl Search<'_> {
                     }
                     continue;
                 };
-                let Some(selected) = self.zone.select(id, name) else { continue };
+                let Some(selected) = self.select(id, name) else { continue };
                 // A query for a bare name (`web`) gets the container's address in an encrypted
                 // network, if there is one. A query for `NAME.NETWORK` always gets the address in
                 // the named network.
@@ -93,7 +93,41 @@ impl Search<'_> {
                 return Some(Found { position, addresses });
             }
         }
-        None
+        self.find_idle_service(&name)
+    }
+
+    /// Looks up a lower-case name in one network. Clients keep the answer, so a service without a
+    /// healthy backend resolves to its virtual IPs too. Its own containers get their addresses
+    /// instead, because their health checks may use the name.
+    fn select(&self, network: NetworkId, name: &str) -> Option<Selection> {
+        let mut selected = self.zone.select(network, name)?;
+        let mut own = self.view.networks.iter().filter_map(|one| one.endpoint);
+        let is_backend = |id: &EndpointId| {
+            self.zone.get(network, *id).is_some_and(|record| {
+                record.serves.iter().any(|address| selected.addresses.contains(address))
+            })
+        };
+        if let Some(addresses) = self.zone.virtual_ips(network, name)
+            && !selected.endpoints.iter().any(is_backend)
+            && !own.any(|id| selected.endpoints.contains(&id))
+        {
+            selected.addresses = addresses;
+        }
+        Some(selected)
+    }
+
+    /// Finds a service without containers, preferably in an encrypted network. It must not hide a
+    /// container of another network, whose names may be unknown.
+    fn find_idle_service(&self, name: &str) -> Option<Found> {
+        let networks = &self.view.networks;
+        if networks.iter().any(|network| network.is_opaque) {
+            return None;
+        }
+        let found = networks.iter().enumerate().filter_map(|(position, network)| {
+            let bare = network.unqualified(name).unwrap_or(name);
+            Some((!network.is_encrypted, position, self.zone.virtual_ips(network.id?, bare)?))
+        });
+        found.min().map(|(_, position, addresses)| Found { position, addresses: Some(addresses) })
     }
 
     /// Returns the addresses of the containers in `selected`, preferring each container's address
@@ -121,7 +155,7 @@ impl Search<'_> {
         // network's answer. For a service, the answer is then the service's virtual IP in the
         // encrypted network instead of the backends' addresses.
         let equivalent = encrypted().find_map(|other| {
-            let there = self.zone.select(other, name)?;
+            let there = self.select(other, name)?;
             let same = there.endpoints.iter().map(|id| (other, *id)).eq(endpoints.iter().copied());
             same.then_some(there.addresses)
         });

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
-use weft_api::NetworkId;
+use weft_api::{EndpointId, NetworkId};
 use weft_collections::SharedSort;
 
 use crate::zone::InNetwork;
@@ -74,6 +74,9 @@ pub struct ViewNetwork {
     /// Whether this is a Swarm network of another driver. Only the engine knows its names.
     #[doc(hidden)]
     pub is_opaque: bool,
+    /// The sandbox's own endpoint in a Weft network.
+    #[doc(hidden)]
+    pub endpoint: Option<EndpointId>,
 }
 
 impl ViewNetwork {

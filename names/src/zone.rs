@@ -254,7 +254,7 @@ impl Zone {
     }
 
     /// Resolves a container's query in the first of these networks that has the name. A service
-    /// with backends resolves to its virtual IPs, and `tasks.SERVICE` to its containers.
+    /// resolves to its virtual IPs, and `tasks.SERVICE` to its containers.
     pub fn resolve(&self, of: &[InNetwork], name: &str) -> Option<BTreeSet<IpAddr>> {
         let (view, identities) = (&View::implied(&[], of), &Identities::default());
         let search = Search { view, zone: self, identities, engine_sets: &SortedMap::new() };
@@ -274,6 +274,11 @@ impl Zone {
         }
         let name = name.strip_prefix(TASKS).filter(|of| service(of).is_some()).unwrap_or(name);
         self.swarm.select(network, names, name)
+    }
+
+    /// The virtual IPs of the service with a lower-case name, whether or not it has backends.
+    pub(crate) fn virtual_ips(&self, network: NetworkId, name: &str) -> Option<BTreeSet<IpAddr>> {
+        Some(self.services.get(&(network, name.to_owned()))?.iter().copied().collect())
     }
 
     pub(crate) fn networks_with_backends(&self) -> impl Iterator<Item = NetworkId> {
@@ -439,7 +444,7 @@ mod tests {
         let addresses = vec!["10.1.0.9".parse().unwrap()];
         let serves = addresses.clone();
         zone.set_services(vec![ServiceRecord { network: BLUE, name: "web".to_owned(), addresses }]);
-        assert_eq!(texts(zone.resolve(&blue, "web")), ["10.1.0.1"], "no backend yet");
+        assert_eq!(texts(zone.resolve(&blue, "web")), ["10.1.0.9"], "no backend yet");
         zone.put(BLUE, id(1), ContainerRecord { serves, ..record(&["web-1", "web"], "10.1.0.1") });
         for (name, address) in [
             ("WEB", "10.1.0.9"),
@@ -452,6 +457,13 @@ mod tests {
         }
         assert_eq!(texts(zone.addresses(&blue, "web")), ["10.1.0.1"], "no virtual IP for hosts");
         assert_eq!(zone.resolve(&of(&[(RED, "red")]), "web"), None);
+
+        zone.remove(BLUE, id(1));
+        let both = of(&[(BLUE, "blue"), (RED, "red")]);
+        assert_eq!(texts(zone.resolve(&both, "web")), ["10.1.0.9"], "no container is left");
+        zone.put(RED, id(2), record(&["web"], "10.2.0.1"));
+        assert_eq!(texts(zone.resolve(&both, "web")), ["10.2.0.1"], "containers come first");
+        assert_eq!(texts(zone.resolve(&both, "web.blue")), ["10.1.0.9"]);
     }
 
     #[test]

@@ -38,6 +38,7 @@ pub use record::{Endpoint, PlacedBy, Sandbox};
 pub(crate) use lifecycle::{JoinTarget, Lifecycle, Step, Transition, Wait};
 pub(crate) use network::{DriverState, Usage, User};
 
+use crate::address_reuse::{self, UsedAddress};
 use crate::definitions::BlockRequest;
 use crate::reservations::Pending;
 use crate::restart::Resuming;
@@ -84,6 +85,7 @@ pub struct Endpoints {
     /// The cluster networks that local container engines use, keyed by the engine's own network id.
     holds: SortedMap<String, Hold>,
     bookings: SortedMap<(NetworkId, IpAddr), Reservation>,
+    pub(crate) used_addresses: SortedMap<(NetworkId, IpAddr), UsedAddress>,
     pub(crate) usages: SortedMap<NetworkId, Usage>,
     /// The networks that this host forwards traffic into. The set is derived from the replicated
     /// records of exposed networks and published services.
@@ -126,6 +128,9 @@ impl Endpoints {
                 endpoints.put_hold(serde_json::from_slice(value)?);
             } else if Reservation::is_key(key) {
                 endpoints.put_reservation(serde_json::from_slice(value)?);
+            } else if key.starts_with(address_reuse::KEY_PREFIX) {
+                let used: UsedAddress = serde_json::from_slice(value)?;
+                endpoints.used_addresses.insert((used.network, used.address), used);
             }
         }
         endpoints.is_from_before = !endpoints.by_id.is_empty() || !endpoints.holds.is_empty();

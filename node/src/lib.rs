@@ -15,6 +15,8 @@
 #[doc(hidden)]
 pub mod access;
 #[doc(hidden)]
+pub mod address_reuse;
+#[doc(hidden)]
 pub mod catalog;
 mod codec;
 #[cfg(not(weft_program_only))]

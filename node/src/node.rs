@@ -544,7 +544,7 @@ impl Node {
             Ip::Done { ticket, result } if is_own(ticket) => {
                 match self.endpoints.asked.remove(&ticket) {
                     Some(Requester::Endpoint(id)) => self.address_granted(id, result, now),
-                    Some(Requester::Engine(pending)) => self.reservation_granted(&pending, result),
+                    Some(Requester::Engine(pending)) => self.on_reserved(*pending, result, now),
                     Some(Requester::Block(request)) => self.block_granted(*request, result, now),
                     None => {}
                 }

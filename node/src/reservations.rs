@@ -11,6 +11,7 @@ use ipnetwork::IpNetwork;
 use weft_api::{EndpointId, Mac, NetworkId, Subnet};
 use weft_ipam::{Granted, Purpose, Request, Space, Want};
 
+use crate::address_reuse::{self, Reuse};
 use crate::endpoints::{
     AllocatedBy, Call, Choice, CreateEndpoint, Endpoint, Refusal, Reply, Requester, Reservation,
     ReservationState,
@@ -44,7 +45,14 @@ pub struct ReservationRequest {
 #[derive(Debug)]
 pub(crate) struct Pending {
     params: ReservationRequest,
+    reuse: Option<Reuse>,
     call: Call,
+}
+
+impl Pending {
+    pub(crate) fn reused_address(&self) -> Option<IpAddr> {
+        self.reuse.as_ref()?.address
+    }
 }
 
 /// The result of expiring unused reservations.
@@ -60,11 +68,17 @@ impl Node {
     /// Reserves an address for a future endpoint. A request that is repeated before the endpoint is
     /// created gets the same address.
     pub fn book_address(&mut self, params: ReservationRequest, call: Call, now: Instant) {
-        self.reserve(params, call, now);
+        self.reserve(params, None, call, now);
         self.settle(now);
     }
 
-    fn reserve(&mut self, mut params: ReservationRequest, call: Call, now: Instant) {
+    pub(crate) fn reserve(
+        &mut self,
+        mut params: ReservationRequest,
+        mut reuse: Option<Reuse>,
+        call: Call,
+        now: Instant,
+    ) {
         if self.endpoints.is_closed {
             return self.answer(Some(call), Err(Refusal::Leaving));
         }
@@ -92,17 +106,28 @@ impl Node {
         match (params.by, params.address) {
             (AllocatedBy::SwarmLeader, Some(address)) => self.borrow(&params, address, call),
             (AllocatedBy::SwarmLeader, None) | (AllocatedBy::ThisNode, _) => {
-                let request = Request {
-                    space: Space::Subnet { network: params.network, pool: params.pool },
-                    want: params.address.map_or(Want::First, Want::Exact),
-                    within: params.within.or(subnet.range),
-                    purpose: Purpose::Endpoint(params.endpoint),
-                };
-                let pending = Box::new(Pending { params, call });
-                let ticket = self.endpoints.next_ticket(Requester::Engine(pending));
-                self.ipam.request(ticket, request, now);
+                params.within = params.within.or(subnet.range);
+                if let Some(Reuse { name, address }) = reuse.as_mut()
+                    && params.address.is_none()
+                {
+                    let range = params.within.unwrap_or(params.pool);
+                    *address = address_reuse::select(self, params.network, range, name.as_deref());
+                }
+                self.allocate_reserved(Pending { params, reuse, call }, now);
             }
         }
+    }
+
+    fn allocate_reserved(&mut self, pending: Pending, now: Instant) {
+        let params = &pending.params;
+        let request = Request {
+            space: Space::Subnet { network: params.network, pool: params.pool },
+            want: params.address.or(pending.reused_address()).map_or(Want::First, Want::Exact),
+            within: params.within,
+            purpose: Purpose::Endpoint(params.endpoint),
+        };
+        let ticket = self.endpoints.next_ticket(Requester::Engine(Box::new(pending)));
+        self.ipam.request(ticket, request, now);
     }
 
     fn subnet(&self, network: NetworkId, pool: IpNetwork) -> Option<Subnet> {
@@ -190,21 +215,32 @@ impl Node {
     }
 
     /// Handles the address allocator's response to a reservation request.
-    pub(crate) fn reservation_granted(
+    pub(crate) fn on_reserved(
         &mut self,
-        pending: &Pending,
+        mut pending: Pending,
         result: Result<Granted, weft_ipam::Error>,
+        now: Instant,
     ) {
-        let Pending { params, call } = pending;
+        // A waiting request can lose the address that it was to reuse.
+        if matches!(result, Err(weft_ipam::Error::IpAlreadyAllocated))
+            && pending.reuse.as_mut().and_then(|reuse| reuse.address.take()).is_some()
+        {
+            return self.allocate_reserved(pending, now);
+        }
+        let Pending { params, reuse, call } = pending;
         let error = match result {
             Ok(Granted::Address(address)) => {
-                return self.store_reservation(new_reservation(params, address), Some(*call));
+                match reuse.filter(|_| params.address.is_none()) {
+                    Some(it) => address_reuse::record(self, params.network, address.ip(), it.name),
+                    None => address_reuse::forget(self, params.network, address.ip()),
+                }
+                return self.store_reservation(new_reservation(&params, address), Some(call));
             }
             Ok(Granted::Block(_)) => weft_ipam::Error::NoIpReturned,
             Err(error) => error,
         };
         let (network, asked) = (params.network, params.address);
-        self.answer(Some(*call), Err(Refusal::Address { network, asked, error }));
+        self.answer(Some(call), Err(Refusal::Address { network, asked, error }));
     }
 
     fn store_reservation(&mut self, booking: Reservation, call: Option<Call>) {

@@ -63,6 +63,7 @@ use crate::runtime::cloned::cloned;
 use crate::runtime::journal::Journal;
 use crate::runtime::locks::locked;
 use crate::runtime::supervisor::RequestTasks;
+use crate::services::discovery::Services;
 use deletions::Deletions;
 use endpoints::EndpointDriver;
 use ipam::IpamDriver;
@@ -124,6 +125,7 @@ pub(crate) struct Handles {
     pub(crate) networks: Arc<Networks>,
     pub(crate) engine_endpoints: Arc<EngineEndpoints>,
     pub(crate) holds: Arc<Holds>,
+    pub(crate) services: Arc<Services>,
 }
 
 /// The state that both drivers and the background tasks share. Hold a guard of its locks briefly,
@@ -188,6 +190,7 @@ impl Plugin {
             handles;
         let Handles { definitions, addresses, routing, networks, engine_endpoints, holds, .. } =
             handles;
+        let services = handles.services;
         let (scope, name, unused_s_max) = (config.scope, &config.name, config.unused.as_secs());
         let is_global = scope == Scope::Global;
         let state = Arc::new(State { is_global, ..State::default() });
@@ -238,6 +241,7 @@ impl Plugin {
             tasks,
             engine_endpoints,
             engine_state,
+            services,
             dns,
             access_changes
         });

@@ -4,6 +4,7 @@
 //! nodes' declarations with the services (`plan`), applies the differences for which this node is
 //! responsible, and reports the labels that have no effect (`reports`).
 
+mod new_services;
 mod placement;
 mod plan;
 mod reader;
@@ -18,6 +19,7 @@ use weft_api::control::ControlError;
 use weft_collections::SortedMap;
 use weft_node::Node;
 
+pub use self::new_services::new_services;
 pub use self::placement::{check_gateway, check_service_support};
 pub use self::plan::{Goal, Setting};
 use self::plan::{Plan, ServiceKey};

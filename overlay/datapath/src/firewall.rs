@@ -41,6 +41,8 @@ pub(crate) mod wireguard;
 
 use std::collections::BTreeSet;
 
+#[doc(hidden)]
+pub use connections::forget_translated_flows;
 pub(crate) use socket::Firewall;
 
 #[cfg(not(weft_program_only))]

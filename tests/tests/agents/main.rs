@@ -13,6 +13,7 @@ mod corpus;
 mod data_path;
 mod default_routes;
 mod dns;
+mod docker_addresses;
 mod docker_calls;
 mod docker_conformance;
 mod docker_engine_calls;

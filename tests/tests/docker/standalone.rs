@@ -1,6 +1,7 @@
 //! Real standalone engines (no Swarm), each with an agent on its host.
 
 mod access;
+mod addresses;
 mod another_ipam;
 mod compose;
 mod connections;

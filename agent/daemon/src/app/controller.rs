@@ -206,7 +206,7 @@ impl Controller {
     pub(crate) fn new_plugin(&self, config: &config::Docker, trust: ImageTrust) -> Arc<Plugin> {
         let handles = cloned!(self => Handles {
             core, journal, tasks, calls, access_changes, dns, definitions, addresses, routing,
-            networks, engine_endpoints, holds;
+            networks, engine_endpoints, holds, services;
             engine_state: self.engine.clone()
         });
         Plugin::with_handles(handles, config, trust)

@@ -17,6 +17,7 @@ use weft_api::plugin::network::{
     EndpointRequest, InterfaceName, JoinRequest, JoinResponse, StaticRoute,
 };
 use weft_api::{Definition, Mac, NetworkId};
+use weft_datapath::firewall::forget_translated_flows;
 use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::error::NetlinkError;
 use weft_datapath::kernel::route;
@@ -102,6 +103,10 @@ impl EndpointDriver {
             options: user_options(&request.options),
         };
         let made = self.engine_endpoints.create(&definition, wanted).await?;
+        // Replies to the addresses' previous container would pass the host's NAT.
+        if hold.way_out == EgressProvider::Weft && made.sandbox.is_none() {
+            forget_translated_flows(&Vec::from_iter(made.addresses().map(|it| it.ip()))).await;
+        }
         Ok(CreateEndpointResponse { interface: response_interface(asked, &made) })
     }
 

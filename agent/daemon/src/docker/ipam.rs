@@ -37,6 +37,8 @@ use crate::networks::addresses::{Addresses, RequestedAddress};
 /// How many addresses at the end of a pool are tried as the gateway if the pool's first address is
 /// in use.
 const SPARE_GATEWAYS: usize = 16;
+/// The option of an address request that has the container's name.
+const ENDPOINT_NAME: &str = "com.docker.network.endpoint.name";
 
 /// One of the engine's IPAM drivers.
 #[derive(Debug, Clone)]
@@ -195,7 +197,8 @@ impl IpamDriver {
                 };
                 let (pool, within) = (id.pool, id.sub_pool);
                 let network = definition.id;
-                let wanted = RequestedAddress { network, pool, address, within, mac, by };
+                let name = request.options.get(ENDPOINT_NAME).filter(|it| !it.is_empty()).cloned();
+                let wanted = RequestedAddress { network, pool, address, within, mac, name, by };
                 self.addresses.reserve(wanted).await?
             }
             Purpose::Swarm => {

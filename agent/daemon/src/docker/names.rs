@@ -7,6 +7,7 @@ use futures_util::{StreamExt, stream};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use weft_agent_docker::engine::{Containers, Snapshot};
+use weft_agent_docker::labels::new_services;
 use weft_agent_docker::names::{Rename, renames};
 
 use crate::core::CoreHandle;
@@ -14,10 +15,13 @@ use crate::endpoints::dns_state::DnsState;
 use crate::endpoints::docker::EngineEndpoints;
 use crate::engine::EngineState;
 use crate::runtime::supervisor::RequestTasks;
+use crate::services::discovery::Services;
 
 const CONCURRENT_MAX: usize = 16;
 /// How long an endpoint that is busy with a driver operation can delay a snapshot.
 const RENAME_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the creation of virtual IPs can delay a snapshot.
+const SERVICE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(super) struct NamePublisher {
@@ -25,6 +29,7 @@ pub(super) struct NamePublisher {
     pub(super) tasks: RequestTasks,
     pub(super) engine_endpoints: Arc<EngineEndpoints>,
     pub(super) engine_state: EngineState,
+    pub(super) services: Arc<Services>,
     pub(super) dns: Arc<DnsState>,
     pub(super) access_changes: watch::Sender<()>,
 }
@@ -36,6 +41,7 @@ impl NamePublisher {
             let (new, old) = (snapshots.borrow_and_update().clone(), self.engine_state.snapshot());
             let has_containers = !Arc::ptr_eq(&new.containers, &old.containers);
             if has_containers {
+                self.create_services(new.containers.clone()).await;
                 self.rename(new.containers.clone(), old.containers.clone()).await;
             }
             self.engine_state.0.send_replace(new.clone());
@@ -47,6 +53,20 @@ impl NamePublisher {
                 self.access_changes.send_replace(());
             }
         }
+    }
+
+    /// Without its service, a name would resolve to the container, and clients would keep that
+    /// address. The rounds of `follow_labels` repeat a failed creation, and report it.
+    async fn create_services(&self, containers: Arc<Containers>) {
+        let read = self.core.with_node(move |node, now| new_services(node, &containers, now));
+        let Some(missing) = read.await.ok().filter(|all| !all.is_empty()) else { return };
+        let services = self.services.clone();
+        let created = self.tasks.run(async move {
+            for (network, it) in missing {
+                drop(services.apply_labels(&network, &it.service, it.port, &it.addresses).await);
+            }
+        });
+        drop(timeout(SERVICE_TIMEOUT, created).await);
     }
 
     async fn rename(&self, new: Arc<Containers>, old: Arc<Containers>) {

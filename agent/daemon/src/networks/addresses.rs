@@ -10,7 +10,7 @@ use weft_api::control::ControlError;
 use weft_api::{Mac, NetworkId};
 use weft_ipam::{Block, BlockWant, Purpose, Request, ReturnReason, Space, Want};
 use weft_node::endpoints::{AllocatedBy, Reply};
-use weft_node::{Expired, Node, ReservationRequest};
+use weft_node::{Expired, Node, ReservationRequest, address_reuse};
 
 use crate::control::Answer;
 use crate::core::CoreHandle;
@@ -41,6 +41,8 @@ pub(crate) struct RequestedAddress {
     pub(crate) within: Option<IpNetwork>,
     /// The interface's MAC.
     pub(crate) mac: Option<Mac>,
+    /// The container's name, which engines send from version 29 on.
+    pub(crate) name: Option<String>,
     /// The allocator of the address.
     pub(crate) by: AllocatedBy,
 }
@@ -61,12 +63,12 @@ impl Addresses {
     /// Reserves an address for a future endpoint. A repeated request, recognised by its MAC
     /// address, gets the same address until the endpoint is created.
     pub(crate) async fn reserve(&self, wanted: RequestedAddress) -> Answer<IpNetwork> {
-        let RequestedAddress { network, pool, address, within, mac, by } = wanted;
+        let RequestedAddress { network, pool, address, within, mac, name, by } = wanted;
         let (endpoint, now_s) = (random_endpoint_id()?, now_s());
         let request =
             ReservationRequest { network, pool, address, within, mac, by, endpoint, now_s };
         let reply = requests::submit(&self.core, move |node, call, now| {
-            node.book_address(request, call, now)
+            address_reuse::reserve(node, request, name, call, now);
         })
         .await?;
         self.wake_gc();
@@ -98,6 +100,7 @@ impl Addresses {
         let (ages, now_s) = ((waiting_s_max, lingering_s_max), now_s());
         let expired = self.core.with_core(move |core, now| {
             let Some(node) = core.node_mut() else { return (Vec::new(), None) };
+            address_reuse::reconcile(node);
             let Expired { given_back, next_s } = node.expire_bookings(ages, now_s, now);
             let is_gone = |network| node.db().definition(network).is_none();
             (given_back.into_iter().map(|one| (is_gone(one.network), one)).collect(), next_s)

@@ -18,6 +18,7 @@ use super::{Firewall, NetlinkError, set};
 use crate::kernel::address;
 use crate::kernel::connection::Connection;
 use crate::kernel::error::Tolerate;
+use crate::kernel::namespace::Namespace;
 
 /// `CTA_TUPLE_ORIG`: a conntrack entry's addresses and ports in the original direction.
 const ORIGINAL: u16 = 1;
@@ -44,6 +45,19 @@ pub(super) struct Flow {
     pub(super) backend: SocketAddr,
     is_udp: bool,
     status: u32,
+}
+
+/// Deletes the host's NAT flows from and to these addresses, before a new container gets them.
+#[doc(hidden)]
+pub async fn forget_translated_flows(addresses: &[IpAddr]) {
+    let is_stale = |flow: &Flow| {
+        flow.status & TRANSLATED != 0
+            && (addresses.contains(&flow.from.ip()) || addresses.contains(&flow.backend.ip()))
+    };
+    let deleted = async {
+        Firewall::open(&Namespace::current()?).await?.delete_flows(Family::Any, is_stale).await
+    };
+    report(deleted.await);
 }
 
 impl Firewall {

@@ -6,14 +6,16 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use weft_api::Mac;
+use weft_collections::SortedMap;
 use weft_planner::Planner;
 
 use super::{Firewall, NetlinkError};
 
 /// The existing containers that forwarded connections may lead to, including draining backends.
-/// `None` until the conntrack table has been read.
+/// `None` until the conntrack table has been read. The map has their MAC addresses.
 #[derive(Debug, Default)]
-pub(crate) struct ForwardedBackends(Option<BTreeSet<IpAddr>>);
+pub(crate) struct ForwardedBackends(Option<BTreeSet<IpAddr>>, SortedMap<IpAddr, Mac>);
 
 impl ForwardedBackends {
     /// Reads the conntrack table only at first, and when a backend has ceased to exist.
@@ -24,10 +26,20 @@ impl ForwardedBackends {
     ) -> Result<(), NetlinkError> {
         let networks: Vec<_> =
             planner.accessed_networks().filter(|(_, access)| access.forwards()).collect();
+        let mut current = BTreeSet::new();
+        for (_, access) in &networks {
+            let published = access.published.values().flat_map(|service| service.backends.keys());
+            current.extend(published.chain(access.virtual_ips.values().flatten()).copied());
+        }
+        let mac_of = |ip| networks.iter().find_map(|(network, _)| network.next_hop(ip, ip));
+        let macs = std::mem::take(&mut self.1);
         // `None` for the address of something other than a Weft container.
         let is_gone = |ip| {
             let (network, _) = networks.iter().find(|(network, _)| network.contains(ip))?;
-            Some(planner.presence(network, ip).is_gone())
+            // A successor that is a backend has connections of its own, and resets the old ones.
+            let is_replaced = !current.contains(&ip)
+                && macs.get(&ip).zip(mac_of(ip)).is_some_and(|(then, now)| *then != now);
+            Some(is_replaced || planner.presence(network, ip).is_gone())
         };
         if self.0.as_ref().is_none_or(|known| known.iter().any(|ip| is_gone(*ip) == Some(true))) {
             let mut in_use = BTreeSet::new();
@@ -46,13 +58,9 @@ impl ForwardedBackends {
             self.0 = Some(in_use);
             deleted?;
         }
-        for (_, access) in &networks {
-            let published = access.published.values().flat_map(|service| service.backends.keys());
-            let current = published.chain(access.virtual_ips.values().flatten());
-            self.0
-                .get_or_insert_default()
-                .extend(current.filter(|ip| is_gone(**ip) == Some(false)));
-        }
+        let known = self.0.get_or_insert_default();
+        known.extend(current.iter().filter(|ip| is_gone(**ip) == Some(false)));
+        self.1 = known.iter().filter_map(|ip| Some((*ip, mac_of(*ip)?))).collect();
         Ok(())
     }
 }

@@ -129,7 +129,10 @@ impl Cluster {
                 unknown.remove(&other_name(&service.alias));
             }
         }
-        names.extend(unknown.into_iter().map(|name| (name, Answer::Containers, Vec::new())));
+        names.extend(unknown.into_iter().map(|name| {
+            let answer = if name.contains("-alias") { Answer::Containers } else { Answer::Either };
+            (name, answer, Vec::new())
+        }));
         if model.mode == Mode::Compose && model.powered_off.is_some() {
             // A failed host may only have lost its agent, so Weft returns its containers for names
             // that no other container has.
@@ -210,7 +213,10 @@ fn check_name(
     let found = resolve(&from.namespace, name)?;
     let containers: BTreeSet<IpAddr> = to.iter().map(|one| one.address).collect();
     let Some(service) = to.first().map(|one| one.service) else {
-        return ensure(found.is_empty(), || format!("resolves to {found:?}, but must not"));
+        // With Compose, a service's virtual IP outlives its containers.
+        let may_be_vip = model.mode == Mode::Compose && !matches!(answer, Answer::Containers);
+        let is_right = found.len() <= usize::from(may_be_vip);
+        return ensure(is_right, || format!("resolves to {found:?}, but must not"));
     };
     let is_vip = found.len() == 1 && found.is_disjoint(&containers);
     let is_right = match answer {

@@ -46,11 +46,15 @@ fn address_after_restart(one: &Mismatch<'_>) -> bool {
     let Some(Step { container, action: Action::Restart | Action::Replace }) = one.step else {
         return false;
     };
-    let Check::Reuse(Flow { target: Target::Endpoint(to, _), protocol: "udp", .. }) = *one.check
+    let Check::Reuse(Flow { target: Target::Endpoint(to, network), protocol: "udp", .. }) =
+        *one.check
     else {
         return false;
     };
-    to == container && one.weft == NO_REPLY
+    // The container moves to a vacated address, unless that address belongs to the other host.
+    to == container
+        && one.scenario.vacated.contains(&network)
+        && [one.bridge, one.weft].contains(&NO_REPLY)
 }
 
 fn host_to_container(one: &Mismatch<'_>) -> bool {

@@ -1,6 +1,6 @@
 //! Networks, containers and steps, generated from a seed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use rand::seq::IndexedRandom;
@@ -66,6 +66,8 @@ pub(super) struct Scenario {
     pub(super) seed: u64,
     pub(super) networks: Vec<NetworkKind>,
     pub(super) containers: Vec<Container>,
+    /// The networks in which a container has given up its address.
+    pub(super) vacated: BTreeSet<usize>,
 }
 
 impl Scenario {
@@ -83,7 +85,8 @@ impl Scenario {
         if rng.random_ratio(1, 4) {
             networks.push(Internal);
         }
-        let mut scenario = Self { seed, networks, containers: Vec::new() };
+        let mut scenario =
+            Self { seed, networks, containers: Vec::new(), vacated: BTreeSet::new() };
         for index in 0..CONTAINERS {
             scenario.containers.push(scenario.random_container(index, rng));
         }
@@ -146,7 +149,10 @@ impl Scenario {
             Action::Restart | Action::Replace => {}
             Action::Pause | Action::Unpause => container.is_paused = step.action == Action::Pause,
             Action::Connect(network, alias) => _ = container.networks.insert(network, alias),
-            Action::Disconnect(network) => _ = container.networks.remove(&network),
+            Action::Disconnect(network) => {
+                container.networks.remove(&network);
+                self.vacated.insert(network);
+            }
         }
     }
 

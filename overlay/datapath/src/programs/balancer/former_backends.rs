@@ -17,6 +17,8 @@ pub(super) struct FormerBackends {
 
 #[derive(Debug, Default)]
 struct Former {
+    /// The next hop while it was a backend. `None` if it left before this agent started.
+    next_hop: Option<MacAddress>,
     written: Option<MacAddress>,
     /// The last sweep found no connection to the backend.
     is_unused: bool,
@@ -27,8 +29,8 @@ impl FormerBackends {
         Ok(Self { map: maps.take("former_backends")?, all: SortedMap::new() })
     }
 
-    pub(super) fn add(&mut self, target: Target) {
-        self.all.entry(target).or_default();
+    pub(super) fn add(&mut self, target: Target, next_hop: Option<MacAddress>) {
+        self.all.entry(target).or_insert(Former { next_hop, ..Former::default() });
     }
 
     /// Forgets a backend that has returned to its service.
@@ -45,7 +47,7 @@ impl FormerBackends {
         expired.try_for_each(|(target, _)| self.map.remove(&target.into()).map(drop))
     }
 
-    /// Writes each backend's next hop, or zero if the backend is gone.
+    /// Writes each backend's next hop, or zero if it is gone or another container has its address.
     pub(super) fn update<'a>(
         &mut self,
         planner: &Planner,
@@ -56,7 +58,9 @@ impl FormerBackends {
                 if planner.presence(network, target.backend).is_gone() {
                     return Some(MacAddress::default());
                 }
-                network.next_hop(target.service, target.backend).map(MacAddress::from)
+                let now = MacAddress::from(network.next_hop(target.service, target.backend)?);
+                let is_replaced = former.next_hop.is_some_and(|then| then != now);
+                Some(if is_replaced { MacAddress::default() } else { now })
             });
             if wanted != former.written {
                 self.map.set(&target.into(), wanted)?;

@@ -135,7 +135,8 @@ impl ServiceMaps {
         address: IpAddr,
     ) -> Result<(), NetlinkError> {
         let target = target(service, address);
-        self.former_backends.add(target);
+        let next_hop = self.backends.get(&target.into()).map(|backend| backend.next_hop);
+        self.former_backends.add(target, next_hop);
         self.backends.remove(&target.into()).map(drop)
     }
 
@@ -144,7 +145,7 @@ impl ServiceMaps {
     pub(super) fn set_in_use(&mut self, in_use: &SortedSet<Target>) -> Result<(), NetlinkError> {
         for &target in in_use {
             if target.service != target.backend && self.backends.get(&target.into()).is_none() {
-                self.former_backends.add(target);
+                self.former_backends.add(target, None);
             }
         }
         self.former_backends.expire(in_use)

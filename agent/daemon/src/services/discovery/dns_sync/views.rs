@@ -46,6 +46,7 @@ impl Joined {
         let netns = Path::new(&sandbox.key).strip_prefix(NAMED_NAMESPACES).ok();
         let netns = netns.filter(|_| endpoint.container.is_none()).and_then(Path::to_str);
         let mut network = ViewNetwork::weft(endpoint.network, endpoint.network_name.clone());
+        network.endpoint = Some(endpoint.id);
         let definition = node.db().definition(endpoint.network);
         if let Some(definition) = definition {
             if behind == Upstream::Host && !has_resolver(definition) {
