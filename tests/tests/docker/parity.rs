@@ -4,6 +4,7 @@
 //!
 //! `WEFT_SEEDS=A..B` selects the scenarios.
 
+mod applications;
 mod check;
 mod comparison;
 mod deployment;
