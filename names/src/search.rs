@@ -102,13 +102,8 @@ impl Search<'_> {
     fn select(&self, network: NetworkId, name: &str) -> Option<Selection> {
         let mut selected = self.zone.select(network, name)?;
         let mut own = self.view.networks.iter().filter_map(|one| one.endpoint);
-        let is_backend = |id: &EndpointId| {
-            self.zone.get(network, *id).is_some_and(|record| {
-                record.serves.iter().any(|address| selected.addresses.contains(address))
-            })
-        };
         if let Some(addresses) = self.zone.virtual_ips(network, name)
-            && !selected.endpoints.iter().any(is_backend)
+            && addresses.is_disjoint(&selected.addresses)
             && !own.any(|id| selected.endpoints.contains(&id))
         {
             selected.addresses = addresses;

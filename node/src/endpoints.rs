@@ -38,7 +38,7 @@ pub use record::{Endpoint, PlacedBy, Sandbox};
 pub(crate) use lifecycle::{JoinTarget, Lifecycle, Step, Transition, Wait};
 pub(crate) use network::{DriverState, Usage, User};
 
-use crate::address_reuse::{self, UsedAddress};
+use crate::address_reuse::{self, UsedAddresses};
 use crate::definitions::BlockRequest;
 use crate::reservations::Pending;
 use crate::restart::Resuming;
@@ -85,7 +85,7 @@ pub struct Endpoints {
     /// The cluster networks that local container engines use, keyed by the engine's own network id.
     holds: SortedMap<String, Hold>,
     bookings: SortedMap<(NetworkId, IpAddr), Reservation>,
-    pub(crate) used_addresses: SortedMap<(NetworkId, IpAddr), UsedAddress>,
+    pub(crate) used_addresses: SortedMap<NetworkId, UsedAddresses>,
     pub(crate) usages: SortedMap<NetworkId, Usage>,
     /// The networks that this host forwards traffic into. The set is derived from the replicated
     /// records of exposed networks and published services.
@@ -129,8 +129,8 @@ impl Endpoints {
             } else if Reservation::is_key(key) {
                 endpoints.put_reservation(serde_json::from_slice(value)?);
             } else if key.starts_with(address_reuse::KEY_PREFIX) {
-                let used: UsedAddress = serde_json::from_slice(value)?;
-                endpoints.used_addresses.insert((used.network, used.address), used);
+                let (network, used) = serde_json::from_slice(value)?;
+                endpoints.used_addresses.insert(network, used);
             }
         }
         endpoints.is_from_before = !endpoints.by_id.is_empty() || !endpoints.holds.is_empty();

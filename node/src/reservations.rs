@@ -45,14 +45,8 @@ pub struct ReservationRequest {
 #[derive(Debug)]
 pub(crate) struct Pending {
     params: ReservationRequest,
-    reuse: Option<Reuse>,
+    pub(crate) reuse: Option<Reuse>,
     call: Call,
-}
-
-impl Pending {
-    pub(crate) fn reused_address(&self) -> Option<IpAddr> {
-        self.reuse.as_ref()?.address
-    }
 }
 
 /// The result of expiring unused reservations.
@@ -107,11 +101,8 @@ impl Node {
             (AllocatedBy::SwarmLeader, Some(address)) => self.borrow(&params, address, call),
             (AllocatedBy::SwarmLeader, None) | (AllocatedBy::ThisNode, _) => {
                 params.within = params.within.or(subnet.range);
-                if let Some(Reuse { name, address }) = reuse.as_mut()
-                    && params.address.is_none()
-                {
-                    let range = params.within.unwrap_or(params.pool);
-                    *address = address_reuse::select(self, params.network, range, name.as_deref());
+                if let Some(reuse) = reuse.as_mut().filter(|_| params.address.is_none()) {
+                    reuse.address = address_reuse::select(self, &params, reuse.name.as_deref());
                 }
                 self.allocate_reserved(Pending { params, reuse, call }, now);
             }
@@ -119,10 +110,10 @@ impl Node {
     }
 
     fn allocate_reserved(&mut self, pending: Pending, now: Instant) {
-        let params = &pending.params;
+        let (params, reused) = (&pending.params, pending.reuse.as_ref().and_then(|it| it.address));
         let request = Request {
             space: Space::Subnet { network: params.network, pool: params.pool },
-            want: params.address.or(pending.reused_address()).map_or(Want::First, Want::Exact),
+            want: params.address.or(reused).map_or(Want::First, Want::Exact),
             within: params.within,
             purpose: Purpose::Endpoint(params.endpoint),
         };

@@ -19,11 +19,8 @@ pub fn new_services(
     now: Instant,
 ) -> Vec<(Definition, Declaration)> {
     let mut missing = Vec::new();
-    for (container, networks) in containers.running() {
-        if container.labels.is_empty() || container.is_one_off || container.swarm_service.is_some()
-        {
-            continue;
-        }
+    let labelled = containers.running().filter(|(it, _)| !it.labels.is_empty() && !it.is_one_off);
+    for (container, networks) in labelled.filter(|(it, _)| it.swarm_service.is_none()) {
         let (mut named, mut is_new) = (Vec::new(), false);
         for network in networks {
             let Some(endpoint) = node.endpoints().of_engine(&network.endpoint) else { continue };
