@@ -18,6 +18,7 @@ use super::steps::{PROGRAMS, Program, Start, Step};
 
 const EXECUTABLES: [&str; 4] =
     ["/usr/sbin/nginx", "/usr/sbin/haproxy", "/usr/sbin/mariadbd", "/usr/bin/redis-server"];
+const REDIS_CLI: [&str; 2] = ["redis-cli", "-s"];
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// The lines of each log that a failed test shows.
 const LOG_LINES: usize = 8;
@@ -128,7 +129,7 @@ impl<'d> Stack<'d> {
         let command = if start.is_new {
             format!(
                 "run -d --name {network}-{name} --network {network} --network-alias {name} \
-                 --label {label} --user 65534 --tmpfs /tmp:mode=1777 --dns-option timeout:1 \
+                 --label {label} --user 65534 --dns-option timeout:1 --dns-option attempts:1 \
                  -v {}:/stack {} {IMAGE} sh /stack/start.sh {name}",
                 self.directory.display(),
                 self.mounts
@@ -152,25 +153,27 @@ impl<'d> Stack<'d> {
     pub(super) fn send(&self, request: Request, token: &str, since: Instant) -> Result<(), String> {
         let (response, expected) = match request {
             Request::Http(proxy, server) => {
-                let request = format!("GET /{server}/ HTTP/1.0\r\n\r\n");
-                (self.exchange(proxy, &request), format!("\r\n\r\n{server}\n"))
+                (self.get(proxy, server), format!("\r\n\r\n{server}\n"))
             }
-            Request::Sql => (self.query(&format!("select '{token}' as ok")), "ok\n".to_owned()),
+            Request::Sql => {
+                let client = ["mariadb", "--no-defaults", "--execute=select 1 as ok", "--socket"];
+                (self.call(&client, "haproxy-db", &[]), "ok\n1\n".to_owned())
+            }
             Request::Replication => {
-                let written = self.exchange("redis", &format!("SET key {token}\r\nQUIT\r\n"));
-                let read = written.and_then(|_| self.exchange("replica", "GET key\r\nQUIT\r\n"));
-                (read, format!("\n{token}\r"))
+                let written = self.call(&REDIS_CLI, "redis", &["set", "key", token]);
+                let read = written.and_then(|_| self.call(&REDIS_CLI, "replica", &["get", "key"]));
+                (read, format!("{token}\n"))
             }
             Request::Sentinel => {
                 let elapsed = since.elapsed().as_millis();
                 let age = |status: String| {
                     let mut lines = status.lines().skip_while(|line| *line != "last-ok-ping-reply");
-                    match lines.nth(2).and_then(|age| age.parse::<u128>().ok()) {
+                    match lines.nth(1).and_then(|age| age.parse::<u128>().ok()) {
                         Some(age) if age < elapsed => "Redis responds".to_owned(),
                         age => format!("the last response is {age:?} ms old"),
                     }
                 };
-                let status = self.exchange("sentinel", "SENTINEL master main\r\nQUIT\r\n");
+                let status = self.call(&REDIS_CLI, "sentinel", &["sentinel", "master", "main"]);
                 (status.map(age), "Redis responds".to_owned())
             }
         };
@@ -182,19 +185,22 @@ impl<'d> Stack<'d> {
         }
     }
 
-    fn exchange(&self, name: &str, request: &str) -> io::Result<String> {
-        let mut stream = UnixStream::connect(self.file(name, "sock"))?;
+    fn get(&self, proxy: &str, server: &str) -> io::Result<String> {
+        let mut stream = UnixStream::connect(self.file(proxy, "sock"))?;
         stream.set_read_timeout(Some(TIMEOUT))?;
-        stream.write_all(request.as_bytes())?;
+        stream.write_all(format!("GET /{server}/ HTTP/1.0\r\n\r\n").as_bytes())?;
         let mut response = String::new();
         stream.read_to_string(&mut response)?;
         Ok(response)
     }
 
-    fn query(&self, text: &str) -> io::Result<String> {
-        let output = Command::new("mariadb")
-            .args(["--no-defaults", "--connect-timeout=3", "--execute", text, "--socket"])
-            .arg(self.file("haproxy-db", "sock"))
+    /// Runs a client, whose last option takes the socket's path.
+    fn call(&self, client: &[&str], socket: &str, arguments: &[&str]) -> io::Result<String> {
+        let output = Command::new("timeout")
+            .arg(TIMEOUT.as_secs().to_string())
+            .args(client)
+            .arg(self.file(socket, "sock"))
+            .args(arguments)
             .output()?;
         Ok(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
     }

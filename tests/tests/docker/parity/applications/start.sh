@@ -71,7 +71,7 @@ END
       # A single Sentinel cannot reach this quorum. The time of a failover would be arbitrary.
       printf 'sentinel %s\n' 'resolve-hostnames yes' 'monitor main redis 6379 2' \
         'down-after-milliseconds main 3000' >sentinel.conf
-      redis "$PWD/sentinel.conf" --sentinel --timeout 1
+      redis "$PWD/sentinel.conf" --sentinel
       ;;
   esac
 }
