@@ -26,7 +26,7 @@ const fn program(name: &'static str, host: usize, servers: &'static [&'static st
 pub(super) static PROGRAMS: [Program; 9] = [
     program("nginx", 0, &["app", "api", "web"]),
     program("app", 0, &[]),
-    program("db", 0, &[]),
+    Program { label: Some("weft.publish=3306:3306"), ..program("db", 0, &[]) },
     program("redis", 0, &[]),
     program("haproxy", 1, &["app", "api", "db"]),
     program("api", 1, &[]),
