@@ -19,7 +19,7 @@ pub use peers::{Peers, Target, Tunnel};
 /// The interval between the probes of a tunnel that [is used](Target::is_used).
 const INTERVAL: Duration = Duration::from_millis(250);
 /// With more such tunnels than this, the interval grows in proportion.
-const FAST_TUNNELS_MAX: usize = 12;
+const FAST_TUNNELS_MAX: usize = 10;
 /// The interval between probes after a miss.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The minimum interval between the probes that an agent answers.

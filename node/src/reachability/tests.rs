@@ -119,11 +119,11 @@ fn each_flap_doubles_the_time_until_the_host_is_used_again() {
 
 #[test]
 fn the_probe_rate_is_bounded_in_a_large_cluster() {
-    for count in [12, 24, 500] {
+    for count in [10, 30, 500] {
         let mut fixture = Fixture::new(count, true);
         fixture.sent = 0;
         fixture.run(SECOND * 21, |_| Some(Duration::ZERO));
-        assert!((900..=1050).contains(&fixture.sent), "{count}: {}", fixture.sent);
+        assert!((750..=1050).contains(&fixture.sent), "{count}: {}", fixture.sent);
         fixture.sent = 0;
         fixture.run(SECOND * 21, |_| None);
         assert!(fixture.sent <= 21 * 1000, "{count}: {}", fixture.sent);

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -155,7 +156,11 @@ async fn request(route: Route, to: SocketAddr) -> io::Result<String> {
         BufReader::new(TcpStream::connect(to).await?).read_line(&mut report).await?;
         return Ok(report);
     }
-    let socket = UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).await?;
+    // The kernel could select a recent port, and the request would continue that port's flow.
+    static REQUESTS: AtomicUsize = AtomicUsize::new(0);
+    let port = 10_000 + REQUESTS.fetch_add(1, Ordering::Relaxed) % 20_000;
+    let any = if to.is_ipv4() { "0.0.0.0" } else { "[::]" };
+    let socket = UdpSocket::bind(format!("{any}:{port}")).await?;
     socket.connect(to).await?;
     socket.send(b"?").await?;
     let mut reply = [0; 100];
