@@ -41,39 +41,56 @@ pub fn learn(
     Policy { isolate, allow: ports.into_iter().map(rule).collect(), ..Policy::default() }
 }
 
-/// Copies the allow rules with `same` or a name prefix from the policy that a learned one replaces,
-/// and removes the learned rules that they cover. The deny rules are copied too, because they may
-/// narrow those allow rules. Returns whether there was such a rule.
+/// Copies the allow rules with `same` or a name prefix from the policy that a learned one replaces.
+/// The deny rules are copied too, because they may narrow those allow rules. Returns whether there
+/// was such a rule.
 #[doc(hidden)]
-pub fn keep_general_rules(old: &Policy, learned: &mut Policy, topology: &Topology) -> bool {
+pub fn keep_general_rules(old: &Policy, learned: &mut Policy) -> bool {
     let kept = Vec::from_iter(old.allow.iter().filter(|rule| rule.is_general()).cloned());
     if kept.is_empty() {
         return false;
     }
-    let running = Vec::from_iter(topology.members.iter().map(Member::party));
-    let parties = |selectors: &[Selector]| {
-        let matching = running.iter().filter(|party| party.matches_any(selectors) == Match::Yes);
-        let mut all = Vec::from_iter(matching.cloned());
-        if all.is_empty() {
-            all.extend(selectors.iter().flat_map(|it| topology.other_parties(it)).map(|it| it.1));
-        }
-        all
-    };
-    learned.allow.retain_mut(|rule| {
-        let (clients, servers) = (parties(&rule.from), parties(&rule.to));
-        let pairs = || clients.iter().flat_map(|from| servers.iter().map(move |to| (from, to)));
-        // Flows name Compose services without their projects. One pair suffices for `same`, because
-        // a rule from `service:web` to `service:db` would connect all projects.
-        let covers = |general: &Rule, port| {
-            let passes = |ends| matches(general, ends, port) == Match::Yes;
-            pairs().any(passes) && (general.same().is_some() || pairs().all(passes))
-        };
-        rule.ports.retain(|&Ports { protocol, first: number, .. }| {
-            !kept.iter().any(|general| covers(general, Port { protocol, number }))
-        });
-        !rule.ports.is_empty()
-    });
     learned.allow.splice(..0, kept);
     learned.deny.clone_from(&old.deny);
     true
+}
+
+/// Removes the learned rules for flows within a project that `same` or a name prefix defines. Flows
+/// name Compose services without their projects, so such a rule would connect all projects.
+///
+/// Returns the rules that were removed because the project of a stopped service is unknown.
+#[doc(hidden)]
+pub fn omit_project_flows(all: &[&Policy], learned: &mut Policy, topology: &Topology) -> Vec<Rule> {
+    let general = all.iter().flat_map(|policy| &policy.allow).filter(|rule| rule.is_general());
+    let (general, mut unknown) = (Vec::from_iter(general), Vec::new());
+    if general.is_empty() {
+        return unknown;
+    }
+    let running = Vec::from_iter(topology.members.iter().map(Member::party));
+    learned.allow.retain_mut(|rule| {
+        let mut is_unknown = false;
+        let [clients, servers] = [&rule.from, &rule.to].map(|selectors| {
+            let matching = running.iter().filter(|it| it.matches_any(selectors) == Match::Yes);
+            let mut all = Vec::from_iter(matching.cloned());
+            if all.is_empty() {
+                let is_shared =
+                    |it: &_| matches!(it, Selector::Service(_) | Selector::Label { .. });
+                is_unknown |= selectors.iter().any(is_shared);
+                let others = selectors.iter().flat_map(|it| topology.other_parties(it));
+                all.extend(others.map(|it| it.1));
+            }
+            all
+        });
+        if is_unknown {
+            unknown.push(rule.clone());
+            return false;
+        }
+        let pairs = || clients.iter().flat_map(|from| servers.iter().map(move |to| (from, to)));
+        rule.ports.retain(|&Ports { protocol, first: number, .. }| {
+            let passes = |rule: &Rule, ends| matches(rule, ends, Port { protocol, number });
+            !general.iter().any(|rule| pairs().any(|ends| passes(rule, ends) == Match::Yes))
+        });
+        !rule.ports.is_empty()
+    });
+    unknown
 }

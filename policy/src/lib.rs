@@ -45,7 +45,7 @@ pub use topology::{Identity, Member, Party, Topology, Zone};
 pub use {
     compile::{MESH_CLASS, MESH_MAC},
     gaps::Gaps,
-    learn::keep_general_rules,
+    learn::{keep_general_rules, omit_project_flows},
     overlap::adds_to,
     perimeter::{Binding, Perimeter, PublishedPort, Publisher},
     predict::{Prediction, Predictor},

@@ -26,7 +26,7 @@ use weft_node::policies::{self, Version};
 use weft_node::release::older_members;
 use weft_policy::{
     Interfaces, Isolation, Mode, Perimeter, Policy, PolicySet, Port, Prediction, Predictor,
-    ScopedPolicy, Selector, Site, TooLarge, Verdict, keep_general_rules,
+    ScopedPolicy, Selector, Site, TooLarge, Verdict, keep_general_rules, omit_project_flows,
 };
 
 use crate::control::{Answer, NetworkRef};
@@ -36,7 +36,9 @@ use crate::networks::check_network_name;
 use crate::runtime::settings::Settings;
 use editing::{check_name, ends_of, open_under, review_beside};
 use enforcer::{Enforced, Enforcer, backends_at, compiling};
-use learning::{LEARNED, describe_exited, describe_kept, describe_loss, replaced_by_learning};
+use learning::{
+    LEARNED, describe_exited, describe_kept, describe_loss, describe_omitted, replaced_by_learning,
+};
 
 pub(crate) use surveys::Surveys;
 
@@ -265,8 +267,11 @@ impl Policies {
             }
             let mut learned = weft_policy::learn(isolate, &site.topology, flows);
             let replaced = replaced_by_learning(enforced.scoped().collect());
-            let kept = replaced.filter(|old| keep_general_rules(old, &mut learned, &site.topology));
+            let all = Vec::from_iter(enforced.scoped().map(|scoped| &scoped.policy));
+            let omitted = omit_project_flows(&all, &mut learned, &site.topology);
+            let kept = replaced.filter(|old| keep_general_rules(old, &mut learned));
             let mut notes = describe_exited(&learned, &site.topology);
+            notes.extend(omitted.iter().map(describe_omitted));
             notes.extend(kept.map(|old| describe_kept(&old.policy)));
             Ok((learned, notes))
         });

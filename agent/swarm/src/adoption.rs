@@ -57,7 +57,10 @@ impl Adoption {
         let fresh = || network::overlay_of(name, &current).map(wrap);
         let mut record = saved(&config["Spec"], LABEL).map_or_else(fresh, Ok)?;
         checks::resumption(node, name, &record).await?;
-        let old = if Driver::of(&current) == target { Value::Null } else { current };
+        // A platform can create its own overlay while the network is missing.
+        let is_foreign =
+            target == Driver::Overlay && !network::is_same(&current, &record["Overlay"]);
+        let old = if Driver::of(&current) == target && !is_foreign { Value::Null } else { current };
         let version = config["Version"]["Index"].as_u64();
         if old.is_null() && version.is_none() {
             return Ok(None);
@@ -69,7 +72,12 @@ impl Adoption {
             *count = count.as_u64().unwrap_or(services::running(service, &tasks)).into();
         }
         let attached = containers::attached(node, &old).await?;
-        attached.iter().for_each(|(id, container)| record["Containers"][id] = container.clone());
+        for (id, container) in &attached {
+            // An earlier run may have stopped the container.
+            let runs = record["Containers"][id]["Runs"] == true || container["Runs"] == true;
+            record["Containers"][id] = container.clone();
+            record["Containers"][id]["Runs"] = runs.into();
+        }
         let new = network::request(node, &record["Overlay"], target).await?;
         let adoption = Self { record, version, old, new, services, attached };
         checks::users(node, &adoption, &tasks).await?;
@@ -108,7 +116,15 @@ impl Adoption {
         self.replace(node).await.map_err(|failure| failure.with_hint(hint))?;
         let started = services::await_started(node, &self.record["Tasks"]).await;
         // A container may exit until the services run, and the engine can fail to restart it.
-        let started = started.and(containers::connect(node, &self.record, |_| true).await);
+        let connected = containers::connect(node, &self.record, |_| true).await;
+        connected.map_err(|failure| failure.with_hint(hint))?;
+        let host = text(&self.record["Host"]);
+        if host != node.host.name && fields(&self.record["Containers"]).next().is_some() {
+            let hint =
+                format!("repeat this command there; if it is gone, run `docker config rm {NAME}`");
+            let error = format!("the services have moved, but not the containers on `{host}`");
+            return Err(Failure::failed(error).with_hint(hint));
+        }
         node.step(format!("removing the config `{NAME}`"));
         node.engine.delete(&format!("/configs/{NAME}")).await?;
         let hint = "the network has moved; see `docker service ps --no-trunc SERVICE`";

@@ -90,10 +90,15 @@ fn learning_does_not_connect_equal_services_of_different_projects() {
     let services = [("web", "a"), ("db", "a"), ("web", "b"), ("db", "b"), ("backup", "c")];
     let members = (2..).zip(services).map(|(at, (it, env))| member(at, &[it], &[("env", env)]));
     let topology = Topology { members: members.collect(), ..topology() };
-    let flows = ["service:web", "service:backup"]
+    let flows = ["service:web", "service:backup", "service:migrate"]
         .map(|from| (from.parse().unwrap(), "service:db".parse().unwrap(), tcp(5432)));
     let mut learned = learn(same_env().isolate, &topology, flows);
-    assert!(keep_general_rules(&same_env(), &mut learned, &topology));
+    let stopped = omit_project_flows(&[&same_env()], &mut learned, &topology);
+    assert_eq!(
+        Vec::from_iter(stopped.iter().map(|it| it.from[0].to_string())),
+        ["service:migrate"]
+    );
+    assert!(keep_general_rules(&same_env(), &mut learned));
     let expected = [
         "{from: all, to: all, same: label:env}",
         "{from: service:backup, to: service:db, ports: 5432/tcp}",

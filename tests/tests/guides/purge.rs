@@ -19,6 +19,7 @@ async fn a_purge_removes_unused_docker_networks_and_names_the_others() {
                  for name in shop blog busy; do weft network create $name --docker; done\n\
                  docker network create other\n\
                  docker run -d --name db --network busy busybox sleep 600\n\
+                 docker stop -t 0 db\n\
                  systemctl stop weft";
     paste(&machines, 0, setup);
     let printed = paste(&machines, 0, "sh postrm purge 2>&1");

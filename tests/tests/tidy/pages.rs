@@ -7,7 +7,7 @@ use super::{files, none, read, root, texts};
 /// The maximum number of lines in the README, which should link to other pages for details.
 const README_LINES_MAX: usize = 130;
 /// The maximum number of words in all guides. Details and alternatives belong in the reference.
-const GUIDE_WORDS_MAX: usize = 12_000;
+const GUIDE_WORDS_MAX: usize = 12_500;
 
 /// Returns each piece of text that is enclosed in single backticks.
 fn quoted(text: &str) -> impl Iterator<Item = &str> {

@@ -45,6 +45,15 @@ pub(super) fn describe_kept(Policy { name, .. }: &Policy) -> String {
     )
 }
 
+/// Warns of a flow that gets no rule, because the rule could connect different projects.
+pub(super) fn describe_omitted(rule: &weft_policy::Rule) -> String {
+    let [from, to] =
+        [&rule.from, &rule.to].map(|all| String::from_iter(all.iter().map(Selector::to_string)));
+    format!(
+        "no rule was written from `{from}` to `{to}`: one has stopped, so its project is unknown"
+    )
+}
+
 /// Warns of the rules that name an exited container, whose next run may have another name.
 pub(super) fn describe_exited(learned: &Policy, topology: &Topology) -> Vec<String> {
     let names = learned

@@ -58,26 +58,33 @@ pub(super) async fn disconnect(node: &mut LocalNode, attached: &Map<String, Valu
     Ok(())
 }
 
-/// Connects the saved containers whose `IPAMConfig` matches `selects`, unless they are gone.
+/// Connects the saved containers whose `IPAMConfig` matches `selects`, unless they are gone. One
+/// container's failure does not keep the others disconnected.
 pub(super) async fn connect(node: &mut LocalNode, record: &Value, selects: Filter) -> Outcome {
     let (network, all) = (&text(&record["Overlay"]["Name"]), fields(&record["Containers"]));
+    let mut outcome = Ok(());
     for (id, saved) in all.filter(|(_, saved)| selects(&saved["Endpoint"]["IPAMConfig"])) {
-        let Some(container) = settled(node, id).await? else { continue };
-        let (name, state) = (text(&saved["Name"]), &container["State"]);
-        if container["NetworkSettings"]["Networks"][network].is_null() {
-            node.step(format!("connecting the container `{name}`"));
-            let request = json!({"Container": id, "EndpointConfig": saved["Endpoint"]});
-            node.engine.send(&format!("/networks/{}/connect", segment(network)), &request).await?;
-        }
-        // Start what the engine would have restarted, but no job that has ended by itself.
-        let policy = text(&container["HostConfig"]["RestartPolicy"]["Name"]);
-        let restarts = matches!(policy.as_str(), "always" | "unless-stopped")
-            || (policy == "on-failure" && state["ExitCode"] != 0);
-        let is_down = state["Running"] != true || state["Restarting"] == true;
-        if restarts && is_down && saved["Runs"] == true {
-            node.step(format!("starting the container `{name}`"));
-            node.engine.post(&format!("/containers/{id}/start")).await?;
-        }
+        outcome = outcome.and(connect_one(node, network, id, saved).await);
+    }
+    outcome
+}
+
+async fn connect_one(node: &mut LocalNode, network: &str, id: &str, saved: &Value) -> Outcome {
+    let Some(container) = settled(node, id).await? else { return Ok(()) };
+    let (name, state) = (text(&saved["Name"]), &container["State"]);
+    if container["NetworkSettings"]["Networks"][network].is_null() {
+        node.step(format!("connecting the container `{name}`"));
+        let request = json!({"Container": id, "EndpointConfig": saved["Endpoint"]});
+        node.engine.send(&format!("/networks/{}/connect", segment(network)), &request).await?;
+    }
+    // Start what the engine would have restarted, but no job that has ended by itself.
+    let policy = text(&container["HostConfig"]["RestartPolicy"]["Name"]);
+    let restarts = matches!(policy.as_str(), "always" | "unless-stopped")
+        || (policy == "on-failure" && state["ExitCode"] != 0);
+    let is_down = state["Running"] != true || state["Restarting"] == true;
+    if restarts && is_down && saved["Runs"] == true {
+        node.step(format!("starting the container `{name}`"));
+        node.engine.post(&format!("/containers/{id}/start")).await?;
     }
     Ok(())
 }

@@ -3,11 +3,11 @@
 use serde_json::Value;
 use weft_agent_client::docker_names::SWARM_PLUGIN;
 use weft_agent_client::encryption::Encryption;
-use weft_agent_client::engine::{EngineError, swarm::text};
+use weft_agent_client::engine::{EngineError, swarm::items, swarm::text};
 use weft_agent_client::failure::Failure;
 use weft_agent_client::network_options::{INTERNAL, MTU, VXLAN_IDS};
 
-use super::{Outcome, saved, wait};
+use super::{Outcome, list, saved, wait};
 use crate::node::LocalNode;
 
 /// The label of an adopted network. It has the request that creates the original overlay.
@@ -54,6 +54,15 @@ pub(super) fn overlay_of(name: &str, network: &Value) -> Outcome<Value> {
 /// Docker's overlay encrypts whenever it has the option, even with the value `false`.
 pub(super) fn is_encrypted(request: &Value) -> bool {
     !request["Options"]["encrypted"].is_null()
+}
+
+/// Whether two overlays have the same subnets and protection.
+pub(super) fn is_same(one: &Value, other: &Value) -> bool {
+    let settings = |network: &Value| {
+        let subnets = list(items(&network["IPAM"]["Config"]).map(|config| &config["Subnet"]));
+        (is_encrypted(network), network["Internal"] == true, subnets)
+    };
+    settings(one) == settings(other)
 }
 
 /// Builds the request that creates the new network. The IPAM driver stays, because the Swarm would

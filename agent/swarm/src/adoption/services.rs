@@ -114,8 +114,9 @@ pub(super) async fn await_started(node: &LocalNode, counts: &Value) -> Outcome {
 /// Returns a service's new specification, or `None` to leave the service alone.
 type Change<'a> = &'a dyn Fn(&Value) -> Option<Value>;
 
+/// One service's rejected update does not keep the others from theirs.
 async fn update(node: &mut LocalNode, verb: &str, change: Change<'_>) -> Outcome {
-    let all: Vec<Value> = node.engine.read("/services").await?;
+    let (all, mut outcome): (Vec<Value>, Outcome) = (node.engine.read("/services").await?, Ok(()));
     for listed in all.iter().filter(|service| change(service).is_some()) {
         node.step(format!("{verb} the service `{}`", text(&listed["Spec"]["Name"])));
         let path = format!("/services/{}", text(&listed["ID"]));
@@ -124,13 +125,13 @@ async fn update(node: &mut LocalNode, verb: &str, change: Change<'_>) -> Outcome
             let Some(spec) = change(&service) else { break };
             let path = format!("{path}/update?version={}", service["Version"]["Index"]);
             match node.newest_api.send(&path, &spec).await {
-                Err(error) if attempt == ATTEMPTS => return Err(error.into()),
+                Err(error) if attempt == ATTEMPTS => outcome = outcome.and(Err(error.into())),
                 Err(_) => {}
                 Ok(_) => break,
             }
         }
     }
-    Ok(())
+    outcome
 }
 
 fn constrain(spec: &mut Value, added: Option<&str>) {

@@ -17,7 +17,7 @@ pub(super) struct FormerBackends {
 
 #[derive(Debug, Default)]
 struct Former {
-    /// The next hop while it was a backend. `None` if it left before this agent started.
+    /// The next hop while it was a backend, or when this agent first found it.
     next_hop: Option<MacAddress>,
     written: Option<MacAddress>,
     /// The last sweep found no connection to the backend.
@@ -59,7 +59,7 @@ impl FormerBackends {
                     return Some(MacAddress::default());
                 }
                 let now = MacAddress::from(network.next_hop(target.service, target.backend)?);
-                let is_replaced = former.next_hop.is_some_and(|then| then != now);
+                let is_replaced = *former.next_hop.get_or_insert(now) != now;
                 Some(if is_replaced { MacAddress::default() } else { now })
             });
             if wanted != former.written {
