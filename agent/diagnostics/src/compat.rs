@@ -137,6 +137,24 @@ pub fn report(from: TraceEnd, to: TraceEnd, near: Part, far: Part) -> TraceRepor
     report::report(from, to, near.into(), far.into())
 }
 
+impl crate::tunnels::Tunnels {
+    /// Answers probes from peers, and delivers replies to this node's own probes, until `stop`.
+    /// `members` returns the nodes that may send probes, with their addresses.
+    pub async fn run<F>(&self, members: impl Fn() -> F + Sync, stop: CancellationToken)
+    where
+        F: Future<Output = BTreeMap<NodeId, IpAddr>> + Send,
+    {
+        let follow_members = async {
+            loop {
+                let members = members().await.into_iter().map(|(id, ip)| (id, (ip, true)));
+                self.set_peers(Peers { members: members.collect(), ..Peers::default() });
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+        };
+        stop.run_until_cancelled(async { tokio::join!(follow_members, self.serve()) }).await;
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use weft_api::EndpointId;
@@ -173,23 +191,5 @@ mod tests {
             assert_eq!(serde_json::from_slice::<Word>(&word.encode()).unwrap(), word);
             assert_eq!(Word::decode(&released), Some(word));
         }
-    }
-}
-
-impl crate::tunnels::Tunnels {
-    /// Answers probes from peers, and delivers replies to this node's own probes, until `stop`.
-    /// `members` returns the nodes that may send probes, with their addresses.
-    pub async fn run<F>(&self, members: impl Fn() -> F + Sync, stop: CancellationToken)
-    where
-        F: Future<Output = BTreeMap<NodeId, IpAddr>> + Send,
-    {
-        let follow_members = async {
-            loop {
-                let members = members().await.into_iter().map(|(id, ip)| (id, (ip, true)));
-                self.set_peers(Peers { members: members.collect(), ..Peers::default() });
-                tokio::time::sleep(Duration::from_secs(1)).await;
-            }
-        };
-        stop.run_until_cancelled(async { tokio::join!(follow_members, self.serve()) }).await;
     }
 }
