@@ -122,8 +122,8 @@ fn the_probe_rate_is_bounded_in_a_large_cluster() {
     for count in [10, 30, 500] {
         let mut fixture = Fixture::new(count, true);
         fixture.sent = 0;
-        fixture.run(SECOND * 21, |_| Some(Duration::ZERO));
-        assert!((750..=1050).contains(&fixture.sent), "{count}: {}", fixture.sent);
+        fixture.run(SECOND * 25, |_| Some(Duration::ZERO));
+        assert!((950..=1050).contains(&fixture.sent), "{count}: {}", fixture.sent);
         fixture.sent = 0;
         fixture.run(SECOND * 21, |_| None);
         assert!(fixture.sent <= 21 * 1000, "{count}: {}", fixture.sent);
