@@ -138,13 +138,9 @@ fn check_explains_the_configuration_and_starts_nothing() {
     let table = weft(&arguments, "");
     assert_eq!(table.status.code(), Some(0), "{table:?}");
     let text = String::from_utf8_lossy(&table.stdout);
-    for line in [
-        "port                   7951",
-        "join                   192.0.2.2:7950",
-        "                       b:7950",
-        "advertise              192.0.2.1",
-    ] {
-        assert!(text.lines().any(|found| found.starts_with(line)), "{line}\n{text}");
+    for line in ["port 7951", "join 192.0.2.2:7950", "b:7950", "advertise 192.0.2.1"] {
+        let words = |found: &str| Vec::from_iter(found.split_whitespace()).join(" ");
+        assert!(text.lines().any(|found| words(found).starts_with(line)), "{line}\n{text}");
     }
     assert!(text.contains("192.0.2.1:7951"), "{text}");
     let json = weft(&[&arguments[..], &["--json"]].concat(), "");

@@ -142,8 +142,9 @@ async fn sample(route: Route, to: SocketAddr, mut deadline: Deadline) -> Sample 
         tokio::time::sleep_until(at.unwrap_or(start).into()).await;
     };
     let timeout = if route.is_tcp() { PATIENCE * 3 } else { UDP_TIMEOUT };
+    let response = tokio::time::timeout(timeout, request(route, to));
     let report = tokio::select! {
-        report = tokio::time::timeout(timeout, request(route, to)) => report.ok().and_then(Result::ok),
+        report = response => report.ok().and_then(Result::ok),
         () = cancelled => None,
     };
     let host = report.and_then(|report| report.split(' ').next()?.parse().ok());
