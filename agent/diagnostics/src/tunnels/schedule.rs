@@ -1,4 +1,4 @@
-//! Sends the regular probes that [`Reachability`] schedules, and publishes its verdicts.
+//! Sends the regular probes that `Reachability` schedules, and publishes its verdicts.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
