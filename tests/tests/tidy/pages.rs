@@ -359,6 +359,7 @@ fn the_readmes_figures_agree_with_the_performance_page() {
     let rows = [
         "Attach on host A, until the first ping",
         "One write, until it is visible",
+        "Power loss",
         "CPU time per UDP datagram",
         "CPU time per UDP datagram",
         "Throughput, four TCP streams",
