@@ -158,10 +158,11 @@ mod tier_long {
             || reporter::tcp(&from, to, PATIENCE).unwrap().server.parse::<usize>().unwrap();
         // Without the local backend, the client's backend is on a host that can fail.
         scenario.backends[0].server = None;
-        let local = format!("{} ", scenario.backends[0].addresses[0]);
         let has_left = async || {
             let rules = scenario.testbed.hosts[0].nft("list chain ip weft-access to-8080-tcp");
-            (!rules.stdout.replace(',', " ").contains(&local)).then_some(())
+            let rules = rules.stdout.replace(',', " ");
+            let has = |host: usize| format!("{} ", scenario.backends[host].addresses[0]);
+            (ALL.map(|host| rules.contains(&has(host))) == [false, true, true]).then_some(())
         };
         eventually("the local backend has left the port", has_left).await;
         let own = server();

@@ -29,7 +29,8 @@ use weft_api::control::{
 use weft_overlay::netlink::{Connection, Executor, Namespace, address, link, namespace};
 use weft_overlay::op::KernelOp;
 use weft_overlay::wireguard::{DEVICE, Encryption, NAMESPACE, Peer, PublicKey, Secret, Wireguard};
-use weft_tests::failover::Scenario;
+use weft_tests::failover::{OUTSIDE, PORT, PUBLISHED, Scenario};
+use weft_tests::testbed::reporter::{self, ATTEMPT};
 use weft_tests::testbed::{
     Cut, Host, Sandbox, Testbed, Underlay, addresses, eventually, with_subnets,
 };
@@ -85,6 +86,24 @@ fn encrypted(name: &str, subnets: &[&str]) -> NetworkCreate {
     NetworkCreate { driver, ..with_subnets(name, subnets) }
 }
 
+/// Waits until a virtual IP and the published port lead to exactly these backends. The requests are
+/// sequential, because an emulated host cannot sustain the scenario's load.
+async fn selects(scenario: &Scenario, servers: &[&str]) {
+    let hosts = &scenario.testbed.hosts;
+    for (from, to) in [
+        (scenario.client.namespace(), (scenario.virtual_ips[0], PORT).into()),
+        (&hosts[OUTSIDE].namespace, (hosts[0].address(), PUBLISHED).into()),
+    ] {
+        eventually(&format!("{to} leads to {servers:?}"), async || {
+            let ask = |_| Some(reporter::tcp(from, to, ATTEMPT).ok()?.server);
+            let reached: BTreeSet<_> = (0..25).map(ask).collect::<Option<_>>()?;
+            reached.iter().eq(servers).then_some(())
+        })
+        .await;
+    }
+    eprintln!("encryption: new connections reach the hosts {servers:?}");
+}
+
 /// Only the WireGuard port fails, and the VXLAN port is closed throughout.
 async fn new_connections_avoid_a_host_behind_a_dead_tunnel() {
     for underlay in [Underlay::V4, Underlay::V6] {
@@ -94,12 +113,12 @@ async fn new_connections_avoid_a_host_behind_a_dead_tunnel() {
         let rule = format!("udp dport {WIREGUARD_PORT} drop");
         let chain = format!("chain in {{ type filter hook input priority 0; {rule}; }}");
         scenario.testbed.hosts[2].run("nft", &[&format!("table inet wall {{ {chain}; }}")]);
-        scenario.reaches(&[0, 1]).await;
+        selects(&scenario, &["0", "1"]).await;
         scenario.testbed.hosts[0].finds("encrypted tunnel h3", "no reply").await;
         scenario.testbed.hosts[2].run("nft", &["delete table inet wall"]);
-        scenario.reaches(&[0, 1, 2]).await;
+        selects(&scenario, &["0", "1", "2"]).await;
         scenario.stop_agent_until_it_has_failed(2).await;
-        scenario.reaches(&[0, 1, 2]).await;
+        selects(&scenario, &["0", "1", "2"]).await;
     }
 }
 
