@@ -164,21 +164,21 @@ impl PeerDb {
     }
 
     /// Compares a VXLAN segment's neighbour entries from before an agent restart with the current
-    /// records, and announces changed MACs. An address without a record is remembered as released,
-    /// so that it is announced if it is later assigned with a new MAC.
+    /// records, and announces new and changed MACs. An address without a record is remembered as
+    /// released.
     pub(crate) fn restore_neighbours<'a>(
         &mut self,
         segment: SegmentIndex,
         before: impl Iterator<Item = &'a Neighbour>,
         mut emit: impl FnMut(Change),
     ) {
-        for Neighbour { ip, mac } in before {
-            match self.holder((segment, *ip)) {
-                Some(now) if now != *mac => {
-                    emit(Change::Announce(segment, Neighbour { ip: *ip, mac: now }));
-                }
-                Some(_) => {}
-                None => self.released.put((segment, *ip), *mac),
+        self.released.restore(before.map(|entry| ((segment, entry.ip), entry.mac)));
+        for (key, holders) in self.addresses.iter().filter(|(key, _)| key.0 == segment) {
+            let mac = holders.winner().target;
+            let was_listed = self.includes_local || holders.remote().is_some();
+            // A local endpoint without an entry had its address before the restart too.
+            if (was_listed || self.released.contains(*key)) && self.released.reuse(*key, mac) {
+                emit(Change::Announce(segment, Neighbour { ip: key.1, mac }));
             }
         }
     }
@@ -276,9 +276,8 @@ impl PeerDb {
                 None
             }
             (None, None) => None,
-            (before, Some(now)) => {
-                before.or_else(|| self.released.take(key)).filter(|old| *old != now).map(|_| now)
-            }
+            (None, Some(now)) => self.released.reuse(key, now).then_some(now),
+            (Some(before), Some(now)) => (before != now).then_some(now),
         }
     }
 

@@ -11,9 +11,7 @@ use weft_collections::SortedMap;
 
 use crate::peer_db::SegmentIndex;
 
-/// The maximum number of released addresses remembered per network. If an evicted address is
-/// reused, its new MAC is not announced, so endpoints reach it only after their neighbour cache
-/// entries expire.
+/// The number of released addresses per network at which the oldest is evicted.
 pub(crate) const RELEASED_MAX: usize = 1024;
 
 /// The MACs by address, and the addresses in order of release.
@@ -22,6 +20,9 @@ pub(crate) struct ReleasedAddresses {
     macs: SortedMap<(SegmentIndex, IpAddr), (u64, Mac)>,
     order: SortedMap<u64, (SegmentIndex, IpAddr)>,
     next: u64,
+    /// Whether an eviction or an agent restart lost entries. Endpoints may then have cached a MAC
+    /// for any address.
+    is_incomplete: bool,
 }
 
 impl ReleasedAddresses {
@@ -32,14 +33,37 @@ impl ReleasedAddresses {
             && let Some((_, first)) = self.order.pop_first()
         {
             self.macs.remove(&first);
+            self.is_incomplete = true;
         }
+        self.insert(key, mac);
+    }
+
+    /// Loads the MACs that the kernel had before an agent restart. The addresses that were released
+    /// earlier are unknown.
+    pub(crate) fn restore(&mut self, macs: impl Iterator<Item = ((SegmentIndex, IpAddr), Mac)>) {
+        self.is_incomplete = true;
+        for (key, mac) in macs {
+            self.take(key);
+            self.insert(key, mac);
+        }
+    }
+
+    /// Removes an address, and returns whether endpoints may have cached a MAC other than `mac`.
+    pub(crate) fn reuse(&mut self, key: (SegmentIndex, IpAddr), mac: Mac) -> bool {
+        self.take(key).map_or(self.is_incomplete, |last| last != mac)
+    }
+
+    pub(crate) fn contains(&self, key: (SegmentIndex, IpAddr)) -> bool {
+        self.macs.contains_key(&key)
+    }
+
+    fn insert(&mut self, key: (SegmentIndex, IpAddr), mac: Mac) {
         self.macs.insert(key, (self.next, mac));
         self.order.insert(self.next, key);
         self.next += 1;
     }
 
-    /// Removes and returns an address's last MAC.
-    pub(crate) fn take(&mut self, key: (SegmentIndex, IpAddr)) -> Option<Mac> {
+    fn take(&mut self, key: (SegmentIndex, IpAddr)) -> Option<Mac> {
         let (number, mac) = self.macs.remove(&key)?;
         self.order.remove(&number);
         Some(mac)
@@ -78,6 +102,7 @@ mod tests {
         released.put(key(RELEASED_MAX), mac(3));
         assert_eq!((released.macs.len(), released.order.len()), (RELEASED_MAX, RELEASED_MAX));
         assert_eq!(released.take(key(1)), None, "the oldest, since key 0 was renewed");
+        assert!(released.reuse(key(1), mac(1)), "its last MAC is unknown");
         assert_eq!(released.take(key(0)), Some(mac(2)));
         assert_eq!(released.take(key(RELEASED_MAX)), Some(mac(3)));
     }

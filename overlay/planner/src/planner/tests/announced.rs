@@ -157,3 +157,18 @@ fn unchanged_mac_is_not_announced_after_restart() {
     planner.restore_neighbours(&Observed::default());
     assert_eq!(announcements(&mut planner), []);
 }
+
+#[test]
+fn address_released_before_restart_is_announced_when_it_is_reused() {
+    let before = state_before_restart("10.1.0.5", mac(5));
+    let successor = record("10.1.0.6/24", mac(6), "192.0.2.5", 20);
+    for is_reused_during_restart in [false, true] {
+        let mut planner = joined();
+        if is_reused_during_restart {
+            set(&mut planner, 1, 6, &successor);
+        }
+        planner.restore_neighbours(&before);
+        set(&mut planner, 1, 6, &successor);
+        assert_eq!(announcements(&mut planner), [announce(&[1], "10.1.0.6", mac(6))]);
+    }
+}
