@@ -13,7 +13,7 @@ use weft_planner::op::FdbEntry;
 
 use super::connection::{Connection, Request};
 use super::error::NetlinkError;
-use super::neigh::{address_of, ip_of, mac_of};
+use super::neigh::{ip_of, mac_of};
 
 fn message(index: u32, mac: Mac) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
@@ -27,7 +27,7 @@ fn remote(index: u32, entry: &FdbEntry) -> NeighbourMessage {
     let mut message = message(index, entry.mac);
     message.header.flags = NeighbourFlags::Own;
     message.header.state = NeighbourState::Permanent;
-    message.attributes.push(NeighbourAttribute::Destination(address_of(entry.vtep)));
+    message.attributes.push(NeighbourAttribute::Destination(entry.vtep.into()));
     message
 }
 

@@ -47,13 +47,6 @@ pub(crate) async fn set_retries(
     connection.change(|| format!("change the neighbour table `{table}`"), request).await
 }
 
-pub(crate) fn address_of(ip: IpAddr) -> NeighbourAddress {
-    match ip {
-        IpAddr::V4(ip) => NeighbourAddress::Inet(ip),
-        IpAddr::V6(ip) => NeighbourAddress::Inet6(ip),
-    }
-}
-
 /// Decodes an address. The packet library leaves the addresses of FDB entries as raw octets.
 pub(crate) fn ip_of(address: &NeighbourAddress) -> Option<IpAddr> {
     match address {
@@ -72,7 +65,7 @@ fn message(index: u32, ip: IpAddr, state: NeighbourState) -> NeighbourMessage {
     message.header.family = family(ip);
     message.header.ifindex = index;
     message.header.state = state;
-    message.attributes.push(NeighbourAttribute::Destination(address_of(ip)));
+    message.attributes.push(NeighbourAttribute::Destination(ip.into()));
     message
 }
 

@@ -63,13 +63,6 @@ pub enum Onlink {
     Yes,
 }
 
-fn address(ip: IpAddr) -> RouteAddress {
-    match ip {
-        IpAddr::V4(ip) => RouteAddress::Inet(ip),
-        IpAddr::V6(ip) => RouteAddress::Inet6(ip),
-    }
-}
-
 /// The route protocol for a table. Routes in Weft's own tables use `kernel`, because
 /// systemd-networkd deletes all other routes that it did not create.
 fn protocol(table: u32) -> RouteProtocol {
@@ -88,10 +81,10 @@ pub(crate) fn message(entry: &Entry) -> RouteMessage {
         _ => RouteScope::Universe,
     };
     if to.prefix() > 0 {
-        message.attributes.push(RouteAttribute::Destination(address(to.network())));
+        message.attributes.push(RouteAttribute::Destination(to.network().into()));
     }
     if let Some(via) = entry.route.via {
-        message.attributes.push(RouteAttribute::Gateway(address(via)));
+        message.attributes.push(RouteAttribute::Gateway(via.into()));
         if entry.onlink == Onlink::Yes {
             message.header.flags = RouteFlags::Onlink;
         }
@@ -144,7 +137,7 @@ pub(crate) async fn set_all(
         message.header.destination_prefix_length = to.prefix();
         message.header.protocol = protocol;
         message.header.kind = kind;
-        message.attributes.push(RouteAttribute::Destination(address(to.network())));
+        message.attributes.push(RouteAttribute::Destination(to.network().into()));
         message.attributes.push(RouteAttribute::Table(table));
         message
     };
@@ -281,10 +274,10 @@ pub(crate) async fn resolve(
     if to.is_ipv4() {
         message.header.flags = RouteFlags::LookupTable;
     }
-    message.attributes.push(RouteAttribute::Destination(address(to)));
+    message.attributes.push(RouteAttribute::Destination(to.into()));
     if let Some(Arrival { from, link, mark }) = arrival {
         message.header.source_prefix_length = IpNetwork::from(from).prefix();
-        message.attributes.push(RouteAttribute::Source(address(from)));
+        message.attributes.push(RouteAttribute::Source(from.into()));
         message.attributes.extend([RouteAttribute::Iif(link), RouteAttribute::Mark(mark)]);
     }
     let request = (RouteNetlinkMessage::GetRoute(message), 0);
