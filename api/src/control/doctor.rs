@@ -40,12 +40,7 @@ impl Check {
         detail: impl Into<String>,
         hint: impl Into<String>,
     ) -> Self {
-        Self {
-            check: check.into(),
-            status: CheckStatus::Warn,
-            detail: detail.into(),
-            hint: Some(hint.into()),
-        }
+        Self { status: CheckStatus::Warn, hint: Some(hint.into()), ..Self::ok(check, detail) }
     }
 
     /// Creates a failed check.
@@ -54,12 +49,7 @@ impl Check {
         detail: impl Into<String>,
         hint: impl Into<String>,
     ) -> Self {
-        Self {
-            check: check.into(),
-            status: CheckStatus::Fail,
-            detail: detail.into(),
-            hint: Some(hint.into()),
-        }
+        Self { status: CheckStatus::Fail, hint: Some(hint.into()), ..Self::ok(check, detail) }
     }
 }
 
