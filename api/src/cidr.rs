@@ -31,6 +31,12 @@ fn read(text: &str) -> Option<IpNetwork> {
     IpNetwork::new(address, length.parse().ok()?).ok()
 }
 
+/// Returns whether two prefixes share an address.
+#[doc(hidden)]
+pub fn overlap(one: IpNetwork, other: IpNetwork) -> bool {
+    one.contains(other.network()) || other.contains(one.network())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -35,6 +35,7 @@ use std::time::{Duration, Instant};
 use ipnetwork::IpNetwork;
 use weft_agent_client::exit_reason::ExitReason;
 use weft_agent_client::failed_nodes::{needs_force, remedy};
+pub use weft_api::cidr::overlap;
 use weft_api::control::{Check, MemberResource, MemberState, NetworkResource};
 use weft_collections::SortedSet;
 use weft_datapath::routing::egress::stands_for_default;
@@ -470,15 +471,6 @@ pub fn overlaps(networks: &[NetworkResource], routes: &[(String, IpNetwork)]) ->
         }
     }
     checks
-}
-
-/// Returns whether two prefixes share an address.
-pub fn overlap(one: IpNetwork, other: IpNetwork) -> bool {
-    match (one, other) {
-        (IpNetwork::V4(one), IpNetwork::V4(other)) => one.overlaps(other),
-        (IpNetwork::V6(one), IpNetwork::V6(other)) => one.overlaps(other),
-        (IpNetwork::V4(_), IpNetwork::V6(_)) | (IpNetwork::V6(_), IpNetwork::V4(_)) => false,
-    }
 }
 
 #[cfg(test)]

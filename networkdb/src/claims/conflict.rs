@@ -1,6 +1,7 @@
 //! Detects conflicting definitions, and repeated requests for the same network.
 
 use ipnetwork::IpNetwork;
+use weft_api::cidr::overlap;
 use weft_api::{Definition, Subnet, Vni};
 
 use super::message::{ClaimBody, Origin};
@@ -144,8 +145,4 @@ fn overlap_within(subnets: &[Subnet]) -> bool {
 /// Returns whether two subnets have the same settings. Ignores the VNI, which Weft chooses.
 fn same_subnet(a: &Subnet, b: &Subnet) -> bool {
     a.pool == b.pool && a.gateway == b.gateway && a.range == b.range && a.auxiliary == b.auxiliary
-}
-
-fn overlap(a: IpNetwork, b: IpNetwork) -> bool {
-    a.contains(b.network()) || b.contains(a.network())
 }

@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
+use weft_api::cidr::overlap;
 use weft_api::{Definition, Mac, Vni};
 
 use crate::error::PlanError;
@@ -143,8 +144,4 @@ fn flooded(definition: &Definition) -> Flooded {
     } else {
         Flooded::Nothing
     }
-}
-
-pub(crate) fn overlap(a: IpNetwork, b: IpNetwork) -> bool {
-    a.contains(b.network()) || b.contains(a.network())
 }

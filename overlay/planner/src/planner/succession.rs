@@ -1,9 +1,10 @@
 //! Hands a subnet's host routes from a removed Swarm network to its successor (ADR 49).
 
+use weft_api::cidr::overlap;
+
 use super::Planner;
 use crate::network::Network;
 use crate::op::{Egress, KernelOp};
-use crate::segment::overlap;
 
 impl Planner {
     /// Removes the egress of the Swarm networks whose subnets the Swarm has given to `new`, because

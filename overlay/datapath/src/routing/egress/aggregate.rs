@@ -4,16 +4,13 @@ use std::collections::BTreeSet;
 
 use ipnetwork::IpNetwork;
 use netlink_packet_route::route::RouteType;
+use weft_api::cidr::overlap;
 
 use super::stands_for_default;
 use crate::kernel::route::Destination;
 
 /// No merged prefix is shorter. The private ranges of both families lie within such prefixes.
 const PREFIX_MIN: u8 = 8;
-
-pub(super) fn overlap(one: IpNetwork, other: IpNetwork) -> bool {
-    one.contains(other.network()) || other.contains(one.network())
-}
 
 pub(super) fn covers(outer: IpNetwork, inner: IpNetwork) -> bool {
     outer.prefix() <= inner.prefix() && outer.contains(inner.network())

@@ -15,8 +15,9 @@ use std::time::Duration;
 use ipnetwork::IpNetwork;
 use netlink_packet_route::route::RouteType;
 use tokio::time::Instant;
+use weft_api::cidr::overlap;
 
-use super::aggregate::{covers, merge, overlap};
+use super::aggregate::{covers, merge};
 use super::{GROUP, rules, stands_for_default};
 use crate::kernel::connection::Connection;
 use crate::kernel::error::NetlinkError;
