@@ -21,7 +21,7 @@ use weft_api::control::{
 use weft_collections::SortedMap;
 use weft_policy::{Binding, Selector};
 
-use crate::client::{Called, Client, ClientError, Target, WatchStream, events_target};
+use crate::client::{Called, Client, ClientError, Target, WatchStream, events_target, segment};
 use crate::failed_nodes::FailedNodes;
 
 pub use event::{Event, Severity, Topic};
@@ -52,6 +52,20 @@ impl Views<'_> {
         };
         let target = Target::new("/cluster/services").optional("network", &query.network);
         or_released(self.0.get(target).await, released).await
+    }
+
+    /// Lists the services with one name, ignoring case.
+    pub async fn service(self, name: &str, query: &ServiceQuery) -> Called<Listing<ServiceView>> {
+        let target = Target::new(format!("/cluster/services/{}", segment(name)));
+        let response = self.0.get(target.optional("network", &query.network)).await;
+        let mut listing = or_released(response, self.services(query)).await?;
+        listing.items.retain(|one| one.service.name.eq_ignore_ascii_case(name));
+        Ok(listing)
+    }
+
+    /// Lists the other nodes' stopped standalone containers in a Docker network, with their nodes.
+    pub async fn stopped_containers(self, network: &str) -> Called<Vec<(String, String)>> {
+        self.0.get(Target::new(format!("/cluster/stopped-containers/{}", segment(network)))).await
     }
 
     /// Collects the containers' Compose projects and published ports from their nodes.

@@ -87,8 +87,7 @@ async fn wait_for_backends(
     let mut view = ServiceView { service, unhealthy: None, published: None };
     while view.service.containers.is_empty() && begun.elapsed() < BACKENDS_TIMEOUT {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let all = Views(client).services(&query).await?.items;
-        view = all.into_iter().find(|one| one.service.name == view.service.name).unwrap_or(view);
+        view = Views(client).service(&view.service.name, &query).await?.items.pop().unwrap_or(view);
     }
     Ok(view)
 }
@@ -121,8 +120,7 @@ fn row(view: &ServiceView) -> Vec<String> {
 async fn inspect(args: ServiceInspectArgs) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
     let query = ServiceQuery { network: args.network.clone() };
-    let mut found = listing::gather(Views(&client).services(&query)).await?.items;
-    found.retain(|one| one.service.name.eq_ignore_ascii_case(&args.name));
+    let found = listing::gather(Views(&client).service(&args.name, &query)).await?.items;
     let view = match &found[..] {
         [view] => view,
         [] => {

@@ -86,9 +86,12 @@ impl Adoption {
 
     /// Checks that all nodes can run the new network, and describes the move.
     pub async fn plan(&self, node: &LocalNode) -> Outcome<String> {
-        if Driver::of(&self.new) == Driver::Weft && self.version.is_none() {
+        if self.version.is_none() {
             node.show_progress("checking all nodes");
-            checks::nodes(node, &self.new).await?;
+            if Driver::of(&self.new) == Driver::Weft {
+                checks::nodes(node, &self.new).await?;
+            }
+            checks::stopped_users(node, &self.new).await?;
         }
         let [name, driver] = ["Name", "Driver"].map(|key| text(&self.new[key]));
         let subnets = list(items(&self.new["IPAM"]["Config"]).map(|one| &one["Subnet"]));
@@ -100,7 +103,7 @@ impl Adoption {
         Ok(format!(
             "plan: move `{name}` ({subnets}, {mode}) to the driver `{driver}`\n\
              - restart these services, possibly on other nodes: {services}\n\
-             - reconnect these containers, but no stopped ones on other nodes: {containers}\n\
+             - reconnect these containers: {containers}\n\
              expected downtime: about {downtime_s} s, more if applications stop or start slowly"
         ))
     }

@@ -29,7 +29,8 @@ const GC_BYTES: BodyBytes = BodyBytes(8 << 20);
 const INTERNAL_PATHS: &str = "/cluster/quorum /cluster/invitations /cluster/invitations/{id} \
     /cluster/containers /cluster/services /cluster/inventory /cluster/doctor /cluster/failed \
     /cluster/docker-networks /cluster/trace /cluster/events /cluster/events/follow /status/ebpf \
-    /cluster/init-encrypted /cluster/encryption \
+    /cluster/init-encrypted /cluster/encryption /cluster/services/{service} \
+    /cluster/stopped-containers/{network} \
     /exposures /services/configured /policies /flows /networks/{network}/exposure \
     /networks/{network}/services/{service}/locality /networks/{network}/policies/{name} \
     /networks/{network}/policy-check /networks/{network}/policy-audit \

@@ -4,7 +4,7 @@ use weft_agent_client::views::ContainerView;
 use weft_api::Definition;
 use weft_api::control::{ContainerQuery, ContainerResource};
 use weft_collections::SharedSort;
-use weft_names::InNetwork;
+use weft_names::{InNetwork, TASKS};
 use weft_networkdb::MemberState;
 use weft_node::Node;
 
@@ -61,8 +61,21 @@ pub(crate) fn is_called(one: &ContainerResource, name: &str) -> bool {
 /// Returns a network's containers, including those of unreachable nodes, which keep running. Nodes
 /// of older releases publish addresses but no names.
 pub(crate) fn containers(node: &Node, network: &Definition) -> Vec<ContainerResource> {
-    let known = node.catalog().network(network.id);
-    let all = known.containers().map(|(endpoint, container)| ContainerResource {
+    containers_named(node, network, None)
+}
+
+/// Like [`containers`]. With a service's name, returns only that service's containers and tasks.
+pub(crate) fn containers_named(
+    node: &Node,
+    network: &Definition,
+    service: Option<&str>,
+) -> Vec<ContainerResource> {
+    let (known, tasks) =
+        (node.catalog().network(network.id), service.map(|it| [TASKS, it].concat()));
+    let names = service.zip(tasks.as_deref());
+    let all = known.containers();
+    let all = all.filter(|(_, it)| names.is_none_or(|(a, b)| it.has_name(a) || it.has_name(b)));
+    let all = all.map(|(endpoint, container)| ContainerResource {
         name: container.display_name(endpoint),
         names: container.names.clone(),
         network: network.name.clone(),

@@ -16,12 +16,12 @@ use weft_api::control::{ContainerQuery, ContainerResource, ControlError, Service
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SharedSort, SortedMap, SortedSet};
 use weft_networkdb::MemberState;
-use weft_node::{Node, access, services};
+use weft_node::{Node, access};
 use weft_policy::{Member, Publisher, Selector, Site, Topology, unmatched};
 
 use crate::control::{Answer, NetworkRef};
 use crate::core::CoreHandle;
-use crate::core::containers::{container_views, containers, is_called, with_reachability};
+use crate::core::containers::{containers, containers_named, is_called, with_reachability};
 use crate::core::definitions::Definitions;
 use crate::peer_calls::{PeerCalls, SLOW_CALL, Timeouts};
 use crate::policies::Surveys;
@@ -53,16 +53,19 @@ impl Directory {
     /// Lists the containers and services of the networks that this node is attached to, from its
     /// own tables.
     pub(super) fn local(node: &Node) -> Self {
-        Self::of(node, &node.db().own_attachments(), Vec::new())
+        Self::of(node, &node.db().own_attachments(), Vec::new(), None)
     }
 
-    fn of(node: &Node, attached: &[NetworkId], fetched: Vec<Fetched>) -> Self {
+    fn of(node: &Node, attached: &[NetworkId], fetched: Vec<Fetched>, only: Option<&str>) -> Self {
         let mut directory = Self::default();
         let local = attached.iter().map(|id| (*id, None));
         for (id, fetched) in local.chain(fetched.into_iter().map(|(id, all)| (id, Some(all)))) {
             let Some(network) = node.db().definition(id) else { continue };
             let containers = match fetched {
-                None => Some(container_views(node, network)),
+                None => {
+                    let all = containers_named(node, network, only).into_iter();
+                    Some(all.map(|one| with_reachability(node, one)).collect::<Vec<_>>())
+                }
                 Some(Ok(all)) => {
                     Some(all.into_iter().map(|one| with_reachability(node, one)).collect())
                 }
@@ -73,7 +76,10 @@ impl Directory {
                     None
                 }
             };
-            let own = services::of_network(node, network);
+            let known = node.catalog().network(id);
+            let own =
+                known.services().iter().filter(|it| only.is_none_or(|name| it.name.name == name));
+            let own = own.cloned().collect();
             directory.services.extend(health::services::of_network(
                 network,
                 own,
@@ -104,7 +110,7 @@ pub(crate) struct Listings {
 
 impl Listings {
     pub(crate) async fn containers(&self, query: ContainerQuery) -> Answer<Listing<ContainerView>> {
-        let directory = self.directory(query.network).await?;
+        let directory = self.directory(query.network, None).await?;
         let mut items = directory.containers;
         if let Some(name) = query.name {
             let name = name.trim_end_matches('.').to_ascii_lowercase();
@@ -114,7 +120,15 @@ impl Listings {
     }
 
     pub(crate) async fn services(&self, query: ServiceQuery) -> Answer<Listing<ServiceView>> {
-        let directory = self.directory(query.network).await?;
+        self.list_services(query, None).await
+    }
+
+    async fn list_services(
+        &self,
+        query: ServiceQuery,
+        name: Option<String>,
+    ) -> Answer<Listing<ServiceView>> {
+        let directory = self.directory(query.network, name).await?;
         let mut published = self.core.with_node(|node, _| access::by_service(node)).await?;
         let mut items = directory.services;
         for view in &mut items {
@@ -124,8 +138,24 @@ impl Listings {
         Ok(Listing { items, unknown: directory.unknown })
     }
 
-    /// Lists one network, or all.
-    pub(super) async fn directory(&self, network: Option<String>) -> Answer<Directory> {
+    /// Lists the services with one name. It reads only their containers in attached networks.
+    pub(crate) async fn services_named(
+        &self,
+        name: String,
+        query: ServiceQuery,
+    ) -> Answer<Listing<ServiceView>> {
+        let name = name.to_ascii_lowercase();
+        let mut listing = self.list_services(query, Some(name.clone())).await?;
+        listing.items.retain(|one| one.service.name.eq_ignore_ascii_case(&name));
+        Ok(listing)
+    }
+
+    /// Lists one network, or all. `service` may omit what does not belong to that service.
+    pub(super) async fn directory(
+        &self,
+        network: Option<String>,
+        service: Option<String>,
+    ) -> Answer<Directory> {
         let only = match network {
             Some(network) => Some(self.definitions.resolve(&NetworkRef::new(network)).await?.id),
             None => None,
@@ -140,7 +170,9 @@ impl Listings {
         let (attached, others) = networks.await?;
         let fetches = stream::iter(others).map(|(id, sources)| self.fetch(id, sources));
         let fetched = fetches.buffer_unordered(CONCURRENT_REQUESTS_MAX).collect().await;
-        self.core.with_node(move |node, _| Directory::of(node, &attached, fetched)).await
+        self.core
+            .with_node(move |node, _| Directory::of(node, &attached, fetched, service.as_deref()))
+            .await
     }
 
     async fn fetch(&self, network: NetworkId, sources: Vec<(NodeId, String, bool)>) -> Fetched {

@@ -232,9 +232,9 @@ impl Tracer {
         let knows =
             |text| !matching(local.containers.iter().map(|one| &one.container), text).is_empty();
         if !knows(&request.from) || !(has_port || knows(&request.to)) {
-            return self.listings.directory(None).await;
+            return self.listings.directory(None, None).await;
         }
-        tokio::time::timeout(DIRECTORY_TIMEOUT, self.listings.directory(None))
+        tokio::time::timeout(DIRECTORY_TIMEOUT, self.listings.directory(None, None))
             .await
             .unwrap_or(Ok(local))
     }

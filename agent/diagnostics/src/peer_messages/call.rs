@@ -69,6 +69,9 @@ pub enum Call {
     /// Lists the receiver's endpoints whose container stores data in a named volume on that host.
     /// The response is a [`Volumes`](crate::doctor::compose::Volumes).
     Volumes,
+    /// Lists the stopped standalone containers of the receiver's Docker Engine in the network with
+    /// this name. The response is a `Vec<String>` of their names.
+    StoppedContainers(String),
 }
 
 /// The creation or deletion of a network with `--docker`.

@@ -69,9 +69,18 @@ impl ContainerSummary {
         let id = &self.network_settings.networks.as_ref()?.get(&network.name)?.network_id;
         // A container that has never run has no id here.
         let is_stranded = id.len() == network.id.len() && *id != network.id;
-        let name =
-            self.names.iter().filter_map(|it| it.strip_prefix('/')).find(|it| !it.contains('/'))?;
-        (is_stranded && !self.labels.contains_key(SERVICE)).then_some((name, &network.name))
+        self.standalone_name().filter(|_| is_stranded).zip(Some(&*network.name))
+    }
+
+    /// Returns the name of a standalone container that is in this network but does not run.
+    pub fn stopped_in(&self, network: &str) -> Option<&str> {
+        self.network_settings.networks.as_ref()?.get(network)?;
+        self.standalone_name().filter(|_| !self.status.starts_with("Up"))
+    }
+
+    fn standalone_name(&self) -> Option<&str> {
+        let mut names = self.names.iter().filter_map(|it| it.strip_prefix('/'));
+        names.find(|it| !it.contains('/')).filter(|_| !self.labels.contains_key(SERVICE))
     }
 }
 

@@ -8,8 +8,11 @@ use weft_agent_client::network_options::MTU;
 use weft_agent_client::views::{DoctorQuery, Views};
 use weft_api::control::{CheckStatus, ListFilter, NetworkCreate, SubnetRequest};
 
-use super::{Adoption, NAME, Outcome, network, services};
+use super::{Adoption, Driver, NAME, Outcome, network, services};
 use crate::node::LocalNode;
+
+const DISCONNECT_HINT: &str =
+    "run `docker network disconnect` for each on its node, and connect them afterwards";
 
 /// Fails if an unfinished move concerns another network, or the containers of another live manager.
 pub(super) async fn resumption(node: &LocalNode, name: &str, record: &Value) -> Outcome {
@@ -31,13 +34,23 @@ pub(super) async fn users(node: &LocalNode, adoption: &Adoption, tasks: &[Value]
             None => paused.extend((host.is_ready && !host.is_active).then_some(host.name)),
         }
     }
-    let hint = "run `docker network disconnect` for each on its node, and connect them afterwards";
-    refuse("standalone containers on other nodes use the network", foreign, hint)?;
+    refuse("standalone containers on other nodes use the network", foreign, DISCONNECT_HINT)?;
     let hint = "run `docker node update --availability active NODE`";
     refuse("tasks could not start again on paused nodes", paused, hint)?;
     let jobs = adoption.services.iter().filter(|service| service["JobStatus"].is_object());
     let jobs = jobs.map(|job| text(&job["Spec"]["Name"]));
     refuse("the move would run jobs again", jobs, "remove them with `docker service rm`")
+}
+
+/// Fails if other nodes have stopped containers in the network, which would not start again. The
+/// Swarm does not know them, so their agents are asked. `--undo` also works without the agents.
+pub(super) async fn stopped_users(node: &LocalNode, request: &Value) -> Outcome {
+    let found = match Views(&node.agent).stopped_containers(&text(&request["Name"])).await {
+        Err(_) if Driver::of(request) == Driver::Overlay => Vec::new(),
+        found => found?,
+    };
+    let found = found.into_iter().map(|(container, host)| format!("{container} on {host}"));
+    refuse("stopped containers on other nodes use the network", found, DISCONNECT_HINT)
 }
 
 /// Fails unless every node can run the Weft network that `request` would create.

@@ -170,7 +170,12 @@ mod tier_long {
         cli(&docker, 0, "network rm six");
         let far = cli(&docker, 1, &format!("run --detach --network shop {IMAGE}"));
         refuses("shop --yes", &format!("use the network: {} on h2", &far[..12]));
-        cli(&docker, 1, &format!("rm --force {far}"));
+        cli(&docker, 1, &format!("rename {far} far"));
+        cli(&docker, 1, "kill far");
+        let is_listed =
+            async || adopt(&docker, "shop").stderr.contains(": far on h2").then_some(());
+        eventually("the stopped container is listed", is_listed).await;
+        cli(&docker, 1, "network disconnect shop far");
         let is_released = async || adopt(&docker, "shop").stderr.contains("plan:").then_some(());
         eventually("the Swarm has released the container", is_released).await;
 

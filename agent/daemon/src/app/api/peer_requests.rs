@@ -36,6 +36,7 @@ impl Handler for Handlers {
             Call::ProbeStatus => json(Ok(self.prober.status())),
             Call::EngineNetworks => json(self.doctor.networks_by_name().await),
             Call::Volumes => json(self.doctor.volumes().await),
+            Call::StoppedContainers(network) => json(self.doctor.stopped_in(&network).await),
             Call::Containers(network) => json(self.listings.attached_containers(network).await),
             Call::Doctor(depth) => json(self.doctor.diagnose(depth).await),
             Call::Resolve(endpoint, name) => {

@@ -25,6 +25,10 @@ pub(super) fn cluster(api: &Arc<Handlers>) -> Router<Context> {
         DELETE "/cluster/invitations/{id}" (Path(id)) => done(api.cluster.revoke_invitation(id));
         GET "/cluster/containers" (Query(query)) => found(api.listings.containers(query));
         GET "/cluster/services" (Query(query)) => found(api.listings.services(query));
+        GET "/cluster/services/{service}" (Path(name), Query(query))
+            => found(api.listings.services_named(name, query));
+        GET "/cluster/stopped-containers/{network}" (Path(network))
+            => found(api.doctor.stopped_elsewhere(network));
         GET "/cluster/inventory" () => found(api.listings.inventory());
         GET "/cluster/doctor" (Query(DoctorQuery { node, .. }))
             => found(api.doctor.diagnose_nodes(node));

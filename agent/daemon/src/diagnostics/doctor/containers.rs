@@ -16,6 +16,7 @@ use weft_collections::{SortedMap, SortedSet};
 use super::Doctor;
 use super::engine::TIMEOUTS;
 use crate::control::Answer;
+use crate::peer_calls::combine;
 
 /// The limit for one request to the engine. It is below the timeout of a peer's call.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -79,6 +80,31 @@ impl Doctor {
         let found =
             all.iter().flat_map(|one| networks.iter().filter_map(move |it| one.stranded(it)));
         found.map(compose::stranded).collect()
+    }
+
+    /// Lists the stopped standalone containers in a Docker network on all other nodes.
+    pub(crate) async fn stopped_elsewhere(&self, network: String) -> Answer<Vec<(String, String)>> {
+        let own = self.core.with_node(|node, _| node.member_name(node.id())).await?;
+        let responses =
+            self.peers.call_all::<Vec<String>>(Call::StoppedContainers(network)).await?;
+        combine(&responses.errors)?;
+        let others = responses.received.into_iter().filter(|(node, _)| *node != own);
+        Ok(others
+            .flat_map(|(node, all)| all.into_iter().map(move |it| (it, node.clone())))
+            .collect())
+    }
+
+    /// Lists this host's stopped standalone containers in a Docker network.
+    pub(crate) async fn stopped_in(&self, network: &str) -> Answer<Vec<String>> {
+        // A node outside the Swarm may have no engine.
+        let Some(docker) = self.docker.as_ref().filter(|it| it.engine.socket().exists()) else {
+            return Ok(Vec::new());
+        };
+        let read = async { docker.engine.client().await?.read("/containers/json?all=1").await };
+        let all: Vec<ContainerSummary> = read.await.map_err(|error| {
+            ControlError::unavailable(format!("cannot read Docker's containers: {error}"))
+        })?;
+        Ok(all.iter().filter_map(|one| one.stopped_in(network)).map(str::to_owned).collect())
     }
 
     async fn read_engine<T: DeserializeOwned>(&self, path: &str) -> Option<T> {

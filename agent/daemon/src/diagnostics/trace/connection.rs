@@ -118,7 +118,8 @@ impl Tracer {
         let (client, mut directory) = known.await?;
         let mut hosts = self.trace_hosts().await?;
         if from.is_none() {
-            let all = tokio::time::timeout(DIRECTORY_TIMEOUT, self.listings.directory(None)).await;
+            let all =
+                tokio::time::timeout(DIRECTORY_TIMEOUT, self.listings.directory(None, None)).await;
             directory = all.ok().and_then(Result::ok).unwrap_or(directory);
         }
         let text = destination.host.clone();
@@ -161,7 +162,7 @@ impl Tracer {
         let trace = parts.summarise();
         let is_foreign = targets.iter().all(|one| matches!(one.server, Server::Outside));
         if trace.status == TraceStatus::Failed && is_foreign && from.is_some() {
-            let all = self.listings.directory(None).await?.containers;
+            let all = self.listings.directory(None, None).await?.containers;
             if let Some(to) = matching(all.iter().map(|one| &one.container), &text).first() {
                 return Ok(Trace {
                     port: Some(port),
