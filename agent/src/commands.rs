@@ -65,6 +65,8 @@ pub use names::answer_shell;
 /// The agent's worker threads: one for the task that owns the cluster state, and one for socket
 /// I/O.
 const AGENT_THREADS: usize = 2;
+/// The limit of the agent's pool for blocking work. Further work waits for a thread.
+const BLOCKING_THREADS_MAX: usize = 8;
 
 /// Runs a command line and returns the exit code: 0 for success, 1 for failure, 2 for invalid usage
 /// or configuration. `serve` runs the agent until the given `CancellationToken` is cancelled.
@@ -119,7 +121,11 @@ where
 
 fn runtime(invocation: &Invocation) -> Result<Runtime, Failure> {
     let built = if matches!(invocation, Invocation::Agent(_)) {
-        Builder::new_multi_thread().worker_threads(AGENT_THREADS).enable_all().build()
+        Builder::new_multi_thread()
+            .worker_threads(AGENT_THREADS)
+            .max_blocking_threads(BLOCKING_THREADS_MAX)
+            .enable_all()
+            .build()
     } else {
         Builder::new_current_thread().enable_all().build()
     };

@@ -14,7 +14,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, sleep_until, timeout};
 use weft_datapath::kernel::error::NetlinkError;
-use weft_datapath::kernel::namespace::{Namespace, run_in};
+use weft_datapath::kernel::namespace::{Namespace, visit};
 
 use packet::{Echo, Family};
 
@@ -125,7 +125,7 @@ impl Source {
     ) -> Result<Self, PingError> {
         let failed =
             |error| PingError::Socket { namespace: namespace.path().display().to_string(), error };
-        let (v4, v6) = run_in(namespace, || {
+        let (v4, v6) = visit(namespace, || {
             let v6 = match families {
                 Families::V4 => None,
                 Families::Both => Some(open_v6()?),

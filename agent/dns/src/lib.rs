@@ -126,8 +126,11 @@ pub fn run() -> ExitCode {
     };
     // Without this, tools such as `ps` would show the name of the `/proc/self/exe` link.
     let _ = nix::sys::prctl::set_name(c"weft-resolver");
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(THREADS).enable_all().build();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(THREADS)
+        .max_blocking_threads(THREADS)
+        .enable_all()
+        .build();
     let Err(error) = runtime.and_then(|runtime| runtime.block_on(serve(&socket))) else {
         return ExitCode::SUCCESS;
     };

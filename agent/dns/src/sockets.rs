@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::timeout;
 use weft_datapath::firewall::dns_redirect::MARK;
-use weft_datapath::kernel::namespace::{Namespace, run_in};
+use weft_datapath::kernel::namespace::{Namespace, visit};
 
 use super::engine_lookup;
 
@@ -32,7 +32,7 @@ async fn inside<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let namespace = namespace.clone();
-    let done = tokio::task::spawn_blocking(move || run_in(&namespace, work));
+    let done = tokio::task::spawn_blocking(move || visit(&namespace, work));
     done.await.map_err(io::Error::other)?.map_err(io::Error::other)?
 }
 

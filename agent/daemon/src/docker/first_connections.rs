@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use weft_agent_dns::open_namespace;
 use weft_agent_docker::engine::Snapshot;
 use weft_collections::SortedMap;
-use weft_datapath::kernel::namespace::{Namespace, run_in};
+use weft_datapath::kernel::namespace::{Namespace, visit};
 
 use crate::engine::EngineState;
 
@@ -81,7 +81,7 @@ impl Capture {
     fn start(namespace: &Namespace) -> io::Result<Self> {
         let protocol = Protocol::from(i32::from((ETH_P_ALL as u16).to_be()));
         let open = || Socket::new(Domain::PACKET, Type::RAW.nonblocking(), Some(protocol));
-        let socket = run_in(namespace, open).map_err(io::Error::other)??;
+        let socket = visit(namespace, open).map_err(io::Error::other)??;
         socket.attach_filter(&handshake_filter())?;
         Ok(Self { socket, unanswered: SortedMap::new() })
     }

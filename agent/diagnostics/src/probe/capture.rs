@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use socket2::{Domain, SockFilter, Socket, Type};
 use weft_agent_client::views::{Port, Protocol};
 use weft_collections::SortedMap;
-use weft_datapath::kernel::namespace::{Namespace, run_in};
+use weft_datapath::kernel::namespace::{Namespace, visit};
 
 /// The maximum number of connections in one capture.
 pub const FLOWS_MAX: usize = 64;
@@ -89,7 +89,7 @@ impl Capture {
     pub(super) fn start(namespace: &Namespace, flows: &Flows, vxlan_port: u16) -> io::Result<Self> {
         let protocol = socket2::Protocol::from(i32::from(ALL_PROTOCOLS.to_be()));
         let open = || Socket::new(Domain::PACKET, Type::DGRAM, Some(protocol));
-        let socket = run_in(namespace, open).map_err(io::Error::other)??;
+        let socket = visit(namespace, open).map_err(io::Error::other)??;
         socket.attach_filter(&filter(&flows.source_ports))?;
         socket.set_nonblocking(true)?;
         setsockopt(&socket, sockopt::RcvBufForce, &BUFFER_BYTES)?;

@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::{TcpSocket, UdpSocket};
 use tokio::time::timeout;
 use weft_agent_client::views::Protocol;
-use weft_datapath::kernel::namespace::{Namespace, run_in};
+use weft_datapath::kernel::namespace::{Namespace, visit};
 
 /// Timeout for the TCP handshake. It allows for the first retransmission of the SYN, which happens
 /// after one second.
@@ -69,7 +69,7 @@ impl Connector {
     pub fn open(namespace: &Namespace, protocol: Protocol, to: SocketAddr) -> io::Result<Self> {
         let kind = if protocol == Protocol::Tcp { Type::STREAM } else { Type::DGRAM };
         let open = || Socket::new(Domain::for_address(to), kind, None);
-        let socket = run_in(namespace, open).map_err(io::Error::other)??;
+        let socket = visit(namespace, open).map_err(io::Error::other)??;
         let any: IpAddr =
             if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
         socket.set_nonblocking(true)?;

@@ -11,7 +11,7 @@ use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 use weft_api::control::TraceHop;
-use weft_datapath::kernel::namespace::{Namespace, run_in};
+use weft_datapath::kernel::namespace::{Namespace, visit};
 
 /// The address of Weft's and Docker's DNS server in each container.
 pub const WEFT_SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
@@ -224,7 +224,7 @@ async fn query(
     let any: IpAddr =
         if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let local = [port, 0].map(|port| SocketAddr::new(any, port));
-    let socket = run_in(namespace, || std::net::UdpSocket::bind(&local[..]));
+    let socket = visit(namespace, || std::net::UdpSocket::bind(&local[..]));
     let socket = socket.map_err(io::Error::other)??;
     socket.set_nonblocking(true)?;
     socket.connect(SocketAddr::new(server, 53))?;

@@ -5,7 +5,7 @@ use std::fs;
 use std::net::{IpAddr, SocketAddr};
 
 use weft_agent_client::views::Protocol;
-use weft_datapath::kernel::namespace::{Namespace, run_in};
+use weft_datapath::kernel::namespace::{Namespace, visit};
 
 /// This constant and the following ones are the kernel's socket states
 /// (`include/net/tcp_states.h`). An unconnected UDP socket is in the state `CLOSE`.
@@ -37,7 +37,7 @@ impl Entry {
 pub(super) fn read<const N: usize>(namespace: &Namespace, files: [&str; N]) -> [String; N] {
     let read = |file| fs::read_to_string(format!("/proc/thread-self/net/{file}"));
     // Treat a missing file as empty, because a kernel without IPv6 lacks the IPv6 file.
-    run_in(namespace, || files.map(|file| read(file).unwrap_or_default()))
+    visit(namespace, || files.map(|file| read(file).unwrap_or_default()))
         .unwrap_or([const { String::new() }; N])
 }
 

@@ -9,7 +9,7 @@ use rustix::net::sockopt::{
     Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery, set_ip_mtu_discover, set_ipv6_mtu_discover,
 };
 use socket2::{Domain, Protocol, Socket, Type};
-use weft_datapath::kernel::namespace::{Namespace, run_in};
+use weft_datapath::kernel::namespace::{Namespace, visit};
 use weft_datapath::kernel::sysctl;
 
 use super::frame::{Fragmentation, Frame};
@@ -94,6 +94,6 @@ fn open_in(
     (domain, kind, protocol): (Domain, Type, Protocol),
 ) -> anyhow::Result<tokio::net::UdpSocket> {
     let open = || Socket::new(domain, kind.nonblocking(), Some(protocol));
-    let socket = run_in(namespace, open)?.context("listen for probes")?;
+    let socket = visit(namespace, open)?.context("listen for probes")?;
     Ok(tokio::net::UdpSocket::from_std(socket.into())?)
 }

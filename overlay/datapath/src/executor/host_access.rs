@@ -19,7 +19,7 @@ use crate::firewall::access::{AccessRules, is_docker_bridge};
 use crate::firewall::forwarded_backends::ForwardedBackends;
 use crate::firewall::stale_flows::StaleFlows;
 use crate::kernel::error::NetlinkError;
-use crate::kernel::namespace::{Namespace, run_in};
+use crate::kernel::namespace::{Namespace, visit};
 use crate::kernel::{link, ports};
 use crate::routing::{egress, uplink};
 
@@ -251,7 +251,7 @@ fn reserve(host: &Namespace, port: PortMapping) -> Result<Vec<OwnedFd>, NetlinkE
     let protocol = if port.is_udp { Protocol::Udp } else { Protocol::Tcp };
     let mut sockets = Vec::new();
     for address in addresses {
-        match run_in(host, || ports::bind_port(protocol, SocketAddr::new(address, port.port)))? {
+        match visit(host, || ports::bind_port(protocol, SocketAddr::new(address, port.port)))? {
             Ok(socket) => sockets.extend(socket),
             Err(Errno::EADDRNOTAVAIL | Errno::EAFNOSUPPORT) => {}
             Err(errno) => return Err(ports::refusal(protocol, (address, port.port).into(), errno)),

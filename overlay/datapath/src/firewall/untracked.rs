@@ -21,7 +21,7 @@ use super::rule::{Chain, ChainId, Rule};
 use super::table::{Hook, Table};
 use super::{Firewall, INPUT_HOOK, OUTPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK};
 use crate::kernel::error::NetlinkError;
-use crate::kernel::namespace::{Namespace, run_in};
+use crate::kernel::namespace::{Namespace, visit};
 
 pub(crate) const TABLE: &str = "weft-tunnels";
 /// The table that Docker's nftables backend creates on every Swarm node. Its rules mention the
@@ -161,7 +161,7 @@ pub(super) fn has_legacy_rules(host: &Namespace) -> Result<bool, NetlinkError> {
 /// Lists the `iptables-legacy` tables, which exist only once a program has used them.
 pub(super) fn legacy_tables(namespace: &Namespace) -> Result<Vec<String>, NetlinkError> {
     let read = |family| fs::read_to_string(format!("/proc/thread-self/net/{family}_tables_names"));
-    let lists = run_in(namespace, || ["ip", "ip6"].map(read))?;
+    let lists = visit(namespace, || ["ip", "ip6"].map(read))?;
     Ok(lists.iter().flatten().flat_map(|list| list.lines()).map(str::to_owned).collect())
 }
 

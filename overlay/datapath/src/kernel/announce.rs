@@ -18,7 +18,7 @@ use weft_collections::SortedMap;
 use weft_planner::op::Neighbour;
 
 use super::error::NetlinkError;
-use super::namespace::{Namespace, run_in};
+use super::namespace::{Namespace, visit};
 
 /// Send errors from a port that is down, was removed or has a full queue. These errors are ignored,
 /// and the next announcement tries the port again.
@@ -44,7 +44,7 @@ pub async fn send(
 ) -> Result<Vec<Result<(), NetlinkError>>, NetlinkError> {
     let namespace = namespace.try_clone()?;
     let sent = tokio::task::spawn_blocking(move || {
-        run_in(&namespace, || send_here(&announcements)).map(|outcomes| {
+        visit(&namespace, || send_here(&announcements)).map(|outcomes| {
             let failed = |(announcement, outcome): (&Announcement, Result<(), Errno>)| {
                 let doing = || format!("announce {}", announcement.entry.ip);
                 outcome.map_err(|errno| NetlinkError::io(doing(), errno))

@@ -117,7 +117,8 @@ pub fn run_in<R: Send>(
 
 /// Like [`run_in`], but moves the calling thread into the namespace and back, which is far cheaper
 /// than a new thread. The closure must not change other attributes of the thread.
-pub(crate) fn visit<R: Send>(
+#[doc(hidden)]
+pub fn visit<R: Send>(
     namespace: &Namespace,
     closure: impl FnOnce() -> R + Send,
 ) -> Result<R, NetlinkError> {
@@ -179,7 +180,7 @@ pub(crate) fn pin(namespace: &Namespace, path: &Path) -> Result<(), NetlinkError
     file.map_err(|error| NetlinkError::io(doing(), error))?;
     let none = None::<&str>;
     let bind = || mount(Some(THREAD_NAMESPACE), path, none, MsFlags::MS_BIND, none);
-    let pinned = run_in(namespace, bind);
+    let pinned = visit(namespace, bind);
     let pinned = pinned.and_then(|it| it.map_err(|errno| NetlinkError::io(doing(), errno)));
     // Report the original error, not a cleanup error.
     pinned.inspect_err(|_| drop(fs::remove_file(path)))

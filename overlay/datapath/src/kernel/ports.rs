@@ -18,7 +18,7 @@ use weft_collections::SortedMap;
 use weft_planner::publish::{HostPort, PortRequest, Protocol, PublishedPort};
 
 use super::error::NetlinkError;
-use super::namespace::{Namespace, run_in};
+use super::namespace::{Namespace, visit};
 
 /// How many ephemeral ports are tried. The kernel picks a port that is free on the first address,
 /// but the port may be taken on the other addresses.
@@ -50,7 +50,7 @@ impl Ports {
                 chosen.extend(kept);
                 continue;
             }
-            let (host_port, ports) = run_in(host, || choose(request, held))??;
+            let (host_port, ports) = visit(host, || choose(request, held))??;
             chosen.extend(at_all(request, host_port));
             fresh.extend(ports);
         }
@@ -69,7 +69,7 @@ impl Ports {
         held.retain(|port, _| ports.contains(port));
         for port in ports.iter().filter(|port| !held.contains_key(port)).collect::<Vec<_>>() {
             let at = SocketAddr::new(port.host, port.host_port);
-            let holder = run_in(host, || hold(port.protocol, at))??;
+            let holder = visit(host, || hold(port.protocol, at))??;
             held.insert(*port, holder);
         }
         Ok(())

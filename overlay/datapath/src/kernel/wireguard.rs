@@ -179,7 +179,7 @@ fn probe(
     namespace: &Namespace,
     vteps: impl Iterator<Item = IpAddr> + Send,
 ) -> Result<(), NetlinkError> {
-    namespace::run_in(namespace, || {
+    namespace::visit(namespace, || {
         for vtep in vteps {
             // Ignore a send error. Callers check whether a handshake happened, and probe again if
             // not.

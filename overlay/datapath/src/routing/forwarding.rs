@@ -14,7 +14,7 @@ use crate::connections::Connections;
 use crate::firewall::foreign::ForeignTraffic;
 use crate::firewall::gateway::{Gateway, Masquerades};
 use crate::kernel::error::NetlinkError;
-use crate::kernel::namespace::{Namespace, run_in};
+use crate::kernel::namespace::{Namespace, visit};
 use crate::kernel::{link, sysctl};
 
 /// The sysctls of IPv4 and IPv6.
@@ -156,7 +156,7 @@ impl Forwarding {
 /// The interfaces, including `default`, for which a setting is 1.
 fn interfaces_with(host: &Namespace, family: &str, key: &str) -> Result<Vec<String>, NetlinkError> {
     let directory = format!("/proc/sys/net/{family}/conf");
-    let listed = run_in(host, || {
+    let listed = visit(host, || {
         // An interface can vanish between the listing and the read.
         let is_on = |name: &String| {
             let value = fs::read_to_string(format!("{directory}/{name}/{key}"));

@@ -15,7 +15,7 @@ use crate::firewall::connections::Flow;
 use crate::firewall::message::{Attributes, Family, NftMessage, Tracked, find};
 use crate::firewall::{Firewall, set};
 use crate::kernel::error::NetlinkError;
-use crate::kernel::namespace::{Namespace, run_in};
+use crate::kernel::namespace::{Namespace, visit};
 use crate::kernel::sysctl;
 
 /// `CTA_PROTOINFO`: the protocol's state.
@@ -78,7 +78,7 @@ pub(super) async fn renew(
     if entries.is_empty() {
         return Ok(interval);
     }
-    let sockets = run_in(namespace, sockets)?
+    let sockets = visit(namespace, sockets)?
         .map_err(|error| NetlinkError::io("list TCP sockets".to_owned(), error))?;
     for Entry { message, flow, state, seconds_left } in entries {
         let is_draining =

@@ -10,7 +10,7 @@ use super::Obstacle;
 use super::maps::{self, Use};
 use crate::kernel::connection::Side;
 use crate::kernel::error::NetlinkError;
-use crate::kernel::namespace::{Namespace, run_in};
+use crate::kernel::namespace::{Namespace, visit};
 use crate::kernel::{link, rule};
 use crate::routing::uplink;
 
@@ -101,7 +101,7 @@ pub(super) async fn inspect(host: &mut Side<'_>, own: IpAddr) -> Result<HostStat
 /// Whether the host has IPsec policies: `ip xfrm policy count`. Returns false on a kernel without
 /// IPsec, and true if the response is unexpected.
 fn has_policies(host: &Namespace) -> Result<bool, NetlinkError> {
-    let answer = run_in(host, || -> io::Result<Vec<u8>> {
+    let answer = visit(host, || -> io::Result<Vec<u8>> {
         let socket = Socket::new(NETLINK_XFRM)?;
         let mut request = Vec::with_capacity(20);
         request.extend(20_u32.to_ne_bytes());

@@ -11,7 +11,7 @@ use weft_collections::SortedMap;
 use crate::bpf::map::{Map, PerCpuMap, Port, c_struct};
 use crate::bpf::{self, failed};
 use crate::kernel::error::NetlinkError;
-use crate::kernel::namespace::{Namespace, run_in};
+use crate::kernel::namespace::{Namespace, visit};
 use crate::kernel::peer_hosts::EndpointKey;
 use crate::kernel::traffic::{Flow, Traffic};
 
@@ -169,7 +169,7 @@ impl Maps {
         if self.transits.get(number.into(), 0).is_ok_and(|known| known.if_index == link) {
             return Ok(());
         }
-        let set = run_in(host, || self.transits.set(number.into(), link, None, 0))?;
+        let set = visit(host, || self.transits.set(number.into(), link, None, 0))?;
         set.map_err(|error| failed("add a network's veth pair to the eBPF fast path", error))
     }
 

@@ -16,7 +16,7 @@ use super::LocalVtep;
 use crate::kernel::address::family;
 use crate::kernel::connection::Connection;
 use crate::kernel::error::NetlinkError;
-use crate::kernel::namespace::{Namespace, run_in};
+use crate::kernel::namespace::{Namespace, visit};
 
 /// `RTA_IP_PROTO` (linux/rtnetlink.h).
 const IP_PROTOCOL: u16 = 27;
@@ -81,5 +81,5 @@ pub(super) fn blocked(
         let socket = std::net::UdpSocket::bind((own.address, 0))?;
         socket.send_to(&[], (peer, own.port))
     };
-    run_in(host, || peers.iter().copied().filter(|peer| probe(*peer).is_err()).collect())
+    visit(host, || peers.iter().copied().filter(|peer| probe(*peer).is_err()).collect())
 }

@@ -20,7 +20,7 @@ use crate::firewall::gateway::Gateway;
 use crate::firewall::trace::{LINK, SOURCE_PORT, Tracer};
 use crate::kernel::connection::Connection;
 use crate::kernel::error::NetlinkError;
-use crate::kernel::namespace::{Namespace, make_anonymous, run_in};
+use crate::kernel::namespace::{Namespace, make_anonymous, visit};
 use crate::kernel::{announce, link, qdisc, sysctl, veth};
 use crate::routing::egress::HOST_MAC;
 
@@ -176,7 +176,7 @@ async fn send(
     link::set_up(&mut Connection::open(sender).await?, LINK).await?;
     let index = link::get(host, LINK).await?.index;
     let failed = |errno| NetlinkError::io("send a probe", errno);
-    let (socket, addresses) = run_in(sender, announce::open_socket)?.map_err(failed)?;
+    let (socket, addresses) = visit(sender, announce::open_socket)?.map_err(failed)?;
     let address = addresses.get(LINK).ok_or_else(|| failed(Errno::ENODEV))?;
     let (end, mut target) = (Instant::now() + TIMEOUT, None);
     for probe in probes.iter_mut().take_while(|_| Instant::now() < end) {
