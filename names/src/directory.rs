@@ -122,6 +122,7 @@ impl Directory {
                 self.zone.swarm.readiness.remove(&(network, endpoint));
             }
             Update::Services(all) => self.zone.set_services(all),
+            Update::Service(one) => self.zone.set_service(one),
             Update::BalancedAtPort(networks) => {
                 self.balanced_at_port = networks;
                 return true;

@@ -100,4 +100,7 @@ pub enum Update {
     /// Replaces the policies' verdicts for forwarded queries.
     #[doc(hidden)]
     EgressFilters(Vec<EgressFilter>),
+    /// Adds or replaces one of the `Services`. A record without addresses removes the service.
+    #[doc(hidden)]
+    Service(ServiceRecord),
 }

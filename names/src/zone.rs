@@ -244,6 +244,15 @@ impl Zone {
             all.map(|one| ((one.network, one.name.to_ascii_lowercase()), one.addresses)).collect();
     }
 
+    pub(crate) fn set_service(
+        &mut self,
+        ServiceRecord { network, name, addresses }: ServiceRecord,
+    ) {
+        let key = (network, name.to_ascii_lowercase());
+        self.services.remove(&key);
+        self.services.extend((!addresses.is_empty()).then_some((key, addresses)));
+    }
+
     /// All services.
     pub fn services(&self) -> impl Iterator<Item = ServiceRecord> {
         self.services.iter().map(|((network, name), addresses)| ServiceRecord {

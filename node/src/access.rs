@@ -27,11 +27,13 @@ use serde::{Deserialize, Serialize};
 use weft_api::access::Publication;
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::SortedMap;
-use weft_networkdb::{FactError, FactKind, Join, JoinError, Joined};
+use weft_networkdb::{FactError, FactKind, Join, JoinError, Joined, Output};
 
 use crate::policies::perimeter;
 use crate::{Node, limits, release};
 
+#[doc(hidden)]
+pub use desired::Source;
 pub use desired::desired;
 
 /// The pseudo-network of the records that belong to a network's name. It is never deleted, and
@@ -215,6 +217,30 @@ pub(crate) fn unused_records(node: &Node) -> impl Iterator<Item = (Vec<u8>, Vec<
             is_unused.then(|| next_version(node, (network, tag, key), None::<()>))?
         })
     })
+}
+
+/// See [`revision`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[doc(hidden)]
+pub struct Revision(NodeId, u64);
+
+/// Returns a value that changes with the members, the networks, this module's records and the
+/// containers' declarations. It does not change with the catalog's containers and services.
+#[doc(hidden)]
+pub fn revision(node: &Node) -> Revision {
+    Revision(node.id(), node.records_revision)
+}
+
+pub(crate) fn is_affected_by(output: &Output) -> bool {
+    matches!(output, Output::Table(event) if &*event.table == declarations::TABLE)
+        || matches!(
+            output,
+            Output::Member(_)
+                | Output::Defined(_)
+                | Output::Deleted(_)
+                | Output::Ready
+                | Output::Fact { kind: FactKind::ACCESS, .. }
+        )
 }
 
 /// Lists which members expose which networks.

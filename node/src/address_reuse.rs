@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use weft_api::{NetworkId, Space, Write};
 use weft_collections::SortedSet;
+use weft_ipam::{Granted, Purpose};
 
 use crate::endpoints::{Call, Requester};
 use crate::{Node, ReservationRequest};
@@ -90,6 +91,23 @@ pub(crate) fn record(node: &mut Node, network: NetworkId, address: IpAddr, name:
 /// Subjects an address to the reuse delay again.
 pub(crate) fn forget(node: &mut Node, network: NetworkId, address: IpAddr) {
     edit(node, network, |all| all.retain(|(ip, _)| *ip != address));
+}
+
+/// Forgets an address that the allocator has granted to a requester other than an engine.
+pub(crate) fn forget_granted(node: &mut Node, result: &Result<Granted, weft_ipam::Error>) {
+    let Ok(Granted::Address(address)) = result else { return };
+    let (address, networks) = (address.ip(), node.endpoints.used_addresses.keys().copied());
+    for network in Vec::from_iter(networks) {
+        // Networks can have the same subnet, and an engine may use the address in another one.
+        let purpose = node.space_of(network, address).and_then(|it| node.ipam.purpose(it, address));
+        let is_of_engine = |id| {
+            node.endpoints.get(id).is_some_and(|endpoint| endpoint.engine.is_some())
+                || node.endpoints.bookings().any(|reservation| reservation.endpoint == id)
+        };
+        if purpose.is_some_and(|it| !matches!(it, Purpose::Endpoint(id) if is_of_engine(id))) {
+            forget(node, network, address);
+        }
+    }
 }
 
 /// Changes and stores a network's addresses, without those that this node no longer owns.

@@ -7,6 +7,8 @@
 mod duplicates;
 mod replaced;
 mod storage;
+#[cfg(test)]
+mod tests;
 mod tracker;
 
 use std::collections::BTreeSet;
@@ -15,8 +17,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use weft_api::{EndpointId, Mac, NetworkId, NodeId};
-use weft_collections::{SharedSort, SortedMap};
-use weft_names::{ContainerRecord, Update};
+use weft_collections::{SharedSort, SortedMap, SortedSet};
+use weft_names::{ContainerRecord, ServiceRecord, Update};
 use weft_policy::Labels;
 
 use crate::services::Service;
@@ -75,6 +77,11 @@ impl Container {
         self.names.iter().any(|own| own.eq_ignore_ascii_case(name))
     }
 
+    /// Lists the container's own addresses, and the virtual IPs that it serves.
+    fn all_ips(&self) -> impl Iterator<Item = IpAddr> {
+        self.addresses.iter().chain(&self.serves).copied()
+    }
+
     /// Returns the first DNS name, or else the endpoint's short id.
     pub fn display_name(&self, endpoint: EndpointId) -> String {
         self.names.first().cloned().unwrap_or_else(|| endpoint.short())
@@ -101,7 +108,22 @@ impl Network {
         self.containers.iter().map(|(endpoint, container)| (*endpoint, &**container))
     }
 
-    /// Returns the Weft services. A Swarm's services appear only in [`Container::serves`].
+    pub(crate) fn record(&self, endpoint: EndpointId) -> Option<&Container> {
+        self.containers.get(&endpoint).map(Arc::as_ref)
+    }
+
+    /// Lists the containers that differ from an earlier snapshot, including removed ones.
+    pub(crate) fn changed_since(&self, earlier: &Self) -> Vec<EndpointId> {
+        differences(&earlier.containers, &self.containers)
+    }
+
+    /// Looks up a Weft service by its name in lower case.
+    pub fn service(&self, name: &str) -> Option<&Service> {
+        let found = self.services.binary_search_by(|one| one.name.name.as_str().cmp(name));
+        self.services.get(found.ok()?)
+    }
+
+    /// Returns the Weft services, by name. A Swarm's services appear only in [`Container::serves`].
     pub fn services(&self) -> &[Service] {
         &self.services
     }
@@ -113,7 +135,34 @@ impl Network {
 
     /// Like [`Self::backends`], for the clients on one node.
     pub fn backends_for(&self, node: NodeId) -> SortedMap<IpAddr, Vec<&Container>> {
-        let mut backends = self.backends();
+        self.prefer_local(self.backends(), node)
+    }
+
+    /// Returns the entries of [`Self::backends_for`] that may differ from those of an earlier
+    /// snapshot. An address that has left that map has no backends here.
+    pub fn backends_since(
+        &self,
+        earlier: &Self,
+        node: NodeId,
+    ) -> SortedMap<IpAddr, Vec<&Container>> {
+        let has_same_locality = self.local_first == earlier.local_first
+            && (self.local_first.is_empty() || self.services == earlier.services);
+        let mut changed = self.changed_since(earlier);
+        changed.extend(self.containers.keys().filter(|_| !has_same_locality));
+        let changed = changed.into_iter().flat_map(|id| [self.record(id), earlier.record(id)]);
+        let affected: SortedSet<_> = changed.flatten().flat_map(Container::all_ips).collect();
+        let all = self.containers().map(|(_, container)| container);
+        let involved =
+            Vec::from_iter(all.filter(|it| it.all_ips().any(|ip| affected.contains(&ip))));
+        let mut backends = self.prefer_local(select_backends(involved.into_iter()), node);
+        affected.into_iter().map(|ip| (ip, backends.remove(&ip).unwrap_or_default())).collect()
+    }
+
+    fn prefer_local<'c>(
+        &self,
+        mut backends: SortedMap<IpAddr, Vec<&'c Container>>,
+        node: NodeId,
+    ) -> SortedMap<IpAddr, Vec<&'c Container>> {
         for (address, all) in backends.iter_mut().filter(|_| !self.local_first.is_empty()) {
             let Some(local) = all.iter().find(|one| one.node == node) else { continue };
             let service = self.services.iter().find(|one| one.addresses.contains(address));
@@ -188,7 +237,7 @@ impl Catalog {
 
     /// Looks up a container on any node.
     pub fn container(&self, network: NetworkId, endpoint: EndpointId) -> Option<&Container> {
-        self.networks.get(&network)?.containers.get(&endpoint).map(Arc::as_ref)
+        self.networks.get(&network)?.record(endpoint)
     }
 
     /// Lists the services of the networks in which this node knows a container.
@@ -212,8 +261,7 @@ impl Catalog {
     pub fn changes_since(&self, earlier: &Self) -> Vec<Change<'_>> {
         let mut changes = Vec::new();
         for id in self.changed_networks(earlier) {
-            let (old, new) = (earlier.network(id), self.network(id));
-            let changed = differences(&old.containers, &new.containers).into_iter();
+            let changed = self.network(id).changed_since(&earlier.network(id)).into_iter();
             changes.extend(changed.map(|endpoint| (id, endpoint, self.container(id, endpoint))));
         }
         changes.shared_sort_by_key(|(.., container)| container.is_none());
@@ -240,6 +288,26 @@ impl Catalog {
             } else if earlier.container(network, endpoint).as_ref().is_some_and(is_named) {
                 updates.push(Update::ContainerRemoved { network, endpoint });
             }
+        }
+        updates
+    }
+
+    /// Returns the changes to [`Self::services`] for a resolver that has an earlier snapshot's.
+    pub fn service_updates(&self, earlier: &Self) -> Vec<Update> {
+        let mut updates = Vec::new();
+        for network in self.changed_networks(earlier) {
+            let is_used = |it: &Arc<Network>| !it.containers.is_empty();
+            let of = |it: &Self| Some(it.network(network)).filter(is_used).unwrap_or_default();
+            let (old, new) = (of(earlier), of(self));
+            if Arc::ptr_eq(&old.services, &new.services) {
+                continue;
+            }
+            let removed = old.services.iter().filter(|it| new.service(&it.name.name).is_none());
+            let changed = new.services.iter().filter(|it| old.service(&it.name.name) != Some(it));
+            let all = changed.map(|it| (it, it.addresses.clone()));
+            updates.extend(all.chain(removed.map(|it| (it, Vec::new()))).map(|(it, addresses)| {
+                Update::Service(ServiceRecord { network, name: it.name.name.clone(), addresses })
+            }));
         }
         updates
     }

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use weft_api::{Boot, ClusterId, EndpointId, NetworkId, NodeId, Space};
-use weft_collections::SortedMap;
+use weft_collections::{SortedMap, SortedSet};
 use weft_ipam::{ClusterPools, Ipam};
 use weft_networkdb::{
     ClaimId, Entry, FactKind, KeyRing, Member, MemberEvent, MemberState, NetworkDb, StreamInput,
@@ -20,7 +20,7 @@ use crate::limits::{self, RecordLimit};
 use crate::reachability::{Tunnel, Verdict};
 use crate::readmission::{self, Readmission};
 use crate::voting::{self, Voting};
-use crate::{counters, descriptions, joins, policies, services};
+use crate::{address_reuse, counters, descriptions, joins, policies, services};
 
 /// The channel number that marks messages between the address allocators of different nodes.
 const IPAM_CHANNEL: u8 = 1;
@@ -83,8 +83,10 @@ pub struct Node {
     /// The stored endpoints may be from the time when this node was locked out.
     pub(crate) is_readmitted: bool,
     pub(crate) record_limit: RecordLimit,
-    /// A network or a reserved address has changed since the catalog's services were read.
-    are_services_outdated: bool,
+    /// The networks whose reserved addresses have changed since their services were read.
+    outdated_services: SortedSet<NetworkId>,
+    /// See [`crate::access::revision`].
+    pub(crate) records_revision: u64,
     is_locality_outdated: bool,
     /// A policy, network or member has changed since the policies were compared with their copies.
     are_policies_outdated: bool,
@@ -131,6 +133,7 @@ impl Node {
         let ipam = Ipam::new(ipam_config, facts, allocations, now)?;
         let (drafts, outputs) = (SortedMap::new(), VecDeque::new());
         let tracker = Tracker::new(&db, id);
+        let outdated_services = db.definitions().map(|network| network.id).collect();
         let mut node = Self {
             id,
             db,
@@ -144,7 +147,8 @@ impl Node {
             readmission: None,
             is_readmitted,
             record_limit: RecordLimit::DEFAULT,
-            are_services_outdated: true,
+            outdated_services,
+            records_revision: 0,
             is_locality_outdated: true,
             are_policies_outdated: true,
             can_repair_policies: false,
@@ -339,12 +343,11 @@ impl Node {
         }
         let deletions = self.tracker.advance(&self.db, self.id, now);
         self.outputs.extend(deletions.into_iter().map(Effect::Table));
-        self.resolve_duplicates(self.are_services_outdated);
-        if std::mem::take(&mut self.are_services_outdated) {
-            for network in self.db.definitions() {
-                let services = services::of_network(self, network);
-                self.tracker.set_services(network.id, services);
-            }
+        let outdated = std::mem::take(&mut self.outdated_services);
+        self.resolve_duplicates(!outdated.is_empty());
+        for network in outdated.into_iter().filter_map(|id| self.db.definition(id)) {
+            let services = services::of_network(self, network);
+            self.tracker.set_services(network.id, services);
         }
         if std::mem::take(&mut self.is_locality_outdated) {
             self.tracker.set_local_first(crate::access::locality::all(self));
@@ -397,6 +400,7 @@ impl Node {
 
     fn update_catalog(&mut self, output: &weft_networkdb::Output, now: Instant) {
         use weft_networkdb::Output as Db;
+        self.records_revision += u64::from(crate::access::is_affected_by(output));
         self.is_locality_outdated |= matches!(
             output,
             Db::Defined(_) | Db::Deleted(_) | Db::Fact { kind: FactKind::ACCESS, .. }
@@ -421,13 +425,15 @@ impl Node {
             self.tracker.handle_member_event(&self.db, *id, now);
         } else if let Db::Deleted(network) = output {
             self.tracker.set_services(*network, Vec::new());
-        } else if let Db::Defined(_)
-        | Db::Fact {
-            kind: FactKind::ALLOCATION | FactKind::RANGES | FactKind::ACCESS,
-            ..
-        } = output
+        } else if let Db::Defined(network) = output {
+            self.outdated_services.insert(network.id);
+        } else if let Db::Fact { kind: FactKind::ALLOCATION | FactKind::RANGES, subject, .. } =
+            output
         {
-            self.are_services_outdated = true;
+            self.outdated_services.extend(weft_ipam::Space::network_of(subject));
+        } else if let Db::Fact { kind: FactKind::ACCESS, subject, .. } = output {
+            self.outdated_services
+                .extend(subject.first_chunk().copied().map(NetworkId::from_bytes));
         }
     }
 
@@ -531,7 +537,7 @@ impl Node {
                     return self.ipam.forget_network(network, now);
                 }
                 let kind = FactKind(kind as u8);
-                self.are_services_outdated = true;
+                self.outdated_services.extend(network);
                 match self.db.put_fact(kind, &subject, &delta, now) {
                     Ok(()) => return,
                     Err(error) => Effect::Alarm(format!("ipam fact refused: {error}")),
@@ -543,14 +549,20 @@ impl Node {
             }
             Ip::Done { ticket, result } if is_own(ticket) => {
                 match self.endpoints.asked.remove(&ticket) {
-                    Some(Requester::Endpoint(id)) => self.address_granted(id, result, now),
+                    Some(Requester::Endpoint(id)) => {
+                        address_reuse::forget_granted(self, &result);
+                        self.address_granted(id, result, now);
+                    }
                     Some(Requester::Engine(pending)) => self.on_reserved(*pending, result, now),
                     Some(Requester::Block(request)) => self.block_granted(*request, result, now),
                     None => {}
                 }
                 return;
             }
-            Ip::Done { ticket, result } => Effect::Granted { ticket, result },
+            Ip::Done { ticket, result } => {
+                address_reuse::forget_granted(self, &result);
+                Effect::Granted { ticket, result }
+            }
             Ip::Alarm(alarm) => {
                 if let weft_ipam::Alarm::TakenOver { .. } = alarm {
                     self.release_lost_addresses(now);

@@ -12,9 +12,50 @@ use weft_planner::access::{Access, NetworkAccess, PublishedService};
 use super::declarations::{self, Declarer};
 use super::port_conflicts::remove_losers;
 use super::requesters::Requesters;
-use super::{Published, exposures, lost_ports, published, service_of};
-use crate::catalog::{Container, select_backends};
+use super::{Published, Revision, exposures, lost_ports, published, revision, service_of};
+use crate::catalog::{Catalog, Container, select_backends};
 use crate::{Node, conflicts};
+
+/// The state from which [`desired`] has derived its result.
+#[derive(Debug)]
+pub struct Source {
+    /// The records, and the number of peers whose declarations have yet to arrive.
+    revision: (Revision, usize),
+    catalog: Catalog,
+    attachments: Vec<NetworkId>,
+}
+
+impl Source {
+    /// Takes a snapshot.
+    pub fn of(node: &Node) -> Self {
+        let (catalog, attachments) = (node.catalog().clone(), node.db().own_attachments());
+        Self { revision: (revision(node), node.tracker.restored_count()), catalog, attachments }
+    }
+
+    /// Returns a new snapshot, unless a change since this one may affect the result `derived`.
+    pub fn advance(self, node: &Node, derived: &Access) -> Option<Self> {
+        let new = Self::of(node);
+        let is_affected = |id: NetworkId| {
+            let Some(access) = derived.networks.get(&id).filter(|it| it.forwards()) else {
+                return false;
+            };
+            let (before, now) = (self.catalog.network(id), new.catalog.network(id));
+            let published: SortedSet<_> =
+                access.published.keys().map(|it| service_of(it)).collect();
+            let changed = now.changed_since(&before).into_iter();
+            let changed = changed.flat_map(|id| [before.record(id), now.record(id)]).flatten();
+            let mut names = changed.flat_map(|it| &it.names).map(|it| it.to_ascii_lowercase());
+            access.is_exposed
+                || names.any(|it| published.contains(it.strip_prefix(TASKS).unwrap_or(&it)))
+                || published.iter().any(|name| before.service(name) != now.service(name))
+        };
+        let is_same = (self.revision, &self.attachments) == (new.revision, &new.attachments)
+            && self.catalog.is_complete() == new.catalog.is_complete()
+            && !super::waiting::follows_attachments(node)
+            && !new.catalog.changed_networks(&self.catalog).into_iter().any(is_affected);
+        is_same.then_some(new)
+    }
+}
 
 /// Returns the forwarding state that the data path planner must set up on this host.
 pub fn desired(node: &Node) -> Access {
@@ -65,7 +106,7 @@ fn add_backends(
 ) {
     let (network, declarers) = (node.catalog().network(id), declarations::of_network(node, id));
     let mut virtual_ips: SortedMap<String, BTreeSet<IpAddr>> = SortedMap::new();
-    for service in network.services() {
+    for service in access.published.keys().filter_map(|key| network.service(service_of(key))) {
         virtual_ips.entry(service.name.name.clone()).or_default().extend(&service.addresses);
     }
     let names = access.published.keys().map(|key| (service_of(key).to_owned(), Vec::new()));

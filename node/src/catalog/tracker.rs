@@ -73,6 +73,11 @@ impl Tracker {
         self.restored.contains_key(&(network, node))
     }
 
+    /// The number of peers' logs that have not replaced their stored records yet.
+    pub(crate) fn restored_count(&self) -> usize {
+        self.restored.len()
+    }
+
     /// Returns a table's entries, and the stored forwarding entries that have not arrived again.
     pub(crate) fn entries(&self, db: &NetworkDb, network: NetworkId, table: &str) -> Vec<Entry> {
         let mut entries = db.walk_counting(network, table);

@@ -70,10 +70,15 @@ impl Peers {
                 }
             }
             let known = node.catalog().network(network.id);
-            let mut hosts = SortedMap::new();
             for (_, one) in known.containers() {
                 with_containers.insert(tunnel(one.node));
                 *is_used.entry(tunnel(one.node)).or_default() |= !one.serves.is_empty();
+            }
+            let mut hosts = SortedMap::new();
+            let is_any_unused = is_used
+                .iter()
+                .any(|(it, is_used)| !is_used && it.node != own && with_containers.contains(it));
+            for (_, one) in known.containers().filter(|_| is_any_unused) {
                 for name in &one.names {
                     let first = *hosts.entry(name.to_ascii_lowercase()).or_insert(one.node);
                     if first != one.node {

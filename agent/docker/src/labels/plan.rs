@@ -100,6 +100,9 @@ impl Plan {
                 groups.entry(key).or_default().push(one);
             }
         }
+        if plan.declared.is_empty() && published.values().all(|record| record.labels_of.is_none()) {
+            groups.clear();
+        }
         groups.retain(|key, _| node.db().definition(key.0).is_some());
         plan.syncing = groups.keys().map(|key| key.0).collect();
         plan.syncing.retain(|network| !declarations::are_current(node, *network, now));
@@ -170,7 +173,8 @@ impl Plan {
             let settings = declarations::settings(node, one.network, &one.name.name);
             settings.is_some_and(|settings| settings.follows_labels && settings.port.is_some())
         };
-        let checked = node.catalog().services().filter(is_checked);
+        let checked =
+            node.catalog().services().filter(|_| !unlabelled.is_empty()).filter(is_checked);
         let mut checked: SortedSet<_> =
             checked.map(|it| (it.network, it.name.name.clone())).collect();
         // Release 0.3.0 writes no declarations.

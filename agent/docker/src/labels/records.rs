@@ -28,7 +28,8 @@ pub(super) fn assign(
     published: &SortedMap<ServiceKey, Published>,
     declarers: &[Declarer],
 ) -> SortedMap<ServiceKey, Vec<Declarer>> {
-    let records = published.iter().filter(|(key, _)| key.0 == *network);
+    let records = published.range(service..);
+    let records = records.take_while(|(key, _)| key.0 == *network && key.1.starts_with(name));
     let records = Vec::from_iter(records.filter(|(key, _)| service_of(&key.1) == name));
     let mut all: SortedMap<_, _> = records.iter().map(|it| (it.0.clone(), Vec::new())).collect();
     if published.get(service).is_some_and(|record| record.labels_of.is_none()) {

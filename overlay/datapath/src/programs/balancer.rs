@@ -124,11 +124,12 @@ impl Program for Balancer {
             |ip| !desired.is_complete && !desired.recorded.contains(&(network.id, ip));
         let installed = self.networks.entry(context.number).or_default();
         // Clients get an answer to ARP only once a service has a backend that they can reach.
-        let is_ready = |(address, all): &(&IpAddr, &BTreeSet<IpAddr>)| {
-            all.iter().any(|backend| network.next_hop(**address, *backend).is_some())
-        };
-        for (address, _) in wanted.iter().filter(is_ready) {
-            installed.services.entry(*address).or_default();
+        for (address, all) in wanted {
+            if !installed.services.contains_key(address)
+                && all.iter().any(|backend| network.next_hop(*address, *backend).is_some())
+            {
+                installed.services.insert(*address, Service::default());
+            }
         }
         let updates = installed.services.iter_mut().map(|(address, service)| {
             let place = ((context.number, *address), network, planner);

@@ -44,6 +44,8 @@ pub use super::status::DataPathStatus;
 const REQUESTS_PER_ROUND: usize = 512;
 /// The interval at which the connection tables are checked.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
+/// That interval on a host without networks, which only has unused programs to drop.
+const IDLE_MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// An endpoint whose sandbox is gone.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -226,12 +228,17 @@ impl OverlayTask {
         }
         let mut schedule = Schedule::new(self.reconcile_every, Instant::now());
         let mut refresh = Throttle::new(Instant::now());
-        let mut maintain_at = Instant::now();
+        let mut maintained_at = Instant::now();
         let mut sync_state = self.sync_state;
         loop {
             let announce_at = self.announcements.due();
             let restored = matches!(self.restore_state, RestoreState::Restored);
             let repairs = restored && !self.is_repair_paused;
+            let is_idle = subscribed.is_ok()
+                && sync_state == self.sync_state
+                && self.planner.built_networks().next().is_none();
+            let maintain_at = maintained_at
+                + if is_idle { IDLE_MAINTENANCE_INTERVAL } else { MAINTENANCE_INTERVAL };
             tokio::select! {
                 () = stop.cancelled() => return self.executor.shut_down().await,
                 request = self.requests.recv() => {
@@ -264,7 +271,7 @@ impl OverlayTask {
                     if self.executor.filters().engine_links_failed() {
                         self.filter_engine_links(Trigger::Request).await;
                     }
-                    maintain_at = Instant::now() + MAINTENANCE_INTERVAL;
+                    maintained_at = Instant::now();
                     if subscribed.is_err() {
                         subscribed = self.executor.subscribe();
                         refresh.request(Instant::now());

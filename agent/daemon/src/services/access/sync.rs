@@ -58,7 +58,9 @@ pub(crate) struct AccessSync {
 #[derive(Debug, Default)]
 pub(crate) struct State {
     /// The state that was last applied to the data path.
-    applied: Option<Access>,
+    applied: Option<Arc<Access>>,
+    /// What `applied` was derived from, and when.
+    source: Option<(access::Source, Instant)>,
     /// The networks that this node was last told to stay attached to, because it forwards host
     /// traffic into them, and the time of that request.
     requested: Option<(BTreeSet<NetworkId>, Instant)>,
@@ -67,6 +69,12 @@ pub(crate) struct State {
 }
 
 impl State {
+    /// Returns when the state must be derived again, even without a change.
+    fn due(&self) -> Option<Instant> {
+        let poll = self.source.as_ref().map(|(_, at)| *at + POLL_INTERVAL);
+        self.replacements.values().copied().chain(poll).min()
+    }
+
     /// Marks the published services that have recently lost a backend.
     fn mark_replacements(&mut self, desired: &mut Access, now: Instant) {
         self.replacements.retain(|_, end| now < *end);
@@ -99,16 +107,19 @@ impl AccessSync {
         let mut router = ReplyRouter::default();
         loop {
             let seen = self.core.with_core(|core, _| core.revision()).await.unwrap_or_default();
-            // Ignore the error: the data path reports failures in its status, and retries them in
-            // its periodic scan.
-            drop(self.apply().await);
-            self.close_busy_ports().await;
+            let is_outdated = self.is_outdated().await;
+            if is_outdated {
+                // Ignore the error: the data path reports failures in its status, and retries them
+                // in its periodic scan.
+                drop(self.apply().await);
+            }
+            self.close_busy_ports(is_outdated).await;
             let access = self.state.lock().await.applied.clone().unwrap_or_default();
             let containers = self.engine.containers();
             let wanted = self.core.with_node(move |node, _| wanted(node, &access, &containers));
             let retry_after = router.apply(wanted.await.unwrap_or_default()).await;
-            let expiry = self.state.lock().await.replacements.values().min().copied();
-            let delays = retry_after.into_iter().chain(expiry.map(|at| at - Instant::now()));
+            let due = self.state.lock().await.due();
+            let delays = retry_after.into_iter().chain(due.map(|at| at - Instant::now()));
             // Exposures can depend on the peers' attachments, which change without an event.
             let follows = self.core.with_node(|node, _| access::waiting::follows_attachments(node));
             let follows = follows.await.unwrap_or(false);
@@ -124,8 +135,21 @@ impl AccessSync {
         }
     }
 
+    /// Whether a change concerns the applied state, or the periodic update is due.
+    async fn is_outdated(&self) -> bool {
+        let mut state = self.state.lock().await;
+        let is_due = state.due().is_some_and(|due| due <= Instant::now());
+        let (Some((source, at)), Some(applied)) = (state.source.take(), state.applied.clone())
+        else {
+            return true;
+        };
+        let unchanged = self.core.with_node(move |node, _| source.advance(node, &applied));
+        state.source = unchanged.await.ok().flatten().filter(|_| !is_due).map(|it| (it, at));
+        state.source.is_none()
+    }
+
     /// Keeps the data path from retrying the ports of labels that this host's programs use.
-    async fn close_busy_ports(&self) {
+    async fn close_busy_ports(&self, have_records_changed: bool) {
         let status = self.overlay.access_status().await.unwrap_or_default();
         let mut busy = status.busy_ports;
         busy.retain(|port| !status.port_errors.contains_key(port) && has_server(port));
@@ -135,7 +159,9 @@ impl AccessSync {
                 tracing::warn!(%error, "cannot record the ports that are in use; will retry");
             }
         };
-        self.core.notify_node(close).await;
+        if is_any_busy || have_records_changed {
+            self.core.notify_node(close).await;
+        }
         if is_any_busy {
             drop(self.apply().await);
         }
@@ -175,19 +201,22 @@ impl AccessSync {
         if let Ok(Err(error)) = self.core.with_node(reconcile).await {
             tracing::warn!(%error, "cannot update this host's exposed networks");
         }
-        let desired = self.core.with_core(|core, _| core.node().map(access::desired));
-        let mut desired = desired.await?.unwrap_or_default();
+        let read = |node: &Node| (access::desired(node), access::Source::of(node));
+        let (desired, source) =
+            self.core.with_core(move |core, _| core.node().map(read)).await?.unzip();
+        let mut desired = desired.unwrap_or_default();
+        state.source = source.map(|source| (source, Instant::now()));
         for service in desired.networks.values_mut().flat_map(|it| it.published.values_mut()) {
             service.publication.ports.retain(|port| self.own_ports.check(port).is_ok());
         }
         state.mark_replacements(&mut desired, Instant::now());
         let mut outcome = Ok(());
-        if state.applied.as_ref() != Some(&desired) {
+        if state.applied.as_deref() != Some(&desired) {
             outcome = self.overlay.set_access(desired.clone()).await;
         }
         let forwarding = desired.networks.iter().filter(|(_, access)| access.forwards());
         let networks: BTreeSet<_> = forwarding.map(|(id, _)| *id).collect();
-        state.applied = Some(desired);
+        state.applied = Some(Arc::new(desired));
         let is_current =
             |(last, at): &(_, Instant)| *last == networks && at.elapsed() < POLL_INTERVAL;
         if !state.requested.as_ref().is_some_and(is_current) {

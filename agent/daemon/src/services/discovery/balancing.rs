@@ -1,6 +1,6 @@
 //! Passes the backends of all services from the catalog to the eBPF load balancer.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -79,12 +79,15 @@ impl Balancing {
         *is_complete = catalog.is_complete();
         for id in catalog.changed_networks(&self.applied) {
             let network = catalog.network(id);
-            let selected = network.backends_for(node.unwrap_or_default());
-            let selected = selected.into_iter().map(|(address, all)| {
-                (address, all.into_iter().flat_map(|one| one.addresses.iter().copied()).collect())
-            });
-            let selected: BTreeMap<_, _> = selected.collect();
-            has_changed |= backends.remove(&id).unwrap_or_default() != selected;
+            let mut selected = backends.remove(&id).unwrap_or_default();
+            let changes =
+                network.backends_since(&self.applied.network(id), node.unwrap_or_default());
+            for (address, all) in changes {
+                let all = all.into_iter().flat_map(|one| &one.addresses).copied();
+                let all = Some(BTreeSet::from_iter(all)).filter(|all| !all.is_empty());
+                has_changed |= selected.remove(&address) != all;
+                selected.extend(all.map(|all| (address, all)));
+            }
             let is_local = network.containers().any(|(_, one)| Some(one.node) == *node);
             let is_new = if is_local { self.local.insert(id) } else { self.local.remove(&id) };
             if !selected.is_empty() {

@@ -24,7 +24,7 @@ use weft_api::driver::Scope;
 use weft_collections::SortedMap;
 use weft_names::{EgressFilter, Host, InNetwork, ServiceRecord, SwarmRecord, Update};
 use weft_node::Node;
-use weft_node::access::swarm_services;
+use weft_node::access::{self, swarm_services};
 use weft_node::catalog::Catalog;
 use weft_node::services::Service;
 
@@ -174,10 +174,12 @@ impl DnsSync {
             let mut updates = served.update_records(snapshot.catalog, progress);
             // A new sandbox's filter must precede its first query too.
             let revision = *tables.borrow_and_update();
-            let filters = self.enforcer.egress_filters(self.settings.advertise.ip());
-            let filters = unless_stopping(filters).await;
-            if served.filters.as_ref() != Some(&filters) {
-                updates.push(Update::EgressFilters(served.filters.insert(filters).clone()));
+            if served.tables.replace(revision) != Some(revision) {
+                let filters = self.enforcer.egress_filters(self.settings.advertise.ip());
+                let filters = unless_stopping(filters).await;
+                if served.filters.as_ref() != Some(&filters) {
+                    updates.push(Update::EgressFilters(served.filters.insert(filters).clone()));
+                }
             }
             updates.append(&mut local);
             if is_complete && !std::mem::replace(&mut is_synced, true) {
@@ -204,14 +206,22 @@ impl DnsSync {
     /// Returns the changes to sandboxes, Swarm services and host settings since the last update.
     async fn local_changes(&self, served: &mut Served) -> Vec<Update> {
         let joined = self.endpoint_changes(&mut served.endpoints).await;
+        served.tables.take_if(|_| !joined.is_empty());
         let (host, mut changes) = (self.host_names().await, Vec::new());
         if served.host.as_ref() != Some(&host) {
             changes.push(Update::Host(served.host.insert(host).clone()));
         }
-        let read = self.core.with_core(|core, _| core.node().map(swarm_records));
-        let swarm = unless_stopping(read).await.unwrap_or_default();
-        if served.swarm.as_ref() != Some(&swarm) {
-            changes.push(Update::SwarmServices(served.swarm.insert(swarm).clone()));
+        let seen = served.swarm.as_ref().map(|(revision, _)| revision.clone());
+        let read = self.core.with_core(move |core, _| {
+            let revision = core.node().map(|it| (access::revision(it), it.db().own_attachments()));
+            (seen.as_ref() != Some(&revision)).then(|| (revision, core.node().map(swarm_records)))
+        });
+        if let Some((revision, swarm)) = unless_stopping(read).await {
+            let swarm = swarm.unwrap_or_default();
+            if served.swarm.as_ref().is_none_or(|(_, sent)| *sent != swarm) {
+                changes.push(Update::SwarmServices(swarm.clone()));
+            }
+            served.swarm = Some((revision, swarm));
         }
         let containers = self.engine.containers();
         let (views, removed) = served.sandboxes.update(joined, &containers);
@@ -282,6 +292,9 @@ async fn unless_stopping<T>(answer: impl Future<Output = Answer<T>>) -> T {
     }
 }
 
+/// The records and the attachments from which the Swarm services are read.
+type SwarmRevision = Option<(access::Revision, Vec<NetworkId>)>;
+
 /// The state last sent to the resolver.
 #[derive(Debug, Default)]
 struct Served {
@@ -289,8 +302,10 @@ struct Served {
     /// empty settings must be sent once, because the resolver may have inherited older ones.
     host: Option<Host>,
     catalog: Catalog,
-    services: Option<Vec<Service>>,
-    swarm: Option<Vec<SwarmRecord>>,
+    has_services: bool,
+    swarm: Option<(SwarmRevision, Vec<SwarmRecord>)>,
+    /// The revision of the policy tables for which `filters` are current.
+    tables: Option<u64>,
     filters: Option<Vec<EgressFilter>>,
     balanced_at_port: Option<BTreeSet<NetworkId>>,
     endpoints: EndpointChanges,
@@ -310,14 +325,15 @@ impl Served {
             updates.push(Update::BalancedAtPort(self.balanced_at_port.insert(at_port).clone()));
         }
         updates.extend(catalog.dns_updates(&self.catalog));
-        if self.services.as_ref().is_none_or(|sent| catalog.services().ne(sent)) {
+        if std::mem::replace(&mut self.has_services, true) {
+            updates.extend(catalog.service_updates(&self.catalog));
+        } else {
             let record = |Service { network, name, addresses }| ServiceRecord {
                 network,
                 name: name.name,
                 addresses,
             };
             updates.push(Update::Services(catalog.services().cloned().map(record).collect()));
-            self.services = Some(catalog.services().cloned().collect());
         }
         self.catalog = catalog;
         updates

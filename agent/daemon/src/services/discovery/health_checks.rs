@@ -11,6 +11,7 @@ use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::SortedMap;
 use weft_node::access::declarations::health_check_ports;
 use weft_node::access::stopping;
+use weft_node::catalog::{Catalog, Network};
 use weft_node::endpoints::Endpoint;
 use weft_node::services::Service;
 use weft_node::{Node, SERVES_MAX};
@@ -32,9 +33,9 @@ type LabelledPorts = SortedMap<EndpointId, (String, Option<u16>)>;
 /// The results of the previous round of checks.
 #[derive(Debug, Default)]
 struct LastRound {
-    /// The core's revision at which `services` and `candidates` were read.
+    /// The core's revision at which `catalog` and `candidates` were read.
     revision: Option<Revision>,
-    services: Vec<Service>,
+    catalog: Catalog,
     ports: LabelledPorts,
     /// The backends that this agent has marked as stopping.
     stopping: Option<BTreeSet<EndpointId>>,
@@ -87,6 +88,11 @@ impl HealthChecker {
             tokio::select! {
                 () = tokio::time::sleep(CHECK_INTERVAL) => {}
                 () = self.engine.stop_signal(&containers) => {}
+            }
+            if known.candidates.values().all(|it| it.services.is_empty() && it.published.is_empty())
+            {
+                known.checkers.clear();
+                drop(self.core.changed_since(known.revision).await);
             }
         }
     }
@@ -178,51 +184,42 @@ impl HealthChecker {
         let read = self.core.with_core(move |core, _| {
             let (node, revision) = (core.node(), core.revision());
             let changes = (revision != before).then(|| {
-                let services = node.into_iter().flat_map(|node| node.catalog().services());
-                let services = services.cloned().collect();
+                let catalog = node.map(|node| node.catalog().clone()).unwrap_or_default();
                 let ports = node.map(health_check_ports).unwrap_or_default();
-                (services, ports, endpoints.read(node, |_, endpoint| Candidate::of(endpoint)))
+                (catalog, ports, endpoints.read(node, |_, endpoint| Candidate::of(endpoint)))
             });
             (revision, endpoints, changes)
         });
         let changes;
         (known.revision, known.endpoints, changes) = read.await?;
-        if let Some((services, ports, candidates)) = changes {
-            known.update(services, ports, candidates);
+        if let Some((catalog, ports, candidates)) = changes {
+            known.update(catalog, ports, candidates);
         }
         Ok(())
     }
 }
 
-/// The services of each network and name in lower case. Several differ in their health check port.
-type ServicesByName<'a> = SortedMap<(NetworkId, String), Vec<&'a Service>>;
-
 impl LastRound {
     /// Stores the services and the changed candidates.
     fn update(
         &mut self,
-        services: Vec<Service>,
+        catalog: Catalog,
         ports: LabelledPorts,
         candidates: Vec<Change<Candidate>>,
     ) {
-        let mut by_name = ServicesByName::new();
-        for service in &services {
-            let key = (service.network, service.name.name.to_ascii_lowercase());
-            by_name.entry(key).or_default().push(service);
-        }
-        if self.services != services || self.ports != ports {
-            self.candidates
-                .values_mut()
-                .for_each(|one| Arc::make_mut(one).select(&by_name, &ports));
+        if self.ports != ports || self.catalog.services().ne(catalog.services()) {
+            for one in self.candidates.values_mut().map(Arc::make_mut) {
+                one.select(&catalog.network(one.network), &ports);
+            }
         }
         for (id, candidate) in candidates {
             self.candidates.remove(&id);
             if let Some(mut candidate) = candidate {
-                candidate.select(&by_name, &ports);
+                candidate.select(&catalog.network(candidate.network), &ports);
                 self.candidates.insert(id, Arc::new(candidate));
             }
         }
-        (self.services, self.ports) = (services, ports);
+        (self.catalog, self.ports) = (catalog, ports);
     }
 }
 
@@ -243,13 +240,13 @@ impl Candidate {
     }
 
     /// Selects the services that have one of the container's names.
-    fn select(&mut self, by_name: &ServicesByName<'_>, ports: &LabelledPorts) {
-        let named = self.names.iter().filter_map(|name| by_name.get(&(self.network, name.clone())));
+    fn select(&mut self, network: &Network, ports: &LabelledPorts) {
+        let named = self.names.iter().filter_map(|name| network.service(name));
         let port = |service: &Service| {
             let own = ports.get(&self.endpoint).filter(|(name, _)| *name == service.name.name);
             own.map_or(service.name.port, |(_, port)| *port)
         };
-        self.services = named.flatten().map(|one| (one.addresses.clone(), port(one))).collect();
+        self.services = named.map(|one| (one.addresses.clone(), port(one))).collect();
         let all = self.services.iter().flat_map(|(addresses, _)| addresses).take(SERVES_MAX);
         self.needs_check =
             self.services.iter().any(|(_, port)| port.is_some()) || all.ne(&self.published);

@@ -217,11 +217,9 @@ impl Services {
     }
 
     async fn services_named(&self, definition: &Definition, name: &str) -> Answer<Vec<Service>> {
-        let definition = definition.clone();
-        let mut services =
-            self.core.with_node(move |node, _| of_network(node, &definition)).await?;
-        services.retain(|service| service.name.name == name);
-        Ok(services)
+        let id = definition.id;
+        let network = self.core.with_node(move |node, _| node.catalog().network(id)).await?;
+        Ok(Vec::from_iter(network.service(name).cloned()))
     }
 
     /// Lists the services of one network, or of all.

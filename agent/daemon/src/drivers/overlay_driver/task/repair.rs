@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use weft_agent_client::views::{Severity, Topic};
-use weft_api::Mac;
+use weft_api::{EndpointId, Mac};
 use weft_datapath::filters::{EngineSandboxes, Trigger};
 use weft_datapath::kernel::connection::response_count;
 use weft_datapath::watch::{Changes, Notification};
@@ -49,8 +49,12 @@ impl OverlayTask {
         if !ENDPOINT_LINKS.iter().any(|prefix| link.starts_with(prefix)) {
             return Some(LINK_DELAY);
         }
-        let has_link = |id| names::port(id) == *link || names::shaper(id) == *link;
-        let (_, joined) = self.joined.iter().find(|(id, _)| has_link(**id))?;
+        // Both names continue with the first digits of the endpoint's id.
+        let first: EndpointId = format!("{:0<32}", &link[2..]).parse().ok()?;
+        let (id, joined) = self.joined.range(first..).next()?;
+        if names::port(*id) != *link && names::shaper(*id) != *link {
+            return None;
+        }
         let exists = match joined.sandbox {
             Sandbox::Managed { inode: before } => inode(joined.sandbox_key.as_ref()) == before,
             Sandbox::Engine { .. } => true,

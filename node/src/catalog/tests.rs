@@ -1,0 +1,72 @@
+//! The catalog's differences against its full listings.
+
+use proptest::collection::vec;
+use proptest::option;
+use proptest::prelude::*;
+use weft_names::Directory;
+
+use super::*;
+use crate::services::ServiceName;
+
+const BLUE: NetworkId = NetworkId::from_bytes([1; 16]);
+
+fn ip(number: u8) -> IpAddr {
+    [10, 1, 0, number].into()
+}
+
+/// Containers have the addresses 0 to 5, and serve the addresses 4 to 7, so some of them collide.
+fn any_container() -> impl Strategy<Value = Container> {
+    let states = (any::<bool>(), option::of(any::<bool>()));
+    (0..2_u8, 0..6_u8, vec(4..8_u8, 0..3), states).prop_map(|(node, own, serves, states)| {
+        Container {
+            node: NodeId::from_bytes([node; 16]),
+            addresses: vec![ip(own)],
+            serves: serves.into_iter().map(ip).collect(),
+            is_reachable: states.0,
+            host_answers: states.1,
+            ..Container::default()
+        }
+    })
+}
+
+fn set_services(network: &mut Network, addresses: &[Option<u8>], local: u8) {
+    let services = addresses.iter().enumerate().filter_map(|(number, address)| {
+        let name = ServiceName { name: format!("s{number}"), port: None };
+        Some(Service { network: BLUE, name, addresses: vec![ip((*address)?)] })
+    });
+    network.services = services.collect();
+    network.local_first = BTreeSet::from_iter((0..local).map(|it| format!("s{it}"))).into();
+}
+
+proptest! {
+    #[test]
+    fn differences_lead_to_the_full_listings(steps in vec(
+        (
+            vec((0..5_u8, option::of(any_container())), 0..3),
+            option::of((vec(option::of(4..8_u8), 3), 0..3_u8)),
+        ),
+        12,
+    )) {
+        let (mut catalog, node) = (Catalog::default(), NodeId::default());
+        let (mut backends, mut resolver) = (SortedMap::new(), Directory::default());
+        let owned = |(ip, all): (IpAddr, Vec<&Container>)| (ip, Vec::from_iter(all.into_iter().cloned()));
+        for (containers, services) in steps {
+            let earlier = catalog.clone();
+            for (number, container) in containers {
+                catalog.set(BLUE, EndpointId::from_bytes([number; 16]), container);
+            }
+            if let Some((addresses, local)) = services {
+                catalog.edit(BLUE, |network| set_services(network, &addresses, local));
+            }
+            let network = catalog.network(BLUE);
+            backends.extend(network.backends_since(&earlier.network(BLUE), node).into_iter().map(owned));
+            backends.retain(|_, all| !all.is_empty());
+            prop_assert_eq!(&backends, &network.backends_for(node).into_iter().map(owned).collect());
+
+            catalog.service_updates(&earlier).into_iter().for_each(|it| _ = resolver.apply(it));
+            let served = resolver.zone().services().map(|it| (it.name, it.addresses));
+            let listed = catalog.services().map(|it| (it.name.name.clone(), it.addresses.clone()));
+            prop_assert_eq!(Vec::from_iter(served), Vec::from_iter(listed));
+        }
+    }
+}
