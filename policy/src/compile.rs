@@ -13,13 +13,13 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use weft_api::Mac;
-use weft_collections::SortedMap;
+use weft_collections::{SortedMap, SortedSet};
 
-use self::classes::Classes;
+pub(crate) use self::classes::{Classes, Index};
 pub(crate) use self::published::{Derivation, boundaries};
 use crate::decide::Verdict;
 use crate::perimeter::Perimeter;
-use crate::policy::Mode;
+use crate::policy::{Mode, Rule};
 use crate::ports::{Port, Ports, Protocol};
 use crate::scoped::{Interfaces, PolicySet, Scope};
 use crate::topology::{Match, Party, Zone};
@@ -28,7 +28,7 @@ use crate::topology::{Match, Party, Zone};
 pub const ENTRIES_MAX: usize = 200_000;
 /// The maximum number of combinations of a pair with a rule's port range, which
 /// bounds the compile time.
-const MATCHES_MAX: usize = 10 * ENTRIES_MAX;
+pub(crate) const MATCHES_MAX: usize = 10 * ENTRIES_MAX;
 
 /// The class id of the clients of Swarm's routing mesh. It belongs to no zone.
 #[doc(hidden)]
@@ -144,7 +144,7 @@ pub(crate) struct Draft<'a> {
     /// The numbers of the rules that no policy contains.
     derived: SortedMap<(Option<Ports>, u8), usize>,
     matching: SortedMap<(u64, u64), Vec<usize>>,
-    matches: usize,
+    pub(crate) matches: usize,
 }
 
 impl Draft<'_> {
@@ -196,16 +196,24 @@ pub(crate) fn compile<'a>(
     perimeter: &Perimeter,
     parties: &[Party],
 ) -> Result<(Vec<Class>, Draft<'a>), Exceeded> {
-    let mut classes = Classes::new(&Vec::from_iter(policies.all()), perimeter, parties);
+    let mut classes = Classes::new(policies);
+    let (of_parties, _) = classes.add_all(policies, perimeter, parties);
+    Ok((of_parties, match_rules(policies, &classes, &|_| true)?))
+}
+
+/// Finds the pairs of classes that each selected rule matches.
+pub(crate) fn match_rules<'a>(
+    policies: &PolicySet<'a>,
+    classes: &Classes,
+    selects: &dyn Fn(&Rule) -> bool,
+) -> Result<Draft<'a>, Exceeded> {
     let mut draft = Draft::default();
     for &(policy, interfaces) in &policies.0 {
-        let bits = |bit| restriction(bit, policy.mode, interfaces);
-        classes.isolate(&policy.isolate.ingress, bits(Class::INGRESS));
-        classes.isolate(&policy.isolate.egress, bits(Class::EGRESS));
+        let denied = restriction(Flags::DENY, policy.mode, interfaces);
         let allowed = shifted(Flags::ALLOW, policy.mode);
         let allow = policy.allow.iter().map(|rule| (rule, allowed, Match::Yes));
-        let deny = policy.deny.iter().map(|rule| (rule, bits(Flags::DENY), Match::Maybe));
-        for (rule, flags, needed) in allow.chain(deny) {
+        let deny = policy.deny.iter().map(|rule| (rule, denied, Match::Maybe));
+        for (rule, flags, needed) in allow.chain(deny).filter(|(rule, ..)| selects(rule)) {
             let mut clients = classes.select(&rule.from, rule.exceptions_and_same().0, needed);
             let mut servers = classes.select(&rule.to, &rule.except_to, needed);
             if needed == Match::Maybe && interfaces == Interfaces::Network {
@@ -225,10 +233,24 @@ pub(crate) fn compile<'a>(
             draft.numbered.push((Cow::Borrowed(&rule.ports), flags));
         }
     }
-    Ok((classes.of_parties(), draft))
+    Ok(draft)
 }
 
 impl Rules {
+    /// Adds or replaces the pairs of `other` that name one of these classes.
+    pub(crate) fn take_pairs(&mut self, other: Self, classes: &SortedSet<u64>) {
+        let pairs = other.pairs.into_iter();
+        self.pairs.extend(pairs.filter(|((a, b), _)| classes.contains(a) || classes.contains(b)));
+        self.ports.extend(other.ports);
+    }
+
+    /// Removes the pairs that name one of these classes, and the port sets without a pair.
+    pub(crate) fn remove_pairs(&mut self, classes: &SortedSet<u64>) {
+        self.pairs.retain(|(from, to), _| !classes.contains(from) && !classes.contains(to));
+        let used: SortedSet<_> = self.pairs.values().map(|pair| pair.port_set).collect();
+        self.ports.retain(|prefix, _| used.contains(&prefix.set));
+    }
+
     fn pairs_of(&self, from: Class, to: Class) -> impl Iterator<Item = &Pair> {
         let ids = |class: Class| [class.id, class.zone as u64];
         let ends = ids(from).into_iter().flat_map(move |from| ids(to).map(|to| (from, to)));

@@ -38,7 +38,7 @@ pub use ports::{Port, PortError, Ports, Protocol};
 pub use review::{Review, review};
 pub use selector::{Selector, SelectorError};
 #[doc(hidden)]
-pub use table::PreferredTable;
+pub use table::{Compiler, PreferredTable};
 pub use table::{End, Table};
 pub use topology::{Identity, Member, Party, Topology, Zone};
 #[doc(hidden)]

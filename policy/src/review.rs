@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use weft_collections::SortedSet;
 
 use crate::check::Checked;
-use crate::compile::TooLarge;
+use crate::compile::{Index, TooLarge};
 use crate::decide::Verdict;
 use crate::policy::{Expected, Mode, Policy};
 use crate::predict::{Predictor, Summary};
@@ -13,7 +13,7 @@ use crate::scoped::{Interfaces, PolicySet};
 use crate::selector::Selector;
 use crate::site::Site;
 use crate::table::Table;
-use crate::topology::{Match, Member, Party, Topology};
+use crate::topology::{Member, Topology};
 
 /// The number of failures and of warnings after which the review stops looking for more.
 const FINDINGS_MAX: usize = 20;
@@ -100,8 +100,10 @@ pub fn unmatched<'a>(
     selectors: impl IntoIterator<Item = &'a Selector>,
     topology: &Topology,
 ) -> Vec<&'a Selector> {
-    let parties: Vec<Party> = topology.members.iter().map(Member::party).collect();
-    let is_used = |one: &Selector| parties.iter().any(|party| party.matches(one) == Match::Yes);
-    let selectors: SortedSet<_> = selectors.into_iter().filter(|one| one.is_identity()).collect();
-    selectors.into_iter().filter(|one| !is_used(one)).take(FINDINGS_MAX).collect()
+    let mut selectors: SortedSet<_> = selectors.into_iter().filter(|it| it.is_identity()).collect();
+    let index = Index::new(&selectors);
+    for party in topology.members.iter().map(Member::party) {
+        index.matching(&party).for_each(|used| _ = selectors.remove(used));
+    }
+    selectors.into_iter().take(FINDINGS_MAX).collect()
 }

@@ -160,6 +160,11 @@ impl<'a> PolicySet<'a> {
         covering.map(|(policy, _)| policy.mode).max_by_key(|mode| *mode == Mode::Enforce)
     }
 
+    /// Whether a published port's backends can affect a verdict.
+    pub(crate) fn restricts_host_ports(&self) -> bool {
+        self.engine_mode().is_some() || self.all().any(|policy| !policy.deny.is_empty())
+    }
+
     /// With `enable_icc=false`, published ports stay open to containers, as on Docker's bridges.
     pub(crate) fn detour_scope(&self) -> Scope {
         if self.all().any(|it| it.name == Policy::ICC) { Scope::Engine } else { Scope::Detour }

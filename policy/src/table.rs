@@ -1,16 +1,17 @@
 //! The lookup tables of one network, as the data path stores them.
 
+mod compiler;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 use weft_api::Mac;
-use weft_collections::{SortedMap, SortedSet};
+use weft_collections::SortedSet;
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::compile::{
-    Class, Derivation, ENTRIES_MAX, Exceeded, Flags, Pair, PortPrefix, Rules, TooLarge, compile,
-};
+pub use self::compiler::Compiler;
+use crate::compile::{Class, Exceeded, Flags, Pair, PortPrefix, Rules, TooLarge};
 use crate::decide::Verdict;
 use crate::perimeter::Perimeter;
 use crate::policy::{Isolation, Mode, Policy};
@@ -77,42 +78,7 @@ impl Table {
         topology: &Topology,
         perimeter: &Perimeter,
     ) -> Result<Self, Exceeded> {
-        let mut ranges = ranges(policies, topology);
-        ranges.extend(&perimeter.bridge_subnets);
-        if ranges.len() > ENTRIES_MAX {
-            return Err(Exceeded::Entries("address ranges"));
-        }
-        let mut parties = vec![topology.any_container(), topology.mesh_client()];
-        parties.extend(ranges.iter().map(|range| topology.range(*range)));
-        parties.extend(topology.members.iter().map(Member::party));
-        let (classes, mut draft) = compile(policies, perimeter, &parties)?;
-        let (unknown, (of_ranges, of_members)) = (classes[0], classes[2..].split_at(ranges.len()));
-        let mut rules = draft.rules()?;
-        let members = topology.members.iter().map(|member| member.endpoint);
-        let members = members.zip(of_members.iter().copied()).collect();
-        let (samples, outside) = (classes.iter().copied().zip(&parties).collect(), classes[1]);
-        Derivation { policies, perimeter, rules: &rules, samples, members, outside }
-            .add_to(&mut draft)?;
-        if draft.has_derived_rules() {
-            rules = draft.rules()?;
-        }
-        let ends = of_ranges.iter().map(|class| End { class: *class, owner: None });
-        let mut addresses: BTreeMap<_, _> = ranges.into_iter().zip(ends).collect();
-        let (mut macs, mut allocated) = (BTreeMap::new(), SortedMap::new());
-        let merge =
-            |known: &mut Class, class| *known = if *known == class { class } else { unknown };
-        for (member, &class) in topology.members.iter().zip(of_members) {
-            merge(macs.entry(member.mac).or_insert(class), class);
-            for address in &member.addresses {
-                let end = End { class, owner: Some(member.mac) };
-                merge(&mut allocated.entry((*address).into()).or_insert(end).class, class);
-            }
-        }
-        addresses.extend(allocated);
-        let is_enforcing = policies.all().any(|policy| policy.mode == Mode::Enforce);
-        let (version, covers_all) = (version(policies), policies.engine_mode().is_some());
-        let preferred = None;
-        Ok(Self { version, is_enforcing, unknown, macs, addresses, rules, covers_all, preferred })
+        Compiler::new(policies, topology, perimeter).map(|(_, table)| table)
     }
 
     /// Returns a table that denies every connection, or in audit mode would deny it.
@@ -152,6 +118,20 @@ impl Table {
         table
     }
 
+    /// Returns this table without the entries that another table of the same version has too.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn difference(&self, other: &Self) -> Self {
+        let pairs = difference(&self.rules.pairs, &other.rules.pairs);
+        Self {
+            macs: difference(&self.macs, &other.macs),
+            addresses: difference(&self.addresses, &other.addresses),
+            rules: Rules { pairs, ports: difference(&self.rules.ports, &other.rules.ports) },
+            preferred: None,
+            ..*self
+        }
+    }
+
     /// Makes this table a fallback for a data path that has no table of `policies`, unless it was
     /// itself compiled from them.
     #[doc(hidden)]
@@ -181,19 +161,16 @@ impl Table {
         self.rules.verdict(self.class_at(from), self.class_at(to), port, Scope::Network)
     }
 
-    /// Lists the verdicts for a container's connections to each range that is no known container.
+    /// Looks up the verdict for a container's connections to a class.
     #[doc(hidden)]
-    pub fn verdicts_from(
+    pub fn verdict_between(
         &self,
-        from: Class,
+        (from, to): (Class, Class),
         port: Port,
         on_engine_interface: bool,
-    ) -> Vec<(IpNetwork, Verdict)> {
+    ) -> Verdict {
         let scope = if on_engine_interface { Scope::Engine } else { Scope::Network };
-        let ranges = self.addresses.iter().filter(|(_, end)| end.owner.is_none());
-        ranges
-            .map(|(range, end)| (*range, self.rules.verdict(from, end.class, port, scope)))
-            .collect()
+        self.rules.verdict(from, to, port, scope)
     }
 
     fn class_at(&self, address: IpAddr) -> Class {
@@ -205,17 +182,17 @@ impl Table {
     }
 }
 
-/// Returns the ranges at whose boundaries an address's class can change.
-fn ranges(policies: &PolicySet<'_>, topology: &Topology) -> BTreeSet<IpNetwork> {
-    let families = [IpAddr::from(Ipv4Addr::UNSPECIFIED), Ipv6Addr::UNSPECIFIED.into()];
-    let families = families.into_iter().filter_map(|ip| IpNetwork::new(ip, 0).ok());
-    let selectors = policies.all().flat_map(|policy| policy.selectors());
-    let selected = selectors.filter_map(|selector| {
-        let Selector::Cidr(range) = selector else { return None };
-        Some(*range)
+/// Returns the entries that `other` lacks, or has with another value.
+fn difference<K: Ord + Copy, V: PartialEq + Copy>(
+    entries: &BTreeMap<K, V>,
+    other: &BTreeMap<K, V>,
+) -> BTreeMap<K, V> {
+    let mut other = other.iter().peekable();
+    let differing = entries.iter().filter(|entry| {
+        while other.next_if(|(key, _)| *key < entry.0).is_some() {}
+        other.peek() != Some(entry)
     });
-    let hosts = topology.hosts.iter().copied().map(IpNetwork::from);
-    families.chain(topology.pools.iter().copied()).chain(hosts).chain(selected).collect()
+    differing.map(|(key, value)| (*key, *value)).collect()
 }
 
 fn version(policies: &PolicySet<'_>) -> u32 {

@@ -44,8 +44,28 @@ impl TopologySource {
     /// Returns the containers and hosts. The containers of a failed node keep running, so they are
     /// included unless a container on a more recently seen node has taken their address.
     pub fn build(&self) -> Topology {
+        let services = self.network.services().iter().map(|one| one.name.name.clone()).collect();
+        Topology { services, ..self.build_part(&|_, _| true) }
+    }
+
+    /// Whether [`Self::build`] has omitted a container from `topology`.
+    pub fn has_omissions(&self, topology: &Topology) -> bool {
+        self.network.records().filter(|(_, one)| one.mac.is_some()).count()
+            != topology.members.len()
+    }
+
+    /// Lists the members that differ from those of an earlier snapshot, ignoring omissions.
+    pub fn changes_since(&self, earlier: &Self) -> Vec<(EndpointId, Option<Member>)> {
+        let of = |source: &Self, id| member(id, source.network.record(id)?, &source.suffix);
+        let changed = self.network.changed_since(&earlier.network).into_iter();
+        let changed = changed.map(|id| (id, of(self, id)));
+        changed.filter(|(id, new)| *new != of(earlier, *id)).collect()
+    }
+
+    /// Like [`Self::build`], with only the selected containers and without the services.
+    pub(super) fn build_part(&self, selects: &dyn Fn(EndpointId, &Container) -> bool) -> Topology {
         let (mut members, mut reachable, mut unreachable) = (Vec::new(), Vec::new(), Vec::new());
-        for (endpoint, container) in self.network.records() {
+        for (endpoint, container) in self.network.records().filter(|(id, one)| selects(*id, one)) {
             let group = match (self.current.contains(&container.node), container.is_reachable) {
                 (true, _) => &mut members,
                 (false, true) => &mut reachable,
@@ -62,7 +82,7 @@ impl TopologySource {
             members.append(&mut group);
         }
         members.shared_sort_by_key(|member| member.endpoint);
-        let services = self.network.services().iter().map(|one| one.name.name.clone()).collect();
+        let services = BTreeSet::new();
         Topology { pools: self.pools.clone(), hosts: self.hosts.clone(), members, services }
     }
 }

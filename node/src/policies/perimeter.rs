@@ -11,8 +11,9 @@ use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_names::TASKS;
 use weft_networkdb::FactError;
-use weft_policy::{Binding, Member, Perimeter, Port, Protocol, PublishedPort, Publisher, Topology};
+use weft_policy::{Binding, Perimeter, Port, Protocol, PublishedPort, Publisher, Topology};
 
+use super::TopologySource;
 use crate::Node;
 use crate::access::{self, BY_NAME, swarm_services};
 
@@ -147,6 +148,19 @@ impl PerimeterSource {
         source
     }
 
+    /// Returns the perimeter, and a topology whose only members are its possible backends.
+    pub fn build_from(&self, source: &TopologySource) -> (Perimeter, Topology) {
+        let names: SortedSet<_> = self.services.iter().map(|(name, _)| name).collect();
+        let with_ports: SortedSet<_> = self.ports.values().flatten().map(|(id, _)| *id).collect();
+        let is_published = |name: &String| names.contains(&name.to_ascii_lowercase());
+        let mut topology = source.build_part(&|id, container| {
+            with_ports.contains(&id)
+                || container.labels.is_none()
+                || (!names.is_empty() && container.names.iter().any(is_published))
+        });
+        (self.build(&mut topology), topology)
+    }
+
     /// Returns the perimeter, and adds the nodes' addresses to the topology's hosts.
     pub fn build(&self, topology: &mut Topology) -> Perimeter {
         let mut perimeter = Perimeter::default();
@@ -161,9 +175,15 @@ impl PerimeterSource {
                 perimeter.ports.push(PublishedPort { node, binding, backends });
             }
         }
+        let mut named = SortedMap::from_iter(self.services.iter().map(|(it, _)| (it, Vec::new())));
+        for member in &topology.members {
+            for name in member.identity.iter().flat_map(|identity| &identity.names) {
+                named.get_mut(&name).into_iter().for_each(|all| all.push(member));
+            }
+        }
         for (name, binding) in &self.services {
-            let has_name = |it: &&Member| it.identity.iter().any(|it| it.names.contains(name));
-            let mut backends = Vec::from_iter(topology.members.iter().filter(has_name));
+            let mut backends = named[&name].clone();
+            backends.dedup_by_key(|member| member.endpoint);
             if backends.is_empty() && binding.publisher == Publisher::Weft {
                 // The load balancer also uses containers whose labels are unknown.
                 backends.extend(topology.members.iter().filter(|it| it.identity.is_none()));

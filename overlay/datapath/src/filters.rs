@@ -65,6 +65,8 @@ pub struct Filters {
     is_outdated: bool,
     /// The networks that have changed since then.
     outdated: BTreeSet<String>,
+    /// Policy tables have been replaced since then, which affects no other program.
+    has_new_tables: bool,
 }
 
 impl Filters {
@@ -85,13 +87,18 @@ impl Filters {
             awaiting_planner: BTreeSet::new(),
             is_outdated: true,
             outdated: BTreeSet::new(),
+            has_new_tables: false,
         }
     }
 
     /// Sets the compiled policies. Set a network's table before its devices are created.
     pub fn set_policies(&mut self, tables: BTreeMap<NetworkId, Arc<Table>>) {
         let named = tables.into_iter().map(|(id, table)| (names::namespace(id), (id, table)));
-        self.desired_mut().policies = Some(named.collect());
+        let named: SortedMap<_, _> = named.collect();
+        let before = self.desired.policies.as_ref();
+        self.is_outdated |= before.is_none_or(|before| before.keys().ne(named.keys()));
+        self.has_new_tables = true;
+        Arc::make_mut(&mut self.desired).policies = Some(named);
         self.programs.iter_mut().for_each(Lifecycle::retry_all);
     }
 
@@ -179,10 +186,20 @@ impl Filters {
     /// Applies the changes of the desired state and of the planner's state.
     pub(crate) async fn sync(&mut self, sockets: &mut Connections, planner: &Planner) {
         let mut outdated = std::mem::take(&mut self.outdated);
+        let has_new_tables = std::mem::take(&mut self.has_new_tables);
         // A change in one network can load a program that has failed in others.
-        let may_retry = !outdated.is_empty() && self.programs.iter().any(|it| it.error().is_some());
+        let may_retry = (has_new_tables || !outdated.is_empty())
+            && self.programs.iter().any(|it| it.error().is_some());
         if std::mem::take(&mut self.is_outdated) || may_retry {
             outdated = self.networks.keys().cloned().collect();
+        }
+        let others = self.networks.keys().filter(|it| has_new_tables && !outdated.contains(*it));
+        for namespace in Vec::from_iter(others.cloned()) {
+            if self.is_settled(&namespace) {
+                self.configure(&namespace, None).await;
+            } else {
+                outdated.insert(namespace);
+            }
         }
         outdated.retain(|namespace| self.networks.contains_key(namespace));
         if outdated.is_empty() {

@@ -4,34 +4,33 @@ use ipnetwork::IpNetwork;
 use weft_collections::{SortedMap, SortedSet};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::Class;
+use super::{Class, restriction};
 use crate::labels;
 use crate::perimeter::Perimeter;
 use crate::policy::{Policy, Rule};
+use crate::scoped::PolicySet;
 use crate::selector::Selector;
 use crate::topology::{Identity, Match, Party, Zone};
 
 /// The selectors by number, with indexes that spare comparing each party with each selector.
-#[derive(Default)]
-struct Index<'a> {
-    numbers: SortedMap<&'a Selector, usize>,
-    selectors: Vec<&'a Selector>,
+#[derive(Debug, Default)]
+pub(crate) struct Index {
+    /// Sorted. A selector's number is its position.
+    selectors: Vec<Selector>,
     by_label: SortedMap<u64, Vec<usize>>,
     /// The prefix lengths of the CIDRs.
     lengths: SortedSet<u8>,
     /// The lengths of the name prefixes.
     name_lengths: SortedSet<usize>,
     /// The keys of the labels that rules compare with `same`.
-    compared: SortedSet<&'a str>,
+    compared: SortedSet<String>,
 }
 
-impl<'a> Index<'a> {
-    fn new(policies: &[&'a Policy]) -> Self {
+impl Index {
+    pub(crate) fn new(all: &SortedSet<&Selector>) -> Self {
         let mut index = Self::default();
-        let all: SortedSet<_> = policies.iter().flat_map(|policy| policy.selectors()).collect();
-        for (number, selector) in all.into_iter().enumerate() {
-            index.numbers.insert(selector, number);
-            index.selectors.push(selector);
+        for (number, selector) in all.iter().copied().enumerate() {
+            index.selectors.push(selector.clone());
             index.name_lengths.extend(selector.prefix().map(str::len));
             if let Selector::Cidr(range) = selector {
                 index.lengths.insert(range.prefix());
@@ -42,8 +41,17 @@ impl<'a> Index<'a> {
                 }
             }
         }
-        index.compared.extend(policies.iter().flat_map(|it| &it.allow).filter_map(Rule::same_key));
         index
+    }
+
+    fn number(&self, selector: &Selector) -> Option<usize> {
+        self.selectors.binary_search(selector).ok()
+    }
+
+    /// Lists the selectors that certainly match a party.
+    pub(crate) fn matching<'a>(&'a self, party: &Party) -> impl Iterator<Item = &'a Selector> {
+        let known = self.known(party).into_iter().map(|number| &self.selectors[number]);
+        known.filter(|selector| party.matches(selector) == Match::Yes)
     }
 
     /// Returns the numbers of the selectors that match what is known about a party.
@@ -73,46 +81,83 @@ impl<'a> Index<'a> {
         });
         let names = names.chain(prefixes);
         let candidates = [Selector::All, zone].into_iter().chain(names).chain(ranges);
-        let found = candidates.filter_map(|selector| self.numbers.get(&selector).copied());
+        let found = candidates.filter_map(|selector| self.number(&selector));
         let digests = party.identity.iter().flat_map(|identity| identity.labels.index_keys());
         found.chain(digests.filter_map(|key| self.by_label.get(&key)).flatten().copied()).collect()
     }
 }
 
 /// The classes of a list of parties.
-pub(super) struct Classes<'a> {
-    index: Index<'a>,
+#[derive(Debug)]
+pub(crate) struct Classes {
+    index: Index,
     classes: SortedMap<u64, Class>,
-    /// Each party's class.
-    ids: Vec<u64>,
     /// By selector number, the classes that the selector certainly matches.
     certain: Vec<Vec<u64>>,
     /// By the digest of a compared label, the classes that certainly have that label.
     by_value: SortedMap<u64, Vec<u64>>,
     /// The classes that some selectors match with `Maybe`, each with one of its parties.
-    uncertain: Vec<(u64, &'a Party)>,
+    uncertain: Vec<(u64, Party)>,
     /// The classes of secondary host addresses, each with its party now and in release 0.3.0.
-    secondary: Vec<(u64, &'a Party, Party)>,
+    secondary: Vec<(u64, Party, Party)>,
 }
 
-impl<'a> Classes<'a> {
-    pub(super) fn new(
-        policies: &[&'a Policy],
-        perimeter: &Perimeter,
-        parties: &'a [Party],
-    ) -> Self {
-        let index = Index::new(policies);
-        let certain = vec![Vec::new(); index.numbers.len()];
-        let (classes, ids, by_value, uncertain, secondary) = Default::default();
-        let mut all = Self { index, classes, ids, certain, by_value, uncertain, secondary };
-        parties.iter().for_each(|party| all.add(party, perimeter));
-        all
+impl Classes {
+    pub(crate) fn new(policies: &PolicySet<'_>) -> Self {
+        let mut index = Index::new(&policies.all().flat_map(Policy::selectors).collect());
+        let compared = policies.all().flat_map(|it| &it.allow).filter_map(Rule::same_key);
+        index.compared.extend(compared.map(str::to_owned));
+        let certain = vec![Vec::new(); index.selectors.len()];
+        let (classes, by_value, uncertain, secondary) = Default::default();
+        Self { index, classes, certain, by_value, uncertain, secondary }
     }
 
-    fn add(&mut self, party: &'a Party, perimeter: &Perimeter) {
+    /// Returns the class of each party, and the ids of the classes that are new.
+    pub(crate) fn add_all(
+        &mut self,
+        policies: &PolicySet<'_>,
+        perimeter: &Perimeter,
+        parties: &[Party],
+    ) -> (Vec<Class>, SortedSet<u64>) {
+        let mut new = SortedSet::new();
+        let ids = Vec::from_iter(parties.iter().map(|it| self.add(it, perimeter, &mut new)));
+        for &(policy, interfaces) in policies.0.iter().filter(|_| !new.is_empty()) {
+            let bits = |bit| restriction(bit, policy.mode, interfaces);
+            self.isolate(&policy.isolate.ingress, bits(Class::INGRESS));
+            self.isolate(&policy.isolate.egress, bits(Class::EGRESS));
+        }
+        (ids.iter().map(|id| self.classes[id]).collect(), new)
+    }
+
+    /// Removes a class of containers.
+    pub(crate) fn remove(&mut self, id: u64) {
+        self.classes.remove(&id);
+        self.uncertain.retain(|(other, _)| *other != id);
+        for ids in self.certain.iter_mut().chain(self.by_value.values_mut()) {
+            ids.retain(|other| *other != id);
+        }
+        self.by_value.retain(|_, ids| !ids.is_empty());
+    }
+
+    /// Returns a filter that accepts at least the rules that name one of these classes. A rule for
+    /// a whole zone names none.
+    pub(crate) fn rules_naming(&self, ids: &SortedSet<u64>) -> impl Fn(&Rule) -> bool + use<> {
+        let is_uncertain = self.uncertain.iter().any(|(id, _)| ids.contains(id));
+        let all = self.index.selectors.iter().zip(&self.certain);
+        let matching = all.filter(|(_, classes)| classes.iter().any(|id| ids.contains(id)));
+        let matching: SortedSet<_> = matching.map(|(selector, _)| selector.clone()).collect();
+        move |rule| {
+            let splits_zones = !rule.except_from.is_empty() || !rule.except_to.is_empty();
+            let names =
+                |it: &Selector| (splits_zones || zones(it).is_none()) && matching.contains(it);
+            is_uncertain || rule.from.iter().chain(&rule.to).any(names)
+        }
+    }
+
+    fn add(&mut self, party: &Party, perimeter: &Perimeter, new: &mut SortedSet<u64>) -> u64 {
         let (untrusted, numbers): (Vec<_>, Vec<_>) =
             self.index.known(party).into_iter().partition(|number| {
-                let selector = self.index.selectors[*number];
+                let selector = &self.index.selectors[*number];
                 party.identity.as_ref().is_some_and(|it| it.matches(selector) == Match::Maybe)
             });
         let has_unknown_labels = party.has_unknown_labels();
@@ -130,25 +175,27 @@ impl<'a> Classes<'a> {
         }
         hash.update(&perimeter.distinction(party));
         let id = hash.digest() | 1 << 63;
-        self.ids.push(id);
-        if self.classes.insert(id, Class { id, zone: party.zone, isolation: 0 }).is_none() {
+        if !self.classes.contains_key(&id) {
+            new.insert(id);
+            self.classes.insert(id, Class { id, zone: party.zone, isolation: 0 });
             numbers.iter().for_each(|number| self.certain[*number].push(id));
             for (digest, _) in values.iter().filter(|(_, found)| *found == Match::Yes) {
                 self.by_value.entry(*digest).or_default().push(id);
             }
             let is_uncertain =
                 party.is_unidentified() || has_unknown_labels || !untrusted.is_empty();
-            self.uncertain.extend(is_uncertain.then_some((id, party)));
-            self.secondary.extend(perimeter.former(party).map(|former| (id, party, former)));
+            self.uncertain.extend(is_uncertain.then(|| (id, party.clone())));
+            self.secondary.extend(perimeter.former(party).map(|old| (id, party.clone(), old)));
         }
+        id
     }
 
     /// Returns the classes whose match with a selector is at least `needed`.
     fn matching(&self, selector: &Selector, needed: Match) -> impl Iterator<Item = u64> {
         let uncertain = if needed == Match::Maybe { &self.uncertain[..] } else { &[] };
         let possible = uncertain.iter().filter(|(_, it)| it.matches(selector) == Match::Maybe);
-        let certain = self.certain[self.index.numbers[selector]].iter().copied();
-        certain.chain(possible.map(|(id, _)| *id))
+        let number = self.index.number(selector).expect("the index has the policies' selectors");
+        self.certain[number].iter().copied().chain(possible.map(|(id, _)| *id))
     }
 
     /// Returns the ids of the classes and zones at one end of a rule.
@@ -198,16 +245,12 @@ impl<'a> Classes<'a> {
     }
 
     /// Sets an isolation bit in the container classes that may match.
-    pub(super) fn isolate(&mut self, selectors: &[Selector], bit: u8) {
+    fn isolate(&mut self, selectors: &[Selector], bit: u8) {
         let ids: Vec<_> = selectors.iter().flat_map(|it| self.matching(it, Match::Maybe)).collect();
         for id in ids {
             let class = self.classes.get_mut(&id).filter(|class| class.zone == Zone::Container);
             class.into_iter().for_each(|class| class.isolation |= bit);
         }
-    }
-
-    pub(super) fn of_parties(&self) -> Vec<Class> {
-        self.ids.iter().map(|id| self.classes[id]).collect()
     }
 }
 

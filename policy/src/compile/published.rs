@@ -1,7 +1,7 @@
 //! Derives rules for host ports from the rules for the containers behind them (ADR 53). The data
 //! path then judges a connection through a published port without knowing about NAT.
 
-use weft_api::EndpointId;
+use weft_api::{EndpointId, Mac};
 use weft_collections::{SortedMap, SortedSet};
 
 use super::{Class, Draft, Exceeded, Flags, MESH_CLASS, Rules, restriction, shifted};
@@ -19,7 +19,7 @@ pub(crate) struct Derivation<'a> {
     pub(crate) rules: &'a Rules,
     /// One party of each class.
     pub(crate) samples: SortedMap<Class, &'a Party>,
-    pub(crate) members: SortedMap<EndpointId, Class>,
+    pub(crate) members: &'a SortedMap<EndpointId, (Class, Mac)>,
     /// The class by whose rules the clients of the routing mesh are judged.
     pub(crate) outside: Class,
 }
@@ -44,12 +44,12 @@ const fn deny_flag(verdict: Verdict) -> u8 {
 
 impl Derivation<'_> {
     pub(crate) fn add_to(&self, draft: &mut Draft<'_>) -> Result<(), Exceeded> {
-        let boundaries = boundaries(self.policies);
-        let mode = self.policies.engine_mode();
-        if mode.is_some() || self.policies.all().any(|policy| !policy.deny.is_empty()) {
-            self.deny_detours(draft, &boundaries)?;
+        if !self.policies.restricts_host_ports() {
+            return Ok(());
         }
-        let Some(mode) = mode else { return Ok(()) };
+        let boundaries = boundaries(self.policies);
+        self.deny_detours(draft, &boundaries)?;
+        let Some(mode) = self.policies.engine_mode() else { return Ok(()) };
         // A neighbour on Docker's interfaces would see a container as `outside`.
         let bridges = self.samples.iter().filter(|(_, it)| self.perimeter.is_on_bridge(it));
         for server in bridges.map(|(class, _)| class.id).chain([MESH_CLASS]) {
@@ -60,7 +60,7 @@ impl Derivation<'_> {
     }
 
     fn classes_of(&self, backends: &[EndpointId]) -> SortedSet<Class> {
-        backends.iter().filter_map(|id| self.members.get(id)).copied().collect()
+        backends.iter().filter_map(|id| Some(self.members.get(id)?.0)).collect()
     }
 
     fn containers(&self) -> impl Iterator<Item = Class> {
@@ -152,7 +152,7 @@ fn complement(ranges: &SortedSet<Ports>, protocol: Protocol) -> Vec<Ports> {
 #[cfg(test)]
 mod tests {
     use serde_json::{from_value, json};
-    use weft_api::{Mac, NodeId};
+    use weft_api::NodeId;
 
     use super::*;
     use crate::{Binding, Identity, Member, PublishedPort, ScopedPolicy, Table, Topology};

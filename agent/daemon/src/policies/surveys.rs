@@ -17,7 +17,7 @@ use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::filters::engine_interfaces;
 use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::error::NetlinkError;
-use weft_datapath::kernel::namespace::Namespace;
+use weft_datapath::kernel::namespace::{Namespace, visit};
 use weft_datapath::kernel::{address, link, route};
 use weft_node::access::{exposures, is_docker_id};
 use weft_node::endpoints::{EgressProvider, Endpoint};
@@ -94,6 +94,13 @@ impl Container {
         weft: &SortedMap<Mac, Via>,
         engine: &SortedMap<(u64, u32), Via>,
     ) -> Result<(), NetlinkError> {
+        // This file is far cheaper to read. It has two headings, `lo` and the network's interface.
+        let count =
+            || std::fs::read_to_string("/proc/thread-self/net/dev").map(|it| it.lines().count());
+        if self.endpoint.engine.is_none() && visit(&self.namespace, count)?.is_ok_and(|it| it == 4)
+        {
+            return Ok(());
+        }
         let connection = &mut Connection::open(&self.namespace).await?;
         let mut links = link::list(connection).await?;
         let weft = |link: &link::Link| weft.get(&link.mac?).copied();

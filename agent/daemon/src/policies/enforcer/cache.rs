@@ -64,7 +64,7 @@ impl Cache {
             }
             let inputs = tables.iter().map(|(id, one)| {
                 let policies = Vec::from_iter(one.policies.iter().map(Arc::as_ref));
-                (id, (policies, &*one.topology, &*one.perimeter))
+                (id, (policies, &**one.topology, &*one.perimeter))
             });
             let is_stored = store(&path, &inputs.collect::<SortedMap<_, _>>());
             if !is_stored {

@@ -1,5 +1,6 @@
 //! Derives the verdicts for the DNS queries that the host forwards, and receives their flows.
 
+use std::cell::LazyCell;
 use std::net::IpAddr;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -27,6 +28,10 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 const FLOWS_MAX: usize = 10_000;
 /// The number of flows that one trace's queries can cause.
 const PROBES_MAX: usize = 128;
+
+type Servers = Vec<(IpNetwork, [Verdict; 2])>;
+/// The verdicts for each class of local containers, and for whether its egress uses the bridge.
+pub(super) type ServerCache = SortedMap<(Class, bool), Servers>;
 
 /// The state that the enforcer shares with the task that updates the resolver.
 #[derive(Debug, Default)]
@@ -137,7 +142,7 @@ impl Client {
 }
 
 impl Enforcer {
-    /// Returns one filter for each class of local containers. `host` is this node's address.
+    /// Groups the local containers by their verdicts. `host` is this node's address.
     pub(crate) async fn egress_filters(&self, host: IpAddr) -> Answer<Vec<EgressFilter>> {
         // Before the first update, an empty list would remove the filters of the previous agent.
         drop(self.applied.subscribe().wait_for(Option::is_some).await);
@@ -151,32 +156,49 @@ impl Enforcer {
             let endpoints = ids.iter().flat_map(|id| node.endpoints().of(*id));
             endpoints.filter_map(|endpoint| Client::of(node, endpoint)).collect()
         });
-        let mut filters = SortedMap::new();
-        for Client { network, sandbox, address, mac, uses_bridge } in clients.await? {
-            let table = &networks[&network].table;
-            if uses_bridge && !table.covers_all() {
-                continue;
-            }
-            let class = table.macs.get(&mac).copied().unwrap_or(table.unknown);
-            let filter =
-                filters.entry((network, class, uses_bridge)).or_insert_with(|| EgressFilter {
-                    network,
-                    clients: SortedMap::new(),
-                    host,
-                    servers: servers(table, class, uses_bridge),
+        let (mut filters, clients) = (Vec::<EgressFilter>::new(), clients.await?);
+        let mut clients = clients.into_iter().peekable();
+        for (&network, enforced) in &networks {
+            let (table, mut cache) = (&enforced.table, locked(&enforced.compilation.servers));
+            let (mut earlier, first) = (std::mem::take(&mut *cache), filters.len());
+            let ranges = LazyCell::new(|| {
+                let ranges = table.addresses.iter().filter(|(_, end)| end.owner.is_none());
+                Vec::from_iter(ranges.map(|(range, end)| (*range, end.class)))
+            });
+            while let Some(client) = clients.next_if(|it| it.network == network) {
+                let Client { sandbox, address, mac, uses_bridge, .. } = client;
+                if uses_bridge && !table.covers_all() {
+                    continue;
+                }
+                let key = (*table.macs.get(&mac).unwrap_or(&table.unknown), uses_bridge);
+                let servers = cache.entry(key).or_insert_with(|| {
+                    earlier.remove(&key).unwrap_or_else(|| servers(table, &ranges, key))
                 });
-            filter.clients.insert(sandbox, (address, mac));
+                let client = [(sandbox, (address, mac))];
+                match filters[first..].iter_mut().find(|it| it.servers == *servers) {
+                    Some(filter) => filter.clients.extend(client),
+                    None => {
+                        let (clients, servers) = (client.into(), servers.clone());
+                        filters.push(EgressFilter { network, clients, host, servers });
+                    }
+                }
+            }
         }
-        Ok(filters.into_values().collect())
+        Ok(filters)
     }
 }
 
 /// Lists the verdicts by range, without the ranges that have those of the enclosing range.
-fn servers(table: &Table, class: Class, uses_bridge: bool) -> Vec<(IpNetwork, [Verdict; 2])> {
-    let [udp, tcp] = PORTS.map(|port| table.verdicts_from(class, port, uses_bridge));
-    let (mut kept, mut enclosing) = (Vec::new(), Vec::<(IpNetwork, [Verdict; 2])>::new());
+fn servers(
+    table: &Table,
+    ranges: &[(IpNetwork, Class)],
+    (class, uses_bridge): (Class, bool),
+) -> Servers {
+    let (mut kept, mut enclosing) = (Vec::new(), Servers::new());
     // In the table's order, a range directly precedes the ranges that it contains.
-    for ((range, udp), (_, tcp)) in udp.into_iter().zip(tcp) {
+    for &(range, server) in ranges {
+        let [udp, tcp] =
+            PORTS.map(|port| table.verdict_between((class, server), port, uses_bridge));
         enclosing.retain(|(outer, _)| outer.contains(range.ip()));
         if enclosing.last().is_none_or(|(_, verdicts)| *verdicts != [udp, tcp]) {
             enclosing.push((range, [udp, tcp]));

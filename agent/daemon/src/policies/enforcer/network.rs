@@ -1,20 +1,29 @@
 //! One network's policies and containers, and their compiled table.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock, Mutex};
 
 use weft_agent_client::Answer;
 use weft_api::control::ControlError;
 use weft_api::{EndpointId, Mac, NetworkId};
 use weft_collections::{SortedMap, SortedSet};
-use weft_node::Node;
 use weft_node::policies::perimeter::{HostAddresses, PerimeterSource};
 use weft_node::policies::{self, TopologySource, Versions};
+use weft_node::{Node, access};
 use weft_policy::{
-    Member, Mode, Perimeter, Policy, PolicySet, ScopedPolicy, Table, TooLarge, Topology,
+    Compiler, Member, Mode, Perimeter, Policy, PolicySet, ScopedPolicy, Table, TooLarge, Topology,
 };
 
 use super::Networks;
+use super::dns::ServerCache;
+use crate::runtime::locks::locked;
+
+/// A topology that is built when it is first read. Most are replaced before that.
+pub(crate) type LazyTopology = Arc<LazyLock<Topology, Box<dyn FnOnce() -> Topology + Send>>>;
+
+fn lazily(build: impl FnOnce() -> Topology + Send + 'static) -> LazyTopology {
+    Arc::new(LazyLock::new(Box::new(build)))
+}
 
 /// A decoded policy or the decoding error, with the hash of its JSON.
 type Decoded = (u64, Result<Arc<ScopedPolicy>, String>);
@@ -24,7 +33,7 @@ type Decoded = (u64, Result<Arc<ScopedPolicy>, String>);
 pub(crate) struct Enforced {
     /// The network's name.
     pub(crate) name: String,
-    pub(crate) topology: Arc<Topology>,
+    pub(crate) topology: LazyTopology,
     pub(crate) perimeter: Arc<Perimeter>,
     /// Why `table` is not the current policies' table. It is then the last good one, or closed.
     pub(crate) error: Option<String>,
@@ -33,15 +42,40 @@ pub(crate) struct Enforced {
     /// Until this agent first compiles the policies: the containers that have not changed since
     /// the previous agent stopped. Its table in the kernel stays valid for them.
     unchanged: Option<SortedSet<Mac>>,
-    source: (TopologySource, PerimeterSource),
+    source: Source,
     decoded: SortedMap<String, Decoded>,
+    pub(super) compilation: Arc<Compilation>,
+}
+
+/// The state that a table shares with the tables that result from its updates.
+#[derive(Debug, Default)]
+pub(super) struct Compilation {
+    /// `None` if the next change needs a full compilation.
+    compiler: Mutex<Option<Compiler>>,
+    pub(super) servers: Mutex<ServerCache>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Source {
+    topology: TopologySource,
+    perimeter: Arc<PerimeterSource>,
+    /// The revision at which `perimeter` was read.
+    revision: access::Revision,
+}
+
+impl Source {
+    fn build(&self) -> (Topology, Perimeter) {
+        let mut topology = self.topology.build();
+        let perimeter = self.perimeter.build(&mut topology);
+        (topology, perimeter)
+    }
 }
 
 /// A table, and what it was compiled from.
 #[derive(Debug)]
 pub(super) struct Compiled {
     pub(super) policies: Vec<Arc<ScopedPolicy>>,
-    pub(super) topology: Arc<Topology>,
+    pub(super) topology: LazyTopology,
     pub(super) perimeter: Arc<Perimeter>,
     pub(super) table: Arc<Table>,
 }
@@ -49,13 +83,13 @@ pub(super) struct Compiled {
 impl Compiled {
     fn new(
         policies: Vec<Arc<ScopedPolicy>>,
-        topology: Arc<Topology>,
+        topology: LazyTopology,
         perimeter: Arc<Perimeter>,
-    ) -> Result<Arc<Self>, String> {
-        let table =
-            Table::build(&policies.iter().map(Arc::as_ref).collect(), &topology, &perimeter);
-        let table = Arc::new(table.map_err(|error| error.to_string())?);
-        Ok(Arc::new(Self { policies, topology, perimeter, table }))
+    ) -> Result<(Arc<Self>, Compiler), String> {
+        let built =
+            Compiler::new(&policies.iter().map(Arc::as_ref).collect(), &topology, &perimeter);
+        let (compiler, table) = built.map_err(|error| error.to_string())?;
+        Ok((Arc::new(Self { policies, topology, perimeter, table: Arc::new(table) }), compiler))
     }
 
     /// Returns the table without the containers that have since left or changed.
@@ -78,6 +112,26 @@ pub(super) struct Inherited {
 }
 
 impl Enforced {
+    /// Applies the changes of containers. Returns `None` if that needs a full compilation.
+    fn updated(&self, source: &Source) -> Option<Self> {
+        let compiler = locked(&self.compilation.compiler).take()?;
+        let policies = self.last_good.as_ref()?.policies.clone();
+        let changes = source.topology.changes_since(&self.source.topology);
+        let (perimeter, hosts) = source.perimeter.build_from(&source.topology);
+        let inputs = (&policies.iter().map(Arc::as_ref).collect(), &hosts, &perimeter);
+        let (compiler, table) = compiler.update(&self.table, &changes, inputs)?;
+        *locked(&self.compilation.compiler) = Some(compiler);
+        let (source, copy) = (source.clone(), source.clone());
+        let (topology, perimeter) = (lazily(move || copy.build().0), Arc::new(perimeter));
+        let mut new = Self { topology, perimeter, source, ..self.clone() };
+        if let Some(table) = table {
+            new.table = Arc::new(table);
+            let Self { topology, perimeter, table, .. } = new.clone();
+            new.last_good = Some(Arc::new(Compiled { policies, topology, perimeter, table }));
+        }
+        Some(new)
+    }
+
     /// Returns the containers of `unchanged` that are still the same in a later topology.
     fn unchanged_in(&self, topology: &Topology) -> Option<SortedSet<Mac>> {
         let known: SortedMap<_, _> =
@@ -106,7 +160,7 @@ fn macs_of(topology: &Topology, selects: impl Fn(&Member) -> bool) -> SortedSet<
 #[derive(Debug)]
 pub(super) struct Inputs {
     name: String,
-    source: (TopologySource, PerimeterSource),
+    source: Source,
     /// Each policy's hash, and its JSON unless it is already decoded.
     policies: SortedMap<String, (u64, Option<Vec<u8>>)>,
 }
@@ -128,7 +182,13 @@ impl Inputs {
             });
             let present: SortedMap<_, _> = present.collect();
             let network = node.db().definition(*id).filter(|_| !present.is_empty())?;
-            let source = (TopologySource::of(node, network), PerimeterSource::of(node, *id, own));
+            let revision = access::revision(node);
+            let last = known.get(id).map(|it| &it.source).filter(|it| it.revision == revision);
+            let last = last.filter(|it| it.perimeter.addresses.get(&node.id()) == Some(own));
+            let read = || Arc::new(PerimeterSource::of(node, *id, own));
+            let perimeter = last.map_or_else(read, |it| it.perimeter.clone());
+            let source =
+                Source { topology: TopologySource::of(node, network), perimeter, revision };
             Some((*id, Self { name: network.name.clone(), source, policies: present }))
         });
         inputs.collect()
@@ -158,12 +218,15 @@ impl Inputs {
     }
 
     fn build(self, before: Option<&Enforced>, inherited: Inherited) -> Enforced {
-        let mut topology = self.source.0.build();
-        let perimeter = Arc::new(self.source.1.build(&mut topology));
-        let topology = Arc::new(topology);
-        if let Some(same) = before.filter(|it| {
-            self.has_policies_of(it) && it.topology == topology && it.perimeter == perimeter
-        }) {
+        let same_policies = before.filter(|it| self.has_policies_of(it));
+        if let Some(updated) = same_policies.and_then(|it| it.updated(&self.source)) {
+            return updated;
+        }
+        let (topology, perimeter) = self.source.build();
+        let (topology, perimeter) = (lazily(move || topology), Arc::new(perimeter));
+        if let Some(same) =
+            same_policies.filter(|it| **it.topology == **topology && it.perimeter == perimeter)
+        {
             return Enforced { source: self.source, ..same.clone() };
         }
         let decode = |(name, (digest, json)): (String, (u64, Option<Vec<u8>>))| {
@@ -183,14 +246,13 @@ impl Inputs {
             .clone()
             .and_then(|all| Compiled::new(all, topology.clone(), perimeter.clone()));
         let error = compiled.as_ref().err().cloned();
-        let last_good = compiled.ok().or_else(|| before?.last_good.clone()).or_else(|| {
+        let (compiled, mut compiler) = compiled.ok().unzip();
+        // An omitted container returns when the one with its address leaves.
+        compiler.take_if(|_| self.source.topology.has_omissions(&topology));
+        let last_good = compiled.or_else(|| before?.last_good.clone()).or_else(|| {
             let (policies, topology, perimeter) = inherited.table?;
-            Compiled::new(
-                policies.into_iter().map(Arc::new).collect(),
-                Arc::new(topology),
-                Arc::new(perimeter),
-            )
-            .ok()
+            let policies = policies.into_iter().map(Arc::new).collect();
+            Some(Compiled::new(policies, lazily(move || topology), Arc::new(perimeter)).ok()?.0)
         });
         let mut table = match &last_good {
             Some(current) if error.is_none() => current.table.clone(),
@@ -222,6 +284,7 @@ impl Inputs {
             unchanged,
             source: self.source,
             decoded,
+            compilation: Arc::new(Compilation { compiler: compiler.into(), ..Default::default() }),
         }
     }
 }

@@ -50,6 +50,21 @@ impl<K: CType, V: CType> Mirror<K, V> {
         Ok(())
     }
 
+    /// Deletes the entries of `old` whose keys are not in `new`. `None` stands for all entries.
+    pub(super) fn remove_replaced(
+        &mut self,
+        number: u16,
+        old: Option<&SortedMap<K, V>>,
+        new: &SortedMap<K, V>,
+    ) -> Result<(), NetlinkError> {
+        let Some(old) = old else { return self.retain(number, |key| new.contains_key(key)) };
+        for key in old.keys().filter(|key| !new.contains_key(*key)) {
+            self.map.remove(key)?;
+            self.entries.entry(number).or_default().remove(key);
+        }
+        Ok(())
+    }
+
     /// Deletes a network's entries, except those whose key `is_kept`.
     pub(super) fn retain(
         &mut self,

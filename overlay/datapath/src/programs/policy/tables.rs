@@ -1,6 +1,7 @@
 //! Writes compiled policies into the eBPF maps. The layouts are those of `maps.h`.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use weft_api::Mac;
 use weft_collections::{SortedMap, SortedSet};
@@ -65,6 +66,8 @@ pub(crate) struct Tables {
     addresses: Mirror<AddressKey, Party>,
     pairs: Mirror<PairKey, Pair>,
     ports: Mirror<PortKey, u8>,
+    /// The tables of which the maps have exactly the entries.
+    complete: SortedMap<u16, Arc<Table>>,
 }
 
 impl Tables {
@@ -76,6 +79,7 @@ impl Tables {
             addresses: Mirror::new(maps.take("addresses_v1")?, |key| key.network),
             pairs: Mirror::new(maps.take("pairs_v1")?, |key| key.network),
             ports: Mirror::new(maps.take("ports_v1")?, |key| key.network),
+            complete: SortedMap::new(),
         })
     }
 
@@ -96,30 +100,37 @@ impl Tables {
         &mut self,
         number: u16,
         gateway: Mac,
-        table: &Table,
+        table: &Arc<Table>,
     ) -> Result<(), NetlinkError> {
+        let before = self.complete.remove(&number).filter(|it| it.version == table.version);
         let installed = self.networks.get(number, &number.into()).copied();
         if let Some((installed, preferred)) = installed.zip(table.preferred())
             && installed.version == preferred.version
         {
             return self.restrict(number, installed.unknown, &preferred.members);
         }
-        let (ports, pairs) = (ports(number, table), pairs(number, table));
-        let (addresses, macs) = (addresses(number, table), macs(number, table));
-        let inserted = (self.ports.insert(number, &ports))
-            .and_then(|()| self.pairs.insert(number, &pairs))
-            .and_then(|()| self.addresses.insert(number, &addresses))
-            .and_then(|()| self.macs.insert(number, &macs));
+        let new = Entries::of(
+            number,
+            before.as_ref().map(|it| table.difference(it)).as_ref().unwrap_or(table),
+        );
+        let old = before.map(|before| Entries::of(number, &before.difference(table)));
+        let inserted = (self.ports.insert(number, &new.ports))
+            .and_then(|()| self.pairs.insert(number, &new.pairs))
+            .and_then(|()| self.addresses.insert(number, &new.addresses))
+            .and_then(|()| self.macs.insert(number, &new.macs));
         if inserted.is_err() {
             self.discard_unused_versions(number)?;
         }
         inserted?;
+        let old = old.as_ref();
         self.next_generation(number, gateway, table)?;
-        self.macs.retain(number, |key| macs.contains_key(key))?;
-        self.addresses.retain(number, |key| addresses.contains_key(key))?;
+        self.macs.remove_replaced(number, old.map(|it| &it.macs), &new.macs)?;
+        self.addresses.remove_replaced(number, old.map(|it| &it.addresses), &new.addresses)?;
         self.next_generation(number, gateway, table)?;
-        self.pairs.retain(number, |key| pairs.contains_key(key))?;
-        self.ports.retain(number, |key| ports.contains_key(key))
+        self.pairs.remove_replaced(number, old.map(|it| &it.pairs), &new.pairs)?;
+        self.ports.remove_replaced(number, old.map(|it| &it.ports), &new.ports)?;
+        self.complete.insert(number, table.clone());
+        Ok(())
     }
 
     /// Makes all containers of the installed table unidentified, except `members`.
@@ -216,12 +227,28 @@ impl Tables {
     }
 
     pub(super) fn remove(&mut self, number: u16) -> Result<(), NetlinkError> {
+        self.complete.remove(&number);
         self.links.retain(number, |_| false)?;
         self.macs.retain(number, |_| false)?;
         self.networks.retain(number, |_| false)?;
         self.addresses.retain(number, |_| false)?;
         self.pairs.retain(number, |_| false)?;
         self.ports.retain(number, |_| false)
+    }
+}
+
+/// A table's entries in the maps' layouts.
+struct Entries {
+    macs: SortedMap<MacKey, Party>,
+    addresses: SortedMap<AddressKey, Party>,
+    pairs: SortedMap<PairKey, Pair>,
+    ports: SortedMap<PortKey, u8>,
+}
+
+impl Entries {
+    fn of(number: u16, table: &Table) -> Self {
+        let (macs, addresses) = (macs(number, table), addresses(number, table));
+        Self { macs, addresses, pairs: pairs(number, table), ports: ports(number, table) }
     }
 }
 
