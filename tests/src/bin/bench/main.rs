@@ -25,6 +25,7 @@ mod peers;
 mod process;
 mod race;
 mod repair;
+mod scale;
 mod services;
 mod strangers;
 mod table;
@@ -45,7 +46,8 @@ const PART_MAX: Duration = Duration::from_secs(600);
 const USAGE: &str = "usage: bench --weft PROGRAM [--markdown FILE] [--only PART]...
        bench --weft PROGRAM --path NAME,CLIENT_NETNS,SERVER_NETNS,ADDRESS:PORT...
 parts: entries attach peers addresses race paths policy idle metrics insight background trace
-       networks page strangers docker names forwarding maps services cni repair failover probing";
+       networks page strangers docker names forwarding maps services cni repair failover probing
+       scale";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Part {
@@ -73,10 +75,11 @@ enum Part {
     Repair,
     Failover,
     Probing,
+    Scale,
 }
 
 /// The parts of the benchmark and their names, in the order of the result table.
-const PARTS: [(&str, Part); 24] = [
+const PARTS: [(&str, Part); 25] = [
     ("entries", Part::Entries),
     ("attach", Part::Attach),
     ("peers", Part::Peers),
@@ -101,6 +104,7 @@ const PARTS: [(&str, Part); 24] = [
     ("repair", Part::Repair),
     ("failover", Part::Failover),
     ("probing", Part::Probing),
+    ("scale", Part::Scale),
 ];
 
 struct Arguments {
@@ -232,5 +236,6 @@ async fn one(part: Part, beds: Fixtures) -> anyhow::Result<Vec<Row>> {
         Part::Repair => repair::measure().await,
         Part::Failover => failover::measure().await,
         Part::Probing => background::measure_probing().await,
+        Part::Scale => scale::measure(&beds).await,
     }
 }

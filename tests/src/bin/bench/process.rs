@@ -23,6 +23,7 @@ pub(crate) struct Usage {
     pub(crate) sent_packets: u64,
     /// Voluntary context switches of the live threads.
     pub(crate) sleeps: u64,
+    pub(crate) threads: u64,
 }
 
 /// Finds the process named `weft` in a network namespace.
@@ -31,7 +32,7 @@ pub(crate) fn agent_in(inode: u64) -> anyhow::Result<i32> {
 }
 
 /// Finds a process by name in a network namespace.
-fn named_in(inode: u64, wanted: &str) -> anyhow::Result<i32> {
+pub(crate) fn named_in(inode: u64, wanted: &str) -> anyhow::Result<i32> {
     for entry in fs::read_dir("/proc")?.flatten() {
         let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok()) else {
             continue;
@@ -74,6 +75,7 @@ impl Usage {
             sent_bytes,
             sent_packets,
             sleeps: sleeps(pid)?,
+            threads: field(&status, "Threads:")?,
         })
     }
 }

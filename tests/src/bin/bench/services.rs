@@ -56,13 +56,22 @@ async fn attach(
     id: &str,
     names: &[&str],
 ) -> anyhow::Result<(Namespace, IpAddr)> {
-    let netns = bed.standing.directory.join("ns").join(id);
-    let namespace = make_pinned(&netns)?;
+    let namespace = make_pinned(bed.standing.directory.join("ns").join(id))?;
+    let address = attach_at(bed, (host, id), &namespace, names).await?;
+    Ok((namespace, address))
+}
+
+pub(crate) async fn attach_at(
+    bed: &Fixture,
+    (host, id): (usize, &str),
+    namespace: &Namespace,
+    names: &[&str],
+) -> anyhow::Result<IpAddr> {
     let attachment = AttachmentAdd {
         network: NetworkCreate::named(bed.network().to_owned()),
         key: AttachmentKey { container_id: id.to_owned(), ifname: "eth0".to_owned() },
         configuration: String::new(),
-        netns: netns.display().to_string(),
+        netns: namespace.path().display().to_string(),
         addresses: AttachmentAddresses::default(),
         mac: None,
         bandwidth: None,
@@ -70,8 +79,7 @@ async fn attach(
     let request =
         NamedAttachmentAdd { attachment, names: names.iter().map(ToString::to_string).collect() };
     let made = bed.clients[host].add_named_attachment(&request).await?;
-    let address = made.endpoint.address.context("an endpoint has an address")?.ip();
-    Ok((namespace, address))
+    Ok(made.endpoint.address.context("an endpoint has an address")?.ip())
 }
 
 /// Measures the CPU time to open and close a connection. One thread is both client and server.
@@ -132,7 +140,7 @@ fn connect(to: IpAddr) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn median(mut values: Vec<f64>) -> f64 {
+pub(crate) fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     values[values.len() / 2]
 }

@@ -1,0 +1,181 @@
+//! Measures how the cost of a change grows with the number of services.
+//!
+//! Three agents share one network. Each container backs its own service with a health check, a
+//! tenth of the services are published, and a policy has one rule per service. `WEFT_SERVICES`
+//! replaces the two sizes, for example with `600,2000`.
+
+use std::net::TcpListener;
+use std::time::Duration;
+
+use anyhow::Context;
+use tokio::time::{Instant, sleep_until};
+use weft_agent_client::access::{Access, ServiceSpec};
+use weft_agent_client::policy::{ApplyRequest, Policies, file};
+use weft_api::access::Publication;
+use weft_api::control::{AttachmentKey, AttachmentRef, ServiceCreate, ServiceQuery};
+use weft_overlay::netlink::Namespace;
+use weft_overlay::netlink::namespace::{make_pinned, run_in};
+
+use crate::bed::{Fixture, Fixtures, settle};
+use crate::process::{self, Usage};
+use crate::services::{attach_at, median};
+use crate::table::{Row, short};
+
+const HOSTS: usize = 3;
+const PORT: u16 = 80;
+/// The number of measured changes of each kind.
+const CHANGES: usize = 15;
+/// The time in which one change is measured. It contains two rounds of health checks.
+const WINDOW: Duration = Duration::from_secs(1);
+const AFTER_SETUP: Duration = Duration::from_secs(12);
+/// The number of idle windows. Together they cover the longest interval between two scans.
+const IDLE_WINDOWS: usize = 30;
+const KINDS: [(&str, f64); 4] =
+    [("service creation", 1.5), ("detach", 1.5), ("attach", 1.5), ("apply, one rule changed", 3.0)];
+
+/// The results at one size.
+struct Figures {
+    /// The median CPU time of each of [`KINDS`] in all agents and resolvers, above idle, in ms.
+    costs: [f64; 4],
+    /// The busiest agent's idle CPU in percent, anonymous memory in MB, and threads.
+    usage: [f64; 3],
+}
+
+pub(crate) async fn measure(beds: &Fixtures) -> anyhow::Result<Vec<Row>> {
+    let sizes = std::env::var("WEFT_SERVICES").unwrap_or_else(|_| "60,600".to_owned());
+    let (few, many) = sizes.split_once(',').context("WEFT_SERVICES needs two sizes")?;
+    let small = measure_size(&beds.make(HOSTS as u32).await?, few.parse()?).await?;
+    beds.sweep().await;
+    let large = measure_size(&beds.make(HOSTS as u32).await?, many.parse()?).await?;
+    let mut rows = Vec::new();
+    for (at, (kind, target)) in KINDS.into_iter().enumerate() {
+        let (before, cost) = (small.costs[at], large.costs[at]);
+        let (metric, ratio) = (format!("{many} services: CPU per {kind}"), cost / before);
+        let measured = format!("{} ms, {ratio:.2} times", short(cost));
+        let row = Row::judged(&metric, &format!("<= {target} times"), measured, ratio <= target);
+        rows.push(row.against(format!("{} ms with {few}", short(before))));
+    }
+    let limits =
+        [("idle CPU", 3.0, " %"), ("anonymous memory", 20.0, " MB"), ("threads", 16.0, "")];
+    for (at, (what, target, unit)) in limits.into_iter().enumerate() {
+        let (metric, value) = (format!("{many} services: {what} per agent"), large.usage[at]);
+        let (bound, measured) = (format!("<= {target}{unit}"), format!("{}{unit}", short(value)));
+        let row = Row::judged(&metric, &bound, measured, value <= target);
+        rows.push(row.against(format!("{}{unit} with {few}", short(small.usage[at]))));
+    }
+    Ok(rows)
+}
+
+async fn measure_size(bed: &Fixture, size: usize) -> anyhow::Result<Figures> {
+    let workload = Workload::start(bed, size).await?;
+    let (agents, mut processes) = (bed.agents()?, bed.agents()?);
+    for host in &bed.standing.hosts {
+        processes.push(process::named_in(Namespace::open(&host.netns)?.inode(), "weft-resolver")?);
+    }
+    let usage =
+        |pids: &[i32]| pids.iter().map(|pid| Usage::of(*pid)).collect::<Result<Vec<_>, _>>();
+    let cpu_ms =
+        || anyhow::Ok(usage(&processes)?.iter().map(|it| it.cpu.as_secs_f64() * 1e3).sum::<f64>());
+    let (mut medians, mut threads) = ([0.0; 5], 0);
+    let mut before_idle = (Vec::new(), Instant::now());
+    for (kind, result) in medians.iter_mut().enumerate() {
+        let (name, count) = KINDS.get(kind).map_or(("idle", IDLE_WINDOWS), |it| (it.0, CHANGES));
+        eprintln!("bench: {size} services: {name}");
+        before_idle = (usage(&agents)?, Instant::now());
+        let mut samples = Vec::new();
+        for number in 0..count {
+            let (before, start) = (cpu_ms()?, Instant::now());
+            match kind {
+                0 => workload.create_service(number).await?,
+                1 => workload.detach(number).await?,
+                2 => workload.attach(number).await?,
+                3 => workload.apply(8000 + number).await?,
+                _ => {}
+            }
+            sleep_until(start + WINDOW).await;
+            samples.push(cpu_ms()? - before);
+            threads = usage(&agents)?.iter().map(|it| it.threads).fold(threads, u64::max);
+        }
+        *result = median(samples);
+    }
+    let (after, seconds) = (usage(&agents)?, before_idle.1.elapsed().as_secs_f64());
+    let idle = after.iter().zip(&before_idle.0).map(|(after, before)| after.cpu - before.cpu);
+    let idle = idle.max().unwrap_or_default().as_secs_f64() / seconds * 100.0;
+    let memory = after.iter().map(|it| it.anonymous_kib).max().unwrap_or_default();
+    let services = bed.clients[0].services(&ServiceQuery::default()).await?;
+    let healthy = services.iter().filter(|service| service.containers.len() == 1).count();
+    anyhow::ensure!(healthy == size, "only {healthy} of {size} services have their backend");
+    Ok(Figures {
+        costs: std::array::from_fn(|kind| medians[kind] - medians[KINDS.len()]),
+        usage: [idle, memory as f64 * 1024.0 / 1e6, threads as f64],
+    })
+}
+
+struct Workload<'a> {
+    bed: &'a Fixture,
+    containers: Vec<(Namespace, TcpListener)>,
+}
+
+impl<'a> Workload<'a> {
+    /// Creates everything but the first [`CHANGES`] services.
+    async fn start(bed: &'a Fixture, size: usize) -> anyhow::Result<Self> {
+        let mut workload = Self { bed, containers: Vec::new() };
+        eprintln!("bench: {size} services: setup");
+        for number in 0..size {
+            let namespace = make_pinned(bed.standing.directory.join("ns").join(name(number)))?;
+            let listener = run_in(&namespace, || TcpListener::bind(("0.0.0.0", PORT)))??;
+            workload.containers.push((namespace, listener));
+            workload.attach(number).await?;
+            if number >= CHANGES {
+                workload.create_service(number).await?;
+            }
+        }
+        workload.apply(PORT.into()).await?;
+        settle(AFTER_SETUP).await;
+        Ok(workload)
+    }
+
+    async fn attach(&self, number: usize) -> anyhow::Result<()> {
+        let (name, namespace) = (name(number), &self.containers[number].0);
+        attach_at(self.bed, (number % HOSTS, &name), namespace, &[&name]).await.map(drop)
+    }
+
+    async fn detach(&self, number: usize) -> anyhow::Result<()> {
+        let key = AttachmentKey { container_id: name(number), ifname: "eth0".to_owned() };
+        let network = self.bed.network().to_owned();
+        let attachment = AttachmentRef { network, configuration: String::new(), key };
+        Ok(self.bed.clients[number % HOSTS].delete_attachment(&attachment).await?)
+    }
+
+    async fn create_service(&self, number: usize) -> anyhow::Result<()> {
+        let (client, network) = (&self.bed.clients[0], self.bed.network().to_owned());
+        let service = ServiceCreate { name: name(number), network, port: Some(PORT) };
+        if number % 10 != 9 {
+            return Ok(client.create_service(&service).await.map(drop)?);
+        }
+        let (mut publication, port) = (Publication::default(), 20_000 + number);
+        publication.ports = vec![format!("{port}:{PORT}").parse().map_err(anyhow::Error::msg)?];
+        let spec = ServiceSpec { service, addresses: Vec::new(), published: Some(publication) };
+        Ok(Access(client).create_service(&spec).await.map(drop)?)
+    }
+
+    /// Lets each service reach the next one. The first rule has the port `first_port`.
+    async fn apply(&self, first_port: usize) -> anyhow::Result<()> {
+        let mut text =
+            format!("network: {}\nisolate: {{ingress: all}}\nallow:\n", self.bed.network());
+        for number in 0..self.containers.len() {
+            let (from, to) = (name(number), name((number + 1) % self.containers.len()));
+            let port = if number == 0 { first_port } else { PORT.into() };
+            text += &format!("- {{from: 'service:{from}', to: 'service:{to}', ports: {port}}}\n");
+        }
+        let policy = file::parse(&text, Some("scale"))?;
+        let request = ApplyRequest { policy, dry_run: false, before_network: false };
+        let applied = Policies(&self.bed.clients[0]).apply(&request).await?;
+        anyhow::ensure!(applied.pending.is_empty(), "{:?}", applied.pending);
+        Ok(())
+    }
+}
+
+fn name(number: usize) -> String {
+    format!("service-{number}")
+}
