@@ -268,6 +268,7 @@ impl Engine {
         path: &str,
         body: Body<'_>,
     ) -> Result<Request<Full<Bytes>>, EngineError> {
+        tracing::debug!(%method, path, "sending a request to the engine");
         let request = Request::builder().method(method).uri(format!("{}{path}", self.version));
         let request = request.header(header::HOST, "docker");
         let request = match body {

@@ -7,7 +7,7 @@ use weft_agent_client::docker_names::is_swarm_network;
 use weft_agent_client::docker_networks::is_provisioned;
 use weft_api::{NetworkId, NodeId};
 use weft_node::Node;
-use weft_node::access::swarm_services::{self, SwarmServices};
+use weft_node::access::swarm_services::SwarmServices;
 use weft_node::swarm::swarm_network_id;
 
 use crate::engine::Status;
@@ -65,9 +65,6 @@ impl Coordinator {
         if engine.status == Status::Running && self.session != engine.session {
             self.session = engine.session;
             plan.steps.push(Step::RecoverEngine);
-        }
-        if inputs.is_node_changed {
-            self.records = swarm_services::all(node);
         }
         self.services.decide(node, inputs, &mut self.records, &mut plan, now);
         self.readiness.decide(node, engine, &self.records, &mut self.lookups, &mut plan, now);

@@ -37,6 +37,8 @@ pub struct Query {
 pub enum Step {
     /// Read a part of the snapshot again, unless it was requested at this time or later.
     Refresh(Part, Instant),
+    /// Like `Refresh`, for the Swarm service with this id.
+    RefreshService(String, Instant),
     /// Send a query, and pass its result to `Coordinator::handle_answer`.
     Resolve(Query),
     /// Load the local driver, and start the containers that could not start without it (ADR 67).

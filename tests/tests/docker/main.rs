@@ -22,5 +22,6 @@ mod services;
 mod standalone;
 mod swarm;
 mod swarm_dns;
+mod swarm_scale;
 mod testbed;
 mod turnover;

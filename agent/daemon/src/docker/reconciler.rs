@@ -89,6 +89,8 @@ impl Reconciler {
             for step in plan.steps {
                 if let Step::Refresh(part, since) = step {
                     self.engine.refresh_later(part, since);
+                } else if let Step::RefreshService(id, since) = step {
+                    self.engine.update(|follower, now| follower.refresh_service(id, since, now));
                 } else {
                     steps.spawn(self.clone().execute(step));
                 }
@@ -121,7 +123,7 @@ impl Reconciler {
     /// The coordinator repeats a step that has failed, as long as the step is needed.
     async fn execute(self: Arc<Self>, step: Step) -> Option<Resolved> {
         let result = match step {
-            Step::Refresh(..) => Ok(()),
+            Step::Refresh(..) | Step::RefreshService(..) => Ok(()),
             Step::Resolve(query) => {
                 let asked = weft_agent_dns::ask_engine(&query.sandbox, &query.name);
                 let addresses = timeout(QUERY_TIMEOUT, asked).await.ok().and_then(Result::ok);

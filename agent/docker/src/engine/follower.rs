@@ -18,6 +18,9 @@ use super::{
 
 /// The interval between lists.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
+/// Each multiple of this many services adds one interval between their lists, up to the maximum.
+const SERVICES_PER_INTERVAL: usize = 100;
+const SERVICE_INTERVALS_MAX: usize = 10;
 /// The engine drops events only while 1,024 are queued for a reader. After any loss, the agent
 /// therefore still receives this many, and then lists everything.
 const RESYNC_AFTER_EVENTS: u32 = 1000;
@@ -140,6 +143,16 @@ impl Follower {
         self.start(now);
         self.read(request, now);
         true
+    }
+
+    /// Like [`Self::refresh`], for the Swarm service with this id.
+    pub fn refresh_service(&mut self, id: String, since: Instant, now: Instant) {
+        let is_read = self.snapshot.has_read_service(&id, since);
+        let request = Request::Service(id);
+        let slot = self.schedule.get(&request);
+        if !is_read && !slot.is_some_and(|slot| slot.is_in_flight && slot.sent_at >= Some(since)) {
+            self.read(request, now);
+        }
     }
 
     fn is_started(&self) -> bool {
@@ -312,6 +325,7 @@ impl Follower {
     fn store(&mut self, request: &Request, response: Response, at: Instant, now: Instant) {
         let id = if let Request::Container(id) | Request::Service(id) = request { id } else { "" };
         let (was_manager, snapshot) = (self.snapshot.is_manager(), &mut self.snapshot);
+        let mut interval = RESYNC_INTERVAL;
         match response {
             Response::Events => {
                 (snapshot.session, self.is_subscribed) = (snapshot.session + 1, true);
@@ -322,6 +336,8 @@ impl Follower {
             Response::Container(found) => return self.containers().put(id, found.map(|it| *it)),
             Response::Service(found) => {
                 if let Some((_, Ok(services))) = &mut snapshot.services.0 {
+                    let read_at = found.is_some().then_some(at);
+                    Arc::make_mut(&mut snapshot.service_reads).insert(id.to_owned(), read_at);
                     let services = Arc::make_mut(services);
                     services.remove(id);
                     services.extend(found.map(|one| (id.to_owned(), one.into())));
@@ -343,6 +359,9 @@ impl Follower {
             Response::Plugins(all) => snapshot.plugins.0 = Some((at, Ok(all.into()))),
             Response::Nodes(all) => snapshot.nodes.0 = Some((at, Ok(all.into()))),
             Response::Services(all) => {
+                interval *=
+                    (all.len() / SERVICES_PER_INTERVAL).clamp(1, SERVICE_INTERVALS_MAX) as u32;
+                snapshot.service_reads = Arc::default();
                 let all = all.into_iter().map(|one| (one.id.clone(), Arc::new(one)));
                 snapshot.services.0 = Some((at, Ok(Arc::new(all.collect()))));
             }
@@ -354,7 +373,7 @@ impl Follower {
             }
         }
         self.slot(request.clone()).backoff.reset();
-        self.read(request.clone(), now + RESYNC_INTERVAL);
+        self.read(request.clone(), now + interval);
     }
 
     fn fail(&mut self, request: &Request, failure: Failure, at: Instant, now: Instant) {
@@ -476,3 +495,6 @@ impl Follower {
         Arc::make_mut(&mut self.snapshot.containers)
     }
 }
+
+#[cfg(test)]
+mod tests;

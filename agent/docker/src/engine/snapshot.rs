@@ -123,6 +123,9 @@ pub struct Snapshot {
     pub nodes: Reading<Vec<SwarmNode>>,
     /// On a manager, the Swarm's services by id.
     pub services: Reading<SortedMap<String, Arc<Service>>>,
+    /// When each service was requested by its id, since the last list. `None` is a removed service,
+    /// whose id is never reused.
+    pub service_reads: Arc<SortedMap<String, Option<Instant>>>,
     /// On a manager, the complete list of the Swarm's networks. It is read only on request.
     pub swarm_listing: Reading<SwarmListing>,
     /// On a manager, whether a network or task waits for its allocation. Read only on request.
@@ -146,6 +149,12 @@ impl Snapshot {
             Part::SwarmListing => self.swarm_listing.at(),
             Part::HasUnallocated => self.has_unallocated.at(),
         }
+    }
+
+    /// Returns whether a service's state, or its absence, is at least as recent as `since`.
+    pub(crate) fn has_read_service(&self, id: &str, since: Instant) -> bool {
+        self.services.at() >= Some(since)
+            || self.service_reads.get(id).is_some_and(|at| at.is_none_or(|at| at >= since))
     }
 
     pub(super) fn fail(&mut self, part: Part, failure: Failure, at: Instant) {

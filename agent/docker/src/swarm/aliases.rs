@@ -14,6 +14,7 @@ use weft_node::access::swarm_services::{SwarmServices, task_names};
 use weft_node::endpoints::{Endpoint, EndpointCommand};
 
 use super::lookups::Lookups;
+use super::readiness::endpoint_ids;
 use crate::identity::labels_of;
 use crate::plan::{Inputs, Plan};
 
@@ -38,8 +39,10 @@ impl Aliases {
         now: Instant,
     ) {
         let (mut earlier, mut running) = (std::mem::take(&mut self.0), 0);
+        let ids = endpoint_ids(node);
         for (service, place) in inputs.engine.containers.tasks() {
-            let Some(task) = node.endpoints().of_engine(&place.endpoint) else { continue };
+            let task = ids.get(&place.endpoint).and_then(|id| node.endpoints().get(*id));
+            let Some(task) = task else { continue };
             let Some(sandbox) = &task.sandbox else { continue };
             let mut names = task_names(records, &place.service_id, task, place.names.clone());
             let record = records.get(&(task.network, service.to_owned()));

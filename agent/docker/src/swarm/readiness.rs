@@ -265,10 +265,22 @@ fn serve(node: &mut Node, task: &Task<'_>, mut addresses: Vec<IpAddr>, now: Inst
     }
 }
 
+/// Indexes the local endpoints by the engine's ids, because `of_engine` is a linear search.
+pub(super) fn endpoint_ids(node: &Node) -> SortedMap<String, EndpointId> {
+    let mut ids = SortedMap::new();
+    for endpoint in node.endpoints().all() {
+        if let Some(engine) = &endpoint.engine {
+            ids.entry(engine.engine_endpoint.clone()).or_insert(endpoint.id);
+        }
+    }
+    ids
+}
+
 fn local_tasks<'a>(node: &Node, engine: &'a Snapshot) -> SortedMap<Service, Vec<Task<'a>>> {
-    let mut all = SortedMap::<_, Vec<_>>::new();
+    let (mut all, ids) = (SortedMap::<_, Vec<_>>::new(), endpoint_ids(node));
     for (name, place) in engine.containers.tasks().filter(|(_, place)| !place.is_starting) {
-        let Some(endpoint) = node.endpoints().of_engine(&place.endpoint) else { continue };
+        let endpoint = ids.get(&place.endpoint).and_then(|id| node.endpoints().get(*id));
+        let Some(endpoint) = endpoint else { continue };
         let Some(sandbox) = &endpoint.sandbox else { continue };
         let (id, network) = (place.service_id.clone(), endpoint.network);
         all.entry(Service { name: name.to_owned(), id, network }).or_default().push(Task {

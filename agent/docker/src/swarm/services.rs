@@ -1,12 +1,14 @@
 //! Publishes the Swarm's services while this host's engine is a manager (ADR 52).
 
 use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Instant;
 
 use ipnetwork::IpNetwork;
 use weft_api::NetworkId;
 use weft_collections::{SortedMap, SortedSet};
+use weft_networkdb::FactKind;
 use weft_node::Node;
 use weft_node::access::swarm_services::{self, SwarmService, SwarmServices};
 use weft_node::swarm::swarm_network_id;
@@ -15,6 +17,9 @@ use weft_policy::{Binding, Labels, Publisher};
 use super::vips;
 use crate::engine::{Network, Part, Service, Snapshot, weft_labels};
 use crate::plan::{Inputs, Plan, Step};
+
+/// Beyond this many services, one list costs less than a request for each.
+const SERVICE_READS_MAX: usize = 100;
 
 /// The cluster's Swarm networks by the Swarm's id.
 type Networks<'a> = SortedMap<&'a str, NetworkId>;
@@ -27,6 +32,8 @@ type Compared = (Arc<SortedMap<String, Arc<Service>>>, Option<Arc<Vec<Network>>>
 pub(crate) struct ServiceRecords {
     has_withdrawn_legacy: bool,
     compared: Option<Compared>,
+    /// The [`digest`] when the records were last decoded. `None` after a write.
+    digest: Option<u64>,
     /// The records after the last round.
     known: SwarmServices,
     /// When another manager changed the records, until they match this engine's services.
@@ -48,12 +55,17 @@ impl ServiceRecords {
         if node.db().is_ready() && !std::mem::replace(&mut self.has_withdrawn_legacy, true) {
             vips::withdraw_legacy(node, now);
         }
+        let current = if *is_node_changed { Some(digest(node)) } else { self.digest };
+        let is_changed = std::mem::replace(&mut self.digest, current) != current;
+        if is_changed {
+            *stored = swarm_services::all(node);
+        }
         let Some(services) = engine.services.get() else { return };
         let compared = Some((services.clone(), engine.networks.get().cloned()));
         let addresses = |it: &Option<Compared>| {
             it.as_ref().map(|(one, other)| (Arc::as_ptr(one), other.as_ref().map(Arc::as_ptr)))
         };
-        if !is_node_changed && addresses(&compared) == addresses(&self.compared) {
+        if !is_changed && addresses(&compared) == addresses(&self.compared) {
             return;
         }
         self.compared = compared;
@@ -70,19 +82,24 @@ impl ServiceRecords {
         let outdated = wanted.iter().filter(|(key, record)| stored.get(*key) != Some(*record));
         let removed =
             stored.keys().filter(|key| !wanted.contains_key(*key) && own.contains(&key.0));
-        let differing: SortedSet<_> =
-            outdated.map(|it| it.0).chain(removed).map(|it| it.0).collect();
+        let keys: Vec<_> = outdated.map(|it| it.0).chain(removed).collect();
+        let differing: SortedSet<_> = keys.iter().map(|key| key.0).collect();
         // The other manager may have read a later state than this engine's events have shown.
         // That also applies to the records of a network that this engine has not listed yet.
-        if let Some(at) = self.changed_at.filter(|_| wanted != *stored)
-            && engine.services.since(at).is_none()
-        {
-            let refresh = Step::Refresh(Part::Services, at);
-            return plan.steps.extend((!differing.is_empty()).then_some(refresh));
+        self.changed_at.take_if(|at| wanted == *stored || engine.services.since(*at).is_some());
+        if let Some(at) = self.changed_at {
+            let both = keys.iter().flat_map(|key| [wanted.get(*key), stored.get(*key)]).flatten();
+            let mut ids: SortedSet<_> = both.map(|record| record.id.clone()).collect();
+            ids.retain(|id| !engine.has_read_service(id, at));
+            if ids.len() > SERVICE_READS_MAX {
+                return plan.steps.push(Step::Refresh(Part::Services, at));
+            } else if !ids.is_empty() {
+                return plan.steps.extend(ids.into_iter().map(|id| Step::RefreshService(id, at)));
+            }
         }
-        self.changed_at = None;
         for &network in &differing {
-            let all = wanted.iter().filter(|(key, _)| key.0 == network).map(|(_, it)| it.clone());
+            let all = wanted.range((network, String::new())..);
+            let all = all.take_while(|(key, _)| key.0 == network).map(|(_, it)| it.clone());
             if let Err(error) = swarm_services::replace(node, network, all.collect(), now) {
                 let error = format!("network `{}`: {error}", node.network_name(network));
                 if self.refused.replace(error.clone()).is_none_or(|last| last != error) {
@@ -96,7 +113,7 @@ impl ServiceRecords {
         }
         if !differing.is_empty() {
             *stored = swarm_services::all(node);
-            self.known = stored.clone();
+            (self.known, self.digest) = (stored.clone(), None);
         }
     }
 }
@@ -127,6 +144,17 @@ pub fn tasks_without_network(node: &Node, engine: &Snapshot) -> Vec<[String; 3]>
         Some([task.name.clone(), service.clone(), node.network_name(*network)])
     });
     tasks.collect()
+}
+
+/// Hashes the cluster's state that the records depend on. Most changes of the `Node` concern
+/// endpoints, and hashing costs far less than decoding and comparing all services.
+fn digest(node: &Node) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    node.db().facts(FactKind::ACCESS).for_each(|fact| fact.hash(&mut hasher));
+    for network in node.db().definitions() {
+        (network.id.as_bytes(), swarm_network_id(network)).hash(&mut hasher);
+    }
+    hasher.finish()
 }
 
 fn networks<'a>(node: &'a Node, engine: &'a Snapshot) -> Networks<'a> {

@@ -284,6 +284,10 @@ impl World {
         let now = self.now();
         match step {
             Step::Refresh(part, since) => self.refresh(host, part, since),
+            Step::RefreshService(id, since) => {
+                self.agent(host).follower.refresh_service(id, since, now);
+                self.agent(host).wake(Task::Follow, now);
+            }
             Step::Resolve(query) => {
                 let (addresses, latency) = (self.resolve(host, &query), self.latency_ms());
                 let (due, timeout) = (self.later(latency), now + Duration::from_secs(1));
