@@ -134,12 +134,13 @@ impl Network {
     }
 
     /// Like [`Self::backends`], for the clients on one node.
+    #[cfg(test)]
     pub fn backends_for(&self, node: NodeId) -> SortedMap<IpAddr, Vec<&Container>> {
         self.prefer_local(self.backends(), node)
     }
 
-    /// Returns the entries of [`Self::backends_for`] that may differ from those of an earlier
-    /// snapshot. An address that has left that map has no backends here.
+    /// Returns the entries of [`Self::backends`] that may differ from an earlier snapshot's, for the
+    /// clients on one node. An address that has left that map has no backends here.
     pub fn backends_since(
         &self,
         earlier: &Self,

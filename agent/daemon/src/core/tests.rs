@@ -117,6 +117,10 @@ impl Fixture {
         Self { directory: whole, core, inputs, api: Api(Arc::new(controller)) }
     }
 
+    pub(crate) fn node(&self) -> &weft_node::Node {
+        self.core.node().unwrap()
+    }
+
     /// Runs a call to completion. Returns its result and the number of core iterations it took.
     pub(crate) async fn rounds<T: Send + 'static>(
         &mut self,

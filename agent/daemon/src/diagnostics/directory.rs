@@ -119,35 +119,24 @@ impl Listings {
         Ok(Listing { items, unknown: directory.unknown })
     }
 
-    pub(crate) async fn services(&self, query: ServiceQuery) -> Answer<Listing<ServiceView>> {
-        self.list_services(query, None).await
-    }
-
-    async fn list_services(
+    /// With a name, it reads only that service's containers in the attached networks.
+    pub(crate) async fn services(
         &self,
         query: ServiceQuery,
         name: Option<String>,
     ) -> Answer<Listing<ServiceView>> {
-        let directory = self.directory(query.network, name).await?;
+        let name = name.map(|name| name.to_ascii_lowercase());
+        let directory = self.directory(query.network, name.clone()).await?;
         let mut published = self.core.with_node(|node, _| access::by_service(node)).await?;
         let mut items = directory.services;
+        items.retain(|it| {
+            name.as_ref().is_none_or(|name| it.service.name.eq_ignore_ascii_case(name))
+        });
         for view in &mut items {
             let key = (view.service.network_id, view.service.name.to_ascii_lowercase());
             view.published = published.remove(&key);
         }
         Ok(Listing { items, unknown: directory.unknown })
-    }
-
-    /// Lists the services with one name. It reads only their containers in attached networks.
-    pub(crate) async fn services_named(
-        &self,
-        name: String,
-        query: ServiceQuery,
-    ) -> Answer<Listing<ServiceView>> {
-        let name = name.to_ascii_lowercase();
-        let mut listing = self.list_services(query, Some(name.clone())).await?;
-        listing.items.retain(|one| one.service.name.eq_ignore_ascii_case(&name));
-        Ok(listing)
     }
 
     /// Lists one network, or all. `service` may omit what does not belong to that service.

@@ -247,7 +247,7 @@ fn evaluate(node: &Node, now: Instant) -> Option<(Vec<Condition>, Gauges)> {
         let all = lost.map(|(_, one)| one.clone()).chain(conflicts::merged_services(node, network));
         conditions.extend(all.map(|conflict| Condition::of_conflict(&network.name, conflict)));
         let containers = container_views(node, network);
-        let own = weft_node::services::of_network(node, network);
+        let own = node.catalog().network(network.id).services().to_vec();
         for view in services::of_network(network, own, Some(&containers)) {
             conditions.extend(monitored(node, &view).iter().flat_map(Condition::of_service));
             let unhealthy = view.unhealthy.as_ref().map_or(0, Vec::len);

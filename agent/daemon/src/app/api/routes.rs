@@ -24,9 +24,9 @@ pub(super) fn cluster(api: &Arc<Handlers>) -> Router<Context> {
         POST "/cluster/invitations" (Body(body)) => created(api.cluster.invite(body));
         DELETE "/cluster/invitations/{id}" (Path(id)) => done(api.cluster.revoke_invitation(id));
         GET "/cluster/containers" (Query(query)) => found(api.listings.containers(query));
-        GET "/cluster/services" (Query(query)) => found(api.listings.services(query));
+        GET "/cluster/services" (Query(query)) => found(api.listings.services(query, None));
         GET "/cluster/services/{service}" (Path(name), Query(query))
-            => found(api.listings.services_named(name, query));
+            => found(api.listings.services(query, Some(name)));
         GET "/cluster/stopped-containers/{network}" (Path(network))
             => found(api.doctor.stopped_elsewhere(network));
         GET "/cluster/inventory" () => found(api.listings.inventory());

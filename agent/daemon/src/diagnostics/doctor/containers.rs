@@ -87,17 +87,24 @@ impl Doctor {
         let own = self.core.with_node(|node, _| node.member_name(node.id())).await?;
         let responses =
             self.peers.call_all::<Vec<String>>(Call::StoppedContainers(network)).await?;
-        combine(&responses.errors)?;
         let others = responses.received.into_iter().filter(|(node, _)| *node != own);
-        Ok(others
-            .flat_map(|(node, all)| all.into_iter().map(move |it| (it, node.clone())))
-            .collect())
+        let found =
+            others.flat_map(|(node, all)| all.into_iter().map(move |it| (it, node.clone())));
+        let found = Vec::from_iter(found);
+        if found.is_empty() {
+            combine(&responses.errors)?;
+        }
+        Ok(found)
     }
 
     /// Lists this host's stopped standalone containers in a Docker network.
     pub(crate) async fn stopped_in(&self, network: &str) -> Answer<Vec<String>> {
-        // A node outside the Swarm may have no engine.
-        let Some(docker) = self.docker.as_ref().filter(|it| it.engine.socket().exists()) else {
+        // A node outside the Swarm may have no engine, or a network of its own with that name.
+        let is_outside =
+            self.engine.snapshot().membership.get().is_some_and(|it| it.node_id.is_empty());
+        let Some(docker) =
+            self.docker.as_ref().filter(|it| !is_outside && it.engine.socket().exists())
+        else {
             return Ok(Vec::new());
         };
         let read = async { docker.engine.client().await?.read("/containers/json?all=1").await };

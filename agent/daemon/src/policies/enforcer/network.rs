@@ -47,7 +47,7 @@ pub(crate) struct Enforced {
     pub(super) compilation: Arc<Compilation>,
 }
 
-/// The state that a table shares with the tables that result from its updates.
+/// The state that a table passes on to the result of its next update.
 #[derive(Debug, Default)]
 pub(super) struct Compilation {
     /// `None` if the next change needs a full compilation.
@@ -120,10 +120,12 @@ impl Enforced {
         let (perimeter, hosts) = source.perimeter.build_from(&source.topology);
         let inputs = (&policies.iter().map(Arc::as_ref).collect(), &hosts, &perimeter);
         let (compiler, table) = compiler.update(&self.table, &changes, inputs)?;
-        *locked(&self.compilation.compiler) = Some(compiler);
+        // If the caller is cancelled, the advanced compiler must be dropped with its table.
+        let servers = std::mem::take(&mut *locked(&self.compilation.servers)).into();
+        let compilation = Arc::new(Compilation { compiler: Some(compiler).into(), servers });
         let (source, copy) = (source.clone(), source.clone());
         let (topology, perimeter) = (lazily(move || copy.build().0), Arc::new(perimeter));
-        let mut new = Self { topology, perimeter, source, ..self.clone() };
+        let mut new = Self { topology, perimeter, source, compilation, ..self.clone() };
         if let Some(table) = table {
             new.table = Arc::new(table);
             let Self { topology, perimeter, table, .. } = new.clone();
@@ -298,4 +300,25 @@ pub(crate) async fn compiling<T: Send + 'static>(
         ControlError::invalid(error.to_string())
             .with_hint("merge CIDRs, or replace long lists of selectors with one label")
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::tests::Fixture;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_cancelled_update_leaves_no_compiler_that_is_ahead_of_its_table() {
+        let fixture = Fixture::new().await;
+        let (node, name) = (fixture.node(), "blue".to_owned());
+        let topology = TopologySource::of(node, node.db().definitions().next().unwrap());
+        let source =
+            Source { topology, perimeter: Arc::default(), revision: access::revision(node) };
+        let policies = [(Policy::ICC.to_owned(), (0, Some(Policy::without_icc(&name).to_json())))];
+        let inputs = Inputs { name, source: source.clone(), policies: policies.into() };
+        let first = inputs.build(None, Inherited::default());
+        let second = first.updated(&source).unwrap();
+        drop(second.updated(&source).unwrap());
+        assert!(second.updated(&source).is_none());
+    }
 }
