@@ -123,6 +123,23 @@ impl Network {
         self.services.get(found.ok()?)
     }
 
+    /// Lists the names of the services that differ from an earlier snapshot, including removed ones.
+    pub fn changed_services<'a>(&'a self, earlier: &'a Self) -> SortedSet<&'a str> {
+        let (mut old, mut new) =
+            (earlier.services.iter().peekable(), self.services.iter().peekable());
+        let mut names = SortedSet::new();
+        while !Arc::ptr_eq(&earlier.services, &self.services) {
+            let next = match (old.peek(), new.peek()) {
+                (Some(a), Some(b)) if a == b => old.next().and(new.next()).and(None),
+                (Some(a), b) if b.is_none_or(|b| a.name.name < b.name.name) => old.next(),
+                (None, None) => break,
+                _ => new.next(),
+            };
+            names.extend(next.map(|service| service.name.name.as_str()));
+        }
+        names
+    }
+
     /// Returns the Weft services, by name. A Swarm's services appear only in [`Container::serves`].
     pub fn services(&self) -> &[Service] {
         &self.services
@@ -139,8 +156,8 @@ impl Network {
         self.prefer_local(self.backends(), node)
     }
 
-    /// Returns the entries of [`Self::backends`] that may differ from an earlier snapshot's, for the
-    /// clients on one node. An address that has left that map has no backends here.
+    /// Returns the entries of [`Self::backends`] that may differ from an earlier snapshot's, for
+    /// the clients on one node. An address that has left that map has no backends here.
     pub fn backends_since(
         &self,
         earlier: &Self,
@@ -300,14 +317,10 @@ impl Catalog {
             let is_used = |it: &Arc<Network>| !it.containers.is_empty();
             let of = |it: &Self| Some(it.network(network)).filter(is_used).unwrap_or_default();
             let (old, new) = (of(earlier), of(self));
-            if Arc::ptr_eq(&old.services, &new.services) {
-                continue;
-            }
-            let removed = old.services.iter().filter(|it| new.service(&it.name.name).is_none());
-            let changed = new.services.iter().filter(|it| old.service(&it.name.name) != Some(it));
-            let all = changed.map(|it| (it, it.addresses.clone()));
-            updates.extend(all.chain(removed.map(|it| (it, Vec::new()))).map(|(it, addresses)| {
-                Update::Service(ServiceRecord { network, name: it.name.name.clone(), addresses })
+            updates.extend(new.changed_services(&old).into_iter().map(|name| {
+                let addresses =
+                    new.service(name).map(|it| it.addresses.clone()).unwrap_or_default();
+                Update::Service(ServiceRecord { network, name: name.to_owned(), addresses })
             }));
         }
         updates

@@ -93,6 +93,8 @@ fn spawn(plan: &HostPlan, namespace: &Namespace, weft: &Path) -> Result<Child, F
         Failure::failed(format!("cannot start the agent of `{}`: {error}", plan.name))
     };
     let mut command = prepare(plan, weft).map_err(failed)?;
+    // As in the systemd unit, so that the benchmarks measure an installed agent's memory.
+    command.env("MALLOC_ARENA_MAX", "1");
     run_in(namespace, || command.spawn()).map_err(explain)?.map_err(failed)
 }
 

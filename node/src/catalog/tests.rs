@@ -38,6 +38,10 @@ fn set_services(network: &mut Network, addresses: &[Option<u8>], local: u8) {
     network.local_first = BTreeSet::from_iter((0..local).map(|it| format!("s{it}"))).into();
 }
 
+fn owned(backends: SortedMap<IpAddr, Vec<&Container>>) -> SortedMap<IpAddr, Vec<Container>> {
+    backends.into_iter().map(|(ip, all)| (ip, all.into_iter().cloned().collect())).collect()
+}
+
 proptest! {
     #[test]
     fn differences_lead_to_the_full_listings(steps in vec(
@@ -49,7 +53,6 @@ proptest! {
     )) {
         let (mut catalog, node) = (Catalog::default(), NodeId::default());
         let (mut backends, mut resolver) = (SortedMap::new(), Directory::default());
-        let owned = |(ip, all): (IpAddr, Vec<&Container>)| (ip, Vec::from_iter(all.into_iter().cloned()));
         for (containers, services) in steps {
             let earlier = catalog.clone();
             for (number, container) in containers {
@@ -59,9 +62,9 @@ proptest! {
                 catalog.edit(BLUE, |network| set_services(network, &addresses, local));
             }
             let network = catalog.network(BLUE);
-            backends.extend(network.backends_since(&earlier.network(BLUE), node).into_iter().map(owned));
+            backends.extend(owned(network.backends_since(&earlier.network(BLUE), node)));
             backends.retain(|_, all| !all.is_empty());
-            prop_assert_eq!(&backends, &network.backends_for(node).into_iter().map(owned).collect());
+            prop_assert_eq!(&backends, &owned(network.backends_for(node)));
 
             catalog.service_updates(&earlier).into_iter().for_each(|it| _ = resolver.apply(it));
             let served = resolver.zone().services().map(|it| (it.name, it.addresses));

@@ -54,6 +54,11 @@ impl TopologySource {
             != topology.members.len()
     }
 
+    /// Whether another snapshot has the same subnets and hosts.
+    pub fn has_hosts_of(&self, other: &Self) -> bool {
+        self.pools == other.pools && self.hosts == other.hosts
+    }
+
     /// Lists the members that differ from those of an earlier snapshot, ignoring omissions.
     pub fn changes_since(&self, earlier: &Self) -> Vec<(EndpointId, Option<Member>)> {
         let of = |source: &Self, id| member(id, source.network.record(id)?, &source.suffix);

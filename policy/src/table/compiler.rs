@@ -97,19 +97,20 @@ impl Compiler {
         Ok((compiler, table))
     }
 
+    /// Whether no two parties share an entry of the table, so that updates are possible.
+    pub const fn can_update(&self) -> bool {
+        !self.has_shared_entries
+    }
+
     /// Applies changes of members to this compiler's last table, and returns the table that
-    /// [`Self::new`] would, unless there are no changes. `policies` must be unchanged, and the
-    /// members of `topology` are not read. Returns `None` if a full compilation is needed.
+    /// [`Self::new`] would. `policies` must be unchanged, and the members of `topology` are not
+    /// read. Returns `None` if a full compilation is needed.
     pub fn update(
         mut self,
         table: &Table,
         changes: &[(EndpointId, Option<Member>)],
         (policies, topology, perimeter): (&PolicySet<'_>, &Topology, &Perimeter),
-    ) -> Option<(Self, Option<Table>)> {
-        if changes.is_empty() && !self.has_shared_entries {
-            let is_same = self.surroundings == self.surroundings(policies, topology, perimeter);
-            return is_same.then_some((self, None));
-        }
+    ) -> Option<(Self, Table)> {
         let mut table = table.clone();
         let removed = changes.iter().filter_map(|(id, _)| self.members.remove(id));
         let (mut unused, macs): (SortedSet<_>, SortedSet<_>) =
@@ -148,7 +149,7 @@ impl Compiler {
         table.rules.remove_pairs(&unused);
         // Near a limit, the full compilation decides, so that all nodes get the same result.
         let entries = table.rules.pairs.len().max(table.rules.ports.len());
-        (self.matches <= MATCHES_MAX && entries <= ENTRIES_MAX / 2).then_some((self, Some(table)))
+        (self.matches <= MATCHES_MAX && entries <= ENTRIES_MAX / 2).then_some((self, table))
     }
 
     /// Adds the rules for host ports that concern the `new` parties to the draft of `rules`.

@@ -42,7 +42,6 @@ fn compare(policies: &[ScopedPolicy], batches: Vec<Vec<(u8, Option<usize>)>>) ->
         let perimeter = perimeter(&topology);
         let full = Compiler::new(&policies, &topology, &perimeter).unwrap();
         let update = last.0.update(&last.1, &changes, (&policies, &topology, &perimeter));
-        let update = update.map(|(compiler, table)| (compiler, table.unwrap()));
         if let Some((_, table)) = &update {
             assert_eq!(*table, full.1, "after {changes:?}");
             let mut pairs = last.1.pairs().clone();

@@ -168,9 +168,8 @@ mod tier_long {
         let is_refused = async || adopt(&docker, "six").stderr.contains("no IPv6").then_some(());
         eventually("a network without an IPv6 subnet is refused", is_refused).await;
         cli(&docker, 0, "network rm six");
-        let far = cli(&docker, 1, &format!("run --detach --network shop {IMAGE}"));
+        let far = cli(&docker, 1, &format!("run --detach --name far --network shop {IMAGE}"));
         refuses("shop --yes", &format!("use the network: {} on h2", &far[..12]));
-        cli(&docker, 1, &format!("rename {far} far"));
         cli(&docker, 1, "kill far");
         let is_listed =
             async || adopt(&docker, "shop").stderr.contains(": far on h2").then_some(());

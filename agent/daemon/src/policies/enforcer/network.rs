@@ -114,23 +114,26 @@ pub(super) struct Inherited {
 impl Enforced {
     /// Applies the changes of containers. Returns `None` if that needs a full compilation.
     fn updated(&self, source: &Source) -> Option<Self> {
-        let compiler = locked(&self.compilation.compiler).take()?;
+        let mut compiler = locked(&self.compilation.compiler).take()?;
         let policies = self.last_good.as_ref()?.policies.clone();
         let changes = source.topology.changes_since(&self.source.topology);
-        let (perimeter, hosts) = source.perimeter.build_from(&source.topology);
-        let inputs = (&policies.iter().map(Arc::as_ref).collect(), &hosts, &perimeter);
-        let (compiler, table) = compiler.update(&self.table, &changes, inputs)?;
-        // If the caller is cancelled, the advanced compiler must be dropped with its table.
-        let servers = std::mem::take(&mut *locked(&self.compilation.servers)).into();
-        let compilation = Arc::new(Compilation { compiler: Some(compiler).into(), servers });
+        let is_same = changes.is_empty()
+            && source.perimeter == self.source.perimeter
+            && source.topology.has_hosts_of(&self.source.topology);
         let (source, copy) = (source.clone(), source.clone());
-        let (topology, perimeter) = (lazily(move || copy.build().0), Arc::new(perimeter));
-        let mut new = Self { topology, perimeter, source, compilation, ..self.clone() };
-        if let Some(table) = table {
-            new.table = Arc::new(table);
+        let mut new = Self { topology: lazily(move || copy.build().0), source, ..self.clone() };
+        if !is_same {
+            let (perimeter, hosts) = new.source.perimeter.build_from(&new.source.topology);
+            let inputs = (&policies.iter().map(Arc::as_ref).collect(), &hosts, &perimeter);
+            let table;
+            (compiler, table) = compiler.update(&self.table, &changes, inputs)?;
+            (new.table, new.perimeter) = (Arc::new(table), Arc::new(perimeter));
             let Self { topology, perimeter, table, .. } = new.clone();
             new.last_good = Some(Arc::new(Compiled { policies, topology, perimeter, table }));
         }
+        // If the caller is cancelled, the advanced compiler must be dropped with its table.
+        let servers = std::mem::take(&mut *locked(&self.compilation.servers)).into();
+        new.compilation = Arc::new(Compilation { compiler: Some(compiler).into(), servers });
         Some(new)
     }
 
@@ -249,8 +252,8 @@ impl Inputs {
             .and_then(|all| Compiled::new(all, topology.clone(), perimeter.clone()));
         let error = compiled.as_ref().err().cloned();
         let (compiled, mut compiler) = compiled.ok().unzip();
-        // An omitted container returns when the one with its address leaves.
-        compiler.take_if(|_| self.source.topology.has_omissions(&topology));
+        // Among containers with one address, any change can decide which of them are omitted.
+        compiler.take_if(|it| !it.can_update() || self.source.topology.has_omissions(&topology));
         let last_good = compiled.or_else(|| before?.last_good.clone()).or_else(|| {
             let (policies, topology, perimeter) = inherited.table?;
             let policies = policies.into_iter().map(Arc::new).collect();

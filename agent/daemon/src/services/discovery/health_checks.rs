@@ -207,9 +207,15 @@ impl LastRound {
         ports: LabelledPorts,
         candidates: Vec<Change<Candidate>>,
     ) {
-        if self.ports != ports || self.catalog.services().ne(catalog.services()) {
-            for one in self.candidates.values_mut().map(Arc::make_mut) {
-                one.select(&catalog.network(one.network), &ports);
+        let mut changed = BTreeSet::new();
+        for id in catalog.changed_networks(&self.catalog) {
+            let (old, new) = (self.catalog.network(id), catalog.network(id));
+            changed.extend(new.changed_services(&old).into_iter().map(str::to_owned));
+        }
+        for (id, one) in &mut self.candidates {
+            if self.ports.get(id) != ports.get(id) || !one.names.is_disjoint(&changed) {
+                let network = catalog.network(one.network);
+                Arc::make_mut(one).select(&network, &ports);
             }
         }
         for (id, candidate) in candidates {
