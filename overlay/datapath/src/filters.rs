@@ -35,6 +35,7 @@ use crate::bpf::lifecycle::Lifecycle;
 use crate::bpf::probe;
 use crate::bpf::program::{Change, Program, Spec};
 use crate::connections::{Connections, ignore_missing_namespace};
+use crate::firewall::services::ServiceBackends;
 use crate::kernel::connection::Connection;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::tc::{self, Qdisc};
@@ -111,7 +112,15 @@ impl Filters {
     pub fn set_services(&mut self, services: DesiredServices) {
         let desired = self.desired_mut();
         desired.balanced = services.backends.keys().copied().map(names::namespace).collect();
-        desired.services = services;
+        let before = std::mem::replace(&mut desired.services, services);
+        let (desired, none) = (self.desired.clone(), ServiceBackends::new());
+        for id in
+            SortedSet::from_iter(before.backends.keys().chain(desired.services.backends.keys()))
+        {
+            let [old, new] =
+                [&before, &desired.services].map(|it| it.backends.get(id).unwrap_or(&none));
+            self.apply(&names::namespace(*id), Change::Backends(&differing_keys(old, new)));
+        }
     }
 
     /// Sets the networks that are exposed or have a published service, and updates their maps.
@@ -441,6 +450,17 @@ impl Filters {
     pub(crate) fn program_mut<P: Program>(&mut self) -> Option<&mut P> {
         self.programs.iter_mut().find_map(Lifecycle::program_mut)
     }
+}
+
+/// Returns the virtual IPs whose backends differ, in one pass over both maps.
+fn differing_keys(old: &ServiceBackends, new: &ServiceBackends) -> Vec<IpAddr> {
+    let (mut keys, mut old) = (Vec::new(), old.iter().peekable());
+    for entry @ (address, _) in new {
+        keys.extend(std::iter::from_fn(|| old.next_if(|it| it.0 < address)).map(|it| *it.0));
+        keys.extend((old.next_if(|it| it.0 == address) != Some(entry)).then_some(*address));
+    }
+    keys.extend(old.map(|it| *it.0));
+    keys
 }
 
 fn position(spec: &Spec) -> usize {

@@ -8,6 +8,7 @@
 //! cached the old MAC. This also applies if the address was unused for a while before it got the
 //! new MAC: see [`crate::released_addresses`].
 
+use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use weft_api::{EndpointId, Mac, NetworkId, Stamp};
@@ -16,6 +17,9 @@ use weft_collections::SortedMap;
 use crate::holders::{Holder, Holders, Origin};
 use crate::op::{FdbEntry, Neighbour};
 use crate::released_addresses::ReleasedAddresses;
+
+/// The number of changed addresses that a reader can lag behind without reading all.
+const CHANGES_MAX: usize = 64;
 
 /// The address or MAC that several endpoints claim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -105,6 +109,8 @@ pub(crate) struct PeerDb {
     /// unallocated (floating) addresses needs these entries to know the owner of every allocated
     /// address.
     includes_local: bool,
+    /// The number of addresses whose records have changed so far, and the last of them.
+    pub(crate) changes: (usize, VecDeque<IpAddr>),
 }
 
 impl PeerDb {
@@ -228,6 +234,12 @@ impl PeerDb {
             return;
         }
         let touched = Touched::by(old.map(|o| o.1), new.map(|n| n.1));
+        let (count, last) = &mut self.changes;
+        for (_, ip) in touched.addresses.into_iter().flatten() {
+            *count += 1;
+            last.push_back(ip);
+        }
+        last.drain(..last.len().saturating_sub(CHANGES_MAX));
         let macs = touched.macs.map(|key| key.map(|k| (k, self.fdb_entry(k))));
         let addresses = touched.addresses.map(|key| key.map(|k| (k, self.neighbour(k))));
         let holders = touched.addresses.map(|key| key.map(|k| (k, self.holder(k))));

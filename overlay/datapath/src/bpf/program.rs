@@ -3,6 +3,7 @@
 use std::any::Any;
 use std::collections::BTreeSet;
 use std::fmt::Debug;
+use std::net::IpAddr;
 use std::time::Instant;
 
 use weft_collections::SortedMap;
@@ -104,6 +105,8 @@ pub(crate) enum Change<'a> {
     Entries(&'a [&'a KernelOp]),
     /// These are all links of the namespace.
     Links(&'a [Target]),
+    /// The desired backends of these virtual IPs have changed. `Planned` follows.
+    Backends(&'a [IpAddr]),
     /// The planner's state or the desired state may have changed.
     Planned(&'a Planner, &'a Network),
 }

@@ -78,6 +78,9 @@ struct Installed {
     services: SortedMap<IpAddr, Service>,
     /// The last sweep found no connection. A direct one counts too, if its port was translated.
     is_idle: bool,
+    /// The network's revision at the last update, and the virtual IPs that have changed since.
+    /// `None` if the next update must visit all services.
+    pending: Option<(usize, SortedSet<IpAddr>)>,
 }
 
 impl Balancer {
@@ -117,25 +120,47 @@ impl Balancer {
 
 impl Program for Balancer {
     fn apply(&mut self, context: Context<'_>, change: Change<'_>) -> Result<(), NetlinkError> {
+        if let Some(Installed { pending, .. }) = self.networks.get_mut(&context.number) {
+            match (change, &mut *pending) {
+                (Change::Backends(addresses), Some((_, changed))) => changed.extend(addresses),
+                // Each scan lists the links.
+                (Change::Links(_), _) => *pending = None,
+                _ => {}
+            }
+        }
         let Change::Planned(planner, network) = change else { return Ok(()) };
         let (desired, none) = (&context.desired.services, ServiceBackends::new());
         let wanted = desired.backends.get(&network.id).unwrap_or(&none);
         let is_unconfirmed =
             |ip| !desired.is_complete && !desired.recorded.contains(&(network.id, ip));
         let installed = self.networks.entry(context.number).or_default();
-        // Clients get an answer to ARP only once a service has a backend that they can reach.
-        for (address, all) in wanted {
-            if !installed.services.contains_key(address)
-                && all.iter().any(|backend| network.next_hop(*address, *backend).is_some())
-            {
-                installed.services.insert(*address, Service::default());
+        // Otherwise, a service depends on more than the records of its own addresses.
+        let is_steady = desired.is_complete && !planner.has_lost_hosts();
+        let pending = installed.pending.take().filter(|_| is_steady);
+        let changed = pending.and_then(|(revision, mut changed)| {
+            let moved: SortedSet<_> = network.changed_since(revision)?.collect();
+            let all = wanted.iter().filter(|_| !moved.is_empty());
+            let affected = all.filter(|(_, all)| all.iter().any(|ip| moved.contains(ip)));
+            changed.extend(affected.map(|(address, _)| address).chain(&moved));
+            Some(changed)
+        });
+        let all = || wanted.keys().chain(installed.services.keys()).copied().collect();
+        let mut outcome = Ok(());
+        for address in changed.unwrap_or_else(all) {
+            let backends = wanted.get(&address);
+            // Clients get an answer to ARP only once a service has a backend that they can reach.
+            if backends.into_iter().flatten().any(|ip| network.next_hop(address, *ip).is_some()) {
+                installed.services.entry(address).or_default();
+            }
+            if let Some(service) = installed.services.get_mut(&address) {
+                let place = ((context.number, address), network, planner);
+                outcome =
+                    outcome.and(service.update(&mut self.maps, place, backends, is_unconfirmed));
             }
         }
-        let updates = installed.services.iter_mut().map(|(address, service)| {
-            let place = ((context.number, *address), network, planner);
-            service.update(&mut self.maps, place, wanted.get(address), is_unconfirmed)
-        });
-        updates.fold(Ok(()), Result::and)
+        installed.pending =
+            (is_steady && outcome.is_ok()).then(|| (network.revision(), SortedSet::new()));
+        outcome
     }
 
     fn remove(&mut self, number: u16) -> Result<(), NetlinkError> {
@@ -165,7 +190,7 @@ impl Program for Balancer {
         self.maps.set_in_use(&targets)?;
         let in_use: SortedSet<_> = targets.iter().map(|one| (one.network, one.service)).collect();
         let busy: BTreeSet<u16> = in_use.iter().map(|(number, _)| *number).collect();
-        for (number, Installed { services, is_idle }) in &mut self.networks {
+        for (number, Installed { services, is_idle, .. }) in &mut self.networks {
             let is_over = |address: &IpAddr, service: &mut Service| {
                 let is_unused = service.is_empty() && !in_use.contains(&(*number, *address));
                 std::mem::replace(&mut service.is_unused, is_unused) && is_unused

@@ -67,6 +67,12 @@ impl Planner {
         self.unrecorded = Some(unrecorded);
     }
 
+    /// Whether any address can be [`Presence::HostLost`].
+    #[doc(hidden)]
+    pub fn has_lost_hosts(&self) -> bool {
+        !self.failed_hosts.lost.is_empty()
+    }
+
     /// Returns the state of the container that has, or had, an address.
     #[doc(hidden)]
     pub fn presence(&self, network: &Network, ip: IpAddr) -> Presence {

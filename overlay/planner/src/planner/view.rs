@@ -98,6 +98,19 @@ impl Network {
         })
     }
 
+    /// A number that increases whenever [`Self::next_hop`] may change for some address.
+    #[doc(hidden)]
+    pub const fn revision(&self) -> usize {
+        self.peers.changes.0
+    }
+
+    /// Lists the addresses that have changed since a revision, unless they are too many.
+    #[doc(hidden)]
+    pub fn changed_since(&self, revision: usize) -> Option<impl Iterator<Item = IpAddr>> {
+        let (count, last) = &self.peers.changes;
+        Some(last.range(last.len().checked_sub(count.checked_sub(revision)?)?..).copied())
+    }
+
     /// The MAC to which a client in the subnet of `from` sends packets for the endpoint at `to`.
     /// `None` if no known endpoint has that address.
     pub fn next_hop(&self, from: IpAddr, to: IpAddr) -> Option<Mac> {

@@ -18,24 +18,23 @@ use weft_overlay::netlink::namespace::{make_pinned, run_in};
 
 use crate::bed::{Fixture, Fixtures, settle};
 use crate::process::{self, Usage};
-use crate::services::{attach_at, median};
+use crate::services::attach_at;
 use crate::table::{Row, short};
 
 const HOSTS: usize = 3;
 const PORT: u16 = 80;
 /// The number of measured changes of each kind.
-const CHANGES: usize = 15;
-/// The time in which one change is measured. It contains two rounds of health checks.
-const WINDOW: Duration = Duration::from_secs(1);
+const CHANGES: usize = 30;
+/// The time for the changes of one kind, and for the idle measurement. It is long, because each
+/// agent scans the kernel every few seconds.
+const PERIOD: Duration = Duration::from_secs(30);
 const AFTER_SETUP: Duration = Duration::from_secs(12);
-/// The number of idle windows. Together they cover the longest interval between two scans.
-const IDLE_WINDOWS: usize = 30;
 const KINDS: [(&str, f64); 4] =
     [("service creation", 1.5), ("detach", 1.5), ("attach", 1.5), ("apply, one rule changed", 3.0)];
 
 /// The results at one size.
 struct Figures {
-    /// The median CPU time of each of [`KINDS`] in all agents and resolvers, above idle, in ms.
+    /// The mean CPU time of each of [`KINDS`] in all agents and resolvers, above idle, in ms.
     costs: [f64; 4],
     /// The busiest agent's idle CPU in percent, anonymous memory in MB, and threads.
     usage: [f64; 3],
@@ -44,9 +43,16 @@ struct Figures {
 pub(crate) async fn measure(beds: &Fixtures) -> anyhow::Result<Vec<Row>> {
     let sizes = std::env::var("WEFT_SERVICES").unwrap_or_else(|_| "60,600".to_owned());
     let (few, many) = sizes.split_once(',').context("WEFT_SERVICES needs two sizes")?;
-    let small = measure_size(&beds.make(HOSTS as u32).await?, few.parse()?).await?;
-    beds.sweep().await;
-    let large = measure_size(&beds.make(HOSTS as u32).await?, many.parse()?).await?;
+    let (small, large) = (beds.make(HOSTS as u32).await?, beds.make(HOSTS as u32).await?);
+    let small = Workload::start(&small, few.parse()?).await?;
+    let large = Workload::start(&large, many.parse()?).await?;
+    settle(AFTER_SETUP).await;
+    // The machine's speed drifts, so the two clusters take turns.
+    let delayed = async {
+        settle(PERIOD / CHANGES as u32 / 2).await;
+        measure_size(&large).await
+    };
+    let (small, large) = tokio::try_join!(measure_size(&small), delayed)?;
     let mut rows = Vec::new();
     for (at, (kind, target)) in KINDS.into_iter().enumerate() {
         let (before, cost) = (small.costs[at], large.costs[at]);
@@ -66,8 +72,8 @@ pub(crate) async fn measure(beds: &Fixtures) -> anyhow::Result<Vec<Row>> {
     Ok(rows)
 }
 
-async fn measure_size(bed: &Fixture, size: usize) -> anyhow::Result<Figures> {
-    let workload = Workload::start(bed, size).await?;
+async fn measure_size(workload: &Workload<'_>) -> anyhow::Result<Figures> {
+    let (bed, size) = (workload.bed, workload.containers.len());
     let (agents, mut processes) = (bed.agents()?, bed.agents()?);
     for host in &bed.standing.hosts {
         processes.push(process::named_in(Namespace::open(&host.netns)?.inode(), "weft-resolver")?);
@@ -76,39 +82,34 @@ async fn measure_size(bed: &Fixture, size: usize) -> anyhow::Result<Figures> {
         |pids: &[i32]| pids.iter().map(|pid| Usage::of(*pid)).collect::<Result<Vec<_>, _>>();
     let cpu_ms =
         || anyhow::Ok(usage(&processes)?.iter().map(|it| it.cpu.as_secs_f64() * 1e3).sum::<f64>());
-    let (mut medians, mut threads) = ([0.0; 5], 0);
-    let mut before_idle = (Vec::new(), Instant::now());
-    for (kind, result) in medians.iter_mut().enumerate() {
-        let (name, count) = KINDS.get(kind).map_or(("idle", IDLE_WINDOWS), |it| (it.0, CHANGES));
-        eprintln!("bench: {size} services: {name}");
-        before_idle = (usage(&agents)?, Instant::now());
-        let mut samples = Vec::new();
-        for number in 0..count {
-            let (before, start) = (cpu_ms()?, Instant::now());
+    let (mut totals, mut threads) = ([0.0; KINDS.len()], 0);
+    for (kind, total) in totals.iter_mut().enumerate() {
+        eprintln!("bench: {size} services: {}", KINDS[kind].0);
+        let (before, start) = (cpu_ms()?, Instant::now());
+        for number in 0..CHANGES {
             match kind {
                 0 => workload.create_service(number).await?,
                 1 => workload.detach(number).await?,
                 2 => workload.attach(number).await?,
-                3 => workload.apply(8000 + number).await?,
-                _ => {}
+                _ => workload.apply(8000 + number).await?,
             }
-            sleep_until(start + WINDOW).await;
-            samples.push(cpu_ms()? - before);
             threads = usage(&agents)?.iter().map(|it| it.threads).fold(threads, u64::max);
+            sleep_until(start + PERIOD * (number as u32 + 1) / CHANGES as u32).await;
         }
-        *result = median(samples);
+        *total = cpu_ms()? - before;
     }
-    let (after, seconds) = (usage(&agents)?, before_idle.1.elapsed().as_secs_f64());
-    let idle = after.iter().zip(&before_idle.0).map(|(after, before)| after.cpu - before.cpu);
-    let idle = idle.max().unwrap_or_default().as_secs_f64() / seconds * 100.0;
+    eprintln!("bench: {size} services: idle");
+    let (before, before_ms) = (usage(&agents)?, cpu_ms()?);
+    settle(PERIOD).await;
+    let (after, idle_ms) = (usage(&agents)?, cpu_ms()? - before_ms);
+    let costs = totals.map(|total| (total - idle_ms) / CHANGES as f64);
+    let idle = after.iter().zip(&before).map(|(after, before)| after.cpu - before.cpu);
+    let idle = idle.max().unwrap_or_default().as_secs_f64() / PERIOD.as_secs_f64() * 100.0;
     let memory = after.iter().map(|it| it.anonymous_kib).max().unwrap_or_default();
     let services = bed.clients[0].services(&ServiceQuery::default()).await?;
     let healthy = services.iter().filter(|service| service.containers.len() == 1).count();
     anyhow::ensure!(healthy == size, "only {healthy} of {size} services have their backend");
-    Ok(Figures {
-        costs: std::array::from_fn(|kind| medians[kind] - medians[KINDS.len()]),
-        usage: [idle, memory as f64 * 1024.0 / 1e6, threads as f64],
-    })
+    Ok(Figures { costs, usage: [idle, memory as f64 * 1024.0 / 1e6, threads as f64] })
 }
 
 struct Workload<'a> {
@@ -131,7 +132,6 @@ impl<'a> Workload<'a> {
             }
         }
         workload.apply(PORT.into()).await?;
-        settle(AFTER_SETUP).await;
         Ok(workload)
     }
 

@@ -140,7 +140,7 @@ fn connect(to: IpAddr) -> anyhow::Result<()> {
     Ok(())
 }
 
-pub(crate) fn median(mut values: Vec<f64>) -> f64 {
+fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     values[values.len() / 2]
 }

@@ -40,22 +40,12 @@ impl Service {
         is_unconfirmed: impl Fn(IpAddr) -> bool,
     ) -> Result<(), NetlinkError> {
         let (_, address) = key;
-        let of_family = wanted.into_iter().flatten().filter(|ip| ip.is_ipv4() == address.is_ipv4());
-        let is_current = |one: &Backend| {
-            wanted.is_some_and(|wanted| wanted.contains(&one.address))
-                && network.next_hop(address, one.address) == Some(one.next_hop)
-                && planner.presence(network, one.address) != Presence::HostLost
-        };
-        let header =
-            Header { backends: of_family.clone().count(), gateway: network.mac, owner: None };
-        if self.header == Some(header) && !self.is_empty() && self.slots.iter().all(is_current) {
-            return Ok(());
-        }
         let is_wanted =
             |ip| is_unconfirmed(ip) || wanted.is_some_and(|wanted| wanted.contains(&ip));
         let kept = self.slots.iter().filter(|one| is_wanted(one.address));
         let mut next_hops: SortedMap<IpAddr, Mac> =
             kept.map(|one| (one.address, one.next_hop)).collect();
+        let of_family = wanted.into_iter().flatten().filter(|ip| ip.is_ipv4() == address.is_ipv4());
         let located = of_family.filter_map(|ip| Some((*ip, network.next_hop(address, *ip)?)));
         next_hops.extend(located.take(BEHIND_MAX));
         next_hops.retain(|ip, _| planner.presence(network, *ip) != Presence::HostLost);

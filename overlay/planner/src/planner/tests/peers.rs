@@ -249,3 +249,20 @@ fn an_entry_is_shown_with_its_hosts_address() {
     assert_eq!(decode_table_entry(PEER_TABLE, "k", b"junk").1, BTreeMap::new());
     assert_eq!(decode_table_entry("names", "k", &value.encode()).1, BTreeMap::new());
 }
+
+#[test]
+fn changed_addresses_are_listed_until_they_are_too_many() {
+    let mut planner = joined();
+    let start = planner.built_networks().next().unwrap().revision();
+    let changed = |planner: &Planner| {
+        planner.built_networks().next().unwrap().changed_since(start).map(Vec::from_iter)
+    };
+    assert_eq!(changed(&planner), Some(Vec::new()));
+    set(&mut planner, 1, 5, &record("10.1.0.5/24", mac(5), "192.0.2.5", 9));
+    delete(&mut planner, 1, 5);
+    assert_eq!(changed(&planner), Some(vec![[10, 1, 0, 5].into(); 2]));
+    for number in 0..63 {
+        set(&mut planner, 1, 5, &record("10.1.0.5/24", mac(100 + number), "192.0.2.5", 9));
+    }
+    assert_eq!(changed(&planner), None);
+}
