@@ -123,7 +123,7 @@ impl Network {
         self.services.get(found.ok()?)
     }
 
-    /// Lists the names of the services that differ from an earlier snapshot, including removed ones.
+    /// Lists the names of the services that were added, changed or removed since a snapshot.
     pub fn changed_services<'a>(&'a self, earlier: &'a Self) -> SortedSet<&'a str> {
         let (mut old, mut new) =
             (earlier.services.iter().peekable(), self.services.iter().peekable());
