@@ -103,11 +103,11 @@ impl HostAccess {
     }
 
     /// Ends the forwarded connections whose backend no longer exists.
-    pub(super) async fn maintain(&mut self, sockets: &mut Connections, planner: &Planner) {
-        if self.written.as_ref().is_none_or(|(rules, _)| rules.networks.is_empty()) {
+    pub(super) async fn sync_backends(&mut self, sockets: &mut Connections, planner: &Planner) {
+        if !planner.accessed_networks().any(|(_, access)| access.forwards()) {
             return;
         }
-        let ended = async { self.backends.maintain(planner, sockets.outside().await?.1).await };
+        let ended = async { self.backends.update(planner, sockets.outside().await?.1).await };
         if let Err(error) = ended.await {
             tracing::warn!(%error, "cannot end the connections to removed backends");
             if error.lost_responses() {

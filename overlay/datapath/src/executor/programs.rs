@@ -52,7 +52,14 @@ impl Executor {
     #[doc(hidden)]
     pub async fn maintain(&mut self, planner: &Planner, now: Instant) {
         self.filters.maintain(planner, now);
-        self.access.maintain(&mut self.connections, planner).await;
+        self.sync_forwarded_backends(planner).await;
+    }
+
+    /// Ends the connections that this host forwards to a removed or replaced container. Call it
+    /// after each change, before [`Self::sync_access`].
+    #[doc(hidden)]
+    pub async fn sync_forwarded_backends(&mut self, planner: &Planner) {
+        self.access.sync_backends(&mut self.connections, planner).await;
     }
 
     /// Starts the fast path, or disables it if `own` is `None`. Call it before the first operation:

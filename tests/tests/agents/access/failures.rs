@@ -5,7 +5,8 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
 use weft_overlay::netlink::Namespace;
-use weft_tests::testbed::reporter::{self, ATTEMPT};
+use weft_tests::testbed::policy::Labelled;
+use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
 use weft_tests::testbed::{Cut, PATIENCE, Sandbox, eventually, eventually_within};
 
 use super::fixture::{Fixture, PORT, sh, weft};
@@ -55,6 +56,27 @@ fn assert_reset(streams: &[TcpStream]) {
         stream.write_all(&[0; 3000]).expect("an open socket");
         let outcome = stream.read(&mut [0]).map_err(|error| error.kind());
         assert_eq!(outcome, Err(ErrorKind::ConnectionReset), "{stream:?}");
+    }
+}
+
+/// The backends are short-lived, so a periodic check would miss some of them.
+#[tokio::test(flavor = "multi_thread")]
+async fn connections_are_reset_when_another_container_takes_their_backends_address() {
+    let fixture = Fixture::new().await;
+    let clients = Clients::of(&fixture).await;
+    // A successor that received the segments would respond with a reset itself.
+    fixture.nodes()[0].enforce("network: blue\ndeny: [{from: all, to: 'name:new-*'}]");
+    let host = &fixture.nodes()[1];
+    host.detach("web").await;
+    for number in 0..4 {
+        let name = format!("old-{number}");
+        let old = Labelled::attach(host, fixture.testbed.sandbox(&name), "blue --name web");
+        let _server = Reporter::start(old.namespace(), &name, PORT);
+        let streams = clients.connect(&name).await;
+        host.detach("web").await;
+        let options = format!("blue --ip {} --ip {}", old.addresses[0], old.addresses[1]);
+        let _new = fixture.testbed.container(1, &format!("new-{number}"), &options);
+        assert_reset(&streams);
     }
 }
 

@@ -319,10 +319,11 @@ impl OverlayTask {
         if endpoints_changed && matches!(self.restore_state, RestoreState::Restored) {
             self.update_multihoming().await;
         }
-        if matches!(self.restore_state, RestoreState::Restored)
-            && std::mem::take(&mut self.is_access_outdated)
-        {
-            self.executor.sync_access(&self.planner, false).await;
+        if matches!(self.restore_state, RestoreState::Restored) {
+            self.executor.sync_forwarded_backends(&self.planner).await;
+            if std::mem::take(&mut self.is_access_outdated) {
+                self.executor.sync_access(&self.planner, false).await;
+            }
         }
         // Complete the requests that read the kernel's state last, after all other requests of this
         // batch.
