@@ -17,7 +17,7 @@ x-node: &node
   # `weft attach --pid` takes PIDs of the host.
   pid: host
   cap_drop: [ALL]
-  # docs/reference/installation.md explains each capability.
+  # docs/design/security.md explains the capabilities.
   cap_add: [NET_ADMIN, NET_RAW, SYS_ADMIN, SYS_PTRACE, DAC_OVERRIDE, NET_BIND_SERVICE]
   # Pinning a namespace needs a mount, which the default AppArmor profile forbids.
   security_opt: ["apparmor:unconfined"]

@@ -8,6 +8,8 @@ use super::{files, none, read, root, texts};
 const README_LINES_MAX: usize = 130;
 /// The maximum number of words in all guides. Details and alternatives belong in the reference.
 const GUIDE_WORDS_MAX: usize = 12_500;
+/// The reference for users, and the design page with the details.
+const DIAGNOSTICS: [&str; 2] = ["docs/reference/diagnostics.md", "docs/design/diagnostics.md"];
 
 /// Returns each piece of text that is enclosed in single backticks.
 fn quoted(text: &str) -> impl Iterator<Item = &str> {
@@ -214,14 +216,23 @@ fn checks() -> BTreeSet<String> {
     found
 }
 
+/// Returns the checks that a page lists. The page has the printed names, and the result has the
+/// released IDs, as the code does.
+fn listed_checks(path: &str) -> BTreeSet<String> {
+    let page = read(path);
+    let names = cells(&page, "Doctor").into_iter().flat_map(|cell| cell.split(", "));
+    let ids = names.map(|name| match name {
+        "fast path" => "shortcut",
+        "dns" => "lookups",
+        _ => name,
+    });
+    ids.map(ToOwned::to_owned).collect()
+}
+
 #[test]
 fn the_reference_lists_every_check_of_the_doctor_and_no_other() {
-    // The page has the printed names, and the code has the released IDs.
-    let page = read("docs/reference/diagnostics.md")
-        .replace("| fast path |", "| shortcut |")
-        .replace("| dns |", "| lookups |");
-    let listed: BTreeSet<&str> =
-        cells(&page, "Doctor").iter().flat_map(|cell| cell.split(", ")).collect();
+    let [listed, detailed] = DIAGNOSTICS.map(listed_checks);
+    assert_eq!(listed, detailed, "the reference and the design page list different checks");
     let checks = checks();
     let is_listed = |name: &String| {
         listed.contains(name.as_str()) || listed.contains(format!("{name} ...").as_str())
@@ -230,11 +241,7 @@ fn the_reference_lists_every_check_of_the_doctor_and_no_other() {
         "checks that the page lacks",
         &checks.iter().filter(|n| !is_listed(n)).cloned().collect::<Vec<_>>(),
     );
-    let gone: Vec<String> = listed
-        .iter()
-        .filter(|name| !checks.contains(**name))
-        .map(|name| (*name).to_owned())
-        .collect();
+    let gone: Vec<String> = listed.difference(&checks).cloned().collect();
     none("checks that the doctor does not have", &gone);
 }
 
@@ -280,9 +287,9 @@ fn stands_for(listed: &str, counter: &str) -> bool {
 
 #[test]
 fn the_reference_lists_every_counter_and_no_other() {
-    let page = read("docs/reference/diagnostics.md").replace("`fast_path_", "`shortcut_");
+    let pages = DIAGNOSTICS.map(|path| read(path).replace("`fast_path_", "`shortcut_"));
     let mut listed: Vec<String> = Vec::new();
-    for name in cells(&page, "Counters").into_iter().flat_map(quoted) {
+    for name in pages.iter().flat_map(|page| cells(page, "Counters")).flat_map(quoted) {
         // Expand abbreviations: `_out` after `gossip_frames_in` means `gossip_frames_out`.
         let stem = listed.last().and_then(|last| last.rsplit_once('_')).map(|(stem, _)| stem);
         let stem = stem.filter(|_| name.starts_with('_')).unwrap_or_default();
@@ -304,10 +311,15 @@ fn the_readme_is_a_front_page() {
     );
 }
 
+/// Returns the number of words on the pages in a directory.
+fn count_words(directory: &str) -> usize {
+    let pages = texts(&[".md"]).into_iter().filter(|(path, _)| path.starts_with(directory));
+    pages.map(|(_, text)| text.split_whitespace().count()).sum()
+}
+
 #[test]
 fn the_guides_stay_short() {
-    let guides = texts(&[".md"]).into_iter().filter(|(path, _)| path.starts_with("docs/guides/"));
-    let words: usize = guides.map(|(_, text)| text.split_whitespace().count()).sum();
+    let words = count_words("docs/guides/");
     assert!(words <= GUIDE_WORDS_MAX, "the guides have {words} words: move some to the reference");
 }
 
