@@ -48,7 +48,7 @@ async fn a_project_keeps_its_data_and_doctor_reports_a_second_database() {
         machines.sh(host, "systemctl daemon-reload; systemctl start weft").done();
         machines.sh(host, IMAGES).done();
     }
-    let [cluster] = blocks("docs/guides/getting-started.md", "Create the cluster", "sh");
+    let [cluster] = blocks("docs/guides/install.md", "Create the cluster", "sh");
     paste(&machines, H1, &cluster);
     save(&machines, H1, "compose.yml", ORIGINAL);
     let order = "docker compose exec -T db sh -c 'echo 42 >/var/lib/postgresql/data/orders'";

@@ -1,10 +1,10 @@
-//! "Getting started": a Compose stack on two hosts, from the package to the web UI.
+//! "Getting started": a Compose stack on two hosts, from the README's quick start to the web UI.
 
 use std::process::Command;
 
 use weft_tests::testbed::{Machines, eventually};
 
-use crate::page::{blocks, in_package_directory};
+use crate::page::{blocks, install};
 use crate::shell::{assert_silent_doctor, paste, save};
 
 const GUIDE: &str = "docs/guides/getting-started.md";
@@ -45,7 +45,8 @@ async fn a_compose_stack_is_deployed_published_and_protected_with_a_silent_docto
     for host in [H1, H2] {
         paste(&machines, host, &down);
     }
-    paste(&machines, H1, &remove);
+    let is_removed = async || (machines.sh(H1, &remove).code == 0).then_some(());
+    eventually("the network is removed", is_removed).await;
     for host in [H1, H2] {
         assert_eq!(paste(&machines, host, "docker network ls --quiet --filter name=shop"), "");
     }
@@ -53,14 +54,15 @@ async fn a_compose_stack_is_deployed_published_and_protected_with_a_silent_docto
 }
 
 fn deploy(machines: &Machines) {
-    let [install] = blocks(GUIDE, "Install Weft", "sh");
     let [file] = blocks(GUIDE, "Deploy the stack", "yaml");
     for host in [H1, H2] {
-        paste(machines, host, &in_package_directory(&install));
+        install(machines, host);
         save(machines, host, "compose.yml", &file);
     }
-    let [cluster] = blocks(GUIDE, "Create the cluster", "sh");
-    assert_eq!(paste(machines, H1, &cluster).matches(" alive ").count(), 2);
+    let [_, quick_start] = blocks("README.md", "Connect two Docker hosts", "sh");
+    paste(machines, H1, &quick_start);
+    let [remove] = blocks(GUIDE, "Remove the quick start's example", "sh");
+    assert_eq!(paste(machines, H1, &remove).matches(" alive ").count(), 2);
     let [network] = blocks(GUIDE, "Create the network", "sh");
     paste(machines, H1, &network);
     let [api, web] = blocks(GUIDE, "Deploy the stack", "sh");

@@ -37,7 +37,7 @@ pub(crate) fn install_command() -> String {
 }
 
 /// Adapts a command that installs the package to this machine's architecture and build directory.
-pub(crate) fn in_package_directory(command: &str) -> String {
+fn in_package_directory(command: &str) -> String {
     let command = command.replace("_amd64", &format!("_{ARCHITECTURE}"));
     format!("cd {}; {command}", Machines::packages().display())
 }

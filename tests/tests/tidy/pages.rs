@@ -376,6 +376,9 @@ fn the_readmes_figures_agree_with_the_performance_page() {
         "CPU time per UDP datagram",
         "Throughput, four TCP streams",
         "Throughput, four TCP streams",
+        "Host to host, with no container involved",
+        "Host to host, with no container involved",
+        "Host to host, with no container involved",
         "Resident memory",
         "CPU, as a share of one core",
     ];
