@@ -8,6 +8,8 @@ use super::{files, none, read, root, texts};
 const README_LINES_MAX: usize = 130;
 /// The maximum number of words in all guides. Details and alternatives belong in the reference.
 const GUIDE_WORDS_MAX: usize = 12_500;
+/// The maximum number of words in the guides and the reference together, as `wc -w` counts them.
+const MANUAL_WORDS_MAX: usize = 30_000;
 /// The reference for users, and the design page with the details.
 const DIAGNOSTICS: [&str; 2] = ["docs/reference/diagnostics.md", "docs/design/diagnostics.md"];
 
@@ -321,6 +323,15 @@ fn count_words(directory: &str) -> usize {
 fn the_guides_stay_short() {
     let words = count_words("docs/guides/");
     assert!(words <= GUIDE_WORDS_MAX, "the guides have {words} words: move some to the reference");
+}
+
+#[test]
+fn the_manual_stays_short() {
+    let words = count_words("docs/guides/") + count_words("docs/reference/");
+    assert!(
+        words <= MANUAL_WORDS_MAX,
+        "the guides and the reference have {words} words: move details to docs/design"
+    );
 }
 
 #[test]
