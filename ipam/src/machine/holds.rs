@@ -12,6 +12,7 @@ use std::time::Instant;
 
 use weft_api::NodeId;
 
+use super::inherit::VERSIONS_PER_DECISION;
 use super::range_requests::{Span, Target};
 use super::requests::{Attempt, Wait};
 use super::{Ipam, Phase};
@@ -29,6 +30,11 @@ use crate::space::Space;
 /// replicated, and the higher generation wins a merge. The owner would have to allocate the address
 /// this many times to catch up, so its writes, including releases, never override the allocation.
 const HOLD_LEAP: u64 = 1 << 16;
+/// The low bits of a generation, which count the allocations under one owner. They have room for
+/// 127 times [`HOLD_LEAP`].
+const ALLOCATION_BITS: u32 = 23;
+/// The bits of a generation for each half of the address's ownership version.
+const VERSION_BITS: u32 = 20;
 
 /// A peer's request to allocate an address.
 #[derive(Debug)]
@@ -79,7 +85,10 @@ impl Ipam {
                 Decider::Here(Ok(())) => self.hold(space, at, kind),
                 Decider::Here(Err(error)) => return refused(error),
                 Decider::Other(wait) => return Attempt::Wait(wait),
-                Decider::OwnerUnreachable => self.hold_after(space, at, kind, HOLD_LEAP),
+                Decider::OwnerUnreachable => {
+                    let after = used_generation(pool, at).saturating_add(HOLD_LEAP);
+                    self.hold_after(space, at, kind, after);
+                }
             }
         }
         let granted = space.address(at).map(Granted::Address);
@@ -129,11 +138,11 @@ impl Ipam {
         self.hold_after(space, at, kind, 0);
     }
 
-    /// Allocates an address without an endpoint, like `hold`, but advances the address's allocation
-    /// counter (its generation) by an extra `leap`.
-    fn hold_after(&mut self, space: Space, at: u128, kind: Kind, leap: u64) {
-        let known = self.pools.get(&space).map_or(0, |pool| pool.generation(at));
-        let generation = known.saturating_add(leap).saturating_add(1);
+    /// Allocates an address without an endpoint, like `hold`, with a generation (allocation
+    /// counter) above `after`.
+    fn hold_after(&mut self, space: Space, at: u128, kind: Kind, after: u64) {
+        let used = self.pools.get(&space).map_or(0, |pool| used_generation(pool, at));
+        let generation = used.max(after).saturating_add(1);
         self.write_allocation(space, at, Allocation::Live { generation, released: false, kind });
     }
 
@@ -212,8 +221,7 @@ impl Ipam {
         if held.is_some_and(|held| held != kind) || self.is_barred(pool, at, kind) {
             return Err(Refusal::InUse);
         }
-        let known = pool.generation(at);
-        if known > *after {
+        if pool.generation(at) > *after {
             return Ok(());
         }
         if pool.endpoint(at).is_some() {
@@ -225,7 +233,7 @@ impl Ipam {
         if held.is_none() && !pool.is_open(at) {
             return Err(Refusal::InUse);
         }
-        self.hold_after(space, at, kind.clone(), after - known);
+        self.hold_after(space, at, kind.clone(), *after);
         Ok(())
     }
 
@@ -249,4 +257,17 @@ impl Ipam {
         });
         self.take_allocation(space, at, state, now);
     }
+}
+
+/// Returns the highest generation that the address may have had.
+///
+/// An address can reach its new owner before the previous owner's records do. A late release would
+/// then end the new owner's allocation, so each ownership version has its own range of generations.
+fn used_generation(pool: &Pool, at: u128) -> u64 {
+    let version = pool.marks.get(at).map_or(0, |mark| mark.version);
+    let halves = [version / VERSIONS_PER_DECISION, version % VERSIONS_PER_DECISION];
+    let [decision, transfers] = halves.map(|half| half.min((1 << VERSION_BITS) - 1));
+    // A network's creator has version 1.
+    let earlier_owners = ((decision << VERSION_BITS) | transfers).saturating_sub(1);
+    pool.generation(at).max(earlier_owners << ALLOCATION_BITS)
 }

@@ -393,6 +393,22 @@ fn a_late_copy_of_an_ask_allocates_nothing() {
 }
 
 #[test]
+fn a_late_release_of_the_previous_owner_does_not_free_an_address() {
+    let (mut cluster, space) = with_one_owner(2, "10.0.0.0/29");
+    cluster.no_push = true;
+    let all: Vec<IpAddr> = (0..6).map(|_| serial(&mut cluster, 0, space)).collect();
+    free(&mut cluster, 0, space, all[0]);
+    // The pool is full, so the next leader gets the released address, but not yet its record.
+    assert_eq!(serial(&mut cluster, 1, space), all[0]);
+    cluster.run(SECOND * 62);
+    for i in [0, 1] {
+        let refused = cluster.ask(i, swarm(space, Want::Serial));
+        assert!(matches!(refused, Err(Error::NoAvailableIps(_))), "{refused:?} at {i}");
+        assert_eq!(known(&cluster, i, space, all[0]), Some(Purpose::Swarm), "at {i}");
+    }
+}
+
+#[test]
 fn successor_honours_a_hold() {
     let (mut cluster, space) = with_one_owner(3, "10.0.0.0/24");
     let at = allocate_unreplicated(&mut cluster, space);
