@@ -98,9 +98,9 @@ impl Raft {
     }
 }
 
-fn live(seed: u64) -> (u64, Vec<Vec<u8>>) {
+fn live(seed: u64, pool: &str) -> (u64, Vec<Vec<u8>>) {
     let mut cluster = Cluster::new(4, seed);
-    let space = cluster.define(&definition(1, 0, "10.0.0.0/26"));
+    let space = cluster.define(&definition(1, 0, pool));
     (cluster.loss, cluster.duplicate) = (cluster.random(300), cluster.random(300));
     let mut raft = Raft::new();
     for _ in 0..400 {
@@ -179,13 +179,21 @@ fn disturb(cluster: &mut Cluster, raft: &mut Raft, space: Space) {
 
 #[test]
 fn address_in_a_leaders_store_is_never_assigned_to_an_endpoint() {
-    let mut replayed = 0;
+    let (mut replayed, pool) = (0, "10.0.0.0/26");
     for seed in 0..60 {
         println(seed);
-        replayed += live(seed).0;
+        replayed += live(seed, pool).0;
     }
     assert!(replayed > 500, "{replayed}");
-    assert_eq!(live(7), live(7));
+    assert_eq!(live(7, pool), live(7, pool));
+}
+
+#[test]
+fn a_full_pool_never_gives_a_swarm_the_same_address_twice() {
+    for seed in 0..60 {
+        println(seed);
+        live(seed, "10.0.0.0/28");
+    }
 }
 
 /// Prints to the captured output, which identifies the seed if the test fails.
