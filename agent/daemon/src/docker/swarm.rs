@@ -159,9 +159,9 @@ impl Plugin {
         if name.is_none() && self.engine.socket().exists() {
             tokio::time::sleep(RETRY_DELAY).await;
             name = self.engine_name(id, ENGINE_TIMEOUT).await;
-            if name.is_none() {
-                self.check_no_policy_waits().await?;
-            }
+        }
+        if name.is_none() {
+            self.check_no_policy_waits().await?;
         }
         let name = name.filter(|name| check_network_name(name).is_ok());
         let Some(name) = name else { return Ok(own_name(id)) };

@@ -49,6 +49,8 @@ async fn a_swarm_network_keeps_its_name_and_cannot_evade_a_waiting_policy() {
     let data = json!([{"AddressSpace": "", "Gateway": "10.0.1.1/24", "Pool": "10.0.1.0/24"}]);
     let body = json!({"NetworkID": recorded["network"], "Options": {}, "IPv4Data": data});
 
+    // The engine's socket is first missing, and then closes each connection.
+    callers[0].refused("NetworkDriver.AllocateNetwork", body.clone(), &["is waiting"]);
     replay(&socket, json!({}));
     let reply = callers[0].post("NetworkDriver.AllocateNetwork", &body);
     assert!(reply.error().is_some_and(|error| error.contains("is waiting")), "{reply:?}");
