@@ -237,12 +237,12 @@ impl Shared {
 
     /// Returns the upstream DNS servers for containers that do not have Docker's embedded DNS
     /// server.
-    fn servers(&self) -> Vec<SocketAddr> {
+    fn servers(&self) -> io::Result<Vec<SocketAddr>> {
         let configured = self.read().host().servers.clone();
         if configured.is_empty() {
             return name_servers::asked();
         }
-        configured.into_iter().map(|server| SocketAddr::new(server, sockets::DNS)).collect()
+        Ok(configured.into_iter().map(|server| SocketAddr::new(server, sockets::DNS)).collect())
     }
 }
 

@@ -1,6 +1,7 @@
 //! Finds the host's DNS servers in the same way as a Docker Engine. A new subnet must not contain
 //! the address of one of these servers.
 
+use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
@@ -25,24 +26,38 @@ pub fn read() -> Vec<IpAddr> {
 }
 
 /// Returns the name servers that the host's programs query.
-pub(crate) fn asked() -> Vec<SocketAddr> {
-    let files = [RESOLV, RESOLVED].into_iter().flat_map(|file| ROOTS.map(|root| (root, file)));
-    let texts =
-        files.filter_map(|(root, file)| std::fs::read_to_string(Path::new(root).join(file)).ok());
-    texts.map(|text| servers(&text)).find(|servers| !servers.is_empty()).unwrap_or_default()
+pub(crate) fn asked() -> io::Result<Vec<SocketAddr>> {
+    asked_below(&ROOTS.map(Path::new))
 }
 
 /// Returns the name servers that a Docker Engine may query from the host's namespace. It queries
 /// those of its own configuration from each container's namespace.
-pub(crate) fn of_engine() -> Vec<SocketAddr> {
+pub(crate) fn of_engine() -> io::Result<Vec<SocketAddr>> {
     let files = ROOTS.iter().filter_map(|root| std::fs::read(Path::new(root).join(ENGINE)).ok());
     let mut settings = files.filter_map(|json| serde_json::from_slice::<Value>(&json).ok());
-    if settings.any(|one| one["dns"][0].is_string()) { Vec::new() } else { asked() }
+    if settings.any(|one| one["dns"][0].is_string()) { Ok(Vec::new()) } else { asked() }
+}
+
+fn asked_below(roots: &[&Path]) -> io::Result<Vec<SocketAddr>> {
+    for file in [RESOLV, RESOLVED] {
+        for root in roots {
+            match read_text(&root.join(file)).map(|text| servers(&text)) {
+                Ok(found) if found.is_empty() => {}
+                Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {}
+                result => return result,
+            }
+        }
+    }
+    Ok(Vec::new())
+}
+
+/// Like Docker and glibc, accepts comments that are not UTF-8.
+fn read_text(path: &Path) -> io::Result<String> {
+    Ok(String::from_utf8_lossy(&std::fs::read(path)?).into_owned())
 }
 
 fn read_below(roots: &[&Path]) -> Vec<IpAddr> {
-    let text =
-        |name: &str| roots.iter().find_map(|root| std::fs::read_to_string(root.join(name)).ok());
+    let text = |name: &str| roots.iter().find_map(|root| read_text(&root.join(name)).ok());
     let mut servers = servers(&text(RESOLV).unwrap_or_default());
     if matches!(servers[..], [only] if STUB.parse() == Ok(only.ip()))
         && let Some(resolved) = text(RESOLVED)
@@ -89,6 +104,20 @@ mod tests {
         let text = "# nameserver 9.9.9.9\nnameserver 10.7.0.2\nnameserver 127.0.0.53\n\
                     search example\nnameserver fe80::1%eth0\n";
         assert_eq!(found(&[(RESOLV, text)]), ["10.7.0.2", "fe80::1"]);
+    }
+
+    #[test]
+    fn only_a_missing_file_has_no_name_servers() {
+        let host = tempfile::tempdir().unwrap();
+        let (roots, file) = ([host.path()], host.path().join(RESOLV));
+        assert!(asked_below(&roots).unwrap().is_empty());
+        std::fs::create_dir_all(&file).unwrap();
+        assert_eq!(asked_below(&roots).unwrap_err().kind(), ErrorKind::IsADirectory);
+        std::fs::remove_dir(&file).unwrap();
+        std::fs::write(&file, b"# Z\xfcrich\nnameserver 10.7.0.2\n").unwrap();
+        let server = IpAddr::from([10, 7, 0, 2]);
+        assert_eq!(asked_below(&roots).unwrap(), [SocketAddr::new(server, 53)]);
+        assert_eq!(read_below(&roots), [server]);
     }
 
     #[test]

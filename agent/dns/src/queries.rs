@@ -79,7 +79,8 @@ impl Queries {
             && self.is_engine_endpoint
             && !self.engine_knows(query, Directory::alias_probe).await;
         if !self.has_engine {
-            self.forward(&self.shared.servers(), query, transport).await
+            let Ok(servers) = self.shared.servers() else { return weft_names::fail(query) };
+            self.forward(&servers, query, transport).await
         } else if is_denied {
             // A container with only internal networks must not resolve outside names. Deny the
             // query here, because older Docker Engines would forward it to a name server on the
@@ -128,7 +129,13 @@ impl Queries {
             && !shared
                 .view(inode, |all, view| view.has_own_servers || all.is_for_engine(query, view))?
         {
-            let servers = name_servers::of_engine();
+            let Ok(servers) = name_servers::of_engine() else {
+                // The engine's servers are unknown, and a policy may deny them.
+                if !self.engine_knows(query, Directory::engine_probe).await {
+                    return weft_names::fail(query);
+                }
+                return self.forward_to_engine(query, transport).await;
+            };
             let flows: Vec<_> =
                 servers.iter().map(|one| shared.evaluate(inode, one.ip(), transport)).collect();
             if flows.iter().all(|flows| passes(flows)) {
@@ -231,7 +238,7 @@ impl Queries {
         // The alias may have hidden an external name, which the engine would not forward.
         let uses_host = |_: &Directory, view: &View| !view.is_internal && !view.has_own_servers;
         let uses_host = self.shared.view(self.namespace.inode(), uses_host)?;
-        let servers = if uses_host { name_servers::of_engine() } else { Vec::new() };
+        let servers = if uses_host { name_servers::of_engine().ok()? } else { Vec::new() };
         self.forward(&servers, query, transport).await
     }
 
