@@ -515,7 +515,7 @@ async fn uplink_mtu(config: &Config, store: &Store) -> Result<u32, Failure> {
             let cause = startup::missing_address(config.local_address);
             let membership = Membership::load(store)
                 .map_err(|error| state_guard::load_failure(error.into(), &config.data_dir))?;
-            if membership.is_none_or(|stored| stored.address != config.advertise_addr()) {
+            if membership.is_none_or(|stored| stored.address.ip() != config.advertise) {
                 return Err(cause);
             }
             tracing::warn!(%cause, hint = cause.hint(), "starting without contact to peers");

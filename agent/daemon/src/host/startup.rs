@@ -228,9 +228,10 @@ async fn attempt(sources: &Sources, host: &Defaults, is_boot: bool) -> Result<At
         Err(error) => return Err(error.into()),
     };
     // An address or port that has never worked may be a mistake, which the start reports at once.
-    if host.membership.as_ref().is_none_or(|stored| stored.address != config.advertise_addr()) {
+    let stored = host.membership.as_ref().map(|stored| stored.address);
+    let Some(stored) = stored.filter(|stored| stored.ip() == config.advertise) else {
         return Ok(Attempt::Start(config));
-    }
+    };
     // The state has no `local_address`. Except at boot, it may have just been edited.
     let address = config.local_address;
     if SystemHost::lacks_address(address) {
@@ -241,8 +242,8 @@ async fn attempt(sources: &Sources, host: &Defaults, is_boot: bool) -> Result<At
         }
     }
     Ok(match bind_gossip(&config).await {
-        Ok(_) => Attempt::Start(config),
-        Err(cause) => Attempt::Wait(cause),
+        Err(cause) if stored.port() == config.port => Attempt::Wait(cause),
+        Ok(_) | Err(_) => Attempt::Start(config),
     })
 }
 

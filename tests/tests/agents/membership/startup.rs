@@ -149,3 +149,23 @@ async fn packets_to_peers_leave_from_the_advertised_address() {
         assert!(counted.contains("counter packets 0 "), "{counted}");
     }
 }
+
+mod tier_ci {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_member_boots_with_a_new_address_and_a_new_port() {
+        let mut testbed = Testbed::cluster(1).await;
+        let host = &mut testbed.hosts[0];
+        host.stop();
+        host.detect_address();
+        // The agent recognises a boot by the absence of this file.
+        fs::remove_file(host.run_dir().join("weft.sock.places")).unwrap();
+        ip(host, "-4 address flush dev eth0");
+        ip(host, "address add 198.18.7.101/24 dev eth0");
+        ip(host, "route add default dev eth0");
+        start(host, &["--port", "7951"]).await;
+        let advertise = host.client.status().await.unwrap().advertise;
+        assert_eq!(advertise.to_string(), "198.18.7.101:7951");
+    }
+}
