@@ -13,6 +13,7 @@
 //! firewall, has rules that may apply NAT to VXLAN packets, or has rules that cannot be read.
 
 use std::fs;
+use std::io::{self, ErrorKind};
 
 use super::expression::{Expressions, UDP};
 use super::message::{Attributes, Family};
@@ -161,13 +162,32 @@ pub(super) fn has_legacy_rules(host: &Namespace) -> Result<bool, NetlinkError> {
 /// Lists the `iptables-legacy` tables, which exist only once a program has used them.
 pub(super) fn legacy_tables(namespace: &Namespace) -> Result<Vec<String>, NetlinkError> {
     let read = |family| fs::read_to_string(format!("/proc/thread-self/net/{family}_tables_names"));
-    let lists = visit(namespace, || ["ip", "ip6"].map(read))?;
-    Ok(lists.iter().flatten().flat_map(|list| list.lines()).map(str::to_owned).collect())
+    table_names(visit(namespace, || ["ip", "ip6"].map(read))?)
+}
+
+fn table_names(lists: [io::Result<String>; 2]) -> Result<Vec<String>, NetlinkError> {
+    let mut names = Vec::new();
+    for list in lists {
+        match list {
+            Ok(list) => names.extend(list.lines().map(str::to_owned)),
+            // The file exists only with the kernel module. Some user namespaces can never read it.
+            Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {}
+            Err(error) => return Err(NetlinkError::io("list the iptables-legacy tables", error)),
+        }
+    }
+    Ok(names)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_shortage_of_descriptors_does_not_hide_legacy_tables() {
+        let missing = || Err(io::Error::from(ErrorKind::NotFound));
+        assert_eq!(table_names([Ok("filter\n".to_owned()), missing()]).unwrap(), ["filter"]);
+        assert!(table_names([Err(nix::errno::Errno::EMFILE.into()), missing()]).is_err());
+    }
 
     #[test]
     fn rule_with_port_is_detected() {
