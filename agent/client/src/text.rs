@@ -4,6 +4,7 @@
 //! here, so all of them support the same encodings.
 
 mod address;
+mod duration;
 mod encoding;
 mod nearest;
 
@@ -11,7 +12,8 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-pub use address::{address, network, refuse_mapped};
+pub use address::{address, listen_address, network, refuse_mapped, split_port};
+pub use duration::{duration, duration_in};
 pub use encoding::{Decoded, EncodingError, Form, decode};
 pub use nearest::{closest, nearest};
 

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use jiff::{Span, SpanRelativeTo};
 use weft_agent_client::invitations::{TTL_SECONDS_MAX, USES_MAX};
+use weft_agent_client::text::duration;
 
 use crate::cli::{Connection, Output};
 
@@ -74,9 +74,8 @@ pub(crate) struct InviteRmArgs {
 
 /// Parses a duration into seconds.
 fn lifetime(text: &str) -> Result<u64, String> {
-    let span = text.parse::<Span>().ok();
-    span.and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours()).ok())
-        .and_then(|duration| u64::try_from(duration.as_secs()).ok())
+    duration(text)
+        .map(|ttl| ttl.as_secs())
         .filter(|seconds| (1..=TTL_SECONDS_MAX).contains(seconds))
         .ok_or_else(|| "give a duration from `1s` to `90d`, such as `10m` or `12h`".to_owned())
 }

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use weft_agent_client::config::DEFAULT_FILE;
+use weft_agent_client::text::duration_in;
 
 use crate::cli::value::path;
 use crate::cli::{Connection, Output};
@@ -68,8 +69,8 @@ pub(crate) struct SwarmSetupArgs {
     /// Join with the invitation or join token in this file; `-` for standard input
     #[arg(long, value_parser = path(), value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
-    /// Let the cluster remove this node once it has been unreachable for this long; at least 10
-    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(10..))]
+    /// Let the cluster remove this node once it has been unreachable for this long: `900` or `15m`
+    #[arg(long, value_name = "SECONDS", value_parser = forget_after)]
     pub(crate) forget_after_seconds: Option<u32>,
     /// The agent's configuration file
     #[arg(long, env = "WEFT_CONFIG", default_value = DEFAULT_FILE)]
@@ -150,4 +151,9 @@ pub(crate) struct SwarmTaskArgs {
     /// Uninstall Weft from this node
     #[arg(long)]
     pub(crate) remove: bool,
+}
+
+fn forget_after(text: &str) -> Result<u32, &'static str> {
+    let seconds = duration_in(text, 1000).and_then(|seconds| u32::try_from(seconds).ok());
+    seconds.filter(|seconds| *seconds >= 10).ok_or("give at least 10 seconds, as `900` or `15m`")
 }

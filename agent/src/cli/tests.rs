@@ -240,6 +240,11 @@ fn aliases_parse_like_the_short_or_released_spelling() {
         ("weft network remove blue", "weft network rm blue"),
         ("weft key remove 0123abcd", "weft key rm 0123abcd"),
         ("weft pod list", "weft pod ls"),
+        ("weft agent --metrics :9464", "weft agent --metrics 0.0.0.0:9464"),
+        (
+            "weft swarm setup --forget-after-seconds 15m",
+            "weft swarm setup --forget-after-seconds 900",
+        ),
         ("weft agent --fast-path false", "weft agent --shortcut false"),
     ] {
         assert_eq!(parse(alias), parse(original));

@@ -149,7 +149,7 @@ impl ConfigError {
             Self::Families { .. } => {
                 "use the same IP family for both; tunnels use the family of `advertise`"
             }
-            Self::Name { .. } => "set a valid name with --name",
+            Self::Name { .. } => "set a valid `name` in the configuration file, or with --name",
             Self::Advertise(_) => {
                 "use the address of the interface that connects to the other nodes"
             }

@@ -11,7 +11,8 @@ use weft_api::driver::Scope;
 
 use super::file;
 use super::raw_value::{
-    RawValue, address, addresses, between, format, list, network, parse, path, paths, scope, switch,
+    RawValue, address, addresses, between, duration_between, format, list, listen_address, network,
+    node_name, parse, path, paths, scope, seconds, switch,
 };
 use crate::config::{ConfigError, LogFormat, MetricsAt};
 use crate::text::{bare, nearest};
@@ -84,14 +85,15 @@ layer! {
     /// Whether image labels and host names count like the operator's labels and names.
     trust_image_labels: bool = switch, "true or false";
     /// How long this node may be unreachable before the cluster removes it, in seconds.
-    forget_after_seconds: u32 = between::<10, { u32::MAX }>,
-        "a number of seconds from 10 to 4294967295";
+    forget_after_seconds: u32 = duration_between::<1000, 10, { u32::MAX }>,
+        "a number of seconds from 10 to 4294967295, or a duration such as 15m";
     /// Accept VXLAN packets for Weft's networks only from members.
     vxlan_members_only: bool = switch, "true or false";
     /// Do not warn about unencrypted networks on public addresses.
     accept_plaintext: bool = switch, "true or false";
     /// The minimum time between a health check's connections to an invisible listener.
-    health_connect_interval_ms: u32 = between::<500, 3_600_000>, "a number from 500 to 3600000";
+    health_connect_interval_ms: u32 = duration_between::<1, 500, 3_600_000>,
+        "a number of milliseconds from 500 to 3600000, or a duration such as 5s";
 }
 
 impl Limits {
@@ -112,7 +114,7 @@ layer! {
     /// The control socket.
     socket: PathBuf = path, "a path";
     /// The node's name.
-    name: String = parse, "a name";
+    name: String = node_name, "1 to 64 letters, digits, dots, hyphens and underscores";
     /// The underlay address at which peers reach this node.
     advertise: IpAddr = address, "an IP address";
     /// This host's own address, if NAT translates the advertised address.
@@ -153,9 +155,9 @@ layer! {
     docker_name: String = parse, "a name such as weft or weft:latest";
     /// How long a pool or address that the Docker Engine allocated stays reserved while nothing
     /// uses it, in seconds.
-    docker_unused_seconds: u64 = parse, "a number of seconds";
+    docker_unused_seconds: u64 = seconds, "a number of seconds, or a duration such as 5m";
     /// The address at which the resolver serves container names to the host's processes.
-    names_listen: SocketAddr = parse, "an address with a port, such as 127.0.0.1:5354";
+    names_listen: SocketAddr = listen_address, "an address with a port, such as 127.0.0.1:5354";
     /// Upstream DNS servers for containers that do not have Docker's embedded DNS server.
     name_servers: Vec<IpAddr> = addresses, "IP addresses separated by commas";
     /// Pool of the default IPv4 subnets.
@@ -171,7 +173,7 @@ layer! {
     /// Last VNI.
     vni_last: u32 = parse, "a VNI";
     /// How long a released IP address waits before it is allocated again, in seconds.
-    rest_seconds: u64 = parse, "a number of seconds";
+    rest_seconds: u64 = seconds, "a number of seconds, or a duration such as 5m";
 }
 
 /// Alternative names of configuration keys, as (alias, key).

@@ -7,6 +7,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::text::listen_address;
+
 /// Where Prometheus metrics are served.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
@@ -26,10 +28,10 @@ impl FromStr for MetricsAt {
     type Err = NeitherError;
 
     fn from_str(text: &str) -> Result<Self, NeitherError> {
-        match text.parse::<SocketAddr>() {
-            Ok(at) if at.port() != 0 => Ok(Self::Address(at)),
-            Err(_) if text.contains('/') => Ok(Self::Socket(text.into())),
-            Ok(_) | Err(_) => Err(NeitherError),
+        match listen_address(text) {
+            Some(at) if at.port() != 0 => Ok(Self::Address(at)),
+            None if text.contains('/') => Ok(Self::Socket(text.into())),
+            Some(_) | None => Err(NeitherError),
         }
     }
 }

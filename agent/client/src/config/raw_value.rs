@@ -2,14 +2,14 @@
 //! `7951`, `"7951"` and `WEFT_PORT=7951` are the same port.
 
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::str::FromStr;
 
 use ipnetwork::IpNetwork;
 use weft_api::driver::Scope;
 
-use crate::config::LogFormat;
+use crate::config::{LogFormat, is_node_name};
 use crate::text;
 
 /// An unparsed value from the file or the environment.
@@ -59,6 +59,29 @@ pub(super) fn between<const MIN: u32, const MAX: u32>(
     given: &RawValue,
 ) -> Result<u32, InvalidReason> {
     parse(given).ok().filter(|number| (MIN..=MAX).contains(number)).ok_or(None)
+}
+
+/// Parses a duration into seconds.
+pub(super) fn seconds(given: &RawValue) -> Result<u64, InvalidReason> {
+    text::duration_in(given.single().ok_or(None)?, 1000).ok_or(None)
+}
+
+/// Parses a duration into units of `UNIT_MS`, in an inclusive range.
+pub(super) fn duration_between<const UNIT_MS: u64, const MIN: u32, const MAX: u32>(
+    given: &RawValue,
+) -> Result<u32, InvalidReason> {
+    let count = text::duration_in(given.single().ok_or(None)?, UNIT_MS).ok_or(None)?;
+    u32::try_from(count).ok().filter(|count| (MIN..=MAX).contains(count)).ok_or(None)
+}
+
+/// Parses a node's name.
+pub(super) fn node_name(given: &RawValue) -> Result<String, InvalidReason> {
+    given.single().filter(|name| is_node_name(name)).map(str::to_owned).ok_or(None)
+}
+
+/// Parses an address to listen on.
+pub(super) fn listen_address(given: &RawValue) -> Result<SocketAddr, InvalidReason> {
+    given.single().and_then(text::listen_address).ok_or(None)
 }
 
 /// Parses a path, without trimming it.

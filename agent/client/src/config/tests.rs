@@ -229,8 +229,13 @@ fn each_error_has_a_one_line_message_and_a_hint() {
         ("advertise = \"fe80::1\"", "`advertise` is fe80::1"),
         ("port = 0", "`port` is 0"),
         ("port = 4789", "cannot both use UDP port 4789"),
-        ("name = \"a b\"", "the node name `a b`"),
-        ("name = \"\"", "the node name ``"),
+        ("name = \"a b\"", "line 1 of the configuration file `weft.toml`: `name` is `a b`"),
+        ("name = \"\"", "should be 1 to 64 letters"),
+        ("rest_seconds = \"1500ms\"", "a number of seconds, or a duration such as 5m"),
+        ("forget_after_seconds = \"9s\"", "from 10"),
+        ("health_connect_interval_ms = \"2h\"", "from 500 to 3600000"),
+        ("metrics = \"example.org:9464\"", "an address with a port"),
+        ("names_listen = \"localhost\"", "an address with a port"),
         ("init = true\njoin = [\"a\"]", "both set"),
         ("join = [\"a\"]", "`token_file` is not"),
         ("join = [\"a:b\"]\ntoken_file = \"t\"", "`a:b` is not an address"),
@@ -280,6 +285,23 @@ fn common_spellings_of_keys_and_values_are_accepted() {
          log_format = \"JSON\"\nplugin_dirs = \"/a\"\nname = 7",
     );
     assert_eq!(typed.unwrap(), meant.unwrap());
+}
+
+#[test]
+fn durations_and_listen_addresses_are_accepted_as_people_type_them() {
+    let read = |text: String| file::read(Path::new("weft.toml"), &text).unwrap();
+    for (key, typed, meant) in [
+        ("rest_seconds", "2m", "120"),
+        ("docker_unused_seconds", "1h", "3600"),
+        ("forget_after_seconds", "15m", "900"),
+        ("health_connect_interval_ms", "5s", "5000"),
+        ("metrics", ":9464", "0.0.0.0:9464"),
+        ("metrics", "localhost:9464", "127.0.0.1:9464"),
+        ("names_listen", ":5354", "0.0.0.0:5354"),
+        ("names_listen", "localhost:5354", "127.0.0.1:5354"),
+    ] {
+        assert_eq!(read(format!("{key} = '{typed}'")), read(format!("{key} = '{meant}'")));
+    }
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Parses addresses and networks that users type or paste.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use ipnetwork::IpNetwork;
 
@@ -27,6 +27,31 @@ pub fn address(text: &str) -> Result<IpAddr, String> {
         canonical if canonical == address => Ok(address),
         canonical => Err(format!("it is the IPv4 address `{canonical}`, written in IPv6")),
     }
+}
+
+/// Splits `HOST[:PORT]` without validating either part. An IPv6 address needs brackets before a
+/// port, and is returned without them.
+pub fn split_port(text: &str) -> (&str, Option<&str>) {
+    fn unbracketed(host: &str) -> &str {
+        let inside = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+        inside.filter(|inside| inside.parse::<Ipv6Addr>().is_ok()).unwrap_or(host)
+    }
+
+    match text.rsplit_once(':').filter(|_| unbracketed(text).parse::<IpAddr>().is_err()) {
+        Some((host, port)) => (unbracketed(host), Some(port)),
+        None => (unbracketed(text), None),
+    }
+}
+
+/// Parses an address to listen on. `:PORT` means all IPv4 addresses, and `localhost` is 127.0.0.1.
+pub fn listen_address(text: &str) -> Option<SocketAddr> {
+    let (host, port) = split_port(text);
+    let address = match host.to_ascii_lowercase().as_str() {
+        "" => Ipv4Addr::UNSPECIFIED,
+        "localhost" => Ipv4Addr::LOCALHOST,
+        _ => return text.parse().ok(),
+    };
+    Some(SocketAddr::new(address.into(), port?.parse().ok()?))
 }
 
 /// Parses a network in CIDR notation. The host bits must be zero.

@@ -1,10 +1,12 @@
 //! The destination and the result of a trace.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use weft_api::control::{ControlError, HopState, TraceReport};
+
+use crate::text::split_port;
 
 /// The maximum length of a DNS name (RFC 1035).
 const HOST_BYTES_MAX: usize = 253;
@@ -49,20 +51,12 @@ impl Destination {
                 "write NAME, NAME:PORT or NAME:PORT/udp, and an IPv6 address as [ADDRESS]:PORT",
             )
         };
-        let unbracketed = |host: &str| {
-            let inside = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
-            inside.filter(|inside| inside.parse::<Ipv6Addr>().is_ok()).unwrap_or(host).to_owned()
-        };
-        let is_address = unbracketed(text).parse::<IpAddr>().is_ok();
-        let (host, port) = match text.rsplit_once(':').filter(|_| !is_address) {
-            Some((host, port)) => (host, Some(port)),
-            None => (text, None),
-        };
-        let bare = unbracketed(host);
-        if bare.is_empty() || bare.len() > HOST_BYTES_MAX {
+        let (host, port) = split_port(text);
+        if host.is_empty() || host.len() > HOST_BYTES_MAX {
             return Err(invalid("a name must have 1 to 253 characters"));
         }
-        if !is_address && bare == host && host.contains(':') {
+        // A host keeps its place at the start of the text unless it had brackets.
+        if port.is_some() && host.contains(':') && text.starts_with(host) {
             return Err(invalid("it is neither a name nor an address with a port"));
         }
         let parse_port = |port: &str| {
@@ -75,7 +69,7 @@ impl Destination {
             let number = number.parse().ok().filter(|number| *number != 0);
             Ok(Port { number: number.ok_or_else(|| invalid("a port is 1 to 65535"))?, protocol })
         };
-        Ok(Self { host: bare, port: port.map(parse_port).transpose()? })
+        Ok(Self { host: host.to_owned(), port: port.map(parse_port).transpose()? })
     }
 }
 
