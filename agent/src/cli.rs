@@ -35,6 +35,7 @@ use clap::{Args, FromArgMatches, Subcommand};
 use clap_complete::Shell;
 
 pub use agent::AgentArgs;
+pub(crate) use agent::AgentInvocation;
 pub(crate) use bugreport::BugreportArgs;
 pub use cluster::{
     DoctorArgs, ForgetArgs, InitArgs, IpamArgs, IpamCommand, IpamLsArgs, JoinArgs, LeaveArgs,
@@ -114,7 +115,8 @@ this host's agent through its control socket.
 /// A parsed command line. Each variant's help is on its argument type.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Invocation {
-    Agent(AgentArgs),
+    #[command(mut_arg("advertise", agent::with_interface_names))]
+    Agent(AgentInvocation),
     Init(Extended<InitArgs, InitEncryption>),
     Token(TokenArgs),
     Join(JoinArgs),
@@ -163,6 +165,7 @@ impl Invocation {
     pub(crate) fn parse(arguments: &[OsString]) -> Result<Self, clap::Error> {
         let matches = definition().try_get_matches_from(arguments)?;
         match matches.subcommand() {
+            Some(("agent", args)) => agent::parse(args).map(Self::Agent),
             Some(("events", args)) => event::parse(args).map(Self::Events),
             _ => Self::from_arg_matches(&matches),
         }

@@ -25,13 +25,15 @@ use weft_api::driver::Scope;
 
 use crate::seed::{DEFAULT_PORT, Seed};
 
+#[doc(hidden)]
+pub use advertise::choose_on_interface;
 pub use advertise::{AdvertiseError, choose_advertise};
 pub use effective::{Setting, explain};
 pub use error::ConfigError;
 pub use host::{Host, SystemHost};
 pub use layer::Layer;
 #[doc(hidden)]
-pub use layer::Limits;
+pub use layer::{FullLayer, Limits};
 pub use metrics::{MetricsAt, NeitherError};
 pub use pools::Pools;
 pub use sources::{Source, Sources};

@@ -12,7 +12,9 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-pub use address::{address, listen_address, network, refuse_mapped, split_port};
+pub use address::{
+    address, is_interface_name, listen_address, names_interface, network, refuse_mapped, split_port,
+};
 pub use duration::{duration, duration_in};
 pub use encoding::{Decoded, EncodingError, Form, decode};
 pub use nearest::{closest, nearest};

@@ -3,8 +3,9 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use clap::{Args, ValueEnum};
-use weft_agent_client::config::{Layer, LogFormat, MetricsAt};
+use clap::{Arg, ArgMatches, Args, FromArgMatches, ValueEnum};
+use weft_agent_client::config::{FullLayer, Layer, LogFormat, MetricsAt};
+use weft_agent_client::text::names_interface;
 use weft_api::driver::Scope;
 
 use crate::cli::value::{address, path};
@@ -12,7 +13,7 @@ use crate::cli::value::{address, path};
 const EXAMPLES: &str = "\
 Examples:
   weft agent
-  weft agent --advertise 192.0.2.1 --log-format json
+  weft agent --advertise eth1 --log-format json
   weft agent --join 192.0.2.1 --token-file /etc/weft/token
   weft agent --data-dir /tmp/a/data --run-dir /tmp/a/run     # a second agent on the same host
   weft agent --check                                         # print the effective configuration
@@ -91,6 +92,17 @@ pub struct AgentArgs {
     pub json: bool,
 }
 
+// The released arguments, and a value of `--advertise` that they cannot hold. Clap would use a doc
+// comment as the command's help.
+#[derive(Debug, Args)]
+#[group(skip)]
+pub(crate) struct AgentInvocation {
+    #[command(flatten)]
+    pub(crate) args: AgentArgs,
+    #[arg(skip)]
+    interface: Option<String>,
+}
+
 /// The log format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum LogFormatArg {
@@ -127,4 +139,36 @@ impl AgentArgs {
             ..Layer::default()
         }
     }
+}
+
+impl AgentInvocation {
+    /// Returns the settings that the flags set.
+    pub(crate) fn flags(&self) -> FullLayer {
+        FullLayer::new(self.args.layer(), self.interface.clone())
+    }
+}
+
+/// Lets `--advertise` accept an interface's name. Its value becomes text, which [`parse`] converts.
+pub(super) fn with_interface_names(advertise: Arg) -> Arg {
+    fn checked(text: &str) -> Result<String, String> {
+        if !names_interface(text) {
+            address(text)?;
+        }
+        Ok(text.to_owned())
+    }
+
+    advertise.value_parser(checked).value_name("ADDR|INTERFACE").help(
+        "IP address or interface at which peers reach this node [default: the default route's \
+         interface]",
+    )
+}
+
+/// Parses the arguments of `weft agent`. The interface is resolved later, because it may get its
+/// address only after the agent has started.
+pub(super) fn parse(matches: &ArgMatches) -> Result<AgentInvocation, clap::Error> {
+    let mut matches = matches.clone();
+    let advertise = matches.remove_one::<String>("advertise");
+    let mut args = AgentArgs::from_arg_matches_mut(&mut matches)?;
+    args.advertise = advertise.as_deref().and_then(|text| address(text).ok());
+    Ok(AgentInvocation { args, interface: advertise.filter(|text| names_interface(text)) })
 }

@@ -209,6 +209,19 @@ fn pasted_values_are_accepted() {
 }
 
 #[test]
+fn advertise_takes_an_address_or_an_interface() {
+    use weft_agent_client::config::{FullLayer, Layer};
+    let flags = |value| {
+        let agent = parsed(&["weft", "agent", "--advertise", value]);
+        let Ok(Invocation::Agent(agent)) = agent else { panic!("{agent:?}") };
+        agent.flags()
+    };
+    assert_eq!(flags("eth0"), FullLayer::new(Layer::default(), Some("eth0".to_owned())));
+    let address = Layer { advertise: Some([192, 0, 2, 1].into()), ..Layer::default() };
+    assert_eq!(flags("192.0.2.1/24"), FullLayer::new(address, None));
+}
+
+#[test]
 fn empty_name_is_refused() {
     for line in [["weft", "detach", ""], ["weft", "join", ""]] {
         assert!(parsed(&line).is_err());

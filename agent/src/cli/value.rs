@@ -99,13 +99,9 @@ pub(crate) fn name(text: &str) -> Result<String, String> {
     if text.is_empty() { Err("a name cannot be empty".to_owned()) } else { Ok(text.to_owned()) }
 }
 
-/// Validates a Linux interface name: 1 to 15 bytes, with no slash, whitespace or colon, and neither
-/// `.` nor `..`.
+/// Validates a Linux interface name.
 pub(crate) fn ifname(text: &str) -> Result<String, String> {
-    let is_name = (1..=15).contains(&text.len())
-        && !matches!(text, "." | "..")
-        && text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/' && byte != b':');
-    if is_name {
+    if text::is_interface_name(text) {
         Ok(text.to_owned())
     } else {
         Err("an interface name is 1 to 15 characters without slash, colon or space".to_owned())

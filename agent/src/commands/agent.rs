@@ -28,7 +28,7 @@ use weft_agent_client::logging;
 use weft_agent_daemon::host::startup;
 use weft_agent_daemon::runtime::panics;
 
-use crate::cli::AgentArgs;
+use crate::cli::AgentInvocation;
 
 /// Minimum time between two checks of the host's address. A new address is used only after two
 /// checks in a row have found it.
@@ -39,12 +39,13 @@ const DRAIN_MAX: usize = 1024;
 /// Reads the configuration, starts logging, waits for the host, and serves until SIGTERM or SIGINT.
 /// If the agent fails, stores the exit reason for `weft doctor`. With `--check`, only checks the
 /// configuration.
-pub(crate) async fn exec<S>(args: &AgentArgs, serve: S) -> Result<(), Failure>
+pub(crate) async fn exec<S>(invocation: &AgentInvocation, serve: S) -> Result<(), Failure>
 where
     S: AsyncFnOnce(Config, Limits, CancellationToken) -> Result<(), Failure>,
 {
+    let args = &invocation.args;
     let env = |key: &str| std::env::var_os(key);
-    let read_sources = || Sources::read(args.config.as_deref(), args.layer(), env);
+    let read_sources = || Sources::read_full(args.config.as_deref(), invocation.flags(), env);
     let sources = read_sources()?;
     if args.check {
         return check::exec(args, sources);
@@ -61,7 +62,7 @@ where
         let socket = socket.clone();
         move |reason| ExitReason::record(&socket, reason)
     });
-    startup::remember_command_line(args.config.clone(), args.layer());
+    startup::remember_command_line(args.config.clone(), invocation.flags());
     let waited = startup::wait(&sources, &stop).await;
     let Some(config) = waited.inspect_err(|failure| ExitReason::keep(&socket, failure))? else {
         return Ok(());

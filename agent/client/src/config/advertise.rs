@@ -1,5 +1,5 @@
-//! Chooses the default advertise address: the address of the default route's interface, if there is
-//! exactly one.
+//! Chooses the advertise address: the address of a named interface or of the default route's
+//! interface, if there is exactly one.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -9,8 +9,8 @@ pub enum AdvertiseError {
     /// No default route.
     #[error("cannot choose an address to advertise: this host has no default route")]
     NoRoute,
-    /// The default route's interface has no usable address.
-    #[error("the default route's interface `{0}` has no address that other nodes could reach")]
+    /// The named interface, or that of the default route, has no usable address.
+    #[error("interface `{0}` is missing, or has no address that other nodes could reach")]
     NoAddress(String),
     /// More than one interface, or more than one address.
     #[error("cannot choose an address to advertise: this host has several addresses: {}", list(.0))]
@@ -32,8 +32,34 @@ pub fn choose_advertise(
     routes6: &str,
     addresses: &[(String, IpAddr)],
 ) -> Result<IpAddr, AdvertiseError> {
-    let interfaces4 = best(default_routes4(routes4));
-    let interfaces6 = best(default_routes6(routes6));
+    choose(&best(default_routes4(routes4)), &best(default_routes6(routes6)), addresses)
+}
+
+/// Chooses an address of one interface. A member keeps its `previous` address if the interface has
+/// it, and never changes to the other IP family, which its peers' tunnels cannot reach.
+///
+/// # Errors
+/// [`AdvertiseError`] if there is no candidate, or more than one.
+pub fn choose_on_interface(
+    interface: &str,
+    addresses: &[(String, IpAddr)],
+    previous: Option<IpAddr>,
+) -> Result<IpAddr, AdvertiseError> {
+    let only = [interface.to_owned()];
+    match previous {
+        Some(kept) if addresses.contains(&(interface.to_owned(), kept)) => Ok(kept),
+        Some(IpAddr::V4(_)) => choose(&only, &[], addresses),
+        Some(IpAddr::V6(_)) => choose(&[], &only, addresses),
+        None => choose(&only, &only, addresses),
+    }
+}
+
+/// Chooses the only IPv4 address of `interfaces4`, or else the only IPv6 address of `interfaces6`.
+fn choose(
+    interfaces4: &[String],
+    interfaces6: &[String],
+    addresses: &[(String, IpAddr)],
+) -> Result<IpAddr, AdvertiseError> {
     let on = |interfaces: &[String], family: fn(&IpAddr) -> bool| -> Vec<IpAddr> {
         let mut found: Vec<IpAddr> = addresses
             .iter()
@@ -46,15 +72,15 @@ pub fn choose_advertise(
         found.dedup();
         found
     };
-    for found in [on(&interfaces4, IpAddr::is_ipv4), on(&interfaces6, IpAddr::is_ipv6)] {
+    for found in [on(interfaces4, IpAddr::is_ipv4), on(interfaces6, IpAddr::is_ipv6)] {
         match found.as_slice() {
             [] => {}
             [address] => return Ok(*address),
             [_, _, ..] => return Err(AdvertiseError::Ambiguous(found)),
         }
     }
-    match interfaces4.into_iter().chain(interfaces6).next() {
-        Some(interface) => Err(AdvertiseError::NoAddress(interface)),
+    match interfaces4.iter().chain(interfaces6).next() {
+        Some(interface) => Err(AdvertiseError::NoAddress(interface.clone())),
         None => Err(AdvertiseError::NoRoute),
     }
 }
@@ -168,6 +194,33 @@ mod tests {
         assert_eq!(choose_advertise(HEAD, "", &[]), Err(AdvertiseError::NoRoute));
         let found = choose_advertise(&format!("{HEAD}{ETH0}"), "", &[]);
         assert_eq!(found, Err(AdvertiseError::NoAddress("eth0".to_owned())));
+    }
+
+    #[test]
+    fn a_member_keeps_its_address_and_its_family_on_a_named_interface() {
+        let all = hosts(&[
+            ("eth0", "192.0.2.7"),
+            ("eth0", "192.0.2.8"),
+            ("wg0", "10.8.0.1"),
+            ("wg0", "fd00::1"),
+            ("wg1", "fd00::2"),
+        ]);
+        let chosen = |interface: &str, previous: &str| {
+            let chosen = choose_on_interface(interface, &all, previous.parse().ok());
+            chosen.map_or_else(|error| error.to_string(), |address| address.to_string())
+        };
+        for (interface, previous, words) in [
+            ("wg0", "", "10.8.0.1"),
+            ("wg1", "", "fd00::2"),
+            ("wg0", "192.0.2.7", "10.8.0.1"),
+            ("wg0", "fd00::9", "fd00::1"),
+            ("eth0", "192.0.2.8", "192.0.2.8"),
+            ("eth0", "", "cannot choose"),
+            ("wg1", "192.0.2.7", "interface `wg1`"),
+            ("wg9", "", "interface `wg9` is missing"),
+        ] {
+            assert!(chosen(interface, previous).starts_with(words), "{interface} {previous}");
+        }
     }
 
     #[test]

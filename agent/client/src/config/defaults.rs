@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use super::sources::read_optional;
-use super::{ConfigError, Layer, Limits};
+use super::{ConfigError, FullLayer, Layer, Limits};
 use crate::atomic_file;
 use crate::failure::Failure;
 
@@ -19,45 +19,47 @@ pub fn path(config: &Path) -> PathBuf {
 
 /// Returns whether the configuration file sets any key of `settings` to a different value.
 pub fn is_overridden(config: &Path, settings: &Layer) -> Result<bool, ConfigError> {
-    let (own, _) = read_optional(config)?.unwrap_or_default();
-    Ok(own.clone().over(settings.clone()) != settings.clone().over(own))
+    let own = read_optional(config)?.unwrap_or_default();
+    let settings = FullLayer::new(settings.clone(), None);
+    Ok(own.clone().over(settings.clone()) != settings.over(own))
 }
 
 /// Atomically adds settings to `weft.defaults.toml`, the defaults file next to `config`. Returns
 /// whether the file changed.
 pub fn update(config: &Path, settings: Layer) -> Result<bool, Failure> {
-    merge(config, settings, Limits::default())
+    merge(config, FullLayer::new(settings, None))
 }
 
-/// Like [`update`], for the [`Limits`] in an environment.
+/// Like [`update`], for the settings in an environment that a [`Layer`] cannot hold.
 pub fn update_limits(
     config: &Path,
     env: impl Fn(&str) -> Option<OsString>,
 ) -> Result<bool, Failure> {
-    merge(config, Layer::default(), super::layer::read_env(env)?.1)
+    merge(config, FullLayer { layer: Layer::default(), ..super::layer::read_env(env)? })
 }
 
 /// Like [`update`], for `forget_after_seconds`. Fails if the configuration file would override it.
 pub fn update_forget_after(config: &Path, seconds: u32) -> Result<bool, Failure> {
-    let (_, own) = read_optional(config)?.unwrap_or_default();
+    let own = read_optional(config)?.unwrap_or_default().limits;
     if let Some(other) = own.forget_after_seconds.filter(|other| *other != seconds) {
         let error = format!("`{}` sets `forget_after_seconds` to {other}", config.display());
         return Err(Failure::usage(error).with_hint("change or remove the key in that file"));
     }
     let limits = Limits { forget_after_seconds: Some(seconds), ..Limits::default() };
-    merge(config, Layer::default(), limits)
+    merge(config, FullLayer { limits, ..FullLayer::default() })
 }
 
-fn merge(config: &Path, settings: Layer, limits: Limits) -> Result<bool, Failure> {
+fn merge(config: &Path, settings: FullLayer) -> Result<bool, Failure> {
     let path = path(config);
     let before = read_optional(&path)?.unwrap_or_default();
-    let after = (settings.over(before.0.clone()), limits.over(before.1.clone()));
+    let after = settings.over(before.clone());
     if after == before {
         return Ok(false);
     }
     let write = || -> io::Result<()> {
-        let text = toml::to_string(&after.0).map_err(io::Error::other)?;
-        let limits = toml::to_string(&after.1).map_err(io::Error::other)?;
+        let mut text = toml::to_string(&after.layer).map_err(io::Error::other)?;
+        text.extend(after.interfaces.iter().map(|(key, name)| format!("{key} = {name:?}\n")));
+        let limits = toml::to_string(&after.limits).map_err(io::Error::other)?;
         fs::create_dir_all(path.parent().unwrap_or(Path::new("/")))?;
         atomic_file::write_durably(&path, 0o666, [HEADER, &text, &limits].concat().as_bytes())
     };
@@ -86,6 +88,21 @@ mod tests {
         assert_eq!(read("forget_after_seconds = 10").unwrap(), Some(10));
         update_forget_after(&config, 60).unwrap_err();
         read("forget_after_seconds = 9").unwrap_err();
+    }
+
+    #[test]
+    fn an_interface_and_an_address_replace_each_other() {
+        let directory = tempfile::tempdir().unwrap();
+        let config = directory.path().join("weft.toml");
+        let stored = || fs::read_to_string(path(&config)).unwrap().replace(HEADER, "");
+        let address = Layer { advertise: Some([192, 0, 2, 1].into()), ..Layer::default() };
+        update(&config, address.clone()).unwrap();
+        update_limits(&config, |name| (name == "WEFT_ADVERTISE").then(|| "eth0".into())).unwrap();
+        assert_eq!(stored().trim(), "advertise = \"eth0\"");
+        update(&config, address.clone()).unwrap();
+        assert_eq!(stored().trim(), "advertise = \"192.0.2.1\"");
+        fs::write(&config, "advertise = 'eth0'").unwrap();
+        assert!(is_overridden(&config, &address).unwrap());
     }
 
     #[test]

@@ -7,7 +7,7 @@ use weft_collections::{SharedSort, SortedMap};
 
 use super::layer;
 use super::raw_value::RawValue;
-use crate::config::{ConfigError, Layer, Limits};
+use crate::config::{ConfigError, FullLayer};
 use crate::text::nearest;
 
 /// A file's path and text, for errors with line numbers.
@@ -28,13 +28,13 @@ impl SourceFile<'_> {
 }
 
 /// Parses a configuration file. Keys are case-insensitive and may use hyphens, as flags do.
-pub(super) fn read(path: &Path, text: &str) -> Result<(Layer, Limits), ConfigError> {
+pub(super) fn read(path: &Path, text: &str) -> Result<FullLayer, ConfigError> {
     let place = SourceFile { path, text };
     let table = DeTable::parse(text).map_err(|error| {
         let at = error.span().map_or(0, |span| span.start);
         place.refused(at, syntax(text, at, error.message()))
     })?;
-    let (mut layer, mut limits) = (Layer::default(), Limits::default());
+    let mut layer = FullLayer::default();
     let mut seen = SortedMap::new();
     let mut entries: Vec<_> = table.get_ref().iter().collect();
     entries.shared_sort_by_key(|(key, _)| key.span().start);
@@ -49,12 +49,11 @@ pub(super) fn read(path: &Path, text: &str) -> Result<(Layer, Limits), ConfigErr
                 if earlier == name { String::new() } else { format!(", also as `{earlier}`") };
             return Err(place.refused(at, format!("`{name}` is set twice{alias}")));
         }
-        let value = given(value.get_ref());
-        layer.set(known, &value).and(limits.set(known, &value)).map_err(|(value, expected)| {
+        layer.set(known, &given(value.get_ref())).map_err(|(value, expected)| {
             place.refused(at, format!("`{name}` is `{value}`, and should be {expected}"))
         })?;
     }
-    Ok((layer, limits))
+    Ok(layer)
 }
 
 fn given(value: &DeValue<'_>) -> RawValue {

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::{fs, io};
 
-use crate::config::{ConfigError, choose_advertise};
+use crate::config::{ConfigError, choose_advertise, choose_on_interface};
 
 /// The source of host-dependent defaults.
 pub trait Host {
@@ -19,6 +19,12 @@ pub trait Host {
     /// # Errors
     /// [`ConfigError::NoAdvertise`] if there is no candidate, or more than one.
     fn default_address(&self) -> Result<IpAddr, ConfigError>;
+
+    /// Returns the address of the interface that a setting names.
+    #[doc(hidden)]
+    fn interface_address(&self, interface: &str) -> Result<IpAddr, ConfigError> {
+        Ok(choose_on_interface(interface, &SystemHost::addresses()?, None)?)
+    }
 
     /// Returns the base directory for relative paths.
     fn current_dir(&self) -> PathBuf;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use ipnetwork::{IpNetwork, Ipv4Network, Ipv6Network};
 use serde::{Deserialize, Serialize};
 use weft_api::driver::Scope;
+use weft_collections::SortedMap;
 
 use super::file;
 use super::raw_value::{
@@ -15,7 +16,7 @@ use super::raw_value::{
     node_name, parse, path, paths, scope, seconds, switch,
 };
 use crate::config::{ConfigError, LogFormat, MetricsAt};
-use crate::text::{bare, nearest};
+use crate::text::{bare, names_interface, nearest};
 
 /// Generates a struct with the settings from one source, and the code that merges and parses it,
 /// from one list of configuration keys, so that they stay consistent.
@@ -116,9 +117,9 @@ layer! {
     /// The node's name.
     name: String = node_name, "1 to 64 letters, digits, dots, hyphens and underscores";
     /// The underlay address at which peers reach this node.
-    advertise: IpAddr = address, "an IP address";
+    advertise: IpAddr = address, "an IP address or an interface name";
     /// This host's own address, if NAT translates the advertised address.
-    local_address: IpAddr = address, "an IP address";
+    local_address: IpAddr = address, "an IP address or an interface name";
     /// Gossip port.
     port: u16 = parse, "a port";
     /// VXLAN port.
@@ -176,6 +177,53 @@ layer! {
     rest_seconds: u64 = seconds, "a number of seconds, or a duration such as 5m";
 }
 
+/// All settings from one source, including those that a [`Layer`] cannot hold.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct FullLayer {
+    pub(super) layer: Layer,
+    pub(super) limits: Limits,
+    /// The keys that have an interface's name in place of an address. `layer` lacks them.
+    pub(super) interfaces: SortedMap<&'static str, String>,
+}
+
+impl FullLayer {
+    /// Combines settings with the interface that `advertise` names, if any.
+    pub fn new(layer: Layer, advertise: Option<String>) -> Self {
+        let interfaces = advertise.into_iter().map(|name| ("advertise", name)).collect();
+        Self { layer, limits: Limits::default(), interfaces }
+    }
+
+    pub(super) fn has(&self, key: &str) -> bool {
+        self.layer.has(key) || self.limits.has(key) || self.interfaces.contains_key(key)
+    }
+
+    /// Like [`Layer::set`], for any key.
+    pub(super) fn set(
+        &mut self,
+        key: &'static str,
+        given: &RawValue,
+    ) -> Result<(), (String, String)> {
+        if matches!(key, "advertise" | "local_address")
+            && let Some(name) = given.single().filter(|text| names_interface(text))
+        {
+            self.interfaces.insert(key, name.to_owned());
+            return Ok(());
+        }
+        self.layer.set(key, given).and(self.limits.set(key, given))
+    }
+
+    /// Like [`Layer::over`]. An interface overrides an address, and an address an interface.
+    pub(super) fn over(self, lower: Self) -> Self {
+        let mut interfaces = lower.interfaces;
+        interfaces.retain(|key, _| !self.has(key));
+        interfaces.extend(self.interfaces);
+        let mut layer = self.layer.over(lower.layer);
+        layer.advertise.take_if(|_| interfaces.contains_key("advertise"));
+        layer.local_address.take_if(|_| interfaces.contains_key("local_address"));
+        Self { layer, limits: self.limits.over(lower.limits), interfaces }
+    }
+}
+
 /// Alternative names of configuration keys, as (alias, key).
 const ALIASES: [(&str, &str); 1] = [("fast_path", "shortcut")];
 
@@ -185,21 +233,23 @@ pub(super) fn names() -> impl Iterator<Item = (&'static str, &'static str)> + Cl
 }
 
 impl Layer {
-    /// Reads the text of a configuration file.
+    /// Reads the text of a configuration file. An interface name in place of an address is
+    /// omitted: only [`Config::load`](super::Config::load) resolves it.
     ///
     /// # Errors
     /// [`ConfigError::File`] with the line of the first unknown key, wrong type or wrong syntax.
     pub fn from_toml(path: &Path, text: &str) -> Result<Self, ConfigError> {
-        Ok(file::read(path, text)?.0)
+        Ok(file::read(path, text)?.layer)
     }
 
     /// Reads the environment. An empty variable counts as unset. Surrounding quotes are stripped,
-    /// because some parsers of environment files leave them in place.
+    /// because some parsers of environment files leave them in place. Interface names are omitted,
+    /// as in [`Self::from_toml`].
     ///
     /// # Errors
     /// [`ConfigError::Env`] for the first invalid variable.
     pub fn from_env(env: impl Fn(&str) -> Option<OsString>) -> Result<Self, ConfigError> {
-        Ok(read_env(env)?.0)
+        Ok(read_env(env)?.layer)
     }
 
     /// Finds environment variables that look like misspelled Weft settings, and returns each with
@@ -226,10 +276,8 @@ impl Layer {
     }
 }
 
-pub(super) fn read_env(
-    env: impl Fn(&str) -> Option<OsString>,
-) -> Result<(Layer, Limits), ConfigError> {
-    let (mut layer, mut limits) = (Layer::default(), Limits::default());
+pub(super) fn read_env(env: impl Fn(&str) -> Option<OsString>) -> Result<FullLayer, ConfigError> {
+    let mut layer = FullLayer::default();
     for (name, key) in names() {
         let variable = format!("WEFT_{}", name.to_uppercase());
         let Some(value) = env(&variable) else { continue };
@@ -243,10 +291,9 @@ pub(super) fn read_env(
                 let expected = format!("unset, because WEFT_{} is set", key.to_uppercase());
                 return Err(ConfigError::Env { variable, value: text.to_owned(), expected });
             }
-            let given = RawValue::Text(text.to_owned());
-            let set = layer.set(key, &given).and(limits.set(key, &given));
+            let set = layer.set(key, &RawValue::Text(text.to_owned()));
             set.map_err(|(value, expected)| ConfigError::Env { variable, value, expected })?;
         }
     }
-    Ok((layer, limits))
+    Ok(layer)
 }

@@ -37,7 +37,7 @@ impl fmt::Display for RawValue {
 
 impl RawValue {
     /// Returns the trimmed text of a scalar value.
-    fn single(&self) -> Option<&str> {
+    pub(super) fn single(&self) -> Option<&str> {
         match self {
             Self::Text(text) | Self::Plain(text) => Some(text.trim()),
             Self::List(_) | Self::Other(_) => None,

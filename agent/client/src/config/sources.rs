@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 
 use super::{DEFAULT_FILE, defaults, file, layer};
-use crate::config::{Config, ConfigError, Host, Layer, Limits};
+use crate::config::{Config, ConfigError, FullLayer, Host, Layer, Limits};
 use crate::text::{self, ReadError};
 
 /// Where a setting's value comes from. The variants are ordered from highest to lowest precedence.
@@ -41,11 +41,9 @@ impl Source {
 pub struct Sources {
     /// The file that was read. `None` if no file was specified and the default file does not exist.
     pub file: Option<PathBuf>,
-    pub(super) flags: Layer,
-    pub(super) from_env: Layer,
-    pub(super) from_file: Layer,
-    pub(super) env_limits: Limits,
-    pub(super) file_limits: Limits,
+    pub(super) flags: FullLayer,
+    pub(super) from_env: FullLayer,
+    pub(super) from_file: FullLayer,
 }
 
 impl Sources {
@@ -58,30 +56,36 @@ impl Sources {
         flags: Layer,
         env: impl Fn(&str) -> Option<OsString>,
     ) -> Result<Self, ConfigError> {
-        let (file, (from_file, file_limits)) = match file {
+        Self::read_full(file, FullLayer::new(flags, None), env)
+    }
+
+    /// Like [`Self::read`], for flags that may name an interface.
+    #[doc(hidden)]
+    pub fn read_full(
+        file: Option<&Path>,
+        flags: FullLayer,
+        env: impl Fn(&str) -> Option<OsString>,
+    ) -> Result<Self, ConfigError> {
+        let (file, from_file) = match file {
             Some(path) => (Some(path), read_file(path)?),
             None => match read_optional(Path::new(DEFAULT_FILE))? {
                 Some(layer) => (Some(Path::new(DEFAULT_FILE)), layer),
-                None => (None, (Layer::default(), Limits::default())),
+                None => (None, FullLayer::default()),
             },
         };
         let defaults = read_optional(&defaults::path(file.unwrap_or(Path::new(DEFAULT_FILE))))?;
-        let (defaults, default_limits) = defaults.unwrap_or_default();
-        let (from_env, env_limits) = layer::read_env(env)?;
         Ok(Self {
             file: file.map(Path::to_owned),
             flags,
-            from_env,
-            from_file: from_file.over(defaults),
-            env_limits,
-            file_limits: file_limits.over(default_limits),
+            from_env: layer::read_env(env)?,
+            from_file: from_file.over(defaults.unwrap_or_default()),
         })
     }
 
     /// Returns the settings that [`Config`] lacks.
     #[doc(hidden)]
     pub fn limits(&self) -> Limits {
-        self.env_limits.clone().over(self.file_limits.clone())
+        self.all().limits
     }
 
     /// Fills in defaults from the host, and validates the result.
@@ -89,12 +93,20 @@ impl Sources {
     /// # Errors
     /// [`ConfigError`], which names the invalid key.
     pub fn config(&self, host: &dyn Host) -> Result<Config, ConfigError> {
-        Config::resolve(self.merged(), host)
+        let FullLayer { mut layer, interfaces, .. } = self.all();
+        let address = |key: &str| interfaces.get(key).map(|name| host.interface_address(name));
+        layer.advertise = address("advertise").transpose()?.or(layer.advertise);
+        layer.local_address = address("local_address").transpose()?.or(layer.local_address);
+        Config::resolve(layer, host)
     }
 
-    /// Merges the sources by precedence.
+    /// Merges the sources by precedence. A key that names an interface is unset.
     #[doc(hidden)]
     pub fn merged(&self) -> Layer {
+        self.all().layer
+    }
+
+    fn all(&self) -> FullLayer {
         self.flags.clone().over(self.from_env.clone()).over(self.from_file.clone())
     }
 
@@ -102,8 +114,8 @@ impl Sources {
     pub(super) fn of(&self, key: &str) -> Source {
         let layers = [
             (Source::Flag, self.flags.has(key)),
-            (Source::Environment, self.from_env.has(key) || self.env_limits.has(key)),
-            (Source::File, self.from_file.has(key) || self.file_limits.has(key)),
+            (Source::Environment, self.from_env.has(key)),
+            (Source::File, self.from_file.has(key)),
         ];
         let found = layers.into_iter().find(|(_, has_key)| *has_key);
         found.map_or(Source::Default, |(source, _)| source)
@@ -111,7 +123,7 @@ impl Sources {
 }
 
 /// Reads a file that may not exist.
-pub(super) fn read_optional(path: &Path) -> Result<Option<(Layer, Limits)>, ConfigError> {
+pub(super) fn read_optional(path: &Path) -> Result<Option<FullLayer>, ConfigError> {
     match read_file(path) {
         Err(ConfigError::Read { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
             Ok(None)
@@ -120,7 +132,7 @@ pub(super) fn read_optional(path: &Path) -> Result<Option<(Layer, Limits)>, Conf
     }
 }
 
-fn read_file(path: &Path) -> Result<(Layer, Limits), ConfigError> {
+fn read_file(path: &Path) -> Result<FullLayer, ConfigError> {
     let read = text::read(path).map_err(|error| match error {
         ReadError::Io(source) => ConfigError::Read { path: path.to_owned(), source },
         ReadError::Encoding(error) => {

@@ -14,6 +14,11 @@ impl Host for FixedHost {
         Ok("192.0.2.1".parse().unwrap())
     }
 
+    fn interface_address(&self, interface: &str) -> Result<IpAddr, ConfigError> {
+        let addresses = [("wg0".to_owned(), IpAddr::from([10, 8, 0, 1]))];
+        Ok(choose_on_interface(interface, &addresses, None)?)
+    }
+
     fn current_dir(&self) -> PathBuf {
         PathBuf::from("/srv")
     }
@@ -117,10 +122,12 @@ fn flags_override_environment_and_environment_overrides_file() {
 
 #[test]
 fn explain_lists_every_key_in_order_with_its_source() {
+    let full = |layer| FullLayer::new(layer, None);
+    let from_file = parse("port = 1\nvxlan_port = 2\njoin = \"a\"\ntoken_file = \"t\"").unwrap();
     let sources = Sources {
-        flags: Layer { name: Some("flag".to_owned()), ..Layer::default() },
-        from_env: env(&[("WEFT_NAME", "env"), ("WEFT_PORT", "3")]).unwrap(),
-        from_file: parse("port = 1\nvxlan_port = 2\njoin = \"a\"\ntoken_file = \"t\"").unwrap(),
+        flags: full(Layer { name: Some("flag".to_owned()), ..Layer::default() }),
+        from_env: full(env(&[("WEFT_NAME", "env"), ("WEFT_PORT", "3")]).unwrap()),
+        from_file: full(from_file),
         ..Sources::default()
     };
     let (config, settings) = explain(&sources, &FixedHost).unwrap();
@@ -137,6 +144,27 @@ fn explain_lists_every_key_in_order_with_its_source() {
     assert_eq!(lookup("join"), ("[\"a:7950\"]".to_owned(), Source::File));
     assert_eq!(lookup("data_dir"), ("\"/var/lib/weft\"".to_owned(), Source::Default));
     assert_eq!(lookup("default6"), ("null".to_owned(), Source::Default));
+}
+
+#[test]
+fn an_interface_name_stands_for_its_address_and_has_the_same_precedence() {
+    let load = |text: &str, variable: &str| {
+        let from_file = file::read(Path::new("weft.toml"), text)?;
+        let from_env = layer::read_env(|name| (name == "WEFT_ADVERTISE").then(|| variable.into()))?;
+        let config = Sources { from_env, from_file, ..Sources::default() }.config(&FixedHost)?;
+        Ok::<_, ConfigError>(format!("{} {}", config.advertise, config.local_address))
+    };
+    for (text, variable, addresses) in [
+        ("advertise = 'wg0'", "", "10.8.0.1 10.8.0.1"),
+        ("advertise = '192.0.2.9'", "wg0", "10.8.0.1 10.8.0.1"),
+        ("advertise = 'wg9'", "192.0.2.9", "192.0.2.9 192.0.2.9"),
+        ("local_address = 'wg0'", "192.0.2.9", "192.0.2.9 10.8.0.1"),
+    ] {
+        assert_eq!(load(text, variable).unwrap(), addresses, "{text}");
+    }
+    for (text, words) in [("advertise = 'wg9'", "`wg9`"), ("advertise = '10.8.0'", "line 1")] {
+        assert!(load(text, "").unwrap_err().to_string().contains(words), "{text}");
+    }
 }
 
 #[test]

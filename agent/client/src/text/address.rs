@@ -29,6 +29,19 @@ pub fn address(text: &str) -> Result<IpAddr, String> {
     }
 }
 
+/// Returns whether a Linux interface can have this name: 1 to 15 bytes, with no slash, whitespace
+/// or colon, and neither `.` nor `..`.
+pub fn is_interface_name(text: &str) -> bool {
+    (1..=15).contains(&text.len())
+        && !matches!(text, "." | "..")
+        && text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/' && byte != b':')
+}
+
+/// Returns whether text in place of an address is an interface's name, and not a mistyped address.
+pub fn names_interface(text: &str) -> bool {
+    is_interface_name(text) && text.starts_with(|first: char| first.is_ascii_alphabetic())
+}
+
 /// Splits `HOST[:PORT]` without validating either part. An IPv6 address needs brackets before a
 /// port, and is returned without them.
 pub fn split_port(text: &str) -> (&str, Option<&str>) {

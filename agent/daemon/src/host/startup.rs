@@ -12,7 +12,8 @@ use sd_notify::NotifyState;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::config::{
-    AdvertiseError, Config, ConfigError, Host, Layer, Sources, SystemHost, is_node_name,
+    AdvertiseError, Config, ConfigError, FullLayer, Host, Sources, SystemHost, choose_on_interface,
+    is_node_name,
 };
 use weft_agent_client::failure::Failure;
 use weft_agent_client::runtime_info::{RuntimeInfo, WaitNotice};
@@ -33,7 +34,7 @@ const GRACE_PERIOD: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// This process's `--config` and other flags, which the next start will also have.
-static COMMAND_LINE: OnceLock<(Option<PathBuf>, Layer)> = OnceLock::new();
+static COMMAND_LINE: OnceLock<(Option<PathBuf>, FullLayer)> = OnceLock::new();
 
 /// The name and the gossip address with which a member last ran.
 #[derive(Debug, Clone)]
@@ -75,6 +76,8 @@ pub struct Defaults {
     membership: Option<Membership>,
     /// Whether the member's address may still arrive, although the host already has another one.
     expects_address: bool,
+    /// Whether `membership` is a placeholder, whose address stands for that of any interface.
+    is_provisional: bool,
 }
 
 impl Defaults {
@@ -83,7 +86,7 @@ impl Defaults {
     /// # Errors
     /// The state file is unreadable.
     pub fn inspect(data_dir: &Path) -> Result<Self, Failure> {
-        Ok(Self { membership: Membership::read(data_dir, Store::copy_of)?, expects_address: false })
+        Ok(Self { membership: Membership::read(data_dir, Store::copy_of)?, ..Self::default() })
     }
 }
 
@@ -109,6 +112,14 @@ impl Host for Defaults {
         }
     }
 
+    fn interface_address(&self, interface: &str) -> Result<IpAddr, ConfigError> {
+        match self.membership.as_ref().map(|stored| stored.address.ip()) {
+            Some(placeholder) if self.is_provisional => Ok(placeholder),
+            // Without an address the agent waits: the stored one may belong to another interface.
+            stored => Ok(choose_on_interface(interface, &SystemHost::addresses()?, stored)?),
+        }
+    }
+
     fn current_dir(&self) -> PathBuf {
         SystemHost.current_dir()
     }
@@ -120,9 +131,10 @@ impl Host for Defaults {
 /// # Errors
 /// The configuration is invalid.
 pub fn provisional(sources: &Sources) -> Result<Config, ConfigError> {
-    let ip = sources.merged().local_address.unwrap_or(Ipv4Addr::LOCALHOST.into());
-    let membership = Membership { name: "weft".to_owned(), address: SocketAddr::new(ip, 0) };
-    sources.config(&Defaults { membership: Some(membership), expects_address: true })
+    let given = sources.merged();
+    let ip = given.local_address.or(given.advertise).unwrap_or(Ipv4Addr::LOCALHOST.into());
+    let membership = Some(Membership { name: "weft".to_owned(), address: SocketAddr::new(ip, 0) });
+    sources.config(&Defaults { membership, expects_address: true, is_provisional: true })
 }
 
 /// The result of one attempt to start.
@@ -148,7 +160,7 @@ pub async fn wait(sources: &Sources, stop: &CancellationToken) -> Result<Option<
     // The run directory is empty after a boot.
     let is_boot = RuntimeInfo::read(&socket).is_none();
     let membership = Membership::read(&data_dir, Store::open)?;
-    let mut defaults = Defaults { membership, expects_address: false };
+    let mut defaults = Defaults { membership, ..Defaults::default() };
     let (started, mut notice) = (Instant::now(), WaitNotice::new(&socket));
     let (mut reported, mut has_released_runtimes) = (None, false);
     loop {
@@ -247,7 +259,7 @@ async fn attempt(sources: &Sources, host: &Defaults, is_boot: bool) -> Result<At
 }
 
 /// Lets `weft doctor` read the configuration as the next start will.
-pub fn remember_command_line(file: Option<PathBuf>, flags: Layer) {
+pub fn remember_command_line(file: Option<PathBuf>, flags: FullLayer) {
     COMMAND_LINE.get_or_init(|| (file, flags));
 }
 
@@ -257,8 +269,8 @@ pub(crate) fn next_start_failure(
     running: &crate::runtime::settings::Settings,
 ) -> Option<Failure> {
     let (file, flags) = COMMAND_LINE.get()?;
-    let host = Defaults { membership, expects_address: false };
-    let config = Sources::read(file.as_deref(), flags.clone(), |key| std::env::var_os(key))
+    let host = Defaults { membership, ..Defaults::default() };
+    let config = Sources::read_full(file.as_deref(), flags.clone(), |key| std::env::var_os(key))
         .and_then(|sources| sources.config(&host));
     Some(match config {
         Err(error) => Failure::from(error),

@@ -60,6 +60,20 @@ async fn a_member_serves_its_containers_until_its_address_returns() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_member_waits_for_the_interface_that_it_advertises() {
+    let mut testbed = Testbed::cluster(1).await;
+    let host = &mut testbed.hosts[0];
+    host.stop();
+    host.start(&["--advertise", "vpn0"]);
+    waits_for(host, "interface `vpn0`").await;
+    ip(host, "-4 address flush dev eth0");
+    ip(host, "link add vpn0 up type bridge");
+    ip(host, "address add 198.18.9.1/24 dev vpn0");
+    host.answers().await;
+    assert_eq!(host.client.status().await.unwrap().advertise.ip().to_string(), "198.18.9.1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_member_waits_for_its_port() {
     let mut testbed = Testbed::cluster(1).await;
     let host = &mut testbed.hosts[0];
