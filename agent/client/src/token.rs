@@ -148,9 +148,10 @@ pub fn may_be_token(word: &OsStr) -> bool {
             || word.starts_with(invitation::PREFIX))
 }
 
+/// Removes comments, which run from `#` to the end of the line, and paste artefacts.
 fn normalise(text: &str) -> String {
-    let answer = token_from_json(text);
-    let text = answer.as_deref().unwrap_or(text);
+    let text: String = text.lines().filter_map(|line| line.split('#').next()).collect();
+    let text = token_from_json(&text).unwrap_or(text);
     text.chars().filter(|character| !is_paste_artefact(*character)).collect()
 }
 
@@ -274,6 +275,8 @@ mod tests {
             format!("'{text}'\n"),
             format!("\u{201c}{text}\u{201d}"),
             format!("{line}\n{rest}\n"),
+            format!("# from h1\n\n  # weft1-old\n{line}\n{rest} # for h2\n"),
+            format!("# from h1\n{{\"token\": \"{text}\"}}"),
             format!("{line}\r\n    {rest}"),
             format!("{line}\u{200b}{rest}\u{a0}"),
             format!("{{\n  \"token\": \"{text}\",\n  \"seeds\": [\"192.0.2.1:7950\"]\n}}\n"),

@@ -4,8 +4,8 @@ mod tree;
 
 use weft_collections::SortedMap;
 use weft_policy::{
-    Expected, Interfaces, Isolation, Mode, Policy, Rule, ScopedPolicy, Selector, SelectorError,
-    Test,
+    Expected, Interfaces, Isolation, Mode, Policy, Ports, Rule, ScopedPolicy, Selector,
+    SelectorError, Test,
 };
 
 use self::tree::{Node, Value};
@@ -16,6 +16,7 @@ const POLICY_KEYS: [&str; 8] =
 const ISOLATE_KEYS: [&str; 2] = ["ingress", "egress"];
 const RULE_KEYS: [&str; 6] = ["from", "except_from", "to", "except_to", "ports", "same"];
 const TEST_KEYS: [&str; 4] = ["from", "to", "port", "is"];
+const LIST_HINT: &str = "put several values in brackets, as in `ports: [80, 443]` or `to: [A, B]`";
 /// Keys of other products' policies, each with the key that has the same meaning here.
 const FOREIGN_KEYS: [(&str, &str); 8] = [
     ("in", "ingress"),
@@ -86,6 +87,12 @@ impl<'a> Fields<'a> {
                         error.with_hint("Kubernetes objects are not supported")
                     }
                     "protocol" => error.with_hint("add the protocol to the port, as in `53/udp`"),
+                    // In `{ports: 80,443}`, YAML reads `443` as a key without a value.
+                    _ if matches!(*value.value, Value::Null)
+                        && (name.parse::<Ports>().is_ok() || name.parse::<Selector>().is_ok()) =>
+                    {
+                        error.with_hint(LIST_HINT)
+                    }
                     _ => error.suggesting(name, known),
                 });
             }
@@ -151,6 +158,11 @@ fn selector(node: &Node) -> Parsed<Selector> {
     written.parse().map_err(|error| {
         let found = FileError::at(node.line, &error);
         match error {
+            SelectorError::Keyword(_) | SelectorError::Name(_) | SelectorError::Address(_)
+                if written.contains(',') =>
+            {
+                found.with_hint(LIST_HINT)
+            }
             SelectorError::Keyword(word) if word == "*" || word == "any" => {
                 found.with_hint("did you mean `all`?")
             }
@@ -170,6 +182,21 @@ fn selector(node: &Node) -> Parsed<Selector> {
             | SelectorError::HostBits(..) => found,
         }
     })
+}
+
+/// Reads a port or a range, or several with commas between them.
+fn ports(node: &Node) -> Parsed<Vec<Ports>> {
+    let written = text(node)?;
+    let items: Vec<&str> = written.split(',').collect();
+    let read = |item: &&str| item.parse::<Ports>().map_err(|error| FileError::at(node.line, error));
+    let all = items.iter().map(read).collect::<Parsed<Vec<Ports>>>()?;
+    // `53,123/udp` is two UDP ports in ufw's syntax, and `53, udp` may be meant as one.
+    let is_tcp = |item: &&str| !item.trim().trim_end_matches("/tcp").contains(char::is_alphabetic);
+    if items.len() == 1 || items.iter().all(is_tcp) || items.iter().all(|item| item.contains('/')) {
+        return Ok(all);
+    }
+    Err(FileError::at(node.line, format!("the protocol of a port in `{written}` is unclear"))
+        .with_hint("write a list with each port's protocol, as in `[80/tcp, 53/udp, icmp]`"))
 }
 
 fn isolated(node: &Node) -> Parsed<Selector> {
@@ -211,7 +238,7 @@ fn rule(node: &Node) -> Parsed<Rule> {
         except_from: fields.list("except_from", selector)?,
         to: fields.filled("to", selector)?,
         except_to: fields.list("except_to", selector)?,
-        ports: fields.filled("ports", parsed)?,
+        ports: fields.filled("ports", ports)?.concat(),
     };
     let Some(same) = fields.values.get("same") else { return Ok(rule) };
     let hint = "write one label without a value, as in `same: label:com.docker.stack.namespace`";

@@ -42,7 +42,7 @@ async fn a_piped_invitation_is_all_that_a_host_needs() {
         assert!(created.uses == 1 && (1800..=3600).contains(&created.expires_in_seconds));
 
         let mut join = host.command(&["join"]).stdin(Stdio::piped()).spawn().unwrap();
-        join.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
+        join.stdin.take().unwrap().write_all(format!("# for h2\n{text}").as_bytes()).unwrap();
         assert!(join.wait().unwrap().success());
         Pair::attach(&testbed).await;
 

@@ -37,12 +37,26 @@ fn files_work_as_people_save_them() {
 }
 
 #[test]
+fn ports_with_commas_need_no_brackets() {
+    let with = |ports: &str| parse(&FILE.replace("[9100-9110, udp/8125, ping]", ports), Some("a"));
+    for ports in ["80, 443", "80,443/tcp", "80, 9100-9110", "53/udp, 53/tcp"] {
+        assert_eq!(with(ports).unwrap(), with(&format!("[{ports}]")).unwrap(), "{ports}");
+    }
+}
+
+#[test]
 fn a_mistake_is_reported_with_its_line_and_a_correction() {
     for (right, wrong, line, words) in [
         ("allow:", "alow:", 3, "did you mean `allow`?"),
         ("ports: [5432]", "port: [5432]", 4, "did you mean `ports`?"),
         ("ports: [5432]", "ports: []", 4, "`ports` is empty"),
         ("ports: [5432]", "ports: [54320000]", 4, "is not a port"),
+        ("ports: [5432]", "ports: 80,443", 4, "`ports: [80, 443]`"),
+        ("to: name:db, ports", "to: name:db, name:cache, ports", 4, "in brackets"),
+        ("    to: all", "    to: name:db, name:cache", 6, "in brackets"),
+        ("[9100-9110, udp/8125, ping]", "53,123/udp", 7, "is unclear"),
+        ("[9100-9110, udp/8125, ping]", "53, udp", 7, "is unclear"),
+        ("[9100-9110, udp/8125, ping]", "80, http", 7, "is not a port"),
         ("    to: all", "    to: all\n    to: host", 7, "appears twice"),
         ("    to: all", "    to: service: web", 6, "without a space"),
         ("    to: all", "\tto: all", 6, "spaces, not tabs"),
