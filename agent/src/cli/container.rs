@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::cli::value::name;
+use crate::cli::value::{host, name};
 use crate::cli::{Connection, Output};
 
 /// Lists the containers on all hosts.
@@ -36,7 +36,7 @@ pub struct ResolveArgs {
     /// How to format the output.
     #[command(flatten)]
     pub output: Output,
-    /// Name to resolve
-    #[arg(value_parser = name)]
+    /// Name to resolve; a trailing :PORT is ignored
+    #[arg(value_parser = host)]
     pub name: String,
 }

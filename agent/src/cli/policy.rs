@@ -3,6 +3,8 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use weft_agent_client::failure::Failure;
+use weft_agent_client::text::split_port;
 use weft_policy::{Port, Selector, SelectorError};
 
 use crate::cli::value::{self, name};
@@ -120,7 +122,7 @@ pub(crate) struct PolicyRmArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  weft policy check web db 5432
+  weft policy check web db:5432
   weft policy check 192.0.2.7 label:tier=front 53/udp --network blue")]
 pub(crate) struct PolicyCheckArgs {
     #[command(flatten)]
@@ -133,11 +135,30 @@ pub(crate) struct PolicyCheckArgs {
     /// The client: a DNS name, an address or a selector
     #[arg(value_parser = peer)]
     pub(crate) from: Selector,
-    /// The server: a DNS name, an address or a selector
-    #[arg(value_parser = peer)]
-    pub(crate) to: Selector,
-    /// The server's port, such as `5432`, `53/udp` or `icmp`
-    pub(crate) port: Port,
+    /// The server: a DNS name, an address or a selector, then optionally :PORT
+    to: String,
+    /// The server's port, such as `5432`, `53/udp` or `icmp`, unless TO ends with it
+    port: Option<Port>,
+}
+
+impl PolicyCheckArgs {
+    /// Returns the server and its port, which are one argument or two.
+    pub(crate) fn server(&self) -> Result<(Selector, Port), Failure> {
+        let (to, port) = match self.port {
+            Some(port) => (self.to.as_str(), Some(port)),
+            None => {
+                let (to, port) = split_port(&self.to);
+                (to, port.and_then(|port| port.parse::<Port>().ok()))
+            }
+        };
+        let invalid = |reason: String| {
+            Failure::usage(format!("invalid server `{}`: {reason}", self.to)).with_hint(
+                "write NAME:PORT or NAME:PORT/udp, and an IPv6 address as [ADDRESS]:PORT",
+            )
+        };
+        let port = port.ok_or_else(|| invalid("it has no valid port".to_owned()))?;
+        Ok((peer(to).map_err(|error| invalid(error.to_string()))?, port))
+    }
 }
 
 /// Starts to record a network's connections, and blocks none.

@@ -222,6 +222,32 @@ fn advertise_takes_an_address_or_an_interface() {
 }
 
 #[test]
+fn policy_check_takes_the_port_after_a_colon_or_a_space() {
+    let server = |words: &str| {
+        let line = format!("weft policy check web {words}");
+        let parsed = parsed(&line.split(' ').collect::<Vec<_>>());
+        let Ok(Invocation::Policy(PolicyArgs { command: PolicyCommand::Check(check) })) = parsed
+        else {
+            panic!("{parsed:?}")
+        };
+        check.server()
+    };
+    for (joined, apart) in [
+        ("db:5432", "db 5432"),
+        ("dns:53/udp", "dns 53/udp"),
+        ("name:db:icmp", "name:db icmp"),
+        ("label:tier=front:80", "label:tier=front 80"),
+        ("10.0.0.1:80", "10.0.0.1 80"),
+        ("[fd00::1]:80", "fd00::1 80"),
+    ] {
+        assert_eq!(server(joined).unwrap(), server(apart).unwrap(), "{joined}");
+    }
+    for wrong in ["db", "name:db", "db:0", "fd00::1:80", "db:80 80", "a/b:80"] {
+        assert_eq!(server(wrong).unwrap_err().code(), 2, "{wrong}");
+    }
+}
+
+#[test]
 fn empty_name_is_refused() {
     for line in [["weft", "detach", ""], ["weft", "join", ""]] {
         assert!(parsed(&line).is_err());
@@ -253,6 +279,7 @@ fn aliases_parse_like_the_short_or_released_spelling() {
         ("weft network remove blue", "weft network rm blue"),
         ("weft key remove 0123abcd", "weft key rm 0123abcd"),
         ("weft pod list", "weft pod ls"),
+        ("weft resolve db:5432", "weft resolve db"),
         ("weft agent --metrics :9464", "weft agent --metrics 0.0.0.0:9464"),
         (
             "weft swarm setup --forget-after-seconds 15m",

@@ -8,6 +8,7 @@ use ipnetwork::IpNetwork;
 use jiff::civil::{DateTime, Time};
 use jiff::{Span, Timestamp, Zoned};
 use weft_agent_client::text;
+use weft_agent_client::views::Destination;
 
 /// An option in the form `KEY=VALUE`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -97,6 +98,11 @@ fn with_two_digit_hour(text: &str) -> String {
 /// Accepts any non-empty name.
 pub(crate) fn name(text: &str) -> Result<String, String> {
     if text.is_empty() { Err("a name cannot be empty".to_owned()) } else { Ok(text.to_owned()) }
+}
+
+/// Accepts `NAME` or `NAME:PORT`, as `weft trace` does, and returns the name.
+pub(crate) fn host(text: &str) -> Result<String, String> {
+    Destination::parse(text).map(|it| it.host).map_err(|error| error.error)
 }
 
 /// Validates a Linux interface name.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde::Serialize;
 use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
+use weft_agent_client::views::Destination;
 use weft_api::control::{PingRequest, PingResource};
 
 use crate::cli::PingArgs;
@@ -50,6 +51,11 @@ impl Summary {
 
 /// Sends pings one at a time. If no ping gets a reply, asks the agent to diagnose the cause.
 pub(crate) async fn exec(args: PingArgs) -> Result<(), Failure> {
+    let Destination { host, port } =
+        Destination::parse(&args.node).map_err(|error| Failure::usage(error.error))?;
+    if port.is_some() {
+        output::say("the port is ignored; `weft trace FROM NODE:PORT` tests a port");
+    }
     let client = Client::new(args.connection.socket);
     let mut request = PingRequest { size: args.size, explain: false };
     let mut times = Vec::new();
@@ -58,7 +64,7 @@ pub(crate) async fn exec(args: PingArgs) -> Result<(), Failure> {
         if number > 0 {
             tokio::time::sleep(PAUSE).await;
         }
-        let ping = client.ping(&args.node, &request).await?;
+        let ping = client.ping(&host, &request).await?;
         times.extend(ping.time_us);
         if !args.output.json {
             output::line(&render(&ping))?;
@@ -67,7 +73,7 @@ pub(crate) async fn exec(args: PingArgs) -> Result<(), Failure> {
     }
     if times.is_empty() {
         request.explain = true;
-        let asked = client.ping(&args.node, &request);
+        let asked = client.ping(&host, &request);
         last = Some(with_progress("testing which traffic gets through", asked).await?);
     }
     let Some(last) = last else { return Ok(()) };

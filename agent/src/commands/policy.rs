@@ -162,10 +162,11 @@ async fn remove(args: PolicyRmArgs) -> Result<(), Failure> {
 }
 
 async fn check(args: PolicyCheckArgs) -> Result<(), Failure> {
+    let (to, port) = args.server()?;
     let client = Client::new(args.connection.socket);
     let search = (|one: &PolicySummary| !one.waiting, "no network has a policy".to_owned());
     let network = network_of(&client, args.network, search).await?;
-    let request = CheckRequest { from: args.from, to: args.to, port: args.port };
+    let request = CheckRequest { from: args.from, to, port };
     let all =
         with_progress("querying all nodes", Policies(&client).check(&network, &request)).await?;
     let few = |names: &[String]| match names {

@@ -29,6 +29,8 @@ async fn ping_reports_round_trip_times_and_refuses_invalid_targets() {
     assert!(ping["answered"].as_u64() >= Some(1) && ping["avg_us"].as_u64() > Some(0), "{ping}");
     testbed.hosts[0].weft(&["ping", "h9"]).fails(1, "`h9`");
     testbed.hosts[0].weft(&["ping", "h1"]).fails(1, "`h1` is this node");
+    let with_port = testbed.hosts[0].weft(&["ping", "h2:8080", "--count", "3"]);
+    assert!(with_port.code == 0 && with_port.stderr.contains("port is ignored"), "{with_port:?}");
     let report = testbed.hosts[0].doctor();
     let port = report.checks.iter().find(|check| check.check == "port vxlan").expect("a check");
     assert_eq!(port.status, CheckStatus::Ok);

@@ -55,7 +55,7 @@ async fn a_policy_is_learned_in_audit_mode_and_then_enforced() {
     assert!(
         weft(host, "policy check web db 5432").stdout.contains("allow rule 2 of policy `test`")
     );
-    weft(host, "policy check web db 22").refuses(&["22/tcp from `service:web`"]);
+    weft(host, "policy check web db:22").refuses(&["22/tcp from `service:web`"]);
     assert!(weft(host, "trace web db:5432").stdout.starts_with("OK"));
     for destination in ["db:22", "db:22/udp", "db"] {
         let trace = weft(host, &format!("trace web {destination}"));
