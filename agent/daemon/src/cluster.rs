@@ -14,7 +14,7 @@ use weft_api::control::{
     ClusterResource, ClusterState, ControlError, InitRequest, IpamPool, IpamShare, JoinRequest,
     LeaveRequest, MemberCounts, MemberResource, MemberState, Secret, StatusResource, TokenResponse,
 };
-use weft_api::{Definition, EndpointId, NodeId};
+use weft_api::{ClusterId, Definition, EndpointId, NodeId};
 use weft_collections::{SharedSort, SortedMap};
 use weft_ipam::{BlockPool, ClusterPools, Holding, Space};
 use weft_node::endpoints::{End, EndpointCommand};
@@ -101,7 +101,30 @@ impl Cluster {
         self.core.with_core(|core, _| cluster_resource(core)).await?.ok_or_else(no_cluster)
     }
 
+    /// Returns whether this node is in `cluster`, and has no reason to reconnect through `seeds`.
+    /// Fails if this node is in another cluster.
+    async fn has_joined(&self, cluster: ClusterId, seeds: Vec<SocketAddr>) -> Answer<bool> {
+        let checked = self.core.with_core(move |core, _| {
+            let is_idle = core.in_transit() == (false, false);
+            let Some(own) = core.identity().filter(|_| is_idle) else { return Ok(false) };
+            if own.cluster == cluster {
+                return Ok(own.joined && !core.can_rejoin(cluster, &seeds));
+            }
+            let error = format!(
+                "this node is already in cluster {}, but the invitation or token is for another \
+                 cluster, {cluster}",
+                own.cluster
+            );
+            Err(ControlError::conflict(error)
+                .with_hint("to move this node, run `weft leave`, then repeat this command"))
+        });
+        checked.await?
+    }
+
     async fn join_with_token(&self, token: Token, seeds: Vec<SocketAddr>) -> Answer<()> {
+        if self.has_joined(token.cluster, seeds.clone()).await? {
+            return Ok(());
+        }
         if seeds.is_empty() {
             return Err(ControlError::invalid("no member address was given")
                 .with_hint("give the address of at least one member"));
@@ -424,8 +447,7 @@ fn membership_error(error: MembershipError) -> ControlError {
     let text = error.to_string();
     match error {
         MembershipError::Member(_) => ControlError::conflict(text).with_hint(
-            "if that is the right cluster, nothing is needed; to create or join another \
-                 cluster, run `weft leave` first",
+            "`weft members` lists its nodes; to create or join a cluster, run `weft leave` first",
         ),
         MembershipError::NoCluster => no_cluster(),
         MembershipError::Busy => ControlError::conflict(text)

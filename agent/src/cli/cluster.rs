@@ -82,7 +82,7 @@ pub struct TokenArgs {
 /// Joins a cluster with an invitation or the join token.
 ///
 /// The secret is read from a file or from standard input. It is never an argument, because other
-/// users of this host can read the command line. If a join is interrupted, repeat the command.
+/// users of this host can read the command line. It is safe to repeat the command.
 ///
 /// An invitation includes the address of the node that created it. The join token needs the
 /// addresses of one or more nodes, which are tried in turn.

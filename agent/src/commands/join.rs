@@ -45,6 +45,7 @@ pub(crate) async fn exec(args: JoinArgs) -> Result<(), Failure> {
     }
     let request = JoinRequest { token: Secret::new(token.to_text()), seeds };
     let client = Client::new(args.connection.socket);
+    let was_member = client.status().await.is_ok_and(|it| it.cluster == Some(token.cluster()));
     let cluster = with_progress("joining the cluster", client.join(&request)).await?;
     // A node that was locked out restarts its agent. The marker expires, which bounds the wait.
     while runtime_info::is_expected(client.socket()) {
@@ -55,7 +56,8 @@ pub(crate) async fn exec(args: JoinArgs) -> Result<(), Failure> {
         return output::json(&cluster);
     }
     output::line(&cluster.id.to_string())?;
-    output::say(&format!("`{}` joined the cluster; `weft members` lists its nodes", cluster.name));
+    let result = if was_member { "was already in this cluster" } else { "joined the cluster" };
+    output::say(&format!("`{}` {result}; `weft members` lists its nodes", cluster.name));
     advertised::print_if_ambiguous(cluster.advertise.ip());
     // Ignore a failure to list the members, because the join itself has already succeeded.
     let members = client.members().await.unwrap_or_default();

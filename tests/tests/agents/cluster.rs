@@ -236,7 +236,10 @@ mod tier_long {
         assert_eq!((status(two).state, status(two).node), (ClusterState::None, None));
         assert_eq!(two.weft(&["join", "--token-file", &good, &deaf, &seed]).code, 0);
         assert_eq!(status(two).cluster, status(one).cluster);
-        two.weft(&["join", "--token-file", &good, &seed]).fails(1, "is already in cluster");
+        let (node, again) = (status(two).node, two.weft(&["join", "--token-file", &good, &seed]));
+        assert!(again.code == 0 && again.stderr.contains("already in this cluster"), "{again:?}");
+        two.weft(&["join", "--token-file", &foreign, &seed]).fails(1, "is for another cluster");
+        assert_eq!(status(two).node, node);
         two.weft(&["init"]).fails(1, "is already in cluster");
     }
 }

@@ -16,7 +16,7 @@ use weft_agent_client::invitations::{InvitationResource, InviteRequest, InviteRe
 use weft_agent_client::token::{Invitation, InvitationId, Token};
 use weft_agent_client::views::{Severity, Topic};
 use weft_agent_diagnostics::host_probe::connect_from;
-use weft_api::control::{ClusterState, ControlError, Secret};
+use weft_api::control::{ClusterState, ControlError, MemberState, Secret};
 use weft_networkdb::Key;
 
 use super::{Cluster, membership_error, state_of};
@@ -91,7 +91,10 @@ impl Cluster {
         let _exclusive = self.redeeming.lock().await;
         seeds.retain(|seed| *seed != invitation.issuer);
         seeds.insert(0, invitation.issuer);
-        // Do not spend a use on a join that this node would refuse.
+        // Do not spend a use on a join that is unnecessary, or that this node would refuse.
+        if self.has_joined(invitation.cluster, seeds.clone()).await? {
+            return Ok(());
+        }
         let (cluster, addresses) = (invitation.cluster, seeds.clone());
         let allowed = self.core.with_core(move |core, _| {
             if core.can_rejoin(cluster, &addresses) { Ok(()) } else { core.no_membership() }
@@ -104,12 +107,28 @@ impl Cluster {
             ControlError::internal(format!("cannot write to `{}`: {error}", directory.display()))
                 .with_hint("free some space or repair the disk, then repeat the command")
         })?;
-        let key = redeem(invitation, &nonce, self.settings.local_address, &mut seeds).await?;
+        let key = redeem(invitation, &nonce, self.settings.local_address, &mut seeds).await;
+        // A member gets here while any peer is down, also if it only repeats its original command.
+        let ended = [Refusal::Used, Refusal::Expired].map(|why| refused(invitation.id, why));
+        if key.as_ref().is_err_and(|error| ended.contains(error))
+            && self.is_alive(invitation.issuer).await
+        {
+            return Ok(());
+        }
+        let key = key?;
         self.join_with_token(Token { cluster, key: *key.as_bytes() }, seeds).await?;
         if let Err(error) = fs::remove_dir_all(&directory) {
             tracing::warn!(%error, "cannot remove the nonce of a completed join");
         }
         Ok(())
+    }
+
+    /// Returns whether this node is a member, and reaches the member at an address.
+    async fn is_alive(&self, address: SocketAddr) -> bool {
+        let found = self.core.with_node(move |node, _| {
+            node.db().members().any(|one| one.addr == address && one.state == MemberState::Alive)
+        });
+        found.await.unwrap_or(false)
     }
 
     fn record_invitation(&self, id: InvitationId, text: &str) {

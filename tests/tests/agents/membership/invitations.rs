@@ -126,7 +126,8 @@ mod tier_ci {
         testbed.hosts[0].kill();
         accept(&testbed.hosts[1], &file).fails(1, "the issuer of invitation");
         start(&mut testbed.hosts[0], &[]).await;
-        accept(&testbed.hosts[0], &file).fails(1, "already in cluster");
+        // A member's join succeeds, and spends no use.
+        accept(&testbed.hosts[0], &file).done();
 
         let join = |host: &Host| host.command(&["join", "--token-file", &file]).spawn().unwrap();
         let joins: Vec<_> = testbed.hosts[1..].iter().map(join).collect();
@@ -138,8 +139,19 @@ mod tier_ci {
         testbed.hosts[0].is_one_of(3).await;
         let host = |result| &testbed.hosts[1 + won.iter().position(|won| *won == result).unwrap()];
         accept(host(false), &file).fails(1, "already used");
+        accept(host(true), &file).done();
         host(true).weft(&["leave"]).done();
         accept(host(true), &file).fails(1, "already used");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_member_repeats_its_join_while_a_peer_is_down() {
+        let mut testbed = with_newcomers(Testbed::cluster(2).await, 1).await;
+        let (file, absent) = (invite(&testbed, "one", &[]), node_id(&testbed.hosts[1]).await);
+        accept(&testbed.hosts[2], &file).done();
+        testbed.hosts[1].kill();
+        sees_failed(&testbed.hosts[2], absent).await;
+        accept(&testbed.hosts[2], &file).done();
     }
 
     #[tokio::test(flavor = "multi_thread")]
