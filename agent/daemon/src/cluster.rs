@@ -27,7 +27,7 @@ use crate::drivers::ipam_driver::GLOBAL_SPACE;
 use crate::drivers::overlay_driver::{DataPathStatus, OverlayDriver};
 use crate::host::WireGuard;
 use crate::networks::requests;
-use crate::runtime::errors::{Names, no_cluster, stopping};
+use crate::runtime::errors::{Names, container_names, no_cluster, stopping};
 use crate::runtime::settings::Settings;
 
 pub(crate) mod bootstrap;
@@ -139,10 +139,12 @@ impl Cluster {
     }
 
     pub(crate) async fn leave(&self, request: LeaveRequest) -> Answer<()> {
-        let endpoints = self.core.with_endpoints(|all| all.all().count()).await?;
-        if endpoints > 0 && !request.force {
-            return Err(ControlError::forbidden(format!("this node has {endpoints} endpoint(s)"))
-                .with_hint("detach them first, or run `weft leave --force` to delete them"));
+        let names = self.core.with_endpoints(|all| container_names(all.all())).await?;
+        if !names.is_empty() && !request.force {
+            return Err(ControlError::forbidden(format!("this node has containers: {names}"))
+                .with_hint(
+                    "stop them or run `weft detach`; `weft leave --force` disconnects them",
+                ));
         }
         if !request.force && self.core.with_node(|node, _| node.is_cut_off()).await? {
             return Err(ControlError::unavailable(

@@ -105,7 +105,7 @@ async fn each_bad_command_line_gets_an_error_and_a_hint_and_changes_nothing() {
         (1, "network create red --ipam-driver absent", "driver `absent`"),
         (1, wrong_vni, "VNI"),
         (1, "network rm absent", "`absent`"),
-        (1, "network rm blue", "endpoint(s)"),
+        (1, "network rm blue", "endpoint(s) on this node: `web`"),
         (1, "network inspect absent", "`absent`"),
         // Invalid endpoints.
         (1, "attach absent --netns NETNS", "`absent`"),
@@ -140,7 +140,7 @@ async fn each_bad_command_line_gets_an_error_and_a_hint_and_changes_nothing() {
         (1, "init", "is already in cluster"),
         (1, "join --token-file /nonexistent/token 198.18.7.1", "/nonexistent/token"),
         (1, "join --token-file /proc/version 198.18.7.1", "join token"),
-        (1, "leave", "2 endpoint"),
+        (1, "leave", "has containers: `only`, `web`"),
     ];
     let sandbox = testbed.sandbox("unused");
     let before = state(host).await;

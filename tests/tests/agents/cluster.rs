@@ -31,7 +31,7 @@ async fn a_node_that_leaves_hands_its_addresses_over_and_joins_again_as_a_new_on
     let (_web, _) = testbed.attach(2, "blue", "web").await;
     let (_peer, peer) = testbed.attach(0, "blue", "peer").await;
     let size = pool(three).size;
-    three.weft(&["leave"]).fails(1, "1 endpoint");
+    three.weft(&["leave"]).fails(1, "this node has containers: `web`");
     assert_eq!(status(three).state, ClusterState::Ready);
     let old = status(three).node.expect("a node");
     assert_eq!(three.weft(&["leave", "--force"]).code, 0);

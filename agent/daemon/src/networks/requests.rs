@@ -20,7 +20,7 @@ use crate::core::CoreHandle;
 use crate::core::failed_nodes::{self, Pools, allocation_hint};
 use crate::runtime::errors::cluster_full;
 use crate::runtime::errors::{
-    Names, ipam_error, listed, no_cluster, stopping, table_error, transient,
+    Names, container_names, ipam_error, listed, no_cluster, stopping, table_error, transient,
 };
 
 /// Proposes a cluster-wide change that peers must accept, and waits for its outcome. The inner
@@ -335,8 +335,9 @@ fn refusal_error(node: &Node, refusal: &Refusal) -> ControlError {
         ))
         .with_hint("delete it first; `weft endpoint ls` shows it"),
         Refusal::InUse(network, endpoints) => ControlError::forbidden(format!(
-            "network `{}` has {endpoints} endpoint(s) on this node",
-            node.network_name(*network)
+            "network `{}` has {endpoints} endpoint(s) on this node: {}",
+            node.network_name(*network),
+            container_names(node.endpoints().of(*network))
         ))
         .with_hint("`weft endpoint ls` shows them; `weft detach` deletes one"),
         Refusal::Address { error, .. } | Refusal::Block(_, error) => {

@@ -1,12 +1,14 @@
 //! Converts the errors of drivers, tables and the core into errors of the control API.
 
 use nix::errno::Errno;
+use weft_agent_client::failed_nodes::abridged;
 use weft_api::control::{ControlError, ErrorKind};
 use weft_api::driver::DriverError;
 use weft_api::ipam::IpamError;
 use weft_api::{Kind, NodeId};
-use weft_collections::SortedMap;
+use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::FactError;
+use weft_node::endpoints::Endpoint;
 use weft_node::limits;
 
 /// The hint that marks an error as transient. `ControlError` is released and cannot gain a field or
@@ -128,6 +130,13 @@ pub(crate) fn name(node: NodeId, names: &Names) -> String {
 /// Formats member names as a comma-separated list.
 pub(crate) fn listed(nodes: &[NodeId], names: &Names) -> String {
     nodes.iter().map(|node| format!("`{}`", name(*node, names))).collect::<Vec<_>>().join(", ")
+}
+
+/// Formats the names of the endpoints' containers as a short list. Empty without endpoints.
+pub(crate) fn container_names<'a>(endpoints: impl Iterator<Item = &'a Endpoint>) -> String {
+    let name = |one: &Endpoint| format!("`{}`", one.hostnames().first().unwrap_or(&one.name));
+    let names: SortedSet<String> = endpoints.map(name).collect();
+    abridged(&Vec::from_iter(names))
 }
 
 #[cfg(test)]
