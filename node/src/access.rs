@@ -46,6 +46,8 @@ const EXPOSURE: u8 = b'h';
 /// The byte that marks a record as that of a published service. The record's key is the network's
 /// id, this byte, and a [`record_key`].
 const SERVICE: u8 = b's';
+/// The byte that follows a network's id in the record that adds `--docker` to the network (ADR 61).
+const DOCKER: u8 = b'd';
 /// The tags of the records whose key starts with the id of the node that they describe.
 const OF_NODES: [u8; 6] = [
     EXPOSURE,
@@ -303,6 +305,22 @@ pub fn set_exposure(
 ) -> Result<(), FactError> {
     let id = node.id();
     write_limited(node, (network, EXPOSURE, id.as_bytes()), exposure, now)
+}
+
+/// Returns whether `--docker` was added to a network after its creation.
+pub fn has_added_docker(node: &Node, network: NetworkId) -> bool {
+    read(node, (network, DOCKER, &[])) == Some(true)
+}
+
+/// Adds `--docker` to a network, whose definition cannot change.
+///
+/// # Errors
+/// The replicated database refused the record.
+pub fn add_docker(node: &mut Node, network: NetworkId, now: Instant) -> Result<(), FactError> {
+    if has_added_docker(node, network) {
+        return Ok(());
+    }
+    write_limited(node, (network, DOCKER, &[]), Some(true), now)
 }
 
 /// Publishes a service, or with `None` withdraws its ports.

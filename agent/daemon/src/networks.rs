@@ -5,8 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use weft_agent_client::docker_networks::{DOCKER_OPTION, is_provisioned};
 use weft_agent_client::network_options::{self, bridge, validate_subnet};
 use weft_agent_diagnostics::doctor::overlap;
+use weft_agent_docker::provisioning::with_docker_flag;
 use weft_api::control::{
     AttachedNode, ControlError, ListFilter, NetworkCreate, NetworkDetail, NetworkPeer,
     NetworkResource,
@@ -29,7 +31,7 @@ use crate::drivers::overlay_driver::options::VXLAN_IDS;
 use crate::drivers::registry::IpamDriver;
 use crate::drivers::third_party::{self, ThirdParty};
 use crate::host::{HostRouting, Uplink, WireGuard};
-use crate::runtime::errors::transient;
+use crate::runtime::errors::{record_error, transient};
 use crate::runtime::settings::Settings;
 
 pub(crate) mod addresses;
@@ -155,6 +157,13 @@ impl Networks {
         if Definition::is_built_in(&request.driver) && bridge::disables_icc(&request.options) {
             request.options.insert(ICC_OPTION.to_owned(), "false".to_owned());
         }
+        // An existing network gains `--docker` once its other settings have matched.
+        let existing = self.definitions.named(&request.name).await?;
+        let adds_docker = is_provisioned(&request.options)
+            && existing.is_some_and(|existing| !is_provisioned(&existing.options));
+        if adds_docker {
+            request.options.remove(DOCKER_OPTION);
+        }
         let vnis = explicit_vnis(&request.options)?;
         let define = move |node: &mut Node, call, now| {
             node.define_network(id, request, vnis, call, now);
@@ -165,6 +174,11 @@ impl Networks {
         if definition.id == id {
             tracing::info!(network = %id, name = definition.name, "network created");
             self.settings.journal.note_network(&definition.name, "was created");
+        }
+        if adds_docker {
+            let id = definition.id;
+            let added = self.core.with_node(move |node, now| access::add_docker(node, id, now));
+            added.await?.map_err(|error| record_error("the flag --docker", &error))?;
         }
         self.core.with_node(move |node, _| resource(node, &definition)).await
     }
@@ -422,7 +436,7 @@ fn explicit_vnis(options: &BTreeMap<String, String>) -> Answer<Vec<Vni>> {
 
 /// Builds the API resource for a network, with its local endpoints.
 fn resource(node: &Node, definition: &Definition) -> NetworkResource {
-    let definition = definition.clone();
+    let definition = with_docker_flag(node, definition);
     NetworkResource {
         frozen: node.db().is_frozen(definition.id),
         endpoints: node.endpoints().of(definition.id).map(Endpoint::resource).collect(),

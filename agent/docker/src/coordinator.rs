@@ -4,7 +4,6 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use weft_agent_client::docker_names::is_swarm_network;
-use weft_agent_client::docker_networks::is_provisioned;
 use weft_api::{NetworkId, NodeId};
 use weft_node::Node;
 use weft_node::access::swarm_services::SwarmServices;
@@ -13,6 +12,7 @@ use weft_node::swarm::swarm_network_id;
 use crate::engine::Status;
 use crate::orphans::Orphans;
 use crate::plan::{Inputs, Plan, Query, Step};
+use crate::provisioning::has_docker_flag;
 use crate::swarm::{
     Aliases, AllocationRetry, Lookups, MemberRemovals, NetworkRemovals, Readiness, ServiceRecords,
 };
@@ -26,7 +26,7 @@ pub fn needs_engine(node: Option<&Node>, joins_through_swarm: bool) -> bool {
     let Some(node) = node else { return joins_through_swarm };
     let mut networks = node.db().definitions();
     node.endpoints().holds().next().is_some()
-        || networks.any(|one| is_provisioned(&one.options) || swarm_network_id(one).is_some())
+        || networks.any(|one| has_docker_flag(node, one) || swarm_network_id(one).is_some())
         || node.declaration_of(node.id()).swarm.is_some()
 }
 

@@ -99,7 +99,8 @@ pub struct NetworkCreateArgs {
 #[derive(Debug, Args)]
 pub(crate) struct DockerFlag {
     /// Also create the network in the Docker Engine of every host, now and later. On a Swarm
-    /// manager, create one attachable Swarm network instead
+    /// manager, create one attachable Swarm network instead. Outside a Swarm, you can add this flag
+    /// to an existing network
     #[arg(long, display_order = 0)]
     pub(crate) docker: bool,
 }

@@ -239,3 +239,22 @@ async fn a_name_that_differs_from_another_only_in_case_gets_a_warning() {
         assert_eq!(created.stderr.contains("are separate networks"), is_similar, "{created:?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn docker_flag_is_added_to_a_network_that_is_in_use() {
+    let testbed = Testbed::cluster(2).await;
+    let [one, two] = &testbed.hosts[..] else { panic!("two hosts") };
+    let create = |flags: &[&str]| one.weft(&[&["network", "create", "blue"][..], flags].concat());
+    let has_flag = |host: &Host| host.weft(&["network", "ls"]).stdout.contains("docker");
+    let id = create(&["--mtu=1400"]).line();
+    knows(&two.client, "blue").await;
+    let (near, _) = testbed.attach(0, "blue", "near").await;
+    let (_far, far) = testbed.attach(1, "blue", "far").await;
+    create(&["--docker"]).fails(1, "different settings");
+    assert!(!has_flag(one));
+    for flags in [&["--mtu=1400", "--docker"][..], &["--mtu=1400", "--docker"], &["--mtu=1400"]] {
+        assert_eq!(create(flags).line(), id);
+    }
+    eventually("the peer has the flag", async || has_flag(two).then_some(())).await;
+    near.reaches(&addresses(&far)).await;
+}

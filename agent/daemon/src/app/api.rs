@@ -502,7 +502,7 @@ impl Handlers {
             swarm_services::all(node).keys().all(|key| key.0 != id)
                 && db.attached(id).into_iter().all(|host| exposures.contains_key(&(id, host)))
         };
-        if is_provisioned(&network.options)
+        if self.definitions.has_docker_flag(network).await?
             && !self.core.wait_until(REPLICATION_DELAY, is_unused).await?
         {
             self.check_no_services(network).await?;

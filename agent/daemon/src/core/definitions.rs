@@ -5,6 +5,7 @@ use std::time::Duration;
 use ipnetwork::IpNetwork;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
+use weft_agent_docker::provisioning::has_docker_flag;
 use weft_api::control::ControlError;
 use weft_api::{Definition, NetworkId, NodeId};
 use weft_node::{Node, conflicts};
@@ -80,6 +81,12 @@ impl Definitions {
     /// Returns the members that are attached to a network, including this node.
     pub(crate) async fn attached_members(&self, network: NetworkId) -> Answer<Vec<NodeId>> {
         self.core.with_node(move |node, _| node.db().attached(network).into_iter().collect()).await
+    }
+
+    /// Returns whether a network has `--docker`.
+    pub(crate) async fn has_docker_flag(&self, network: &Definition) -> Answer<bool> {
+        let network = network.clone();
+        self.core.with_node(move |node, _| has_docker_flag(node, &network)).await
     }
 
     /// Returns whether a network is deleted, or a proposal to delete it is pending.

@@ -7,9 +7,10 @@ use futures_util::{StreamExt, stream};
 use tokio::time::Instant;
 use weft_agent_client::docker_networks::{DockerNetwork, EngineState, NodeEngine};
 use weft_agent_diagnostics::peer_messages::{Call, NetworkChange};
+use weft_agent_docker::provisioning::has_docker_flag;
 use weft_collections::SharedSort;
 use weft_networkdb::Member;
-use weft_node::{Node, release};
+use weft_node::{Node, access, release};
 
 use crate::control::Answer;
 use crate::core::CoreHandle;
@@ -22,6 +23,7 @@ const TIMEOUTS: Timeouts = Timeouts::from_millis(5000, 16_000);
 const CALL_DURATION: Duration = Duration::from_secs(12);
 const CALLS_MAX: usize = 3;
 const CONCURRENT_NODES: usize = 128;
+const OLDER: &str = "it runs an earlier release, and gets the network after its upgrade";
 
 /// Waits for the Docker Engines of this node and of its peers.
 #[derive(Debug)]
@@ -39,27 +41,35 @@ impl EngineWaiter {
     ) -> Answer<Vec<NodeEngine>> {
         let id = network.id;
         let read = self.core.with_node(move |node, _| {
+            let is_added = access::has_added_docker(node, id);
+            // Release 0.4.0 ignores a flag that was added later, and would report success.
+            let is_older = |member: &Member| {
+                release::is_older(member.boot.nonce)
+                    || (is_added && !release::runs_0_5(node, member))
+            };
             let members = node.db().members().filter(|member| !member.state.is_gone());
-            (members.cloned().collect::<Vec<_>>(), node.db().is_deleted(id))
+            let members: Vec<_> = members.map(|one| (one.clone(), is_older(one))).collect();
+            (members, node.db().is_deleted(id))
         });
         let (mut members, is_deleted) = read.await?;
         // Older agents have nothing to remove, and need not create a Swarm's network.
         if is_deleted || network.is_swarms {
-            members.retain(|member| !release::is_older(member.boot.nonce));
+            members.retain(|(_, is_older)| !is_older);
         }
-        members.shared_sort_by(|one, other| one.name.cmp(&other.name));
+        members.shared_sort_by(|one, other| one.0.name.cmp(&other.0.name));
         let change = &NetworkChange { id, name: network.name, is_deleted };
-        let calls = stream::iter(members).map(|member| async move {
-            NodeEngine { state: self.await_engine_of(&member, change).await, node: member.name }
+        let calls = stream::iter(members).map(|(member, is_older)| async move {
+            let state = if is_older {
+                EngineState::Unavailable(OLDER.to_owned())
+            } else {
+                self.await_engine_of(&member, change).await
+            };
+            NodeEngine { state, node: member.name }
         });
         Ok(calls.buffered(CONCURRENT_NODES).collect().await)
     }
 
     async fn await_engine_of(&self, member: &Member, change: &NetworkChange) -> EngineState {
-        if release::is_older(member.boot.nonce) {
-            let reason = "it runs an earlier release, and gets the network after its upgrade";
-            return EngineState::Unavailable(reason.to_owned());
-        }
         let unreachable = || EngineState::Unavailable("it is unreachable".to_owned());
         let mut state = unreachable();
         if !member.state.is_live() {
@@ -89,7 +99,11 @@ impl EngineWaiter {
         };
         let deadline = Instant::now() + CALL_DURATION;
         let has_arrived = move |node: &Node, _| {
-            if is_deleted { node.db().is_deleted(id) } else { node.db().definition(id).is_some() }
+            if is_deleted {
+                node.db().is_deleted(id)
+            } else {
+                node.db().definition(id).is_some_and(|it| has_docker_flag(node, it))
+            }
         };
         if !self.core.wait_until(CALL_DURATION, has_arrived).await? {
             return Ok(EngineState::Pending("its agent has not received the change".to_owned()));

@@ -7,7 +7,6 @@ use std::time::Instant;
 
 use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
-use weft_agent_client::docker_networks::is_provisioned;
 use weft_agent_dns::open_namespace;
 use weft_agent_docker::orphans::Orphans;
 use weft_api::control::ControlError;
@@ -149,7 +148,7 @@ impl EndpointDriver {
             let (engine, endpoint) = (self.engine_state.clone(), request.endpoint_id.clone());
             self.tasks.spawn(first_connections::resend(engine, key.clone(), endpoint));
         }
-        if is_provisioned(&definition.options) {
+        if self.definitions.has_docker_flag(&definition).await? {
             self.definitions.wait_for_tables(definition.id).await?;
         }
         // Wait for DNS, because the container may send a query as soon as it starts. Skip the wait

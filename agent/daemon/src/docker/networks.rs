@@ -328,7 +328,7 @@ impl Plugin {
         let Some(network) = self.holds.release(id).await? else { return Ok(()) };
         let definition = self.definitions.get(network).await?;
         let Some(definition) = definition.filter(|_| !is_swarm_network(id)) else { return Ok(()) };
-        if is_provisioned(&definition.options) {
+        if self.definitions.has_docker_flag(&definition).await? {
             self.provisioner.request_round();
         } else if is_created_by_docker(&definition) {
             self.deletions.retire(network, RetryPolicy::Briefly).await?;

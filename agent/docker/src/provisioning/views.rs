@@ -10,7 +10,7 @@ use weft_collections::SortedMap;
 use weft_node::endpoints::AttachedFor;
 use weft_node::{Node, access, conflicts, policies, release};
 
-use super::is_created_by_docker;
+use super::{has_docker_flag, is_created_by_docker, with_docker_flag};
 use crate::engine::{Failure, Network, Snapshot};
 
 /// The names under which the engine reaches this agent.
@@ -86,7 +86,7 @@ impl ClusterView {
     pub fn of(node: &Node) -> Self {
         let (db, mut view) = (node.db(), Self::default());
         let wanted = db.definitions().filter(|one| {
-            is_provisioned(&one.options)
+            has_docker_flag(node, one)
                 && is_created_by_docker(one) == one.options.contains_key(SWARM_OPTION)
                 && conflicts::named(node, &one.name).is_some_and(|named| named.id == one.id)
         });
@@ -105,7 +105,7 @@ impl ClusterView {
             });
             view.used.extend(is_used.then_some(id));
             view.ending.extend(db.is_barred(id).then_some(id));
-            view.wanted.push(network.clone());
+            view.wanted.push(with_docker_flag(node, network));
         }
         for hold in node.endpoints().holds() {
             let id = &hold.engine_network;

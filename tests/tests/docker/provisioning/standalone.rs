@@ -83,6 +83,30 @@ mod tier_long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn flag_is_added_later_and_reaches_an_older_peer_with_its_upgrade() {
+        let older = Release::V0_4_0.binary();
+        let mut docker = Docker::hosts(2).await;
+        docker.testbed.hosts[1].install(&older);
+        docker.testbed.found(&["--docker-socket", "/run/docker/plugins/weft.sock"]).await;
+        docker.start(&[]).await;
+        let first = |docker: &Docker, line: &str| weft(&docker.testbed.hosts[0], line);
+        let plain = first(&docker, "network create shop");
+        succeeds_with(&plain, "repeat this command with --docker");
+        docker.engines[0].create_network("shop", &[]);
+        let _server = docker.engines[0].run(&["--network=shop", "--network-alias=server"]);
+        let added = first(&docker, CREATE);
+        succeeds_with(&added, "`h2` lacks `shop`: it runs an earlier release");
+        assert_eq!(added.line(), plain.line());
+        docker.testbed.hosts[1].stop();
+        docker.testbed.hosts[1].install(&weft_binary());
+        docker.start_agent(1).await;
+        eventually("the upgraded agent creates it", async || id(&docker.engines[1], "shop")).await;
+        let ping = format!("run --rm --network shop {IMAGE} ping -c1 server");
+        let replies = async || (cli(&docker.engines[1], &ping).code == 0).then_some(());
+        eventually("the first host's container replies", replies).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn engine_catches_up_after_a_join_a_prune_and_restarts() {
         let mut docker = Docker::hosts(2).await;
         docker.start(&[]).await;
@@ -160,16 +184,15 @@ mod tier_long {
         }
         weft(host, "network create inner --docker --internal").done();
         assert!(!engine.run(&["--network", "inner"]).exec(&["ip", "route"]).contains("default"));
-        weft(host, "network create plain").done();
+        engine.create_network("manual", &[]);
         for (arguments, error) in [
-            ("plain", "already exists without --docker"),
+            ("manual", "belongs to `docker network create`"),
             ("host", "Docker reserves"),
             ("odd --ipam-driver other", "Weft's own"),
             ("odd -o gateway=mine", "`weft` or `engine`"),
         ] {
             weft(host, &format!("network create --docker {arguments}")).refuses(&[error]);
         }
-        assert_eq!(id(engine, "plain"), None);
     }
 
     #[tokio::test(flavor = "multi_thread")]

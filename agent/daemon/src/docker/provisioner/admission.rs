@@ -17,7 +17,7 @@ use weft_node::release::older_members;
 use super::{ENGINE_TIMEOUT, Provisioner};
 use crate::control::Answer;
 use crate::docker::Plugin;
-use crate::docker::network_match::{DOCKER, MADE_BY};
+use crate::docker::network_match::{DOCKER, MADE_BY, is_created_by_docker};
 use crate::docker::pools::request_of;
 use crate::docker::settings::Settings;
 use crate::networks::Networks;
@@ -125,8 +125,14 @@ fn check(request: &NetworkCreate) -> Answer<()> {
 }
 
 fn check_same_kind(existing: &Definition, swarm: Option<&String>) -> Answer<()> {
+    let lacks_flag = !is_provisioned(&existing.options);
     let how = match existing.options.get(SWARM_OPTION) {
-        _ if !is_provisioned(&existing.options) => "without --docker",
+        // The Swarm's leader would replace the network, which would delete its services.
+        _ if lacks_flag && swarm.is_some() => "without --docker, which a Swarm cannot add",
+        // Such a network is deleted when the last engine removes it.
+        _ if lacks_flag && is_created_by_docker(existing) => {
+            "without --docker, and belongs to `docker network create`"
+        }
         theirs if theirs == swarm => return Ok(()),
         Some(_) => "in a Swarm that this host is not in",
         None => "for standalone engines, but this host is in a Swarm",
