@@ -31,6 +31,7 @@ mod value;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use clap::error::{ContextKind, ContextValue};
 use clap::{Args, FromArgMatches, Subcommand};
 use clap_complete::Shell;
 
@@ -86,19 +87,21 @@ pub use weft_agent_client::client::DEFAULT_SOCKET;
 
 const EXAMPLES: &str = "\
 Examples:
-  Set up the first host:
-    weft agent &
-    weft init
-    weft network create blue
-    weft attach blue --netns /run/netns/web
-
-  Add a second host:
-    weft invite | ssh second-host weft join
+  Connect Docker's containers on this host and on the host h2:
+    weft init                    # on public addresses, add --encrypted
+    weft invite | ssh h2 weft join
+    weft network create demo --docker
+    docker run -d --name hello --network demo busybox httpd -f
+    ssh h2 docker run --rm --network demo busybox ping -c 1 hello
 
   Inspect the cluster:
     weft members; weft network ls; weft ps; weft doctor
 
 Exit codes: 0 success, 1 failure, 2 invalid usage or configuration.";
+
+/// Other programs' commands, in the singular, each with Weft's. Clap suggests only by spelling.
+const SYNONYMS: [(&str, &str); 4] =
+    [("node", "members"), ("host", "members"), ("peer", "members"), ("container", "ps")];
 
 const ABOUT: &str = "Connects containers on many hosts to one flat, isolated layer-2 network";
 
@@ -163,7 +166,15 @@ pub(crate) enum Invocation {
 
 impl Invocation {
     pub(crate) fn parse(arguments: &[OsString]) -> Result<Self, clap::Error> {
-        let matches = definition().try_get_matches_from(arguments)?;
+        let matches = definition().try_get_matches_from(arguments).map_err(|mut error| {
+            let word = arguments.get(1).and_then(|word| word.to_str()).unwrap_or_default();
+            let word = word.strip_suffix('s').unwrap_or(word);
+            if let Some((_, own)) = SYNONYMS.iter().find(|(other, _)| *other == word) {
+                let own = ContextValue::String((*own).to_owned());
+                error.insert(ContextKind::SuggestedSubcommand, own);
+            }
+            error
+        })?;
         match matches.subcommand() {
             Some(("agent", args)) => agent::parse(args).map(Self::Agent),
             Some(("events", args)) => event::parse(args).map(Self::Events),

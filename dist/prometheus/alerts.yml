@@ -23,7 +23,8 @@ groups:
           summary: The node at {{ $labels.instance }} is not in a cluster, or not synchronised
           description: >-
             The node cannot allocate addresses. Check `weft status` on its host. If it is not in a
-            cluster, run `weft join`. If it is syncing, `weft members` shows the unreachable peers.
+            cluster, pass it the output of `weft invite` with `weft join`. If it is syncing,
+            `weft members` shows the unreachable peers.
 
       - alert: WeftMemberFailed
         expr: max by (job) (weft_members{job="weft", state="failed"}) > 0

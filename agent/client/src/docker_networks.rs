@@ -75,3 +75,8 @@ impl DockerNetwork {
         client.send(Method::POST, Target::new("/cluster/docker-networks"), self).await
     }
 }
+
+/// Returns whether the agent serves a Docker Engine. An agent before 0.5.0 counts as serving none.
+pub async fn serves_docker(client: &Client) -> bool {
+    client.get(Target::new("/status/docker")).await.unwrap_or(false)
+}

@@ -15,7 +15,7 @@ use crate::cli::{Connection, Extended, Output};
 #[derive(Debug, Subcommand)]
 #[command(after_help = "\
 Examples:
-  weft network create blue
+  weft network create blue --docker
   weft network ls
   weft network inspect blue --verbose
   weft network rm blue")]
@@ -34,8 +34,8 @@ pub(crate) enum NetworkInvocation {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  weft network create blue
   weft network create shop --docker      # also in Docker, on every host
+  weft network create blue               # for CNI, podman and `weft attach`
   weft network create green --ipv6 --internal
   weft network create red --subnet 10.9.0.0/16 --gateway 10.9.0.1 --ip-range 10.9.128.0/17
   weft network create both --subnet 10.8.0.0/24 --subnet fd00:8::/64 --mtu 1400")]

@@ -248,6 +248,21 @@ fn policy_check_takes_the_port_after_a_colon_or_a_space() {
 }
 
 #[test]
+fn other_programs_commands_suggest_the_right_one() {
+    for (word, own) in [("node", "members"), ("nodes", "members"), ("container", "ps")] {
+        let error = parsed(&["weft", word, "ls"]).unwrap_err().to_string();
+        assert!(error.contains(&format!("exists: '{own}'")), "{error}");
+    }
+}
+
+#[test]
+fn the_help_sets_up_a_docker_network() {
+    let help = command().render_help().to_string();
+    assert!(help.contains("weft network create demo --docker"), "{help}");
+    assert!(!help.contains("weft agent &"), "{help}");
+}
+
+#[test]
 fn empty_name_is_refused() {
     for line in [["weft", "detach", ""], ["weft", "join", ""]] {
         assert!(parsed(&line).is_err());

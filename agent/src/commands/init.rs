@@ -1,6 +1,7 @@
 //! `weft init`.
 
 use weft_agent_client::client::Client;
+use weft_agent_client::docker_networks::serves_docker;
 use weft_agent_client::encryption::Encryption;
 use weft_agent_client::failure::Failure;
 use weft_api::control::InitRequest;
@@ -32,6 +33,11 @@ pub(crate) async fn exec(args: InitArgs, flags: InitEncryption) -> Result<(), Fa
          weft invite | ssh NEW-HOST weft join",
         cluster.name
     ));
+    if serves_docker(&client).await {
+        output::say(
+            "To create a Docker network on all nodes:\n  weft network create NAME --docker",
+        );
+    }
     advertised::print_if_ambiguous(cluster.advertise.ip());
     Ok(())
 }

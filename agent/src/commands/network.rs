@@ -10,6 +10,7 @@ use weft_agent_client::client::{Client, Detail, HeldByEngine};
 use weft_agent_client::docker_names::is_engine_local;
 use weft_agent_client::docker_networks::{
     DOCKER_OPTION, DockerNetwork, EngineState, GATEWAY_OPTION, NodeEngine, is_provisioned,
+    serves_docker,
 };
 use weft_agent_client::failure::Failure;
 use weft_agent_client::network_options;
@@ -105,7 +106,8 @@ async fn create(args: NetworkCreateArgs) -> Result<(), Failure> {
 }
 
 /// Prints a warning if the new network is exposed on public addresses, if this host cannot use it,
-/// if it lacks IPv6 egress, or if its name differs from another network's name only in case.
+/// if Docker lacks it, if it lacks IPv6 egress, or if its name differs from another network's name
+/// only in case.
 async fn warn_of_surprises(client: &Client, network: &NetworkResource) {
     let name = &network.name;
     if network.driver == Definition::OVERLAY {
@@ -116,6 +118,14 @@ async fn warn_of_surprises(client: &Client, network: &NetworkResource) {
         && !status.ready
     {
         output::say(&format!("warning: this host cannot attach to `{name}`: {}", status.reason));
+    }
+    if !is_provisioned(&network.options)
+        && Definition::is_built_in(&network.driver)
+        && serves_docker(client).await
+    {
+        output::say(&format!(
+            "hint: to use `{name}` in Docker on all hosts, repeat this command with --docker"
+        ));
     }
     if is_provisioned(&network.options)
         && network.options.get(GATEWAY_OPTION).is_none_or(|gateway| gateway != "weft")

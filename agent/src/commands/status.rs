@@ -105,7 +105,7 @@ fn map_summary(maps: &EbpfMaps) -> String {
 
 const fn state(state: ClusterState) -> &'static str {
     match state {
-        ClusterState::None => "not in a cluster (run `weft init` or `weft join`)",
+        ClusterState::None => "not in a cluster (run `weft init`, or `weft invite` on a member)",
         ClusterState::Joining => "joining",
         ClusterState::Syncing => "syncing with the other members",
         ClusterState::Ready => "ready",

@@ -186,7 +186,7 @@ async fn an_unprivileged_user_gets_a_permission_error() {
     let everybody = std::fs::Permissions::from_mode(0o666);
     std::fs::set_permissions(host.client.socket(), everybody).expect("our own");
     as_nobody(&mut host.command(&["members"])).fails(1, "this user may not use the control socket");
-    host.weft(&["members"]).fails(1, "this node is not in a cluster");
+    host.weft(&["members"]).refuses(&["this node is not in a cluster", "`weft invite | "]);
     let data = testbed.path("nobody");
     let data = data.to_str().expect("a path");
     let more = ["--data-dir", data, "--run-dir", data, "--port", "7960"];

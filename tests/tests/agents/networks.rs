@@ -246,7 +246,9 @@ async fn docker_flag_is_added_to_a_network_that_is_in_use() {
     let [one, two] = &testbed.hosts[..] else { panic!("two hosts") };
     let create = |flags: &[&str]| one.weft(&[&["network", "create", "blue"][..], flags].concat());
     let has_flag = |host: &Host| host.weft(&["network", "ls"]).stdout.contains("docker");
-    let id = create(&["--mtu=1400"]).line();
+    let plain = create(&["--mtu=1400"]);
+    assert!(!plain.stderr.contains("--docker"), "this host serves no Docker: {plain:?}");
+    let id = plain.line();
     knows(&two.client, "blue").await;
     let (near, _) = testbed.attach(0, "blue", "near").await;
     let (_far, far) = testbed.attach(1, "blue", "far").await;

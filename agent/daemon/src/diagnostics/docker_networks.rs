@@ -35,6 +35,11 @@ pub(crate) struct EngineWaiter {
 }
 
 impl EngineWaiter {
+    /// Returns whether the Docker plugin is enabled, and the engine's socket exists.
+    pub(crate) fn serves_docker(&self) -> bool {
+        self.settings.docker.as_ref().is_some_and(|it| it.engine.exists())
+    }
+
     pub(crate) async fn await_all_engines(
         &self,
         network: DockerNetwork,
@@ -89,9 +94,8 @@ impl EngineWaiter {
     /// Waits until a change has reached this node and its engine.
     pub(crate) async fn await_engine(&self, change: NetworkChange) -> Answer<EngineState> {
         let NetworkChange { id, name, is_deleted } = change;
-        let has_socket = self.settings.docker.as_ref().is_some_and(|it| it.engine.exists());
         let is_held = self.core.with_endpoints(move |all| all.holds().any(|it| it.network == id));
-        if is_deleted && !has_socket && !is_held.await? {
+        if is_deleted && !self.serves_docker() && !is_held.await? {
             return Ok(EngineState::Ready);
         }
         let Some(plugin) = &self.docker else {

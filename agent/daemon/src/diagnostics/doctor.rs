@@ -144,7 +144,7 @@ impl Doctor {
     /// Checks members and networks, which exist only in a cluster.
     async fn cluster_checks(&self, depth: DoctorDepth) -> Answer<Vec<Check>> {
         if !self.core.is_member().await {
-            let hint = "create a cluster with `weft init`, or join one with `weft join ADDR`";
+            let hint = crate::runtime::errors::ENTER_CLUSTER;
             return Ok(vec![Check::warn("cluster", "this node is not in a cluster", hint)]);
         }
         let networks = self.networks.list(ListFilter::default()).await?;

@@ -48,9 +48,12 @@ pub(crate) fn stopping() -> ControlError {
     ControlError::unavailable("the agent is stopping")
 }
 
+/// The hint of a node outside a cluster.
+pub(crate) const ENTER_CLUSTER: &str =
+    "create one with `weft init`, or run `weft invite | ssh THIS-HOST weft join` on a member";
+
 pub(crate) fn no_cluster() -> ControlError {
-    ControlError::unavailable("this node is not in a cluster")
-        .with_hint("`weft init` creates one, `weft join ADDR` joins one")
+    ControlError::unavailable("this node is not in a cluster").with_hint(ENTER_CLUSTER)
 }
 
 pub(crate) fn driver_error(error: DriverError) -> ControlError {

@@ -39,6 +39,7 @@ pub(super) fn cluster(api: &Arc<Handlers>) -> Router<Context> {
             => found(async { Ok(api.events.list_events(query).await) });
         GET "/cluster/events/follow" (Query(query))
             => streamed(api.events.clone().watch_events::<Event>(query));
+        GET "/status/docker" () => found(async { Ok(api.engines.serves_docker()) });
         GET "/status/ebpf" () => found(async { Ok(api.overlay.ebpf_maps().await) });
     }
 }
