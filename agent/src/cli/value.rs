@@ -8,6 +8,7 @@ use ipnetwork::IpNetwork;
 use jiff::civil::{DateTime, Time};
 use jiff::{Span, Timestamp, Zoned};
 use weft_agent_client::text;
+use weft_agent_client::views::Destination;
 
 /// An option in the form `KEY=VALUE`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -99,13 +100,14 @@ pub(crate) fn name(text: &str) -> Result<String, String> {
     if text.is_empty() { Err("a name cannot be empty".to_owned()) } else { Ok(text.to_owned()) }
 }
 
-/// Validates a Linux interface name: 1 to 15 bytes, with no slash, whitespace or colon, and neither
-/// `.` nor `..`.
+/// Accepts `NAME` or `NAME:PORT`, as `weft trace` does, and returns the name.
+pub(crate) fn host(text: &str) -> Result<String, String> {
+    Destination::parse(text).map(|it| it.host).map_err(|error| error.error)
+}
+
+/// Validates a Linux interface name.
 pub(crate) fn ifname(text: &str) -> Result<String, String> {
-    let is_name = (1..=15).contains(&text.len())
-        && !matches!(text, "." | "..")
-        && text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/' && byte != b':');
-    if is_name {
+    if text::is_interface_name(text) {
         Ok(text.to_owned())
     } else {
         Err("an interface name is 1 to 15 characters without slash, colon or space".to_owned())

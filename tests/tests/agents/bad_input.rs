@@ -105,7 +105,7 @@ async fn each_bad_command_line_gets_an_error_and_a_hint_and_changes_nothing() {
         (1, "network create red --ipam-driver absent", "driver `absent`"),
         (1, wrong_vni, "VNI"),
         (1, "network rm absent", "`absent`"),
-        (1, "network rm blue", "endpoint(s)"),
+        (1, "network rm blue", "endpoint(s) on this node: `web`"),
         (1, "network inspect absent", "`absent`"),
         // Invalid endpoints.
         (1, "attach absent --netns NETNS", "`absent`"),
@@ -140,7 +140,7 @@ async fn each_bad_command_line_gets_an_error_and_a_hint_and_changes_nothing() {
         (1, "init", "is already in cluster"),
         (1, "join --token-file /nonexistent/token 198.18.7.1", "/nonexistent/token"),
         (1, "join --token-file /proc/version 198.18.7.1", "join token"),
-        (1, "leave", "2 endpoint"),
+        (1, "leave", "has containers: `only`, `web`"),
     ];
     let sandbox = testbed.sandbox("unused");
     let before = state(host).await;
@@ -186,7 +186,7 @@ async fn an_unprivileged_user_gets_a_permission_error() {
     let everybody = std::fs::Permissions::from_mode(0o666);
     std::fs::set_permissions(host.client.socket(), everybody).expect("our own");
     as_nobody(&mut host.command(&["members"])).fails(1, "this user may not use the control socket");
-    host.weft(&["members"]).fails(1, "this node is not in a cluster");
+    host.weft(&["members"]).refuses(&["this node is not in a cluster", "`weft invite | "]);
     let data = testbed.path("nobody");
     let data = data.to_str().expect("a path");
     let more = ["--data-dir", data, "--run-dir", data, "--port", "7960"];

@@ -31,7 +31,7 @@ async fn a_node_that_leaves_hands_its_addresses_over_and_joins_again_as_a_new_on
     let (_web, _) = testbed.attach(2, "blue", "web").await;
     let (_peer, peer) = testbed.attach(0, "blue", "peer").await;
     let size = pool(three).size;
-    three.weft(&["leave"]).fails(1, "1 endpoint");
+    three.weft(&["leave"]).fails(1, "this node has containers: `web`");
     assert_eq!(status(three).state, ClusterState::Ready);
     let old = status(three).node.expect("a node");
     assert_eq!(three.weft(&["leave", "--force"]).code, 0);
@@ -236,7 +236,10 @@ mod tier_long {
         assert_eq!((status(two).state, status(two).node), (ClusterState::None, None));
         assert_eq!(two.weft(&["join", "--token-file", &good, &deaf, &seed]).code, 0);
         assert_eq!(status(two).cluster, status(one).cluster);
-        two.weft(&["join", "--token-file", &good, &seed]).fails(1, "is already in cluster");
+        let (node, again) = (status(two).node, two.weft(&["join", "--token-file", &good, &seed]));
+        assert!(again.code == 0 && again.stderr.contains("already in this cluster"), "{again:?}");
+        two.weft(&["join", "--token-file", &foreign, &seed]).fails(1, "is for another cluster");
+        assert_eq!(status(two).node, node);
         two.weft(&["init"]).fails(1, "is already in cluster");
     }
 }

@@ -8,13 +8,15 @@ use std::time::Duration;
 use ipnetwork::{IpNetwork, Ipv4Network, Ipv6Network};
 use serde::{Deserialize, Serialize};
 use weft_api::driver::Scope;
+use weft_collections::SortedMap;
 
 use super::file;
 use super::raw_value::{
-    RawValue, address, addresses, between, format, list, network, parse, path, paths, scope, switch,
+    RawValue, address, addresses, between, duration_between, format, list, listen_address, network,
+    node_name, parse, path, paths, scope, seconds, switch,
 };
 use crate::config::{ConfigError, LogFormat, MetricsAt};
-use crate::text::{bare, nearest};
+use crate::text::{bare, names_interface, nearest};
 
 /// Generates a struct with the settings from one source, and the code that merges and parses it,
 /// from one list of configuration keys, so that they stay consistent.
@@ -84,14 +86,15 @@ layer! {
     /// Whether image labels and host names count like the operator's labels and names.
     trust_image_labels: bool = switch, "true or false";
     /// How long this node may be unreachable before the cluster removes it, in seconds.
-    forget_after_seconds: u32 = between::<10, { u32::MAX }>,
-        "a number of seconds from 10 to 4294967295";
+    forget_after_seconds: u32 = duration_between::<1000, 10, { u32::MAX }>,
+        "a number of seconds from 10 to 4294967295, or a duration such as 15m";
     /// Accept VXLAN packets for Weft's networks only from members.
     vxlan_members_only: bool = switch, "true or false";
     /// Do not warn about unencrypted networks on public addresses.
     accept_plaintext: bool = switch, "true or false";
     /// The minimum time between a health check's connections to an invisible listener.
-    health_connect_interval_ms: u32 = between::<500, 3_600_000>, "a number from 500 to 3600000";
+    health_connect_interval_ms: u32 = duration_between::<1, 500, 3_600_000>,
+        "a number of milliseconds from 500 to 3600000, or a duration such as 5s";
 }
 
 impl Limits {
@@ -112,11 +115,11 @@ layer! {
     /// The control socket.
     socket: PathBuf = path, "a path";
     /// The node's name.
-    name: String = parse, "a name";
+    name: String = node_name, "1 to 64 letters, digits, dots, hyphens and underscores";
     /// The underlay address at which peers reach this node.
-    advertise: IpAddr = address, "an IP address";
+    advertise: IpAddr = address, "an IP address or an interface name";
     /// This host's own address, if NAT translates the advertised address.
-    local_address: IpAddr = address, "an IP address";
+    local_address: IpAddr = address, "an IP address or an interface name";
     /// Gossip port.
     port: u16 = parse, "a port";
     /// VXLAN port.
@@ -153,9 +156,9 @@ layer! {
     docker_name: String = parse, "a name such as weft or weft:latest";
     /// How long a pool or address that the Docker Engine allocated stays reserved while nothing
     /// uses it, in seconds.
-    docker_unused_seconds: u64 = parse, "a number of seconds";
+    docker_unused_seconds: u64 = seconds, "a number of seconds, or a duration such as 5m";
     /// The address at which the resolver serves container names to the host's processes.
-    names_listen: SocketAddr = parse, "an address with a port, such as 127.0.0.1:5354";
+    names_listen: SocketAddr = listen_address, "an address with a port, such as 127.0.0.1:5354";
     /// Upstream DNS servers for containers that do not have Docker's embedded DNS server.
     name_servers: Vec<IpAddr> = addresses, "IP addresses separated by commas";
     /// Pool of the default IPv4 subnets.
@@ -171,7 +174,54 @@ layer! {
     /// Last VNI.
     vni_last: u32 = parse, "a VNI";
     /// How long a released IP address waits before it is allocated again, in seconds.
-    rest_seconds: u64 = parse, "a number of seconds";
+    rest_seconds: u64 = seconds, "a number of seconds, or a duration such as 5m";
+}
+
+/// All settings from one source, including those that a [`Layer`] cannot hold.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct FullLayer {
+    pub(super) layer: Layer,
+    pub(super) limits: Limits,
+    /// The keys that have an interface's name in place of an address. `layer` lacks them.
+    pub(super) interfaces: SortedMap<&'static str, String>,
+}
+
+impl FullLayer {
+    /// Combines settings with the interface that `advertise` names, if any.
+    pub fn new(layer: Layer, advertise: Option<String>) -> Self {
+        let interfaces = advertise.into_iter().map(|name| ("advertise", name)).collect();
+        Self { layer, limits: Limits::default(), interfaces }
+    }
+
+    pub(super) fn has(&self, key: &str) -> bool {
+        self.layer.has(key) || self.limits.has(key) || self.interfaces.contains_key(key)
+    }
+
+    /// Like [`Layer::set`], for any key.
+    pub(super) fn set(
+        &mut self,
+        key: &'static str,
+        given: &RawValue,
+    ) -> Result<(), (String, String)> {
+        if matches!(key, "advertise" | "local_address")
+            && let Some(name) = given.single().filter(|text| names_interface(text))
+        {
+            self.interfaces.insert(key, name.to_owned());
+            return Ok(());
+        }
+        self.layer.set(key, given).and(self.limits.set(key, given))
+    }
+
+    /// Like [`Layer::over`]. An interface overrides an address, and an address an interface.
+    pub(super) fn over(self, lower: Self) -> Self {
+        let mut interfaces = lower.interfaces;
+        interfaces.retain(|key, _| !self.has(key));
+        interfaces.extend(self.interfaces);
+        let mut layer = self.layer.over(lower.layer);
+        layer.advertise.take_if(|_| interfaces.contains_key("advertise"));
+        layer.local_address.take_if(|_| interfaces.contains_key("local_address"));
+        Self { layer, limits: self.limits.over(lower.limits), interfaces }
+    }
 }
 
 /// Alternative names of configuration keys, as (alias, key).
@@ -183,21 +233,23 @@ pub(super) fn names() -> impl Iterator<Item = (&'static str, &'static str)> + Cl
 }
 
 impl Layer {
-    /// Reads the text of a configuration file.
+    /// Reads the text of a configuration file. An interface name in place of an address is
+    /// omitted: only [`Config::load`](super::Config::load) resolves it.
     ///
     /// # Errors
     /// [`ConfigError::File`] with the line of the first unknown key, wrong type or wrong syntax.
     pub fn from_toml(path: &Path, text: &str) -> Result<Self, ConfigError> {
-        Ok(file::read(path, text)?.0)
+        Ok(file::read(path, text)?.layer)
     }
 
     /// Reads the environment. An empty variable counts as unset. Surrounding quotes are stripped,
-    /// because some parsers of environment files leave them in place.
+    /// because some parsers of environment files leave them in place. Interface names are omitted,
+    /// as in [`Self::from_toml`].
     ///
     /// # Errors
     /// [`ConfigError::Env`] for the first invalid variable.
     pub fn from_env(env: impl Fn(&str) -> Option<OsString>) -> Result<Self, ConfigError> {
-        Ok(read_env(env)?.0)
+        Ok(read_env(env)?.layer)
     }
 
     /// Finds environment variables that look like misspelled Weft settings, and returns each with
@@ -224,10 +276,8 @@ impl Layer {
     }
 }
 
-pub(super) fn read_env(
-    env: impl Fn(&str) -> Option<OsString>,
-) -> Result<(Layer, Limits), ConfigError> {
-    let (mut layer, mut limits) = (Layer::default(), Limits::default());
+pub(super) fn read_env(env: impl Fn(&str) -> Option<OsString>) -> Result<FullLayer, ConfigError> {
+    let mut layer = FullLayer::default();
     for (name, key) in names() {
         let variable = format!("WEFT_{}", name.to_uppercase());
         let Some(value) = env(&variable) else { continue };
@@ -241,10 +291,9 @@ pub(super) fn read_env(
                 let expected = format!("unset, because WEFT_{} is set", key.to_uppercase());
                 return Err(ConfigError::Env { variable, value: text.to_owned(), expected });
             }
-            let given = RawValue::Text(text.to_owned());
-            let set = layer.set(key, &given).and(limits.set(key, &given));
+            let set = layer.set(key, &RawValue::Text(text.to_owned()));
             set.map_err(|(value, expected)| ConfigError::Env { variable, value, expected })?;
         }
     }
-    Ok((layer, limits))
+    Ok(layer)
 }

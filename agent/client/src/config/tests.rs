@@ -14,6 +14,11 @@ impl Host for FixedHost {
         Ok("192.0.2.1".parse().unwrap())
     }
 
+    fn interface_address(&self, interface: &str) -> Result<IpAddr, ConfigError> {
+        let addresses = [("wg0".to_owned(), IpAddr::from([10, 8, 0, 1]))];
+        Ok(choose_on_interface(interface, &addresses, None)?)
+    }
+
     fn current_dir(&self) -> PathBuf {
         PathBuf::from("/srv")
     }
@@ -117,10 +122,12 @@ fn flags_override_environment_and_environment_overrides_file() {
 
 #[test]
 fn explain_lists_every_key_in_order_with_its_source() {
+    let full = |layer| FullLayer::new(layer, None);
+    let from_file = parse("port = 1\nvxlan_port = 2\njoin = \"a\"\ntoken_file = \"t\"").unwrap();
     let sources = Sources {
-        flags: Layer { name: Some("flag".to_owned()), ..Layer::default() },
-        from_env: env(&[("WEFT_NAME", "env"), ("WEFT_PORT", "3")]).unwrap(),
-        from_file: parse("port = 1\nvxlan_port = 2\njoin = \"a\"\ntoken_file = \"t\"").unwrap(),
+        flags: full(Layer { name: Some("flag".to_owned()), ..Layer::default() }),
+        from_env: full(env(&[("WEFT_NAME", "env"), ("WEFT_PORT", "3")]).unwrap()),
+        from_file: full(from_file),
         ..Sources::default()
     };
     let (config, settings) = explain(&sources, &FixedHost).unwrap();
@@ -137,6 +144,27 @@ fn explain_lists_every_key_in_order_with_its_source() {
     assert_eq!(lookup("join"), ("[\"a:7950\"]".to_owned(), Source::File));
     assert_eq!(lookup("data_dir"), ("\"/var/lib/weft\"".to_owned(), Source::Default));
     assert_eq!(lookup("default6"), ("null".to_owned(), Source::Default));
+}
+
+#[test]
+fn an_interface_name_stands_for_its_address_and_has_the_same_precedence() {
+    let load = |text: &str, variable: &str| {
+        let from_file = file::read(Path::new("weft.toml"), text)?;
+        let from_env = layer::read_env(|name| (name == "WEFT_ADVERTISE").then(|| variable.into()))?;
+        let config = Sources { from_env, from_file, ..Sources::default() }.config(&FixedHost)?;
+        Ok::<_, ConfigError>(format!("{} {}", config.advertise, config.local_address))
+    };
+    for (text, variable, addresses) in [
+        ("advertise = 'wg0'", "", "10.8.0.1 10.8.0.1"),
+        ("advertise = '192.0.2.9'", "wg0", "10.8.0.1 10.8.0.1"),
+        ("advertise = 'wg9'", "192.0.2.9", "192.0.2.9 192.0.2.9"),
+        ("local_address = 'wg0'", "192.0.2.9", "192.0.2.9 10.8.0.1"),
+    ] {
+        assert_eq!(load(text, variable).unwrap(), addresses, "{text}");
+    }
+    for (text, words) in [("advertise = 'wg9'", "`wg9`"), ("advertise = '10.8.0'", "line 1")] {
+        assert!(load(text, "").unwrap_err().to_string().contains(words), "{text}");
+    }
 }
 
 #[test]
@@ -229,8 +257,13 @@ fn each_error_has_a_one_line_message_and_a_hint() {
         ("advertise = \"fe80::1\"", "`advertise` is fe80::1"),
         ("port = 0", "`port` is 0"),
         ("port = 4789", "cannot both use UDP port 4789"),
-        ("name = \"a b\"", "the node name `a b`"),
-        ("name = \"\"", "the node name ``"),
+        ("name = \"a b\"", "line 1 of the configuration file `weft.toml`: `name` is `a b`"),
+        ("name = \"\"", "should be 1 to 64 letters"),
+        ("rest_seconds = \"1500ms\"", "a number of seconds, or a duration such as 5m"),
+        ("forget_after_seconds = \"9s\"", "from 10"),
+        ("health_connect_interval_ms = \"2h\"", "from 500 to 3600000"),
+        ("metrics = \"example.org:9464\"", "an address with a port"),
+        ("names_listen = \"localhost\"", "an address with a port"),
         ("init = true\njoin = [\"a\"]", "both set"),
         ("join = [\"a\"]", "`token_file` is not"),
         ("join = [\"a:b\"]\ntoken_file = \"t\"", "`a:b` is not an address"),
@@ -280,6 +313,23 @@ fn common_spellings_of_keys_and_values_are_accepted() {
          log_format = \"JSON\"\nplugin_dirs = \"/a\"\nname = 7",
     );
     assert_eq!(typed.unwrap(), meant.unwrap());
+}
+
+#[test]
+fn durations_and_listen_addresses_are_accepted_as_people_type_them() {
+    let read = |text: String| file::read(Path::new("weft.toml"), &text).unwrap();
+    for (key, typed, meant) in [
+        ("rest_seconds", "2m", "120"),
+        ("docker_unused_seconds", "1h", "3600"),
+        ("forget_after_seconds", "15m", "900"),
+        ("health_connect_interval_ms", "5s", "5000"),
+        ("metrics", ":9464", "0.0.0.0:9464"),
+        ("metrics", "localhost:9464", "127.0.0.1:9464"),
+        ("names_listen", ":5354", "0.0.0.0:5354"),
+        ("names_listen", "localhost:5354", "127.0.0.1:5354"),
+    ] {
+        assert_eq!(read(format!("{key} = '{typed}'")), read(format!("{key} = '{meant}'")));
+    }
 }
 
 #[test]
