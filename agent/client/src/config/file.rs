@@ -17,13 +17,12 @@ struct SourceFile<'a> {
 }
 
 impl SourceFile<'_> {
+    fn line(&self, at: usize) -> usize {
+        self.text.get(..at).unwrap_or(self.text).matches('\n').count() + 1
+    }
+
     fn refused(&self, at: usize, reason: impl Into<String>) -> ConfigError {
-        let before = self.text.get(..at).unwrap_or(self.text);
-        ConfigError::File {
-            path: self.path.to_owned(),
-            line: before.matches('\n').count() + 1,
-            reason: reason.into(),
-        }
+        ConfigError::File { path: self.path.to_owned(), line: self.line(at), reason: reason.into() }
     }
 }
 
@@ -48,6 +47,9 @@ pub(super) fn read(path: &Path, text: &str) -> Result<FullLayer, ConfigError> {
             let alias =
                 if earlier == name { String::new() } else { format!(", also as `{earlier}`") };
             return Err(place.refused(at, format!("`{name}` is set twice{alias}")));
+        }
+        if known == "name" {
+            layer.name_line = Some((path.to_owned(), place.line(at)));
         }
         layer.set(known, &given(value.get_ref())).map_err(|(value, expected)| {
             place.refused(at, format!("`{name}` is `{value}`, and should be {expected}"))

@@ -13,7 +13,7 @@ use weft_collections::SortedMap;
 use super::file;
 use super::raw_value::{
     RawValue, address, addresses, between, duration_between, format, list, listen_address, network,
-    node_name, parse, path, paths, scope, seconds, switch,
+    parse, path, paths, scope, seconds, switch,
 };
 use crate::config::{ConfigError, LogFormat, MetricsAt};
 use crate::text::{bare, names_interface, nearest};
@@ -115,7 +115,7 @@ layer! {
     /// The control socket.
     socket: PathBuf = path, "a path";
     /// The node's name.
-    name: String = node_name, "1 to 64 letters, digits, dots, hyphens and underscores";
+    name: String = parse, "a name";
     /// The underlay address at which peers reach this node.
     advertise: IpAddr = address, "an IP address or an interface name";
     /// This host's own address, if NAT translates the advertised address.
@@ -184,13 +184,15 @@ pub struct FullLayer {
     pub(super) limits: Limits,
     /// The keys that have an interface's name in place of an address. `layer` lacks them.
     pub(super) interfaces: SortedMap<&'static str, String>,
+    /// The file and line that set `name`. An invalid name is an error only if nothing overrides it.
+    pub(super) name_line: Option<(PathBuf, usize)>,
 }
 
 impl FullLayer {
     /// Combines settings with the interface that `advertise` names, if any.
     pub fn new(layer: Layer, advertise: Option<String>) -> Self {
         let interfaces = advertise.into_iter().map(|name| ("advertise", name)).collect();
-        Self { layer, limits: Limits::default(), interfaces }
+        Self { layer, interfaces, ..Self::default() }
     }
 
     pub(super) fn has(&self, key: &str) -> bool {
@@ -220,7 +222,8 @@ impl FullLayer {
         let mut layer = self.layer.over(lower.layer);
         layer.advertise.take_if(|_| interfaces.contains_key("advertise"));
         layer.local_address.take_if(|_| interfaces.contains_key("local_address"));
-        Self { layer, limits: self.limits.over(lower.limits), interfaces }
+        let name_line = self.name_line.or(lower.name_line);
+        Self { layer, limits: self.limits.over(lower.limits), interfaces, name_line }
     }
 }
 

@@ -9,7 +9,7 @@ use std::str::FromStr;
 use ipnetwork::IpNetwork;
 use weft_api::driver::Scope;
 
-use crate::config::{LogFormat, is_node_name};
+use crate::config::LogFormat;
 use crate::text;
 
 /// An unparsed value from the file or the environment.
@@ -72,11 +72,6 @@ pub(super) fn duration_between<const UNIT_MS: u64, const MIN: u32, const MAX: u3
 ) -> Result<u32, InvalidReason> {
     let count = text::duration_in(given.single().ok_or(None)?, UNIT_MS).ok_or(None)?;
     u32::try_from(count).ok().filter(|count| (MIN..=MAX).contains(count)).ok_or(None)
-}
-
-/// Parses a node's name.
-pub(super) fn node_name(given: &RawValue) -> Result<String, InvalidReason> {
-    given.single().filter(|name| is_node_name(name)).map(str::to_owned).ok_or(None)
 }
 
 /// Parses an address to listen on.

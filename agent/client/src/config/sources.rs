@@ -93,11 +93,18 @@ impl Sources {
     /// # Errors
     /// [`ConfigError`], which names the invalid key.
     pub fn config(&self, host: &dyn Host) -> Result<Config, ConfigError> {
-        let FullLayer { mut layer, interfaces, .. } = self.all();
+        let FullLayer { mut layer, interfaces, name_line, .. } = self.all();
         let address = |key: &str| interfaces.get(key).map(|name| host.interface_address(name));
         layer.advertise = address("advertise").transpose()?.or(layer.advertise);
         layer.local_address = address("local_address").transpose()?.or(layer.local_address);
-        Config::resolve(layer, host)
+        Config::resolve(layer, host).map_err(|error| match name_line {
+            Some((path, line))
+                if matches!(error, ConfigError::Name { .. }) && self.of("name") == Source::File =>
+            {
+                ConfigError::File { path, line, reason: error.to_string() }
+            }
+            _ => error,
+        })
     }
 
     /// Merges the sources by precedence. A key that names an interface is unset.

@@ -168,6 +168,16 @@ fn an_interface_name_stands_for_its_address_and_has_the_same_precedence() {
 }
 
 #[test]
+fn an_invalid_name_is_reported_with_its_line_unless_it_is_overridden() {
+    let from_file = file::read(Path::new("weft.toml"), "port = 1\nname = 'a b'").unwrap();
+    let mut sources = Sources { from_file, ..Sources::default() };
+    let error = sources.config(&FixedHost).unwrap_err().to_string();
+    assert!(error.contains("line 2 of the configuration file `weft.toml`"), "{error}");
+    sources.flags.layer.name = Some("valid".to_owned());
+    assert_eq!(sources.config(&FixedHost).unwrap().name, "valid");
+}
+
+#[test]
 fn every_key_can_be_given_by_the_environment() {
     let layer = env(&[
         ("WEFT_DATA_DIR", "/d"),
@@ -257,8 +267,8 @@ fn each_error_has_a_one_line_message_and_a_hint() {
         ("advertise = \"fe80::1\"", "`advertise` is fe80::1"),
         ("port = 0", "`port` is 0"),
         ("port = 4789", "cannot both use UDP port 4789"),
-        ("name = \"a b\"", "line 1 of the configuration file `weft.toml`: `name` is `a b`"),
-        ("name = \"\"", "should be 1 to 64 letters"),
+        ("name = \"a b\"", "the node name `a b`"),
+        ("name = \"\"", "the node name ``"),
         ("rest_seconds = \"1500ms\"", "a number of seconds, or a duration such as 5m"),
         ("forget_after_seconds = \"9s\"", "from 10"),
         ("health_connect_interval_ms = \"2h\"", "from 500 to 3600000"),
