@@ -88,6 +88,12 @@ fn doctor_without_an_agent_still_reports() {
     assert_eq!(report["checks"][0]["check"], "agent");
     assert_eq!(report["checks"][0]["status"], "fail");
     assert!(report["checks"][1]["check"] == "privileges");
+
+    let output = weft(&["doctor", "--socket", "/nonexistent/weft.sock"], "");
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert!(text.starts_with("FAIL  agent") && !text.contains("\nok "), "{text}");
+    assert!(!text.contains("run the agent as root"), "{text}");
+    assert!(stderr(&output).starts_with("weft: found "), "{output:?}");
 }
 
 #[test]

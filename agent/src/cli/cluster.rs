@@ -228,7 +228,7 @@ pub struct StatusArgs {
 Examples:
   weft doctor
   weft doctor --cluster
-  weft doctor h2
+  weft doctor h2 --verbose
   weft doctor --json | jq '.checks[] | select(.status != \"ok\")'")]
 pub struct DoctorArgs {
     /// How to reach the agent.
@@ -239,8 +239,8 @@ pub struct DoctorArgs {
     pub output: Output,
 }
 
-// Selects the nodes that `weft doctor` checks. This is not a doc comment, because clap would use a
-// doc comment as the command's help text.
+// Selects the nodes that `weft doctor` checks, and the results that it shows. A doc comment would
+// replace the command's help text.
 #[derive(Debug, Args)]
 pub(crate) struct DoctorScope {
     /// Check this node instead of the local one: its name, ID or ID prefix
@@ -249,6 +249,9 @@ pub(crate) struct DoctorScope {
     /// Check all nodes, and merge equal results
     #[arg(long, conflicts_with = "node")]
     pub(crate) cluster: bool,
+    /// Show the result of every check, instead of one entry for each problem
+    #[arg(short, long)]
+    pub(crate) verbose: bool,
 }
 
 /// Shows the address pools and each node's share of them.

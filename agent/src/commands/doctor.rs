@@ -1,5 +1,6 @@
 //! `weft doctor`.
 
+use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 
@@ -9,8 +10,10 @@ use weft_agent_client::failure::Failure;
 use weft_agent_client::views::{DoctorQuery, Finding, Views};
 use weft_agent_daemon::diagnostics::kernel;
 use weft_agent_diagnostics::doctor;
+use weft_agent_diagnostics::doctor::causes::{Problem, problems};
 use weft_agent_diagnostics::terms::display_name;
 use weft_api::control::{Check, CheckStatus, DoctorReport};
+use weft_collections::SortedSet;
 
 use crate::cli::{DoctorArgs, DoctorScope};
 use crate::commands::output::{self, printable};
@@ -25,27 +28,49 @@ const NODES_SHOWN_MAX: usize = 4;
 /// Runs the `weft doctor` checks, and returns an error if any check fails.
 pub(crate) async fn exec(args: DoctorArgs, scope: DoctorScope) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
-    let report = if scope.cluster || scope.node.is_some() {
+    let findings = if scope.cluster || scope.node.is_some() {
         let query = DoctorQuery { node: scope.node };
         let findings = with_progress("running checks", Views(&client).doctor(&query)).await?;
         if args.output.json {
             output::json(&findings)?;
         }
-        let check = |one: Finding| if scope.cluster { with_nodes(one) } else { one.check };
-        DoctorReport { checks: findings.checks.into_iter().map(check).collect() }
+        findings.checks
     } else {
         let report = with_progress("running checks", local(&client)).await?;
         if args.output.json {
             output::json(&report)?;
         }
-        report
+        report.checks.into_iter().map(|check| Finding { check, nodes: Vec::new() }).collect()
     };
-    if !args.output.json {
-        output::painted(&render(&report, paint::state))?;
+    let mut rows = problems(&findings);
+    let mut summary = summary(&findings, rows.len());
+    if scope.verbose {
+        rows = findings.iter().cloned().map(Problem::from).collect();
+    } else if !rows.is_empty() && !args.output.json {
+        summary.push_str("; `--verbose` shows every check");
     }
-    match report.worst() {
-        CheckStatus::Ok | CheckStatus::Warn => Ok(()),
-        CheckStatus::Fail => Err(Failure::failed("at least one check failed: see above")),
+    if scope.cluster {
+        rows.iter_mut().for_each(|row| prefix_nodes(&mut row.cause));
+    }
+    if !args.output.json {
+        let healthy = rows.is_empty().then(|| format!("{}  {summary}\n", paint::state("ok")));
+        output::painted(&healthy.unwrap_or_else(|| render(&rows, paint::state)))?;
+    }
+    match findings.iter().map(|finding| finding.check.status).max() {
+        Some(CheckStatus::Fail) => return Err(Failure::failed(summary)),
+        Some(CheckStatus::Warn) if !args.output.json => output::say(&summary),
+        Some(CheckStatus::Ok | CheckStatus::Warn) | None => {}
+    }
+    Ok(())
+}
+
+fn summary(findings: &[Finding], problems: usize) -> String {
+    let nodes: SortedSet<&String> = findings.iter().flat_map(|finding| &finding.nodes).collect();
+    match (problems, nodes.len()) {
+        (0, 0 | 1) => "all checks passed".to_owned(),
+        (0, nodes) => format!("all checks passed on {nodes} nodes"),
+        (1, _) => "found 1 problem".to_owned(),
+        _ => format!("found {problems} problems"),
     }
 }
 
@@ -54,23 +79,31 @@ pub(crate) async fn exec(args: DoctorArgs, scope: DoctorScope) -> Result<(), Fai
 pub(super) async fn local(client: &Client) -> Result<DoctorReport, ClientError> {
     match tokio::time::timeout(TIMEOUT, client.doctor()).await {
         Ok(Err(error @ ClientError::Socket { .. })) => {
-            Ok(without_agent(absent(client, &error)).await)
+            let mut report = without_agent(absent(client, &error)).await;
+            // An agent may be running, and the user's own privileges say nothing about it.
+            if matches!(&error, ClientError::Socket { source, .. }
+                if source.kind() == ErrorKind::PermissionDenied)
+            {
+                report.checks.truncate(1);
+            }
+            Ok(report)
         }
         Ok(result) => result,
         Err(_) => Ok(without_agent(unresponsive(client.socket())).await),
     }
 }
 
-/// Appends the names of the nodes that reported a finding to the finding's text.
-fn with_nodes(Finding { check, nodes }: Finding) -> Check {
+/// Starts a finding's text with the names of the nodes that reported it.
+fn prefix_nodes(Finding { check, nodes }: &mut Finding) {
     let shown = match nodes.len() {
+        0 => return,
         count if count <= NODES_SHOWN_MAX => nodes.join(", "),
         count if check.status == CheckStatus::Ok => format!("{count} nodes"),
         count => {
             format!("{} and {} more", nodes[..NODES_SHOWN_MAX].join(", "), count - NODES_SHOWN_MAX)
         }
     };
-    Check { detail: format!("on {shown}: {}", check.detail), ..check }
+    check.detail = format!("on {shown}: {}", check.detail);
 }
 
 /// Returns the check for an unreachable agent, with the last exit reason if one was stored.
@@ -91,8 +124,12 @@ fn unresponsive(socket: &Path) -> Check {
 
 async fn without_agent(agent: Check) -> DoctorReport {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let privileges = doctor::privileges(&status);
+    let mut privileges = doctor::privileges(&status);
     let may_try = privileges.status != CheckStatus::Fail;
+    if !may_try {
+        privileges.detail.insert_str(0, "this command cannot test the kernel: ");
+        privileges.hint = Some("run `weft doctor` as root".to_owned());
+    }
     let mut checks = vec![agent, privileges];
     if may_try {
         checks.extend(kernel().await);
@@ -100,26 +137,24 @@ async fn without_agent(agent: Check) -> DoctorReport {
     DoctorReport { checks }
 }
 
-fn render(report: &DoctorReport, paint: impl Fn(&str) -> String) -> String {
-    let names = report.checks.iter().map(|check| display_name(&check.check));
+fn render(rows: &[Problem], paint: impl Fn(&str) -> String) -> String {
+    let names = rows.iter().map(|row| display_name(&row.cause.check.check));
     let width = names.map(|name| name.chars().count()).max().unwrap_or(0);
-    report
-        .checks
-        .iter()
-        .map(|check| {
-            let mark = match check.status {
-                CheckStatus::Ok => "ok  ",
-                CheckStatus::Warn => "warn",
-                CheckStatus::Fail => "FAIL",
-            };
-            let name = printable(display_name(&check.check));
-            let line = format!("{}  {name:width$}  {}\n", paint(mark), printable(&check.detail));
-            match &check.hint {
-                Some(hint) => format!("{line}      {:width$}  hint: {}\n", "", printable(hint)),
-                None => line,
-            }
-        })
-        .collect()
+    let mut text = String::new();
+    for Problem { cause: Finding { check, .. }, effects, .. } in rows {
+        let mark = match check.status {
+            CheckStatus::Ok => "ok  ",
+            CheckStatus::Warn => "warn",
+            CheckStatus::Fail => "FAIL",
+        };
+        let name = printable(display_name(&check.check));
+        text += &format!("{}  {name:width$}  {}\n", paint(mark), printable(&check.detail));
+        let effects = effects.iter().map(|effect| ("effect", effect));
+        for (label, note) in effects.chain(check.hint.iter().map(|hint| ("hint", hint))) {
+            text += &format!("      {:width$}  {label}: {}\n", "", printable(note));
+        }
+    }
+    text
 }
 
 #[cfg(test)]
@@ -127,16 +162,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failed_check_has_its_hint_below() {
-        let report = DoctorReport {
-            checks: vec![
-                Check::ok("clock", "monotonic"),
-                Check::fail("kernel vxlan", "missing", "load the module vxlan"),
-            ],
-        };
+    fn failed_check_has_its_effects_and_hint_below() {
+        let checks = [
+            Check::ok("clock", "monotonic"),
+            Check::fail("kernel vxlan", "missing", "load the module vxlan"),
+        ];
+        let mut rows = checks.map(|check| Problem::from(Finding { check, nodes: Vec::new() }));
+        rows[1].effects.push("no tunnels".to_owned());
         let text = "ok    clock         monotonic\n\
                     FAIL  kernel vxlan  missing\n\
+                    \x20                   effect: no tunnels\n\
                     \x20                   hint: load the module vxlan\n";
-        assert_eq!(render(&report, str::to_owned), text);
+        assert_eq!(render(&rows, str::to_owned), text);
     }
 }

@@ -108,6 +108,9 @@ mod tier_long {
             );
         }
         let shown = host.weft(&["doctor", "--cluster"]).stdout;
+        let is_once = shown.starts_with("FAIL  tunnel h") && shown.matches("FAIL").count() == 1;
+        assert!(is_once && !shown.contains("\nok "), "{shown}");
+        let shown = host.weft(&["doctor", "--cluster", "--verbose"]).stdout;
         assert!(shown.starts_with("FAIL") && shown.contains("on h1, h2, h3: "), "{shown}");
         host.weft(&["doctor", "h9"]).fails(1, "h9");
         testbed.hosts[1].run("nft", &["delete table ip wall"]);

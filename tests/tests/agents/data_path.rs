@@ -186,8 +186,8 @@ async fn packets_take_the_fast_path_unless_it_is_disabled() {
     };
     assert_eq!(found.detail, format!("eBPF fast path: {state}"));
     let counter = if can_encapsulate() { "fast_path_to_hosts" } else { "fast_path_from_hosts" };
-    for (command, name) in [("doctor", "  fast path  "), ("status", counter)] {
-        let text = testbed.hosts[0].weft(&[command]).stdout;
+    for (command, name) in [("doctor --verbose", "  fast path  "), ("status", counter)] {
+        let text = testbed.hosts[0].weft(&Vec::from_iter(command.split(' '))).stdout;
         assert!(text.contains(name) && !text.contains("shortcut"), "{text}");
     }
 

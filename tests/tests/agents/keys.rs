@@ -150,7 +150,7 @@ fn assert_not_disclosed(testbed: &Testbed, secrets: &[[u8; 32]]) {
     let tokens: Vec<String> = secrets.iter().map(|key| token_digits(cluster, *key)).collect();
     for host in &testbed.hosts {
         let mut texts = vec![host.log()];
-        for command in ["key ls", "status", "members", "doctor", "ipam ls", "network ls"] {
+        for command in ["key ls", "status", "members", "doctor -v", "ipam ls", "network ls"] {
             let mut words: Vec<&str> = command.split(' ').collect();
             texts.push(host.weft(&words).stdout);
             words.push("--json");

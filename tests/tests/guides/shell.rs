@@ -31,6 +31,7 @@ pub(crate) fn save(machines: &Machines, machine: usize, name: &str, text: &str) 
 /// reports an overloaded test machine.
 pub(crate) fn assert_silent_doctor(machines: &Machines, machine: usize, command: &str) {
     let report = paste(machines, machine, command);
-    let is_problem = |line: &str| line.starts_with("warn ") && !line.starts_with("warn  clock ");
-    assert!(report.contains("ok  ") && !report.lines().any(is_problem), "{report}");
+    let is_one_line = report.starts_with("ok  ") && report.lines().count() == 1;
+    let is_clock = |line: &str| line.starts_with("warn  clock ") || line.starts_with(' ');
+    assert!(is_one_line || (!report.is_empty() && report.lines().all(is_clock)), "{report}");
 }

@@ -63,7 +63,7 @@ async fn of_a_hundred() -> anyhow::Result<Vec<Row>> {
     for _ in 0..TIMES {
         settle(Duration::from_secs(2)).await;
         let begin = Instant::now();
-        let ran = testbed.hosts[0].weft(&["doctor", "--cluster"]);
+        let ran = testbed.hosts[0].weft(&["doctor", "--cluster", "--verbose"]);
         doctor.push(begin.elapsed());
         let is_complete = ran.stdout.contains(&format!("on {HOSTS} nodes"))
             && !ran.stdout.contains("are missing");

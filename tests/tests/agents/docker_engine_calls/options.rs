@@ -131,6 +131,6 @@ async fn an_unknown_option_gets_a_suggestion() {
     let listed = host.weft(&["network", "ls"]).stdout;
     let alone = listed.lines().find(|line| line.contains("docker-000000000001"));
     assert!(alone.is_some_and(|line| line.contains("alone")), "{listed}");
-    let doctor = host.weft(&["doctor"]).stdout;
+    let doctor = host.weft(&["doctor", "--verbose"]).stdout;
     assert!(doctor.contains("containers on other hosts cannot join it"), "{doctor}");
 }

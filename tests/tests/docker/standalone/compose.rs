@@ -153,7 +153,8 @@ mod tier_long {
         host.finds("compose project", "`db` resolves to projects `blog` and `shop`").await;
         start(1, "shop");
         let replicas = "`shop-db-1` runs on `h1` and `h2`";
-        let is_listed = async || host.weft(&["doctor"]).stdout.contains(replicas).then_some(());
+        let is_listed =
+            async || host.weft(&["doctor", "--verbose"]).stdout.contains(replicas).then_some(());
         eventually("doctor lists the replicas", is_listed).await;
         host.finds_well("compose container").await;
         host.finds_well("unconnected network").await;
