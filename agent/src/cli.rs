@@ -78,6 +78,7 @@ pub use table::{
     TableWriteArgs,
 };
 pub use trace::TraceArgs;
+pub(crate) use trace::TraceDetail;
 pub use traffic::TrafficArgs;
 pub use ui::UiArgs;
 pub use value::KeyValue;
@@ -124,7 +125,7 @@ pub(crate) enum Invocation {
     Key(KeyArgs),
     Members(Extended<MembersArgs, MemberAddresses>),
     Ping(PingArgs),
-    Trace(TraceArgs),
+    Trace(Extended<TraceArgs, TraceDetail>),
     Traffic(TrafficArgs),
     Status(StatusArgs),
     Doctor(Extended<DoctorArgs, DoctorScope>),

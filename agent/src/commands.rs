@@ -149,7 +149,7 @@ where
         Invocation::Key(args) => key::exec(args.command).await,
         Invocation::Members(Extended { args, flags }) => members::exec(args, flags).await,
         Invocation::Ping(args) => ping::exec(args).await,
-        Invocation::Trace(args) => trace::exec(args).await,
+        Invocation::Trace(Extended { args, flags }) => trace::exec(args, flags).await,
         Invocation::Traffic(args) => traffic::exec(args).await,
         Invocation::Status(args) => status::exec(args).await,
         Invocation::Doctor(Extended { args, flags }) => doctor::exec(args, flags).await,

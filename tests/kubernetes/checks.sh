@@ -151,7 +151,7 @@ check_diagnostics() {
   check 'weft trace, pod to ClusterIP, other node' 'exit code 0' \
     weft_verdict 1 trace client "$SERVICES.12:80"
   check 'weft trace names the backend of a ClusterIP' '*forwarded the connection, and 10.244.*' \
-    on_node 1 weft trace client "$SERVICES.12:80"
+    on_node 1 weft trace --verbose client "$SERVICES.12:80"
   for node in "${NODES[@]}"; do
     check "weft doctor on node$node" 'exit code 0' weft_verdict "$node" doctor
   done

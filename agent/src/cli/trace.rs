@@ -15,7 +15,7 @@ use crate::cli::{Connection, Output};
 #[command(after_help = "\
 Examples:
   weft trace web db:5432
-  weft trace web dns:53/udp
+  weft trace web dns:53/udp --verbose
   weft trace h1 h2:8080                # a published port
   weft trace 203.0.113.7 h2:8080       # the same port, for an outside client
   weft trace web example.org:443
@@ -34,4 +34,12 @@ pub struct TraceArgs {
     /// Destination: a container, service, node or outside host, then optionally :PORT or :PORT/udp
     #[arg(value_name = "TO", value_parser = NonEmptyStringValueParser::new())]
     pub to: String,
+}
+
+// A doc comment would replace the help text of `weft trace`.
+#[derive(Debug, Args)]
+pub(crate) struct TraceDetail {
+    /// Also show every hop, and the result at each address
+    #[arg(short, long)]
+    pub(crate) verbose: bool,
 }

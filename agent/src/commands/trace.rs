@@ -13,7 +13,7 @@ use weft_agent_daemon::diagnostics::OfflineTracer;
 use weft_agent_diagnostics::terms::display_name;
 use weft_api::control::{ControlError, HopState, TraceHop, TraceRequest};
 
-use crate::cli::TraceArgs;
+use crate::cli::{TraceArgs, TraceDetail};
 use crate::commands::output::{self, printable};
 use crate::commands::paint;
 use crate::commands::progress::with_progress;
@@ -29,32 +29,41 @@ const NO_AGENT_HINT: &str = "\
 
 /// Runs `weft trace` and prints the result. If the trace finds a fault, the command fails with a
 /// hint.
-pub(crate) async fn exec(args: TraceArgs) -> Result<(), Failure> {
+pub(crate) async fn exec(args: TraceArgs, flags: TraceDetail) -> Result<(), Failure> {
     let client = Client::new(args.connection.socket);
     let request = TraceRequest { from: args.from, to: args.to };
     let trace = with_progress("tracing packets", request_trace(&client, &request)).await?;
     if args.output.json {
         output::json(&trace)?;
     } else {
-        print(&trace)?;
+        print(&trace, &flags)?;
     }
     let Some(fault) = &trace.report.fault else { return Ok(()) };
-    let failure = Failure::failed(printable(&trace.report.verdict));
+    let failure = Failure::failed(match (args.output.json, flags.verbose) {
+        (true, _) => printable(&trace.report.verdict),
+        (false, true) => "found a fault".to_owned(),
+        (false, false) => "found a fault; `--verbose` shows every hop".to_owned(),
+    });
     Err(match &fault.hint {
         Some(hint) => failure.with_hint(printable(hint)),
         None => failure,
     })
 }
 
-/// Prints the verdict, the result at each address if there are several, and the hops.
-fn print(trace: &Trace) -> Result<(), Failure> {
+/// Prints the verdict, which names the failing hop. `--verbose` adds the result at each address if
+/// there are several, and all hops.
+fn print(trace: &Trace, flags: &TraceDetail) -> Result<(), Failure> {
     let status = paint::state(match trace.status {
         TraceStatus::Ok => "OK",
         TraceStatus::Unknown => "UNKNOWN",
         TraceStatus::Degraded => "DEGRADED",
         TraceStatus::Failed => "FAILED",
     });
-    output::painted(&format!("{status}: {}\n\n", printable(&trace.report.verdict)))?;
+    output::painted(&format!("{status}: {}\n", printable(&trace.report.verdict)))?;
+    if !flags.verbose {
+        return Ok(());
+    }
+    output::line("")?;
     if trace.backends.len() > 1 {
         let header = ["TARGET", "HOST", "ADDRESS", "STATE", "RESULT"];
         output::table(&header, trace.backends.iter().map(backend_row))?;

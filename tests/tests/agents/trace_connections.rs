@@ -91,9 +91,19 @@ mod tier_ci {
             let words = "nothing listens on";
             assert_fault(&host.trace("app", "db:80"), Outcome::Refused, ("h2", "listener"), words);
         }
-        let shown = testbed.hosts[0].weft(&["trace", "app", "db:80"]).stdout;
-        let verdict = shown.lines().next().unwrap();
-        assert!(verdict.starts_with("FAILED: ") && verdict.contains("127.0.0.1:80"), "{shown}");
+        let ran = testbed.hosts[0].weft(&["trace", "app", "db:80"]);
+        let verdict = &ran.stdout;
+        assert!(verdict.starts_with("FAILED: ") && verdict.contains("127.0.0.1:80"), "{ran:?}");
+        assert!(
+            verdict.contains("(`listener` on `h2`)") && verdict.lines().count() == 1,
+            "{ran:?}"
+        );
+        assert!(
+            ran.stderr.contains("hint: ") && !ran.stderr.contains("nothing listens"),
+            "{ran:?}"
+        );
+        let shown = testbed.hosts[0].weft(&["trace", "app", "db:80", "--verbose"]).stdout;
+        assert!(shown.contains("HOP") && shown.contains("FAULT"), "{shown}");
 
         let wall = |rule| {
             format!(

@@ -46,7 +46,8 @@ async fn a_stack_goes_from_audit_to_enforcement_without_a_failed_request() {
     assert_eq!(reaches_redis(), ([false; 3], false));
     let [shown] = blocks(GUIDE, "Enforce", "text");
     assert_eq!(sh(&verify).stdout, shown);
-    let trace = sh("weft trace $(docker ps --format '{{.Names}}' -f name=shop_traefik) redis:6379");
+    let client = "$(docker ps --format '{{.Names}}' -f name=shop_traefik)";
+    let trace = sh(&format!("weft trace --verbose {client} redis:6379"));
     assert!(trace.stdout.contains("policy `shop` isolates"), "{trace:?}");
 
     // A replacement task is covered by the same rules.

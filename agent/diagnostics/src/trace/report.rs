@@ -409,7 +409,8 @@ pub fn has_only_timeouts(report: &TraceReport) -> bool {
     report.fault.as_ref().is_some_and(|fault| by_time.contains(&fault.hop.as_str()))
 }
 
-fn verdict(
+/// Summarises a trace that sent only pings, and names the hop that has the fault.
+pub fn verdict(
     from: &TraceEnd,
     to: &TraceEnd,
     fault: Option<&TraceHop>,

@@ -60,7 +60,7 @@ mod tier_long {
         }
         docker.testbed.hosts[1].kill();
         let alone = docker.testbed.hosts[1].weft_there(&["trace", "db", "web"]);
-        assert!(alone.stderr.contains("(`interface` on `h2`)"), "{alone:?}");
+        assert!(alone.stdout.contains("(`interface` on `h2`)"), "{alone:?}");
         drop(web);
     }
 

@@ -9,6 +9,7 @@ use futures_util::future::join_all;
 use weft_agent_client::views::{self, Trace, TraceStatus};
 use weft_agent_diagnostics::peer_messages::SurveyDepth;
 use weft_agent_diagnostics::trace::locate::BY_PING;
+use weft_agent_diagnostics::trace::report::verdict;
 use weft_api::NetworkId;
 use weft_api::control::{HopState, TraceHop};
 use weft_collections::{SortedMap, SortedSet};
@@ -201,7 +202,7 @@ impl Tracer {
         let report = &mut trace.report;
         report.hops.retain(|hop| !is_guess(hop));
         report.hops.push(hop.clone());
-        report.verdict = format!("`{}` to `{}`: {}", report.from.name, report.to.name, hop.detail);
+        report.verdict = verdict(&report.from, &report.to, Some(&hop), Some(false));
         (report.fault, report.passes, trace.status) = (Some(hop), Some(false), TraceStatus::Failed);
         trace
     }
