@@ -72,6 +72,9 @@ pub enum Call {
     /// Lists the stopped standalone containers of the receiver's Docker Engine in the network with
     /// this name. The response is a `Vec<String>` of their names.
     StoppedContainers(String),
+    /// Asks whether the receiver's Docker Engine has enabled the Swarm's plugin. The response is a
+    /// `bool`.
+    HasSwarmPlugin,
 }
 
 /// The creation or deletion of a network with `--docker`.

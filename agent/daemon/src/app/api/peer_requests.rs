@@ -37,6 +37,7 @@ impl Handler for Handlers {
             Call::EngineNetworks => json(self.doctor.networks_by_name().await),
             Call::Volumes => json(self.doctor.volumes().await),
             Call::StoppedContainers(network) => json(self.doctor.stopped_in(&network).await),
+            Call::HasSwarmPlugin => json(Ok(self.doctor.has_swarm_plugin().await)),
             Call::Containers(network) => json(self.listings.attached_containers(network).await),
             Call::Doctor(depth) => json(self.doctor.diagnose(depth).await),
             Call::Resolve(endpoint, name) => {

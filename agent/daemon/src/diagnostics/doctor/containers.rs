@@ -114,7 +114,7 @@ impl Doctor {
         Ok(all.iter().filter_map(|one| one.stopped_in(network)).map(str::to_owned).collect())
     }
 
-    async fn read_engine<T: DeserializeOwned>(&self, path: &str) -> Option<T> {
+    pub(super) async fn read_engine<T: DeserializeOwned>(&self, path: &str) -> Option<T> {
         let api = &self.docker.as_ref()?.engine;
         let read = async { api.client().await?.read(path).await };
         timeout(READ_TIMEOUT, read).await.ok()?.ok()

@@ -6,10 +6,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use serde_json::Value;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
-use weft_agent_client::docker_names::is_engine_local;
+use weft_agent_client::docker_names::{SWARM_PLUGIN, is_engine_local};
 use weft_agent_client::engine::EngineError;
+use weft_agent_client::engine::swarm::SwarmNode;
 use weft_agent_diagnostics::doctor::compose::{self, NetworksByName};
 use weft_agent_diagnostics::doctor::engine::{self, EngineNetworks, SocketListener};
 use weft_agent_diagnostics::doctor::swarm;
@@ -145,7 +147,7 @@ impl Doctor {
         let networks = objects.as_ref().map(|(_, networks)| networks.as_slice());
         checks.extend(swarm::allocations(&refusals, networks));
         if let Some((nodes, networks)) = &objects {
-            checks.extend(swarm::plugins(nodes, networks));
+            checks.extend(swarm::plugins(&self.without_plugin(nodes).await?, networks));
             checks.extend(swarm::subnets(networks));
         }
         if before.is_manager() && before.services.get().is_none() {
@@ -163,6 +165,29 @@ impl Doctor {
         });
         checks.extend(tasks.await?.iter().map(swarm::task_without_network));
         Ok(checks)
+    }
+
+    /// Returns the nodes that lack the plugin. A Swarm notices a new plugin up to 20 s late, so the
+    /// node's own agent is asked too.
+    async fn without_plugin(&self, nodes: &[SwarmNode]) -> Answer<Vec<SwarmNode>> {
+        let members =
+            self.core.with_node(|node, _| crate::core::quorum::status(node).nodes).await?;
+        let mut calls = Vec::new();
+        for node in nodes.iter().filter(|node| node.is_ready && !node.has_plugin) {
+            let member = members.iter().find(|it| it.swarm_node.as_ref() == Some(&node.id));
+            let member = member.map(|it| it.id);
+            calls.push(async move {
+                let Some(id) = member else { return Some(node.clone()) };
+                let response = self.peers.call::<bool>(id, TIMEOUTS, Call::HasSwarmPlugin).await;
+                (!response.unwrap_or(false)).then(|| node.clone())
+            });
+        }
+        Ok(join_all(calls).await.into_iter().flatten().collect())
+    }
+
+    pub(crate) async fn has_swarm_plugin(&self) -> bool {
+        let path = format!("/plugins/{SWARM_PLUGIN}/json");
+        self.read_engine::<Value>(&path).await.is_some_and(|plugin| plugin["Enabled"] == true)
     }
 
     pub(super) async fn compose_checks(
