@@ -12,6 +12,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use futures_util::stream;
 use serde::Serialize;
+use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio::time::timeout;
 use weft_agent_client::access::Access;
@@ -19,6 +20,7 @@ use weft_agent_client::client::{Client, ClientError};
 use weft_agent_client::policy::{CheckRequest, Policies};
 use weft_agent_client::views::Views;
 use weft_agent_daemon::control::{Refusal, Reply};
+use weft_agent_diagnostics::doctor::causes::problems;
 use weft_api::control::{
     ContainerQuery, ControlError, EventQuery, ListFilter, Secret, TraceRequest,
 };
@@ -59,6 +61,7 @@ const FILES: &[(&str, &str, &str)] = &[
     ("/links.js", "text/javascript", include_str!("ui/links.js")),
     ("/map.js", "text/javascript", include_str!("ui/map.js")),
     ("/networks.js", "text/javascript", include_str!("ui/networks.js")),
+    ("/outages.js", "text/javascript", include_str!("ui/outages.js")),
     ("/page.js", "text/javascript", include_str!("ui/page.js")),
     ("/policies.js", "text/javascript", include_str!("ui/policies.js")),
     ("/problems.js", "text/javascript", include_str!("ui/problems.js")),
@@ -111,7 +114,8 @@ pub fn routes(client: Client, token: &Secret) -> Router {
         get "/cluster/inventory" () => Views(client).inventory();
         get "/cluster/containers" () => Views(client).containers(&Default::default());
         get "/cluster/services" () => Views(client).services(&Default::default());
-        get "/cluster/doctor" () => Views(client).doctor(&Default::default());
+        get "/cluster/expected-services" () => Views(client).expected_services();
+        get "/cluster/doctor" () => doctor(client);
         post "/cluster/trace" (Json(request): Json<TraceRequest>) => Views(client).trace(&request);
     };
     let api = api
@@ -132,6 +136,12 @@ pub fn routes(client: Client, token: &Secret) -> Router {
             response
         }))
         .with_state(page)
+}
+
+/// Returns the results of `weft doctor --cluster`, and the problems that the command prints.
+async fn doctor(client: &Client) -> Result<Value, ClientError> {
+    let checks = Views(client).doctor(&Default::default()).await?.checks;
+    Ok(json!({ "problems": problems(&checks), "checks": checks }))
 }
 
 fn file(kind: &str, text: &'static str) -> Response {

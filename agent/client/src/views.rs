@@ -73,6 +73,11 @@ impl Views<'_> {
         self.0.get(Target::new("/cluster/inventory")).await
     }
 
+    /// Lists the services that still exist in Docker while they have no running container.
+    pub async fn expected_services(self) -> Called<ExpectedServices> {
+        self.0.get(Target::new("/cluster/expected-services")).await
+    }
+
     /// Runs the doctor's checks on one node, or on all.
     pub async fn doctor(self, query: &DoctorQuery) -> Called<Findings> {
         self.0.get(Target::new("/cluster/doctor").optional("node", &query.node)).await
@@ -161,6 +166,31 @@ pub struct Finding {
 pub struct Findings {
     /// The results, with the worst first.
     pub checks: Vec<Finding>,
+}
+
+/// The response of `GET /cluster/expected-services`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExpectedServices {
+    /// One item for each network of a stopped standalone container, and of a Swarm service with
+    /// replicas. The service may also have running containers.
+    pub items: Vec<ExpectedService>,
+    /// The names of the live nodes that did not report their stopped containers.
+    pub missing: Vec<String>,
+}
+
+/// A service that nobody has removed.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExpectedService {
+    /// The network's name.
+    pub network: String,
+    /// The name of the Swarm, Compose or Weft service, or else of the container.
+    pub name: String,
+    /// The Compose project or the stack.
+    pub project: Option<String>,
+    /// The stopped container's node. `None` for a Swarm service.
+    pub host: Option<String>,
+    /// The Compose services that run on that host, and name this one in `depends_on`.
+    pub dependents: Vec<String>,
 }
 
 /// The response of `GET /cluster/inventory`.

@@ -14,6 +14,9 @@
  * @typedef {{project: string | null, selector: string | null, labels: string[],
  *   ports: Binding[]}} InventoryItem
  * @typedef {{containers: Record<string, InventoryItem | undefined>, missing: string[]}} Inventory
+ * @typedef {{network: string, name: string, project: string | null, host: string | null,
+ *   dependents: string[]}} ExpectedService Only a Swarm service has no `host`.
+ * @typedef {{items: ExpectedService[], missing: string[]}} ExpectedServices
  * @typedef {{from: string[], to: string[], except_from?: string[], except_to?: string[],
  *   ports?: string[], same?: string}} Rule
  * @typedef {{name: string, network: string, mode: string, interfaces: string, applied_on: string,
@@ -26,6 +29,7 @@
  * @typedef {{items: Flow[], missing: {node: string}[]}} Flows
  * @typedef {{check: string, status: string, detail: string, hint?: string,
  *   nodes: string[]}} Finding
+ * @typedef {Finding & {peers: string[], effects: string[]}} Problem
  * @typedef {{at_ms: number, host: string, kind: string, network?: string, subject: string,
  *   text: string, severity: string}} ClusterEvent
  * @typedef {{host: string, hop: string, state: string, detail: string, hint?: string}} Hop

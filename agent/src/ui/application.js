@@ -1,8 +1,10 @@
 // Joins the recorded flows to the workloads at their ends.
 
 import { contains, isAddress } from "./addresses.js";
+import { markOutages } from "./outages.js";
 import { byName, count, unique } from "./text.js";
-import { ensureWorkload, findWorkloads, networkGroup } from "./workloads.js";
+import { FINISHED, JOB, REMOVED, ensureWorkload, findWorkloads } from "./workloads.js";
+import { nameIn, nameKey, networkGroup } from "./workloads.js";
 
 /** @import { Cluster, Flow, Policy, Verdict } from "./api.js" */
 /** @import { Data } from "./cluster.js" */
@@ -16,7 +18,6 @@ import { ensureWorkload, findWorkloads, networkGroup } from "./workloads.js";
 
 export const OUTSIDE = "Outside";
 export const HOSTS = "Hosts";
-export const STOPPED = "not running";
 /** @type {Verdict[]} From the worst to the best. */
 export const VERDICTS = ["denied", "would_deny", "allowed"];
 
@@ -26,18 +27,12 @@ export const selectorsOf = ({ name, names, selector }) =>
     one.toLowerCase(),
   );
 
-/** @param {string} selector */
-export const nameIn = (selector) =>
-  selector
-    .replace(/^(service|name):/, "")
-    .replace(/^label:com\.docker\.compose\.service=(.+)/, "$1 (run)");
-
 /**
  * Returns a function that finds the workload at one end of a flow, or adds one to `all`.
- * @type {(cluster: Cluster, all: Map<string, Workload>, tasks: Task[])
+ * @type {(cluster: Cluster, workloads: ReturnType<typeof findWorkloads>, tasks: Task[])
  *   => (flow: Flow, end: "source" | "destination") => Workload}
  */
-function resolver({ networks }, all, tasks) {
+function resolver({ networks }, { all, stopped }, tasks) {
   const keyed = tasks.flatMap((task) =>
     [...selectorsOf(task), ...task.addresses].map((key) => ({ key, task })),
   );
@@ -62,13 +57,18 @@ function resolver({ networks }, all, tasks) {
         return outside();
       // An earlier container may have had the address.
       const owner = found.find((task) => (task.since_s ?? 0) * 1000 <= flow.last_ms);
-      return owner?.workload ?? ensureWorkload(all, "(unidentified)", group, STOPPED);
+      return owner?.workload ?? ensureWorkload(all, "(unidentified)", group, REMOVED);
     }
     const exact = found.filter((task) => task.selector === selector);
     const owners = unique((exact.length ? exact : found).map((task) => task.workload));
     if (owners.length === 1) return owners[0];
-    const note = owners.length ? `name of ${owners.length} services` : STOPPED;
-    return ensureWorkload(all, nameIn(selector), group, note);
+    const name = nameIn(selector);
+    if (owners.length) return ensureWorkload(all, name, group, `name of ${owners.length} services`);
+    const job = JOB.exec(selector)?.[1];
+    const known = stopped.get(nameKey(flow.network, job ?? name));
+    if (!job) return known ?? ensureWorkload(all, name, group, REMOVED);
+    const service = index.get(nameKey(flow.network, `service:${job}`))?.[0].task.workload ?? known;
+    return ensureWorkload(all, name, service?.group ?? group, FINISHED);
   };
 }
 
@@ -83,10 +83,11 @@ export function sumFlows({ id, from, to }, flows) {
 }
 
 /** @type {(cluster: Cluster, data: Data) => Application} */
-export function buildApplication(cluster, { inventory, flows, policies }) {
-  const all = findWorkloads(cluster, inventory);
+export function buildApplication(cluster, { inventory, services, flows, policies, doctor }) {
+  const found = findWorkloads(cluster, inventory, services?.items);
+  const { all } = found;
   const tasks = [...all.values()].flatMap((one) => one.tasks);
-  const resolve = resolver(cluster, all, tasks);
+  const resolve = resolver(cluster, found, tasks);
   const resolved = (flows?.items ?? []).map((flow) => {
     const [from, to] = [resolve(flow, "source"), resolve(flow, "destination")];
     return {
@@ -110,7 +111,9 @@ export function buildApplication(cluster, { inventory, flows, policies }) {
     resolved.filter((one) => one.from === outside).map((one) => one.flow),
   );
   const workloads = [...all.values()].sort((one, other) => byName(one.id, other.id));
-  return { cluster, workloads, tasks, connections, policies };
+  const application = { cluster, workloads, tasks, connections, policies };
+  markOutages(application, doctor?.checks ?? []);
+  return application;
 }
 
 /**

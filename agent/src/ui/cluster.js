@@ -4,15 +4,19 @@ import { Unauthorized, get, getCluster, getPolicies, messageOf } from "./api.js"
 import { followEvents } from "./events.js";
 import { currentView } from "./route.js";
 
-/** @import { Cluster, Finding, Flows, Inventory, Policy, Traffic } from "./api.js" */
+/** @import { Cluster, ExpectedServices, Finding, Flows, Inventory } from "./api.js" */
+/** @import { Policy, Problem, Traffic } from "./api.js" */
 /**
  * @typedef {{cluster?: Cluster, inventory?: Inventory, policies?: Policy[], flows?: Flows,
- *   doctor?: {checks: Finding[]}, traffic?: Traffic}} Data
+ *   services?: ExpectedServices, doctor?: {checks: Finding[], problems: Problem[]},
+ *   traffic?: Traffic}} Data
  */
 
 const REFRESH_INTERVAL_MS = 10_000;
 /** The checks and the inventory inspect every node, so they run less often, and after events. */
 const INSPECTION_INTERVAL_MS = 30_000;
+/** Docker lists a container as stopped or removed only after it has left its networks. */
+const EXIT_DELAY_MS = 1500;
 
 /** @type {Data} The latest successful responses. */
 export const data = {};
@@ -60,6 +64,7 @@ const loadCluster = loader("cluster", 1000, getCluster);
 const loadPolicies = loader("policies", 3000, getPolicies);
 const loadFlows = loader("flows", 3000, () => get("flows"));
 const loadInventory = loader("inventory", 5000, () => get("cluster/inventory"));
+const loadExpected = loader("services", 1000, () => get("cluster/expected-services"));
 const loadDoctor = loader("doctor", 3000, () => get("cluster/doctor"));
 const loadTraffic = loader("traffic", 1000, () => get("traffic"));
 
@@ -69,7 +74,7 @@ export function measureTraffic() {
 }
 
 function refresh() {
-  for (const load of [loadCluster, loadPolicies, loadFlows, measureTraffic]) load();
+  for (const load of [loadCluster, loadPolicies, loadFlows, loadExpected, measureTraffic]) load();
   if (errors.has("doctor")) loadDoctor();
 }
 
@@ -83,12 +88,15 @@ export async function connect() {
   isActive = true;
   // The checks load every node, so they start after the map has its data.
   loadCluster().then(loadDoctor);
-  for (const load of [loadPolicies, loadFlows, loadInventory]) load();
+  for (const load of [loadPolicies, loadFlows, loadExpected, loadInventory]) load();
   if (isFollowing) return;
   isFollowing = true;
   await followEvents((events) => {
     loadCluster();
-    if (events.some((event) => event.kind === "endpoint")) loadInventory();
+    if (events.some((event) => event.kind === "endpoint")) {
+      loadInventory();
+      setTimeout(loadExpected, EXIT_DELAY_MS);
+    }
     if (events.some((event) => event.kind !== "endpoint")) {
       loadDoctor();
       loadPolicies();

@@ -30,7 +30,10 @@ export const hubStyle = ({ hubs }, server) =>
   hubs.includes(server) ? `hub-${hubs.indexOf(server)}` : "";
 
 /** @type {(graph: Graph, edge: Edge) => string} */
-export const styleOf = (graph, { kind, to }) => (kind === "allowed" && hubStyle(graph, to)) || kind;
+export function styleOf(graph, { kind, from, to }) {
+  if (to.outage?.clients.includes(from) && kind !== "denied") return "down";
+  return (kind === "allowed" && hubStyle(graph, to)) || kind;
+}
 
 /** @param {Workload} workload */
 const groupKey = ({ group }) => (group ? `${group.kind} ${group.name}` : "");
@@ -69,14 +72,14 @@ function card(graph, node) {
   const health = healthOf(node);
   const incoming = graph.edges.filter((edge) => edge.to === node && edge.kind !== "denied");
   const published = unique(node.published.map(hostPort)).map(shortPort).join(", ");
-  const hub = hubStyle(graph, node);
+  const style = node.outage ? "down" : hubStyle(graph, node);
   const ports = portsOf(incoming).map(shortPort).join(", ");
   const detail = published
     ? html("span", { class: "port" }, html("span", {}, "published"), html("span", {}, published))
     : html("span", { class: "faint" }, node.note ?? ports);
   const isSelected = node.id === parameter("service");
   const attributes = {
-    class: `card ${hub} ${published ? "public" : ""} ${node.group ? "" : "external"}`,
+    class: `card ${style} ${published ? "public" : ""} ${node.group ? "" : "external"}`,
     href: urlSelecting({ service: isSelected ? "" : node.id }),
     title: `${node.id}: ${node.note ?? health.text}`,
     "data-key": node.id,

@@ -1,9 +1,9 @@
 // Selects the nodes and edges of the service map.
 
-import { HOSTS, OUTSIDE, STOPPED, VERDICTS } from "./application.js";
+import { HOSTS, OUTSIDE, VERDICTS } from "./application.js";
 import { filtered, parameter } from "./route.js";
 import { unique } from "./text.js";
-import { searchTexts } from "./workloads.js";
+import { FINISHED, REMOVED, searchTexts } from "./workloads.js";
 
 /** @import { Verdict } from "./api.js" */
 /** @import { Application, Connection } from "./application.js" */
@@ -29,7 +29,7 @@ const RECENT_MS = 3600_000;
 export const isRefused = (edge) => edge.kind === "denied" || edge.kind === "would_deny";
 
 /**
- * Omits old denials and the old flows of stopped containers. Other old flows stay, because a flow's
+ * Omits old denials and the old flows of removed containers. Other old flows stay, because a flow's
  * time is that of its last new connection, and connections to a database can last for weeks.
  * @param {Connection[]} connections
  */
@@ -38,7 +38,8 @@ function current(connections) {
   const paths = Map.groupBy(connections, path);
   return connections.filter((one) => {
     if (Date.now() - one.last_ms < RECENT_MS) return true;
-    if (one.verdict === "denied" || [one.from.note, one.to.note].includes(STOPPED)) return false;
+    const hasEnded = [one.from, one.to].some(({ note }) => note === REMOVED || note === FINISHED);
+    if (one.verdict === "denied" || hasEnded) return false;
     return !paths.get(path(one))?.some((other) => other.last_ms > one.last_ms);
   });
 }
@@ -79,17 +80,22 @@ function findHubs(edges) {
 export function buildGraph(application) {
   const { workloads, connections } = application;
   const all = allEdges(application);
-  const selectedId =
-    connections.find((one) => one.id === parameter("flow"))?.to.id ?? parameter("service");
-  const selected = workloads.filter((one) => one.id === selectedId);
+  const flow = connections.find((one) => one.id === parameter("flow"));
+  const selected = workloads.filter((one) => one.id === (flow?.to.id ?? parameter("service")));
+  const isShown = (/** @type {Workload} */ one) =>
+    !one.isLeftover || parameter("exited") === "show" || [...selected, flow?.from].includes(one);
   const isFocused =
-    selected.length > 0 && workloads.filter((one) => one.group).length > UNFOCUSED_MAX;
+    selected.length > 0 &&
+    workloads.filter((one) => one.group && isShown(one)).length > UNFOCUSED_MAX;
   const wanted = new Set(isFocused ? selected : filtered(workloads, searchTexts));
   const touching = all.filter((one) => wanted.has(one.from) || wanted.has(one.to));
-  // The limits drop unconnected services first, and denied connections last.
-  const ranked = unique([...touching.filter((one) => one.kind !== "allowed"), ...touching]);
+  const shown = touching.filter((one) => isShown(one.from) && isShown(one.to));
+  // The limits drop unconnected services first, and outages and denied connections last.
+  const urgent = shown.filter((one) => one.kind !== "allowed" || one.to.outage);
+  const ranked = unique([...urgent, ...shown]);
   const ends = ranked.flatMap((one) => [one.from, one.to]);
-  const candidates = unique([...ends, ...[...wanted].filter((one) => isFocused || !one.note)]);
+  const alone = [...wanted].filter((one) => isShown(one) && (isFocused || !one.note));
+  const candidates = unique([...alone.filter((one) => one.outage), ...ends, ...alone]);
   const kept = new Set(candidates.slice(0, NODES_MAX));
   const edges = ranked.filter((one) => kept.has(one.from) && kept.has(one.to)).slice(0, EDGES_MAX);
   const connected = new Set([

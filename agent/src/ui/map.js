@@ -40,6 +40,7 @@ function legend(graph) {
     allowed: "allowed",
     would_deny: "would deny",
     denied: "denied in the last hour",
+    down: "server is down",
   };
   const hubs = graph.hubs.filter((hub) => kinds.has(hubStyle(graph, hub)));
   return [

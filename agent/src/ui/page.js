@@ -55,7 +55,7 @@ function summary({ node, members, networks, containers, unknown }) {
 }
 
 function render() {
-  if (application || errors.has("cluster")) renderProblems();
+  if (application || errors.has("cluster")) renderProblems(application?.workloads ?? []);
   if (!application) return;
   redraw("summary", [summary(application.cluster)]);
   // The panel comes first, because the map fills the space that remains.

@@ -1,37 +1,52 @@
-// The doctor's findings and the gaps in the UI's data, in one line until the user opens them.
+// The doctor's problems and the gaps in the UI's data, in one line until the user opens them.
 
 import { data, errors } from "./cluster.js";
 import { badge, faint, html, paged, prose, redraw } from "./dom.js";
+import { renderOutages, reportsNoBackend } from "./outages.js";
 import { count, few, term, unique, withoutTaskIds } from "./text.js";
 
-/** @import { Finding } from "./api.js" */
+/** @import { Finding, Problem } from "./api.js" */
+/** @import { Workload } from "./workloads.js" */
 
 /** Returns the doctor's warnings and failures, with the worst first. */
 export const findings = () => data.doctor?.checks.filter((one) => one.status !== "ok") ?? [];
 
-/** @type {(check: string, detail: string, hint?: string) => Finding} */
-const gap = (check, detail, hint) => ({ check, status: "warn", detail, hint, nodes: [] });
+/** @type {(check: string, detail: string, hint?: string) => Problem} */
+function gap(check, detail, hint) {
+  return { check, status: "warn", detail, hint, nodes: [], peers: [], effects: [] };
+}
 
-/** @returns {Finding[]} */
-function allProblems() {
+/**
+ * Returns the doctor's problems and the gaps, except those that an outage or a problem explains.
+ * @type {(down: Workload[]) => Problem[]}
+ */
+function allProblems(down) {
   if (errors.has("cluster")) {
     const detail = "it is unreachable, so this page is out of date";
     return [{ ...gap("agent", detail, errors.get("cluster")), status: "fail" }];
   }
   if (!data.cluster?.members.length) return [gap("cluster", "this node is not in a cluster")];
+  const problems = data.doctor?.problems ?? [];
+  const peers = problems.filter((one) => one.check.startsWith("peer")).flatMap((one) => one.peers);
+  const isExplained = (/** @type {string} */ reason) =>
+    peers.some((peer) => reason.startsWith(`\`${peer}\``));
   const missing = {
     flows: data.flows?.missing.map((one) => one.node) ?? [],
     "Docker's published ports": data.inventory?.missing ?? [],
+    "stopped containers": data.services?.missing ?? [],
   };
   return [
-    ...findings(),
+    ...problems.filter((one) => !down.some((workload) => reportsNoBackend(one, workload))),
     ...[...errors].map(([name, error]) => gap(name, "the request failed", error)),
-    ...data.cluster.unknown.map(({ network, reason }) =>
-      gap(`network ${network}`, "its containers are unknown", reason),
-    ),
-    ...Object.entries(missing)
-      .filter(([, nodes]) => nodes.length)
-      .map(([name, nodes]) => gap(name, `no data from ${few(nodes)}`)),
+    ...data.cluster.unknown
+      .filter(({ reason }) => !reason.split("; ").every(isExplained))
+      .map(({ network, reason }) =>
+        gap(`network ${network}`, "its containers are unknown", reason),
+      ),
+    ...Object.entries(missing).flatMap(([name, all]) => {
+      const nodes = all.filter((node) => !peers.includes(node));
+      return nodes.length ? gap(name, `no data from ${few(nodes)}`) : [];
+    }),
   ];
 }
 
@@ -42,22 +57,25 @@ const sentence = ({ check, nodes, detail }) => [
   ...prose(withoutTaskIds(detail)),
 ];
 
-/** @param {Finding[]} problems */
-function headline(problems) {
+/** @type {(problems: Problem[], down: Workload[]) => (Node | string)[]} */
+function headline(problems, down) {
   if (!problems.length) {
-    return data.doctor
-      ? [badge("ok", "No problems"), " Every node passed its checks."]
-      : [badge("", "Checking all nodes…")];
+    if (!data.doctor || !data.services) return [badge("", "Checking all nodes…")];
+    if (down.length) return ["The nodes report no other problem."];
+    return [badge("ok", "No problems"), " Every node passed its checks."];
   }
   const checks = unique(problems.map((one) => term(one.check)));
   const text = problems.length === 1 ? sentence(problems[0]) : [few(checks)];
   return [badge(problems[0].status, count(problems.length, "problem")), " ", ...text];
 }
 
-export function renderProblems() {
-  const problems = allProblems();
+/** @param {Workload[]} workloads */
+export function renderProblems(workloads) {
+  const down = workloads.filter((one) => one.outage);
+  renderOutages(down);
+  const problems = allProblems(down);
   const [shown, more] = paged(problems);
-  redraw("problem-summary", headline(problems));
+  redraw("problem-summary", headline(problems, down));
   redraw("problem-list", [
     ...shown.map((one) =>
       html(
@@ -66,6 +84,7 @@ export function renderProblems() {
         badge(one.status),
         " ",
         ...sentence(one),
+        ...one.effects.map((effect) => html("div", {}, ...prose(`Effect: ${effect}`))),
         one.hint ? faint("div", one.hint) : "",
       ),
     ),

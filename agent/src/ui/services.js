@@ -40,7 +40,9 @@ export function renderServices({ workloads }) {
     workload.published.map((port) => ({ ...port, workload })),
   );
   ports.sort((one, other) => byName(one.port, other.port));
-  found.sort((one, other) => Number(other.tasks.some(isDown)) - Number(one.tasks.some(isDown)));
+  const urgency = (/** @type {Workload} */ one) =>
+    one.outage ? 2 : Number(one.tasks.some(isDown));
+  found.sort((one, other) => urgency(other) - urgency(one));
   redraw("services", [
     html("h3", {}, "Published ports"),
     table(ports, "None found. The label `weft.publish` opens a port on every host.", {

@@ -2,13 +2,13 @@
 
 import { isAddress, withPort } from "./addresses.js";
 import { checkFlow, messageOf } from "./api.js";
-import { OUTSIDE, nameIn } from "./application.js";
+import { OUTSIDE } from "./application.js";
 import { updates } from "./cluster.js";
 import { action, age, badge, faint, fields, html, prose, table } from "./dom.js";
 import { serviceLink } from "./links.js";
 import { urlOf } from "./route.js";
 import { number, shortPort } from "./text.js";
-import { isDown } from "./workloads.js";
+import { isDown, nameIn } from "./workloads.js";
 
 /** @import { Prediction } from "./api.js" */
 /** @import { Application, Connection } from "./application.js" */
@@ -73,7 +73,7 @@ function traceOf({ cluster }, { from, to, source, destination, network, port }) 
   const reference = (/** @type {string} */ selector) => {
     if (isAddress(selector)) return selector;
     if (selector === "host") return cluster.node;
-    return selector.includes(":") ? `${nameIn(selector)}.${network}` : "";
+    return /^(service|name):/.test(selector) ? `${nameIn(selector)}.${network}` : "";
   };
   const published = to.published.find((one) => one.target === port);
   let [host, hostPort] = [reference(destination), port];

@@ -4,7 +4,8 @@
 import { withPort } from "./addresses.js";
 import { byName, unique } from "./text.js";
 
-/** @import { Binding, Cluster, Container, Inventory, InventoryItem, Service } from "./api.js" */
+/** @import { Binding, Cluster, Container, ExpectedService } from "./api.js" */
+/** @import { Inventory, InventoryItem, Service } from "./api.js" */
 /**
  * @typedef {{name: string, kind: "stack" | "project" | "network"}} Group
  * @typedef {Container & {short: string, state: string, labels: string[], selector: string,
@@ -12,9 +13,16 @@ import { byName, unique } from "./text.js";
  * @typedef {{address: string, port: string, target: string, publisher: string, hosts: string[],
  *   from: string[]}} PublishedPort `hosts` is empty if every host opens the port.
  * @typedef {{id: string, name: string, group?: Group, note?: string, tasks: Task[],
- *   services: Service[], published: PublishedPort[]}} Workload The hosts and the outside have no
- *   group. `note` describes an end of a flow that has no containers of its own.
+ *   stopped: ExpectedService[], services: Service[], published: PublishedPort[],
+ *   outage?: {cause: string, clients: Workload[]}, isLeftover?: boolean}} Workload The hosts and
+ *   the outside have no group. `note` describes an end of a flow that has no containers of its own.
+ *   `stopped` lists the networks in which Docker has the service, but no container runs.
  */
+
+/** The notes of a container that no longer exists, and of the jobs of `docker compose run`. */
+export const [REMOVED, FINISHED] = ["not running", "finished"];
+/** Matches the selector of a Compose service's jobs. */
+export const JOB = /^label:com\.docker\.compose\.service=(.+)/;
 
 const TASKS = "tasks.";
 /** @type {Record<string, string>} */
@@ -22,6 +30,13 @@ const PUBLISHERS = { weft: "Weft", engine: "Docker", mesh: "Routing mesh" };
 
 /** @type {(name: string) => Group} */
 export const networkGroup = (name) => ({ name, kind: "network" });
+
+/** @param {string} selector */
+export const nameIn = (selector) =>
+  selector.replace(/^(service|name):/, "").replace(JOB, "$1 (run)");
+
+/** @type {(network: string, name: string) => string} */
+export const nameKey = (network, name) => `${network} ${name.toLowerCase()}`;
 
 /**
  * Returns the workload with this name, and adds it if it is new.
@@ -33,7 +48,8 @@ export function ensureWorkload(all, name, group, note) {
     : group.kind === "network"
       ? `${name}@${group.name}`
       : `${group.name}/${name}`;
-  const workload = all.get(id) ?? { id, name, group, note, tasks: [], services: [], published: [] };
+  const lists = { tasks: [], stopped: [], services: [], published: [] };
+  const workload = all.get(id) ?? { id, name, group, note, ...lists };
   all.set(id, workload);
   return workload;
 }
@@ -63,7 +79,7 @@ function identify({ name: own, names, network, host }, item, service) {
   const project = item?.project ?? (alias && stem.slice(0, -alias.length - 1));
   return {
     group: project ? { name: project, kind: "project" } : networkGroup(network),
-    name: shared ?? own,
+    name: item?.selector?.match(JOB) ? nameIn(item.selector) : (shared ?? own),
     short: alias && shared ? `${shared}.${replica}` : own,
     selector: item?.selector ?? (shared ? `service:${shared}` : `name:${own}`),
   };
@@ -106,8 +122,38 @@ function addService(workload, service) {
 /** @param {Service} service */
 const backends = (service) => [...service.containers, ...(service.unhealthy ?? [])];
 
-/** @type {(cluster: Cluster, inventory?: Inventory) => Map<string, Workload>} */
-export function findWorkloads({ containers, services }, inventory) {
+/**
+ * Adds the services that have no running container, and returns them by `nameKey`.
+ * @type {(all: Map<string, Workload>, cluster: Cluster, expected: ExpectedService[])
+ *   => Map<string, Workload>}
+ */
+function addStopped(all, { containers, unknown }, expected) {
+  const running = new Set(
+    containers.flatMap((one) => [one.name, ...one.names].map((name) => nameKey(one.network, name))),
+  );
+  const stopped = new Map();
+  for (const service of expected) {
+    const { network, name, project, host } = service;
+    const key = nameKey(network, name);
+    if (running.has(key) || unknown.some((one) => one.network === network)) continue;
+    const workload = project
+      ? host
+        ? ensureWorkload(all, name, { name: project, kind: "project" })
+        : ensureWorkload(all, name.slice(project.length + 1), { name: project, kind: "stack" })
+      : ensureWorkload(all, name, networkGroup(network));
+    workload.stopped.push(service);
+    stopped.set(key, workload);
+  }
+  return stopped;
+}
+
+/**
+ * Returns all workloads by their ids, and the stopped ones by `nameKey`.
+ * @type {(cluster: Cluster, inventory?: Inventory, expected?: ExpectedService[])
+ *   => {all: Map<string, Workload>, stopped: Map<string, Workload>}}
+ */
+export function findWorkloads(cluster, inventory, expected = []) {
+  const { containers, services } = cluster;
   /** @type {Map<string, Workload>} */
   const all = new Map();
   /** @type {Map<string, Workload>} */
@@ -129,13 +175,17 @@ export function findWorkloads({ containers, services }, inventory) {
     for (const binding of item?.ports ?? []) addPort(workload, containerPort(binding, host));
     byEndpoint.set(endpoint, workload);
   }
+  const stopped = addStopped(all, cluster, expected);
   for (const service of services) {
+    const { name, network } = service;
     const owners = unique(backends(service).flatMap((one) => byEndpoint.get(one.endpoint) ?? []));
-    if (!owners.length)
-      owners.push(ensureWorkload(all, service.name, networkGroup(service.network)));
+    if (!owners.length) {
+      const known = stopped.get(nameKey(network, name));
+      owners.push(known ?? ensureWorkload(all, name, networkGroup(network)));
+    }
     for (const owner of owners) addService(owner, service);
   }
-  return all;
+  return { all, stopped };
 }
 
 /** @param {Task} task */
@@ -155,19 +205,20 @@ export function countContainers(entries) {
 }
 
 /** @type {(workload: Workload) => {state: string, ratio: string, text: string}} */
-export function healthOf({ tasks, services }) {
+export function healthOf({ tasks, services, outage }) {
   if (services.some((one) => !one.unhealthy))
     return { state: "unknown", ratio: "?", text: "unknown" };
   const total = countContainers(tasks);
-  if (!total) return { state: "stopped", ratio: "0", text: "no containers" };
+  if (outage) return { state: "failed", ratio: "down", text: `down: ${outage.cause}` };
+  if (!total) return { state: "stopped", ratio: "stopped", text: "no running containers" };
   const up = total - countContainers(tasks.filter(isDown));
   const [state, ratio] = [up === total ? "healthy" : up ? "degraded" : "failed", `${up}/${total}`];
   return { state, ratio, text: `${ratio} ${services.length ? "healthy" : "running"}` };
 }
 
 /** @param {Workload} workload */
-export const networksOf = ({ tasks, services }) =>
-  unique([...tasks, ...services].map((one) => one.network));
+export const networksOf = ({ tasks, stopped, services }) =>
+  unique([...tasks, ...stopped, ...services].map((one) => one.network));
 
 /** @param {PublishedPort} published */
 export const hostPort = ({ address, port }) => (address ? withPort(address, port) : port);

@@ -163,7 +163,8 @@ mod tier_long {
         testbed.hosts[1].kill();
         browser.shows("h2 is unreachable");
         click(&mut browser, "#problems summary");
-        browser.shows("peer h2");
+        browser.shows("peer h2: h2 is unreachable at");
+        browser.until("!/(agent|capacity|probes) on|no data from/.test(problems.innerText)");
         testbed.hosts[0].kill();
         browser.shows("agent: it is unreachable");
     }
@@ -200,7 +201,8 @@ mod tier_long {
         assert_eq!(browser.value("document.querySelectorAll('svg line.bad').length"), 1);
         assert_eq!(browser.value("problems.offsetHeight < 40"), true, "problems take one line");
         click(&mut browser, "#problems summary");
-        browser.shows("tunnel h3 on h2");
+        let list = "document.getElementById('problem-list').innerText";
+        browser.until(&format!("{list}.match(/h[23], the path is blocked/g)?.length == 1"));
         visit(&mut browser, "events?severity=error");
         browser.until("/is down/.test(events.innerText) && !/joined/.test(events.innerText)");
     }

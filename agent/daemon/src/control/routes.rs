@@ -30,7 +30,7 @@ const INTERNAL_PATHS: &str = "/cluster/quorum /cluster/invitations /cluster/invi
     /cluster/containers /cluster/services /cluster/inventory /cluster/doctor /cluster/failed \
     /cluster/docker-networks /cluster/trace /cluster/events /cluster/events/follow /status/ebpf \
     /cluster/init-encrypted /cluster/encryption /cluster/services/{service} \
-    /cluster/stopped-containers/{network} \
+    /cluster/stopped-containers/{network} /cluster/expected-services \
     /exposures /services/configured /policies /flows /networks/{network}/exposure \
     /networks/{network}/services/{service}/locality /networks/{network}/policies/{name} \
     /networks/{network}/policy-check /networks/{network}/policy-audit \

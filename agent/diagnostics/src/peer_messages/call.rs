@@ -75,6 +75,9 @@ pub enum Call {
     /// Asks whether the receiver's Docker Engine has enabled the Swarm's plugin. The response is a
     /// `bool`.
     HasSwarmPlugin,
+    /// Lists the services of the receiver's stopped standalone containers in Weft's networks. The
+    /// response is a `Vec<ExpectedService>`.
+    StoppedServices,
 }
 
 /// The creation or deletion of a network with `--docker`.

@@ -11,7 +11,7 @@ use super::container::{Inspection, Mount, SERVICE, SERVICE_ID};
 
 pub(super) const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 /// Marks a container of `docker compose run`, which has its service's labels but is no backend.
-const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
+pub(super) const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 
 type Labels = BTreeMap<String, String>;
 

@@ -1,4 +1,7 @@
-//! A Compose project on two Docker Engines. `WEFT_SCREENSHOT=FILE` saves the README's screenshot.
+//! A Compose project on two Docker Engines. `WEFT_SCREENSHOT=FILE` saves the README's screenshot,
+//! and `WEFT_SCREENSHOTS=DIRECTORY` saves the views of an outage.
+
+use std::path::Path;
 
 use serde_json::json;
 use weft_tests::testbed::web::hostname_at;
@@ -19,6 +22,49 @@ const EDGES: [&str; 11] = [
     "worker → db 5432/tcp (allowed)",
     "worker → queue 5672/tcp (allowed)",
 ];
+
+/// Saves the page at the size of a laptop's screen.
+fn save(browser: &mut Browser, name: &str) {
+    let Some(directory) = std::env::var_os("WEFT_SCREENSHOTS") else { return };
+    let screen = json!({ "width": 1366, "height": 700, "deviceScaleFactor": 1, "mobile": false });
+    browser.call("Emulation.setDeviceMetricsOverride", screen);
+    browser.value("new Promise((done) => setTimeout(done, 500))");
+    browser.screenshot(&Path::new(&directory).join(name).with_extension("png"));
+}
+
+/// Runs jobs, stops the database, and finally removes it. `compose` runs a command on `h2`.
+fn only_a_stopped_server_is_an_outage(browser: &mut Browser, compose: impl Fn(&[&str])) {
+    let job = "sleep 3; until wget -qO /dev/null http://db:5432/hostname; do sleep 1; done";
+    for _ in 0..2 {
+        compose(&["run", "--rm", "-T", "--entrypoint", "sh", "worker", "-c", job]);
+    }
+    compose(&["rm", "--stop", "--force", "queue"]);
+    visit(browser, "map");
+    let names =
+        ["Outside", "proxy", "admin", "web", "api", "worker", "worker (run)", "cache", "db"];
+    lists(browser, ".card strong", &names);
+    lists(browser, "#outages li", &[]);
+    save(browser, "used");
+
+    compose(&["stop", "db"]);
+    browser.shows("shop/db is down: stopped on h2. Affected clients: shop/api, shop/worker.");
+    lists(browser, "#outages strong", &["shop/db is down"]);
+    lists(browser, ".card.down[data-key='shop/db'] strong", &["db"]);
+    lists(browser, ".card strong", &names);
+    browser.until("!/No problems|Checking/.test(problems.innerText)");
+    save(browser, "outage");
+    visit(browser, "services?service=shop/db");
+    browser.until("details.innerText.includes('down: stopped on h2')");
+    save(browser, "outage-services");
+
+    compose(&["rm", "--force", "db"]);
+    lists(browser, "#outages li", &[]);
+    visit(browser, "map");
+    lists(browser, ".card[data-key*=db], .card[data-key*=queue]", &[]);
+    save(browser, "removed");
+    visit(browser, "map?exited=show");
+    lists(browser, ".card:is([data-key^=db], [data-key^=queue]) strong", &["db", "queue"]);
+}
 
 mod tier_long {
     use super::*;
@@ -63,5 +109,9 @@ mod tier_long {
         visit(browser, "services");
         browser.shows("shop/proxy\t8080/tcp\t80/tcp\tall\tany\tWeft");
         browser.shows("shop/admin\t9000/tcp\t80/tcp\th2\tany\tDocker");
+
+        only_a_stopped_server_is_an_outage(browser, |arguments| {
+            docker.engines[1].cli.compose_with(COMPOSE_5, &directory, arguments).done();
+        });
     }
 }

@@ -38,6 +38,7 @@ impl Handler for Handlers {
             Call::Volumes => json(self.doctor.volumes().await),
             Call::StoppedContainers(network) => json(self.doctor.stopped_in(&network).await),
             Call::HasSwarmPlugin => json(Ok(self.doctor.has_swarm_plugin().await)),
+            Call::StoppedServices => json(self.doctor.stopped_services().await),
             Call::Containers(network) => json(self.listings.attached_containers(network).await),
             Call::Doctor(depth) => json(self.doctor.diagnose(depth).await),
             Call::Resolve(endpoint, name) => {
