@@ -88,15 +88,16 @@ export function rulesFor({ policies }, { tasks }) {
 }
 
 /** @param {Policy} policy */
-function summary({ network, waiting, isolate, interfaces, applied_on }) {
+function summary({ network, waiting, isolate, deny, interfaces, applied_on }) {
   const isolated = DIRECTIONS.filter((one) => isolate[one].length).map(
     (one) => `the ${one} of \`${few(isolate[one], 20)}\``,
   );
+  const egress = isolate.egress.length || deny.length ? " and egress" : "";
   return [
-    waiting ? `Waits for the network \`${network}\`.` : `Network \`${network}\`.`,
+    waiting ? `Waits for the network \`${network}\`.` : `Network \`${network}\`, on all hosts.`,
     `Isolates ${isolated.join(" and ") || "nothing"}.`,
-    interfaces === "all" ? "Also covers Docker's ports and egress." : "",
-    `Applied on ${applied_on}.`,
+    interfaces === "all" ? `Also filters Docker's published ports${egress}.` : "",
+    `Last changed from ${applied_on}.`,
   ].join(" ");
 }
 

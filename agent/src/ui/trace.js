@@ -3,9 +3,9 @@
 import { messageOf, request } from "./api.js";
 import { badge, byId, faint, html, input, prose, redraw, table } from "./dom.js";
 import { parameter, urlOf } from "./route.js";
-import { term, unique, withoutTaskIds } from "./text.js";
+import { count, term, unique, withoutTaskIds } from "./text.js";
 
-/** @import { Trace } from "./api.js" */
+/** @import { Hop, Trace } from "./api.js" */
 /** @import { Application } from "./application.js" */
 
 const SUGGESTIONS_MAX = 1000;
@@ -24,8 +24,18 @@ export function traceUrl(end) {
   return urlOf("trace", from && to ? end : { from, to, ...end });
 }
 
+/** @param {Hop[]} hops */
+const hopTable = (hops) =>
+  table(hops, "No hop was inspected.", {
+    State: (one) => badge(one.state),
+    Host: (one) => one.host,
+    Hop: (one) => term(one.hop),
+    Observation: (one) => prose(withoutTaskIds(one.detail)),
+  });
+
 /** @param {Trace} trace */
 function result({ status, verdict, fault, hops, backends }) {
+  const faults = hops.filter((one) => one.state === (fault ? "fault" : "unknown"));
   const targets = table(backends, "", {
     State: (one) => badge(one.state),
     Backend: (one) => withoutTaskIds(one.name),
@@ -41,13 +51,9 @@ function result({ status, verdict, fault, hops, backends }) {
       ...prose(withoutTaskIds(verdict)),
     ),
     fault?.hint ? faint("p", fault.hint) : "",
+    faults.length ? hopTable(faults) : "",
     backends.length > 1 ? targets : "",
-    table(hops, "No hop was inspected.", {
-      State: (one) => badge(one.state),
-      Host: (one) => one.host,
-      Hop: (one) => term(one.hop),
-      Observation: (one) => prose(withoutTaskIds(one.detail)),
-    }),
+    html("details", {}, html("summary", {}, `All ${count(hops.length, "hop")}`), hopTable(hops)),
   ];
 }
 

@@ -4,7 +4,7 @@ import { isAddress, withPort } from "./addresses.js";
 import { checkFlow, messageOf } from "./api.js";
 import { OUTSIDE } from "./application.js";
 import { updates } from "./cluster.js";
-import { action, age, badge, faint, fields, html, prose, table } from "./dom.js";
+import { action, age, badge, command, faint, fields, html, prose, table } from "./dom.js";
 import { serviceLink } from "./links.js";
 import { urlOf } from "./route.js";
 import { number, shortPort } from "./text.js";
@@ -20,6 +20,25 @@ const RETRY_DELAY_MS = 5000;
 
 /** @type {Check | undefined} */
 let latest;
+
+/** @param {string} word Quotes a word that YAML would not read as plain text. */
+const yamlWord = (word) => (/^\w[\w.:/=-]*\w$/.test(word) ? word : JSON.stringify(word));
+
+/**
+ * Offers the rule that allows a connection. No allow rule overrides a deny rule.
+ * @type {(connection: Connection, predictions: Prediction[]) => HTMLElement[]}
+ */
+function allowRule({ source, destination, port }, predictions) {
+  const refused = predictions.filter((one) => one.verdict !== "allowed");
+  if (!refused.length) return [];
+  if (refused.some((one) => one.reason.includes("deny rule")))
+    return [faint("p", "To allow this connection, change the deny rule.")];
+  const [from, to, ports] = [source, destination, shortPort(port)].map(yamlWord);
+  return [
+    html("p", {}, ...prose("To allow this connection, add this under `allow`, and apply again:")),
+    command(`- {from: ${from}, to: ${to}, ports: [${ports}]}`),
+  ];
+}
 
 /**
  * Asks the agent for the deciding rule, because a flow records only the verdict. The request is
@@ -57,6 +76,7 @@ function decidingRules({ policies }, connection) {
       "p",
       `The current policies give ${differs ? "a different" : "this"} verdict for ${subject}.`,
     ),
+    ...allowRule(connection, predictions),
   ];
 }
 

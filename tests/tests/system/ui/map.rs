@@ -47,8 +47,12 @@ async fn a_denied_flow_leads_to_its_rule_and_its_trace() {
     lists(browser, servers, &["db"]);
     click(browser, "#flows .flow");
     browser.shows("deny rule 1 of policy test matches");
+    browser.shows("To allow this connection, change the deny rule.");
     click(browser, "#details a[href*=trace]");
     browser.until("/^failed.*deny rule 1/.test(result.innerText)");
+    browser.until(r"/^fault\t/m.test(result.innerText) && !/^ok\t/m.test(result.innerText)");
+    click(browser, "#result summary");
+    browser.until(r"/^ok\t/m.test(result.innerText)");
 
     browser.value("const later = Date.now() + 7200e3; Date.now = () => later");
     visit(browser, "flows?within=3600");
@@ -62,12 +66,20 @@ async fn a_denied_flow_leads_to_its_rule_and_its_trace() {
     testbed.hosts[0].enforce(&format!("network: blue\nisolate: {{ingress: all}}\nallow: {allow}"));
     let rules = ["allow 1\tall\tall with the same label:tier", "allow 2\tname:pro*\tservice:we*"];
     browser.shows(rules[0]);
+    browser.shows("Network blue, on all hosts. Isolates the ingress of all. Last changed from h1.");
     visit(browser, "map");
     for (name, own, other) in [("db", rules[0], "allow 2"), ("web", rules[1], "allow 1")] {
         click(browser, &format!(".card[data-key='{name}@blue']"));
         browser.shows(own);
         browser.until(&format!("!details.innerText.includes('{other}')"));
     }
+
+    visit(browser, "flows?verdict=denied");
+    click(browser, "#flows .flow");
+    let rule = "- {from: name:proxy, to: name:db, ports: [icmp]}";
+    browser.shows(rule);
+    testbed.hosts[0].enforce(&format!("network: blue\nisolate: {{ingress: all}}\nallow:\n{rule}"));
+    proxy.sandbox.reaches(&db.addresses).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
