@@ -72,6 +72,12 @@ pub enum Call {
     /// Lists the stopped standalone containers of the receiver's Docker Engine in the network with
     /// this name. The response is a `Vec<String>` of their names.
     StoppedContainers(String),
+    /// Asks whether the receiver's Docker Engine has enabled the Swarm's plugin. The response is a
+    /// `bool`.
+    HasSwarmPlugin,
+    /// Lists the services of the receiver's stopped standalone containers in Weft's networks. The
+    /// response is a `Vec<ExpectedService>`.
+    StoppedServices,
 }
 
 /// The creation or deletion of a network with `--docker`.
