@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use serde_json::{Map, Value};
 
-use super::cni::{BadCache, CniConfig};
+use super::cni::{BadCache, Cni, CniConfig, ResultFuture};
 use super::conf::{NetworkConfig, inject_conf};
 use super::conf_list::NetworkConfigList;
-use super::runtime::RuntimeConf;
+use super::runtime::{GcArgs, NetworkAttachment, RuntimeConf};
 use crate::error::{Error, ErrorCheckNotSupp};
 use crate::invoke::{
     Args, CniArgs, exec_plugin_with_result, exec_plugin_without_result, get_version_info,
@@ -107,31 +107,6 @@ impl CniConfig {
         })
     }
 
-    pub(super) async fn add_list(
-        &self,
-        list: &NetworkConfigList,
-        rt: &RuntimeConf,
-    ) -> Result<CniResult, Error> {
-        let mut result = None;
-        for conf in &list.plugins {
-            let added = self.add(ChainedPlugin::of_list(list, conf), result.as_ref(), rt).await;
-            result = Some(added.map_err(|cause| in_chain(conf, "add", cause))?);
-        }
-        let result = result.ok_or(Error::NoPlugins)?;
-        self.cache_result(&list.name, &list.bytes, &result, rt)?;
-        Ok(result)
-    }
-
-    pub(super) async fn add_single(
-        &self,
-        conf: &NetworkConfig,
-        rt: &RuntimeConf,
-    ) -> Result<CniResult, Error> {
-        let result = self.add(ChainedPlugin::alone(conf), None, rt).await?;
-        self.cache_result(&conf.network.name, &conf.bytes, &result, rt)?;
-        Ok(result)
-    }
-
     fn cache_result(
         &self,
         network: &str,
@@ -154,60 +129,6 @@ impl CniConfig {
             network: network.to_owned(),
             cause: Box::new(cause),
         })
-    }
-
-    pub(super) async fn check_list(
-        &self,
-        list: &NetworkConfigList,
-        rt: &RuntimeConf,
-    ) -> Result<(), Error> {
-        require_check_support(&list.cni_version)?;
-        if list.disable_check {
-            return Ok(());
-        }
-        let prev = self.cached(&list.name, &list.cni_version, rt)?;
-        for conf in &list.plugins {
-            self.run("CHECK", ChainedPlugin::of_list(list, conf), prev.as_ref(), rt).await?;
-        }
-        Ok(())
-    }
-
-    pub(super) async fn check_single(
-        &self,
-        conf: &NetworkConfig,
-        rt: &RuntimeConf,
-    ) -> Result<(), Error> {
-        let NetConf { name, cni_version, .. } = &conf.network;
-        require_check_support(cni_version)?;
-        let prev = self.cached(name, cni_version, rt)?;
-        self.run("CHECK", ChainedPlugin::alone(conf), prev.as_ref(), rt).await
-    }
-
-    pub(super) async fn del_list(
-        &self,
-        list: &NetworkConfigList,
-        rt: &RuntimeConf,
-    ) -> Result<(), Error> {
-        let prev = self.result_for_del(&list.name, &list.cni_version, rt, BadCache::Remove)?;
-        for conf in list.plugins.iter().rev() {
-            let deleted =
-                self.run("DEL", ChainedPlugin::of_list(list, conf), prev.as_ref(), rt).await;
-            deleted.map_err(|cause| in_chain(conf, "delete", cause))?;
-        }
-        self.remove_cached(&list.name, rt);
-        Ok(())
-    }
-
-    pub(super) async fn del_single(
-        &self,
-        conf: &NetworkConfig,
-        rt: &RuntimeConf,
-    ) -> Result<(), Error> {
-        let NetConf { name, cni_version, .. } = &conf.network;
-        let prev = self.result_for_del(name, cni_version, rt, self.bad_cache())?;
-        self.run("DEL", ChainedPlugin::alone(conf), prev.as_ref(), rt).await?;
-        self.remove_cached(name, rt);
-        Ok(())
     }
 
     /// Returns the cached result to pass to DEL as `prevResult`. DEL receives `prevResult` only
@@ -237,30 +158,9 @@ impl CniConfig {
         let _ignored = self.cache(Some(rt)).del(network, rt);
     }
 
-    pub(super) async fn validate_list(
-        &self,
-        list: &NetworkConfigList,
-    ) -> Result<Vec<String>, Error> {
-        let mut errors = Vec::new();
-        for conf in &list.plugins {
-            let valid = self.validate_plugin(&conf.network.plugin_type, &list.cni_version).await;
-            errors.extend(valid.err());
-        }
-        if !errors.is_empty() {
-            return Err(Error::Validation(errors));
-        }
-        let all: BTreeSet<String> = list.plugins.iter().flat_map(capabilities).collect();
-        Ok(all.into_iter().collect())
-    }
-
-    pub(super) async fn validate_single(&self, conf: &NetworkConfig) -> Result<Vec<String>, Error> {
-        self.validate_plugin(&conf.network.plugin_type, &conf.network.cni_version).await?;
-        Ok(capabilities(conf).collect())
-    }
-
     async fn validate_plugin(&self, plugin: &str, version: &str) -> Result<(), Error> {
         let version = if version.is_empty() { "0.1.0" } else { version };
-        if self.version_info(plugin).await?.lists(version) {
+        if self.get_version_info(plugin).await?.lists(version) {
             return Ok(());
         }
         Err(Error::UnsupportedConfVersion {
@@ -268,19 +168,187 @@ impl CniConfig {
             version: version.to_owned(),
         })
     }
+}
 
-    pub(super) async fn version_info(&self, plugin: &str) -> Result<PluginInfo, Error> {
-        get_version_info(&self.find(plugin)?, self.exec()).await
+impl Cni for CniConfig {
+    fn add_network_list<'a>(
+        &'a self,
+        list: &'a NetworkConfigList,
+        rt: &'a RuntimeConf,
+    ) -> ResultFuture<'a, CniResult> {
+        Box::pin(async move {
+            let mut result = None;
+            for conf in &list.plugins {
+                let added = self.add(ChainedPlugin::of_list(list, conf), result.as_ref(), rt).await;
+                result = Some(added.map_err(|cause| in_chain(conf, "add", cause))?);
+            }
+            let result = result.ok_or(Error::NoPlugins)?;
+            self.cache_result(&list.name, &list.bytes, &result, rt)?;
+            Ok(result)
+        })
     }
 
-    pub(super) async fn status_list(&self, list: &NetworkConfigList) -> Result<(), Error> {
-        if !greater_than_or_equal_to(&list.cni_version, "1.1.0").unwrap_or(false) {
-            return Ok(());
-        }
-        for conf in &list.plugins {
-            self.run_for_network("STATUS", conf, network_members(list)).await?;
-        }
-        Ok(())
+    fn check_network_list<'a>(
+        &'a self,
+        list: &'a NetworkConfigList,
+        rt: &'a RuntimeConf,
+    ) -> ResultFuture<'a, ()> {
+        Box::pin(async move {
+            require_check_support(&list.cni_version)?;
+            if list.disable_check {
+                return Ok(());
+            }
+            let prev = self.cached(&list.name, &list.cni_version, rt)?;
+            for conf in &list.plugins {
+                self.run("CHECK", ChainedPlugin::of_list(list, conf), prev.as_ref(), rt).await?;
+            }
+            Ok(())
+        })
+    }
+
+    fn del_network_list<'a>(
+        &'a self,
+        list: &'a NetworkConfigList,
+        rt: &'a RuntimeConf,
+    ) -> ResultFuture<'a, ()> {
+        Box::pin(async move {
+            let prev = self.result_for_del(&list.name, &list.cni_version, rt, BadCache::Remove)?;
+            for conf in list.plugins.iter().rev() {
+                let deleted =
+                    self.run("DEL", ChainedPlugin::of_list(list, conf), prev.as_ref(), rt).await;
+                deleted.map_err(|cause| in_chain(conf, "delete", cause))?;
+            }
+            self.remove_cached(&list.name, rt);
+            Ok(())
+        })
+    }
+
+    fn get_network_list_cached_result(
+        &self,
+        list: &NetworkConfigList,
+        rt: &RuntimeConf,
+    ) -> Result<Option<CniResult>, Error> {
+        self.cache(Some(rt)).result(&list.name, &list.cni_version, rt)
+    }
+
+    fn get_network_list_cached_config(
+        &self,
+        list: &NetworkConfigList,
+        rt: &RuntimeConf,
+    ) -> Result<Option<(Vec<u8>, RuntimeConf)>, Error> {
+        self.cache(Some(rt)).config(&list.name, rt)
+    }
+
+    fn add_network<'a>(
+        &'a self,
+        conf: &'a NetworkConfig,
+        rt: &'a RuntimeConf,
+    ) -> ResultFuture<'a, CniResult> {
+        Box::pin(async move {
+            let result = self.add(ChainedPlugin::alone(conf), None, rt).await?;
+            self.cache_result(&conf.network.name, &conf.bytes, &result, rt)?;
+            Ok(result)
+        })
+    }
+
+    fn check_network<'a>(
+        &'a self,
+        conf: &'a NetworkConfig,
+        rt: &'a RuntimeConf,
+    ) -> ResultFuture<'a, ()> {
+        Box::pin(async move {
+            let NetConf { name, cni_version, .. } = &conf.network;
+            require_check_support(cni_version)?;
+            let prev = self.cached(name, cni_version, rt)?;
+            self.run("CHECK", ChainedPlugin::alone(conf), prev.as_ref(), rt).await
+        })
+    }
+
+    fn del_network<'a>(
+        &'a self,
+        conf: &'a NetworkConfig,
+        rt: &'a RuntimeConf,
+    ) -> ResultFuture<'a, ()> {
+        Box::pin(async move {
+            let NetConf { name, cni_version, .. } = &conf.network;
+            let prev = self.result_for_del(name, cni_version, rt, self.bad_cache())?;
+            self.run("DEL", ChainedPlugin::alone(conf), prev.as_ref(), rt).await?;
+            self.remove_cached(name, rt);
+            Ok(())
+        })
+    }
+
+    fn get_network_cached_result(
+        &self,
+        conf: &NetworkConfig,
+        rt: &RuntimeConf,
+    ) -> Result<Option<CniResult>, Error> {
+        self.cache(Some(rt)).result(&conf.network.name, &conf.network.cni_version, rt)
+    }
+
+    fn get_network_cached_config(
+        &self,
+        conf: &NetworkConfig,
+        rt: &RuntimeConf,
+    ) -> Result<Option<(Vec<u8>, RuntimeConf)>, Error> {
+        self.cache(Some(rt)).config(&conf.network.name, rt)
+    }
+
+    fn validate_network_list<'a>(
+        &'a self,
+        list: &'a NetworkConfigList,
+    ) -> ResultFuture<'a, Vec<String>> {
+        Box::pin(async move {
+            let mut errors = Vec::new();
+            for conf in &list.plugins {
+                let valid =
+                    self.validate_plugin(&conf.network.plugin_type, &list.cni_version).await;
+                errors.extend(valid.err());
+            }
+            if !errors.is_empty() {
+                return Err(Error::Validation(errors));
+            }
+            let all: BTreeSet<String> = list.plugins.iter().flat_map(capabilities).collect();
+            Ok(all.into_iter().collect())
+        })
+    }
+
+    fn validate_network<'a>(&'a self, conf: &'a NetworkConfig) -> ResultFuture<'a, Vec<String>> {
+        Box::pin(async move {
+            self.validate_plugin(&conf.network.plugin_type, &conf.network.cni_version).await?;
+            Ok(capabilities(conf).collect())
+        })
+    }
+
+    fn gc_network_list<'a>(
+        &'a self,
+        list: &'a NetworkConfigList,
+        args: Option<&'a GcArgs>,
+    ) -> ResultFuture<'a, ()> {
+        Box::pin(self.gc_list(list, args))
+    }
+
+    fn get_status_network_list<'a>(&'a self, list: &'a NetworkConfigList) -> ResultFuture<'a, ()> {
+        Box::pin(async move {
+            if !greater_than_or_equal_to(&list.cni_version, "1.1.0").unwrap_or(false) {
+                return Ok(());
+            }
+            for conf in &list.plugins {
+                self.run_for_network("STATUS", conf, network_members(list)).await?;
+            }
+            Ok(())
+        })
+    }
+
+    fn get_cached_attachments(
+        &self,
+        container_id: Option<&str>,
+    ) -> Result<Vec<NetworkAttachment>, Error> {
+        self.cache(None).attachments(container_id)
+    }
+
+    fn get_version_info<'a>(&'a self, plugin_type: &'a str) -> ResultFuture<'a, PluginInfo> {
+        Box::pin(async move { get_version_info(&self.find(plugin_type)?, self.exec()).await })
     }
 }
 

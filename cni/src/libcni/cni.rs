@@ -15,7 +15,7 @@ use crate::types::CniResult;
 use crate::version::PluginInfo;
 
 /// The return type of async [`Cni`] methods.
-type ResultFuture<'a, T> = BoxFuture<'a, Result<T, Error>>;
+pub(super) type ResultFuture<'a, T> = BoxFuture<'a, Result<T, Error>>;
 
 /// How DEL of a single-plugin configuration handles a cache entry that cannot be used. DEL of a
 /// configuration list always removes such an entry.
@@ -272,14 +272,14 @@ impl CniConfig {
         list: &NetworkConfigList,
         rt: &RuntimeConf,
     ) -> Result<CniResult, Error> {
-        let cause = match self.add_list(list, rt).await {
+        let cause = match self.add_network_list(list, rt).await {
             Ok(result) => return Ok(result),
             // No plugin ran, so there is nothing to roll back. DEL would also fail with the same
             // error.
             Err(error) if error.failed_before_plugins() => return Err(error),
             Err(error) => error,
         };
-        match self.del_list(list, rt).await {
+        match self.del_network_list(list, rt).await {
             Ok(()) => Err(cause),
             Err(undo) => Err(Error::Rollback { cause: Box::new(cause), undo: Box::new(undo) }),
         }
@@ -305,121 +305,5 @@ impl CniConfig {
         let own = self.cache_dir.as_ref();
         let dir = own.or_else(|| rt.and_then(RuntimeConf::own_cache_dir));
         Cache::new(dir.map_or(Path::new(CACHE_DIR), PathBuf::as_path))
-    }
-}
-
-impl Cni for CniConfig {
-    fn add_network_list<'a>(
-        &'a self,
-        list: &'a NetworkConfigList,
-        rt: &'a RuntimeConf,
-    ) -> ResultFuture<'a, CniResult> {
-        Box::pin(self.add_list(list, rt))
-    }
-
-    fn check_network_list<'a>(
-        &'a self,
-        list: &'a NetworkConfigList,
-        rt: &'a RuntimeConf,
-    ) -> ResultFuture<'a, ()> {
-        Box::pin(self.check_list(list, rt))
-    }
-
-    fn del_network_list<'a>(
-        &'a self,
-        list: &'a NetworkConfigList,
-        rt: &'a RuntimeConf,
-    ) -> ResultFuture<'a, ()> {
-        Box::pin(self.del_list(list, rt))
-    }
-
-    fn get_network_list_cached_result(
-        &self,
-        list: &NetworkConfigList,
-        rt: &RuntimeConf,
-    ) -> Result<Option<CniResult>, Error> {
-        self.cache(Some(rt)).result(&list.name, &list.cni_version, rt)
-    }
-
-    fn get_network_list_cached_config(
-        &self,
-        list: &NetworkConfigList,
-        rt: &RuntimeConf,
-    ) -> Result<Option<(Vec<u8>, RuntimeConf)>, Error> {
-        self.cache(Some(rt)).config(&list.name, rt)
-    }
-
-    fn add_network<'a>(
-        &'a self,
-        conf: &'a NetworkConfig,
-        rt: &'a RuntimeConf,
-    ) -> ResultFuture<'a, CniResult> {
-        Box::pin(self.add_single(conf, rt))
-    }
-
-    fn check_network<'a>(
-        &'a self,
-        conf: &'a NetworkConfig,
-        rt: &'a RuntimeConf,
-    ) -> ResultFuture<'a, ()> {
-        Box::pin(self.check_single(conf, rt))
-    }
-
-    fn del_network<'a>(
-        &'a self,
-        conf: &'a NetworkConfig,
-        rt: &'a RuntimeConf,
-    ) -> ResultFuture<'a, ()> {
-        Box::pin(self.del_single(conf, rt))
-    }
-
-    fn get_network_cached_result(
-        &self,
-        conf: &NetworkConfig,
-        rt: &RuntimeConf,
-    ) -> Result<Option<CniResult>, Error> {
-        self.cache(Some(rt)).result(&conf.network.name, &conf.network.cni_version, rt)
-    }
-
-    fn get_network_cached_config(
-        &self,
-        conf: &NetworkConfig,
-        rt: &RuntimeConf,
-    ) -> Result<Option<(Vec<u8>, RuntimeConf)>, Error> {
-        self.cache(Some(rt)).config(&conf.network.name, rt)
-    }
-
-    fn validate_network_list<'a>(
-        &'a self,
-        list: &'a NetworkConfigList,
-    ) -> ResultFuture<'a, Vec<String>> {
-        Box::pin(self.validate_list(list))
-    }
-
-    fn validate_network<'a>(&'a self, conf: &'a NetworkConfig) -> ResultFuture<'a, Vec<String>> {
-        Box::pin(self.validate_single(conf))
-    }
-
-    fn gc_network_list<'a>(
-        &'a self,
-        list: &'a NetworkConfigList,
-        args: Option<&'a GcArgs>,
-    ) -> ResultFuture<'a, ()> {
-        Box::pin(self.gc_list(list, args))
-    }
-
-    fn get_status_network_list<'a>(&'a self, list: &'a NetworkConfigList) -> ResultFuture<'a, ()> {
-        Box::pin(self.status_list(list))
-    }
-
-    fn get_cached_attachments(
-        &self,
-        container_id: Option<&str>,
-    ) -> Result<Vec<NetworkAttachment>, Error> {
-        self.cache(None).attachments(container_id)
-    }
-
-    fn get_version_info<'a>(&'a self, plugin_type: &'a str) -> ResultFuture<'a, PluginInfo> {
-        Box::pin(self.version_info(plugin_type))
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::chain::network_members;
-use super::cni::{CniConfig, StaleConfig};
+use super::cni::{Cni, CniConfig, StaleConfig};
 use super::conf_list::{NetworkConfigList, conf_list_from_bytes, conf_list_from_conf};
 use super::runtime::{GcArgs, NetworkAttachment};
 use crate::error::Error;
@@ -59,7 +59,9 @@ impl CniConfig {
                 StaleConfig::Cached => cached_list(attachment),
             };
             let rt = attachment.runtime_conf();
-            if let Err(cause) = self.del_list(cached_list.as_ref().unwrap_or(list), &rt).await {
+            if let Err(cause) =
+                self.del_network_list(cached_list.as_ref().unwrap_or(list), &rt).await
+            {
                 errors.push(Error::GcDelete {
                     container_id: key.container_id,
                     if_name: key.if_name,
