@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 
 use serde::Serialize;
-use serde_json::ser::{CharEscape, CompactFormatter, Formatter};
+use serde_json::ser::Formatter;
 
 /// Encodes compact JSON that is byte-identical to the output of Go's encoder, which escapes the
 /// characters that are unsafe in HTML and JavaScript.
@@ -31,14 +31,6 @@ impl Formatter for Go {
             plain = characters.as_str();
         }
         writer.write_all(plain.as_bytes())
-    }
-
-    fn write_char_escape<W: ?Sized + Write>(
-        &mut self,
-        writer: &mut W,
-        escape: CharEscape,
-    ) -> io::Result<()> {
-        CompactFormatter.write_char_escape(writer, escape)
     }
 }
 
