@@ -1,12 +1,10 @@
 //! Builds ADD's result in the requested version, and merges it with that of earlier plugins.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-
 use cni::skel::{CmdArgs, Reply};
 use cni::types::{CniResult, Code, Dns, NetConf, PluginError, Route, v100};
 use cni::version::{CURRENT, parse_prev_result};
-use ipnetwork::IpNetwork;
 use serde_json::{Map, Value};
+use weft_api::cidr::default_prefix;
 use weft_api::control::AttachmentResource;
 
 /// The first CNI version whose results include each interface's MTU.
@@ -78,7 +76,7 @@ fn own(
         address.map(|address| v100::IpConfig { interface: Some(0), address, gateway: *gateway })
     });
     let gateways = families.iter().filter_map(|(_, gateway)| *gateway);
-    let defaults = gateways.map(|gateway| Route::new(default_destination(gateway), Some(gateway)));
+    let defaults = gateways.map(|gateway| Route::new(default_prefix(gateway), Some(gateway)));
     let others = sandbox.routes.iter().map(|route| Route::new(route.destination, route.next_hop));
     Ok(v100::Result {
         cni_version: CURRENT.to_owned(),
@@ -87,16 +85,6 @@ fn own(
         ips: ips.collect(),
         routes: defaults.chain(others).collect(),
     })
-}
-
-/// Returns the default route's destination for the gateway's family: `0.0.0.0/0` or `::/0`.
-fn default_destination(gateway: IpAddr) -> IpNetwork {
-    let length = "/0 is valid in every family";
-    let network = match gateway {
-        IpAddr::V4(_) => IpNetwork::new(Ipv4Addr::UNSPECIFIED.into(), 0),
-        IpAddr::V6(_) => IpNetwork::new(Ipv6Addr::UNSPECIFIED.into(), 0),
-    };
-    network.expect(length)
 }
 
 /// Appends this plugin's result, `own`, to the previous plugin's result. Interface indices in `own`

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use weft_api::cidr::default_prefix;
 use weft_api::{Definition, EndpointId, Mac, NetworkId, NodeId};
 use weft_collections::SortedMap;
 
@@ -331,7 +332,7 @@ impl Network {
         let mut routes = to.routes.clone();
         for own in endpoint.pools() {
             if default && let Some(gateway) = own.gateway {
-                routes.push(default_route(gateway));
+                routes.push(Route { to: default_prefix(gateway), via: Some(gateway) });
                 continue;
             }
             for (index, other) in self.pools().filter(|(_, p)| p.same_family(own) && p != &own) {
@@ -405,13 +406,4 @@ impl EntryPlanner<'_> {
 pub fn gateway_mac(network: NetworkId) -> Mac {
     let id = network.as_bytes();
     Mac::from_bytes([0x0a, id[0], id[1], id[2], id[3], id[4]])
-}
-
-fn default_route(gateway: IpAddr) -> Route {
-    let everything: IpAddr = match gateway {
-        IpAddr::V4(_) => std::net::Ipv4Addr::UNSPECIFIED.into(),
-        IpAddr::V6(_) => std::net::Ipv6Addr::UNSPECIFIED.into(),
-    };
-    let to = ipnetwork::IpNetwork::new(everything, 0).expect("zero is a prefix length");
-    Route { to, via: Some(gateway) }
 }

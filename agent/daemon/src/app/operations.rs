@@ -6,17 +6,17 @@
 //! endpoint provides the default routes that are still missing, which happens if the first network
 //! is internal or has only one address family.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ipnetwork::IpNetwork;
 use serde_json::Value;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use weft_agent_client::backoff::Backoff;
 use weft_agent_client::views::Severity;
 use weft_agent_diagnostics::doctor::encryption;
+use weft_api::cidr::default_prefix;
 use weft_api::control::ControlError;
 use weft_api::driver::{DriverError, TableEntry};
 use weft_api::{Definition, EndpointId, Kind, NetworkId};
@@ -346,13 +346,7 @@ async fn choose(definition: &Definition, endpoint: &Endpoint, sandbox: &mut Sand
 
 /// Returns a default route for each gateway that is stored in `sandbox`.
 fn of(sandbox: &Sandbox) -> Vec<Route> {
-    let route = |gateway: &IpAddr| {
-        let any: IpAddr = match gateway {
-            IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-            IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-        };
-        Route { to: IpNetwork::new(any, 0).expect("a valid prefix length"), via: Some(*gateway) }
-    };
+    let route = |gateway: &IpAddr| Route { to: default_prefix(*gateway), via: Some(*gateway) };
     sandbox.gateway.iter().chain(&sandbox.gateway_ipv6).map(route).collect()
 }
 

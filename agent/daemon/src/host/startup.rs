@@ -17,6 +17,7 @@ use weft_agent_client::config::{
 use weft_agent_client::failure::Failure;
 use weft_agent_client::runtime_info::{RuntimeInfo, WaitNotice};
 use weft_api::Space;
+use weft_api::cidr::unspecified;
 
 use crate::core::identity::Identity;
 use crate::core::store::{Store, StoreError};
@@ -187,11 +188,7 @@ pub(crate) fn is_member(config: &Config) -> Result<bool, Failure> {
 }
 
 pub(crate) async fn bind_gossip(config: &Config) -> Result<(UdpSocket, TcpListener), Failure> {
-    let any = match config.advertise {
-        IpAddr::V4(_) => IpAddr::from([0; 4]),
-        IpAddr::V6(_) => IpAddr::from([0; 16]),
-    };
-    let at = SocketAddr::new(any, config.port);
+    let at = SocketAddr::new(unspecified(config.advertise), config.port);
     let refused = |protocol: &str, error: io::Error| {
         let hint = if error.kind() == io::ErrorKind::AddrInUse {
             "stop the agent or program that uses the port, or choose another --port on all nodes"

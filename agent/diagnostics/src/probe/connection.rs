@@ -1,7 +1,7 @@
 //! Makes one real connection from a namespace, without sending application data.
 
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr};
+use std::net::{Shutdown, SocketAddr};
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
@@ -10,6 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::{TcpSocket, UdpSocket};
 use tokio::time::timeout;
 use weft_agent_client::views::Protocol;
+use weft_api::cidr::unspecified;
 use weft_datapath::kernel::namespace::{Namespace, visit};
 
 /// Timeout for the TCP handshake. It allows for the first retransmission of the SYN, which happens
@@ -70,10 +71,8 @@ impl Connector {
         let kind = if protocol == Protocol::Tcp { Type::STREAM } else { Type::DGRAM };
         let open = || Socket::new(Domain::for_address(to), kind, None);
         let socket = visit(namespace, open).map_err(io::Error::other)??;
-        let any: IpAddr =
-            if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
         socket.set_nonblocking(true)?;
-        socket.bind(&SocketAddr::new(any, 0).into())?;
+        socket.bind(&SocketAddr::new(unspecified(to.ip()), 0).into())?;
         let source_port = socket.local_addr()?.as_socket().map_or(0, |own| own.port());
         Ok(Self { socket, protocol, to, source_port })
     }

@@ -10,6 +10,7 @@ use simple_dns::rdata::{OPT, RData};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
+use weft_api::cidr::unspecified;
 use weft_api::control::TraceHop;
 use weft_datapath::kernel::namespace::{Namespace, visit};
 
@@ -221,9 +222,7 @@ async fn query(
         Some(OPT { opt_codes: Vec::new(), udp_packet_size: RESPONSE_BYTES_MAX, version: 0 });
     request.questions.push(Question::new(name.clone(), kind.into(), CLASS::IN.into(), false));
     let request = request.build_bytes_vec().map_err(io::Error::other)?;
-    let any: IpAddr =
-        if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let local = [port, 0].map(|port| SocketAddr::new(any, port));
+    let local = [port, 0].map(|port| SocketAddr::new(unspecified(server), port));
     let socket = visit(namespace, || std::net::UdpSocket::bind(&local[..]));
     let socket = socket.map_err(io::Error::other)??;
     socket.set_nonblocking(true)?;

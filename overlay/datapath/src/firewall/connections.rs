@@ -3,10 +3,11 @@
 //! untranslated, for ever.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 
 use ipnetwork::IpNetwork;
 use nix::errno::Errno;
+use weft_api::cidr::unspecified;
 use weft_collections::SortedMap;
 use weft_planner::publish::{Protocol, PublishedPort};
 
@@ -235,10 +236,7 @@ impl UdpPorts {
     }
 
     fn backend(&self, flow: &Flow) -> Option<SocketAddr> {
-        let any = match flow.to {
-            SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-            SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-        };
+        let any = unspecified(flow.to.ip());
         let at = |ip| self.0.get(&(ip, flow.to.port())).copied();
         at(flow.to.ip()).or_else(|| at(any)).filter(|_| flow.is_udp)
     }

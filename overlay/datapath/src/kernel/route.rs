@@ -11,6 +11,7 @@ use netlink_packet_route::route::{
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use nix::errno::Errno;
+use weft_api::cidr::default_prefix;
 use weft_collections::SortedMap;
 use weft_planner::op::Route;
 
@@ -391,7 +392,7 @@ fn decode(message: RouteNetlinkMessage) -> Option<Entry> {
 }
 
 /// The destination of a route that has no destination attribute.
-fn unspecified(family: AddressFamily) -> Option<IpAddr> {
+pub(super) fn unspecified(family: AddressFamily) -> Option<IpAddr> {
     match family {
         AddressFamily::Inet => Some(Ipv4Addr::UNSPECIFIED.into()),
         AddressFamily::Inet6 => Some(Ipv6Addr::UNSPECIFIED.into()),
@@ -409,9 +410,5 @@ fn ip(address: &RouteAddress) -> Option<IpAddr> {
 
 /// The prefix that covers the pool's whole address family: `0.0.0.0/0` or `::/0`.
 pub(crate) fn everything(pool: IpNetwork) -> IpNetwork {
-    let nowhere = match pool {
-        IpNetwork::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
-        IpNetwork::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
-    };
-    IpNetwork::new(nowhere, 0).expect("0 is a prefix length of both families")
+    default_prefix(pool.ip())
 }

@@ -2,13 +2,11 @@
 
 mod third_party;
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-
 use ipnetwork::IpNetwork;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
+use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::RouteProtocol;
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
-use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use nix::errno::Errno;
 pub(crate) use third_party::ThirdPartyRule;
 
@@ -199,11 +197,7 @@ pub(crate) async fn has_others(connection: &mut Connection) -> Result<bool, Netl
 
 fn decode(message: &RouteNetlinkMessage) -> Option<Policy> {
     let RouteNetlinkMessage::NewRule(message) = message else { return None };
-    let mut to = match message.header.family {
-        AddressFamily::Inet => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
-        AddressFamily::Inet6 => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
-        _ => return None,
-    };
+    let mut to = super::route::unspecified(message.header.family)?;
     let (mut table, mut priority) = (u32::from(message.header.table), 0);
     let (mut mark, mut suppress) = (None, None);
     let (mut input, mut suppress_group, mut is_protected) = (None, None, false);

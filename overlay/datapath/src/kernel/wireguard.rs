@@ -16,6 +16,7 @@ use ipnetwork::IpNetwork;
 use message::{Configurator, Configured, PeerChange};
 use nix::errno::Errno;
 use rtnetlink::LinkWireguard;
+use weft_api::cidr::{default_prefix, unspecified};
 use weft_planner::op::Route;
 use weft_planner::wireguard::{DEVICE, Encryption, Found, KEYS_MAX, Peer, PublicKey, Wireguard};
 
@@ -116,16 +117,9 @@ async fn create(host: &mut Connection, namespace: &Namespace) -> Result<(), Netl
     }
 }
 
-fn unspecified(family: IpAddr) -> IpAddr {
-    match family {
-        IpAddr::V4(_) => std::net::Ipv4Addr::UNSPECIFIED.into(),
-        IpAddr::V6(_) => std::net::Ipv6Addr::UNSPECIFIED.into(),
-    }
-}
-
 /// The namespace's default route, through the device.
 fn default_route(index: u32, vtep: IpAddr) -> Entry {
-    let to = IpNetwork::new(unspecified(vtep), 0).expect("zero is a prefix length");
+    let to = default_prefix(vtep);
     Entry { route: Route { to, via: None }, link: index, table: MAIN, onlink: Onlink::No }
 }
 

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
+use weft_api::cidr::unspecified;
 use weft_api::driver::Options;
 use weft_api::error::Error;
 use weft_planner::PlanError;
@@ -115,12 +116,8 @@ impl PortBinding {
                 return invalid(format!("`{first}-{last}` is not a valid port range"));
             }
         };
-        let unspecified = |ip: &IpAddr| match ip {
-            IpAddr::V4(_) => IpAddr::from([0; 4]),
-            IpAddr::V6(_) => IpAddr::from([0; 16]),
-        };
         let addresses: Vec<_> = if host_ip.is_empty() {
-            own.iter().map(|ip| (unspecified(ip), *ip)).collect()
+            own.iter().map(|ip| (unspecified(*ip), *ip)).collect()
         } else {
             let Ok(host) = host_ip.parse::<IpAddr>() else {
                 return invalid(format!("`{host_ip}` is not a valid host address"));

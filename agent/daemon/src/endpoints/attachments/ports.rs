@@ -4,10 +4,11 @@
 //! its sandbox, including the rejoin after an agent restart.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
 use weft_agent_client::ports::PortMapping;
 use weft_api::Definition;
+use weft_api::cidr::unspecified;
 use weft_api::control::ControlError;
 use weft_node::endpoints::{Endpoint, Sandbox};
 use weft_planner::publish::PUBLISHED_MAX;
@@ -72,10 +73,7 @@ pub(super) fn options(
 
 /// Expands the mappings that apply to the address family of `gateway`.
 fn bindings(ports: &[PortMapping], gateway: IpAddr) -> impl Iterator<Item = PortBinding> {
-    let any: IpAddr = match gateway {
-        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
+    let any = unspecified(gateway);
     let hosts = ports.iter().map(move |mapping| (mapping, mapping.host_ip.unwrap_or(any)));
     hosts.filter(move |(_, host)| host.is_ipv4() == any.is_ipv4()).flat_map(|(mapping, host)| {
         (0..mapping.count).map(move |offset| PortBinding {
