@@ -5,6 +5,8 @@ use std::path::PathBuf;
 
 use netlink_packet_core::ErrorMessage;
 
+use super::message::find_attribute;
+
 /// A failed kernel operation. Partial changes are undone only where the function documents it.
 #[derive(Debug, thiserror::Error)]
 pub enum NetlinkError {
@@ -143,18 +145,9 @@ impl Refusal {
 }
 
 /// Finds the kernel's error text among the attributes of an error response.
-fn ext_ack_text(mut attributes: &[u8]) -> Option<String> {
-    while let [l0, l1, t0, t1, ..] = *attributes {
-        let length = usize::from(u16::from_ne_bytes([l0, l1]));
-        let kind = u16::from_ne_bytes([t0, t1]) & 0x3fff;
-        let value = attributes.get(4..length)?;
-        if kind == EXT_ACK_TEXT {
-            let text = value.split(|byte| *byte == 0).next().unwrap_or_default();
-            return Some(String::from_utf8_lossy(text).into_owned());
-        }
-        attributes = attributes.get(length.next_multiple_of(4)..)?;
-    }
-    None
+fn ext_ack_text(attributes: &[u8]) -> Option<String> {
+    let text = find_attribute(attributes, EXT_ACK_TEXT)?.split(|byte| *byte == 0).next()?;
+    Some(String::from_utf8_lossy(text).into_owned())
 }
 
 impl NetlinkError {

@@ -4,9 +4,7 @@
 //! through a shaped `ifb` device and then continues on its path. This delays excess packets, where
 //! a policer would drop them.
 
-use netlink_packet_core::{
-    DefaultNla, Emitable, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, Nla, NlasIterator,
-};
+use netlink_packet_core::{DefaultNla, Emitable, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, Nla};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::tc::{
     TcAction, TcActionAttribute, TcActionMirrorOption, TcActionOption, TcActionType, TcAttribute,
@@ -20,6 +18,7 @@ use weft_planner::op::{Limit, Limits};
 use super::connection::Connection;
 use super::error::NetlinkError;
 use super::link;
+use super::message::{find_attribute, number};
 use super::tc::{self, Qdisc, header};
 
 /// TCA_OPTIONS (linux/rtnetlink.h).
@@ -224,18 +223,8 @@ fn rate_of(message: &TcMessage) -> Option<u64> {
     })?;
     let mut bytes = vec![0; options.value_len()];
     options.emit_value(&mut bytes);
-    let mut rate = None;
-    for option in NlasIterator::new(bytes.as_slice()) {
-        let option = option.ok()?;
-        match option.kind() {
-            PARAMETERS => {
-                let number = option.value().get(RATE_AT..RATE_AT + 4)?;
-                let number = u32::from_ne_bytes(number.try_into().ok()?);
-                rate = rate.or(Some(u64::from(number)));
-            }
-            RATE64 => rate = Some(u64::from_ne_bytes(option.value().try_into().ok()?)),
-            _ => {}
-        }
+    if let Some(rate) = find_attribute(&bytes, RATE64) {
+        return rate.try_into().ok().map(u64::from_ne_bytes);
     }
-    rate
+    number(find_attribute(&bytes, PARAMETERS)?, RATE_AT).map(u64::from)
 }
