@@ -13,7 +13,7 @@ use weft_planner::op::FdbEntry;
 
 use super::connection::{Connection, Request};
 use super::error::NetlinkError;
-use super::neigh::{ip_of, mac_of};
+use super::neigh;
 
 fn message(index: u32, mac: Mac) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
@@ -99,21 +99,6 @@ async fn list_all(connection: &mut Connection, index: u32) -> Result<Vec<FdbEntr
     message.header.ifindex = index;
     let request = RouteNetlinkMessage::GetNeighbour(message);
     let found = connection.dump(|| "list FDB entries".to_owned(), request).await?;
-    Ok(found.iter().filter_map(|message| decode(message, index)).collect())
-}
-
-fn decode(message: &RouteNetlinkMessage, index: u32) -> Option<FdbEntry> {
-    let RouteNetlinkMessage::NewNeighbour(message) = message else { return None };
-    if message.header.ifindex != index || message.header.state != NeighbourState::Permanent {
-        return None;
-    }
-    let (mut mac, mut vtep) = (None, None);
-    for attribute in &message.attributes {
-        match attribute {
-            NeighbourAttribute::LinkLayerAddress(octets) => mac = mac_of(octets),
-            NeighbourAttribute::Destination(address) => vtep = ip_of(address),
-            _ => {}
-        }
-    }
-    Some(FdbEntry { mac: mac?, vtep: vtep? })
+    let entries = found.iter().filter_map(|message| neigh::decode(message, index));
+    Ok(entries.map(|entry| FdbEntry { mac: entry.mac, vtep: entry.ip }).collect())
 }

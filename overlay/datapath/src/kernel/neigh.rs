@@ -48,7 +48,7 @@ pub(crate) async fn set_retries(
 }
 
 /// Decodes an address. The packet library leaves the addresses of FDB entries as raw octets.
-pub(crate) fn ip_of(address: &NeighbourAddress) -> Option<IpAddr> {
+fn ip_of(address: &NeighbourAddress) -> Option<IpAddr> {
     match address {
         NeighbourAddress::Inet(ip) => Some(IpAddr::V4(*ip)),
         NeighbourAddress::Inet6(ip) => Some(IpAddr::V6(*ip)),
@@ -158,7 +158,8 @@ pub async fn remembered(
     Ok(found.iter().filter_map(decode_entry).collect())
 }
 
-fn decode(message: &RouteNetlinkMessage, index: u32) -> Option<Neighbour> {
+/// Decodes a permanent entry of a link. An FDB entry has the same form, with its VTEP as `ip`.
+pub(super) fn decode(message: &RouteNetlinkMessage, index: u32) -> Option<Neighbour> {
     let RouteNetlinkMessage::NewNeighbour(message) = message else { return None };
     if message.header.ifindex != index || message.header.state != NeighbourState::Permanent {
         return None;
@@ -179,6 +180,6 @@ fn ip_and_mac(message: &NeighbourMessage) -> (Option<IpAddr>, Option<Mac>) {
     (ip, mac)
 }
 
-pub(crate) fn mac_of(octets: &[u8]) -> Option<Mac> {
+fn mac_of(octets: &[u8]) -> Option<Mac> {
     <[u8; 6]>::try_from(octets).ok().map(Mac::from_bytes)
 }
