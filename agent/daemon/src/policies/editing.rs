@@ -21,11 +21,12 @@ use weft_policy::{
     Selector, Site, TooLarge, Verdict, Via, Zone, adds_to, run_tests,
 };
 
-use super::enforcer::{now_ms, selector_at};
+use super::enforcer::selector_at;
 use super::surveys::ClusterSurvey;
 use super::{Policies, compiling};
 use crate::control::{Answer, NetworkRef};
 use crate::runtime::errors::record_error;
+use crate::runtime::journal::now_ms;
 
 /// A flow of a protocol without connections counts as live for this long after its last record.
 const DATAGRAM_FLOW_S: u64 = 180;

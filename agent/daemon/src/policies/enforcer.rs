@@ -35,9 +35,9 @@ use crate::core::catalog::CatalogHandle;
 use crate::drivers::overlay_driver::OverlayDriver;
 use crate::engine::EngineState;
 use crate::runtime::errors::transient;
-use crate::runtime::journal::Journal;
+use crate::runtime::journal::{Journal, now_ms};
 
-pub(crate) use self::flow_log::{backends_at, now_ms, selector_at};
+pub(crate) use self::flow_log::{backends_at, selector_at};
 pub(crate) use self::network::{Enforced, compiling};
 
 /// The interval at which flow records are read from the kernel, while any network has a policy.

@@ -488,7 +488,7 @@ impl Surveys {
             }))
         });
         let (mut result, mut macs, mut hidden) = (Inspection::default(), Vec::new(), None);
-        let started_s = (crate::policies::enforcer::now_ms() / 1000).saturating_sub(STARTUP_S);
+        let started_s = (crate::runtime::journal::now_ms() / 1000).saturating_sub(STARTUP_S);
         for (endpoint, key, own_macs, since_s) in found.await? {
             match weft_agent_dns::open_namespace(&key) {
                 Ok(Some(namespace)) => {

@@ -1,7 +1,7 @@
 //! This host's flows, counted by service or name.
 
 use std::net::IpAddr;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use weft_agent_client::policy::{Flow, FlowKey, FlowQuery};
 use weft_api::{Mac, NetworkId};
@@ -10,6 +10,7 @@ use weft_datapath::executor::{FlowEnd, FlowRecord};
 use weft_policy::{MESH_MAC, Perimeter, Port, Publisher, Selector, Topology, Verdict, Zone};
 
 use super::Networks;
+use crate::runtime::journal::now_ms;
 
 const FLOWS_MAX: usize = 10_000;
 /// Beyond this many flows, new outside clients are counted together as `outside`.
@@ -21,11 +22,6 @@ pub(super) struct FlowLog {
     flows: SortedMap<FlowKey, (u64, u64)>,
     is_saved: bool,
     saved_at: Option<Instant>,
-}
-
-pub(crate) fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    since.as_millis().try_into().unwrap_or(u64::MAX)
 }
 
 /// Returns the selector under which flows from or to an address are listed.
