@@ -1,11 +1,10 @@
 //! The error type of commands: one message, one hint and one exit code.
 
-use std::fmt;
-
 use crate::client::ClientError;
 
 /// Why a command failed. Nothing else is printed about the failure.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
 pub struct Failure {
     message: String,
     hint: Option<String>,
@@ -85,14 +84,6 @@ fn abbreviate(line: &str) -> String {
     let tail = &line[line.ceil_char_boundary(line.len() - BYTES_AT_EACH_END)..];
     format!("{head}...{tail}")
 }
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl std::error::Error for Failure {}
 
 impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Self {

@@ -1,7 +1,5 @@
 //! Error responses of the control API.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 /// The class of an error. These are libnetwork's error classes, each with an HTTP status.
@@ -59,7 +57,8 @@ impl ErrorKind {
 ///
 /// Users see `error`, followed by `hint`. `error` is one sentence, in which the name of the
 /// affected object is enclosed in backticks.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error("{error}")]
 pub struct ControlError {
     /// The error message: one sentence without a full stop.
     pub error: String,
@@ -113,11 +112,3 @@ impl ControlError {
         Self::new(ErrorKind::Internal, error)
     }
 }
-
-impl fmt::Display for ControlError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.error)
-    }
-}
-
-impl std::error::Error for ControlError {}
