@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use ipnetwork::IpNetwork;
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+use serde::{Deserialize, Deserializer, Serialize, de};
 
 use crate::cidr::parse_cidr;
 use crate::error::Error;
@@ -23,28 +23,16 @@ use crate::error::Error;
 #[serde(rename_all = "PascalCase", default)]
 pub struct IpamData {
     /// The pool's address space; empty if the caller did not specify one.
-    #[serde(deserialize_with = "read_text")]
+    #[serde(deserialize_with = "crate::plugin::nullable")]
     pub address_space: String,
     /// The pool.
-    #[serde(
-        skip_serializing_if = "Option::is_none",
-        serialize_with = "write_cidr",
-        deserialize_with = "read_cidr"
-    )]
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "read_cidr")]
     pub pool: Option<IpNetwork>,
     /// The gateway, with the pool's prefix length.
-    #[serde(
-        skip_serializing_if = "Option::is_none",
-        serialize_with = "write_cidr",
-        deserialize_with = "read_cidr"
-    )]
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "read_cidr")]
     pub gateway: Option<IpNetwork>,
     /// Reserved addresses, by name.
-    #[serde(
-        skip_serializing_if = "BTreeMap::is_empty",
-        serialize_with = "write_cidrs",
-        deserialize_with = "read_cidrs"
-    )]
+    #[serde(skip_serializing_if = "BTreeMap::is_empty", deserialize_with = "read_cidrs")]
     pub aux_addresses: BTreeMap<String, IpNetwork>,
 }
 
@@ -106,28 +94,9 @@ impl fmt::Display for IpamData {
     }
 }
 
-fn read_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
-    Ok(Option::deserialize(deserializer)?.unwrap_or_default())
-}
-
-#[expect(clippy::ref_option, reason = "serde requires this signature")]
-fn write_cidr<S: Serializer>(cidr: &Option<IpNetwork>, to: S) -> Result<S::Ok, S::Error> {
-    match cidr {
-        Some(cidr) => to.collect_str(cidr),
-        None => to.serialize_none(),
-    }
-}
-
 fn read_cidr<'de, D: Deserializer<'de>>(from: D) -> Result<Option<IpNetwork>, D::Error> {
     let text: Option<String> = Option::deserialize(from)?;
     text.map(|text| parse_cidr(&text).map_err(de::Error::custom)).transpose()
-}
-
-fn write_cidrs<S: Serializer>(
-    cidrs: &BTreeMap<String, IpNetwork>,
-    to: S,
-) -> Result<S::Ok, S::Error> {
-    to.collect_map(cidrs.iter().map(|(name, cidr)| (name, cidr.to_string())))
 }
 
 fn read_cidrs<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeMap<String, IpNetwork>, D::Error> {
