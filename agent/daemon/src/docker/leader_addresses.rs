@@ -15,8 +15,10 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
-use weft_api::{Space, Write};
+use weft_api::Write;
 use weft_collections::SortedMap;
+
+use super::records::{put, removal};
 
 /// Key prefix of address records.
 const ADDRESS: &[u8] = b"docker/given/";
@@ -164,15 +166,6 @@ fn address_key(pool: IpNetwork, address: IpAddr) -> Vec<u8> {
 
 fn networks_key(pool: IpNetwork) -> Vec<u8> {
     [NETWORKS, pool.to_string().as_bytes()].concat()
-}
-
-fn put(key: Vec<u8>, record: &impl Serialize) -> Write {
-    let value = serde_json::to_vec(record).expect("a record with text keys only");
-    Write { space: Space::Controller, key, value: Some(value) }
-}
-
-fn removal(key: Vec<u8>) -> Write {
-    Write { space: Space::Controller, key, value: None }
 }
 
 #[cfg(test)]

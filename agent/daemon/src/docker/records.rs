@@ -104,8 +104,7 @@ impl Records {
     /// Removes a reservation; returns it and the write that removes it.
     pub(super) fn unreserve(&mut self, pool: IpNetwork) -> Option<(Reservation, Write)> {
         let removed = self.reservations.remove(&pool)?;
-        let key = reservation_key(pool);
-        Some((removed, Write { space: Space::Controller, key, value: None }))
+        Some((removed, removal(reservation_key(pool))))
     }
 
     pub(super) fn retiring(&self) -> SortedMap<NetworkId, RetryPolicy> {
@@ -121,7 +120,7 @@ impl Records {
     /// Removes a network from the pending deletions.
     pub(super) fn retired(&mut self, network: NetworkId) -> Write {
         self.retiring.remove(&network);
-        Write { space: Space::Controller, key: retiring_key(network), value: None }
+        removal(retiring_key(network))
     }
 }
 
@@ -133,9 +132,13 @@ fn retiring_key(network: NetworkId) -> Vec<u8> {
     [RETIRING, &network.as_bytes()[..]].concat()
 }
 
-fn put(key: Vec<u8>, record: &impl Serialize) -> Write {
+pub(super) fn put(key: Vec<u8>, record: &impl Serialize) -> Write {
     let value = serde_json::to_vec(record).expect("a record with text keys only");
     Write { space: Space::Controller, key, value: Some(value) }
+}
+
+pub(super) fn removal(key: Vec<u8>) -> Write {
+    Write { space: Space::Controller, key, value: None }
 }
 
 #[cfg(test)]
