@@ -22,16 +22,7 @@ use crate::core::store::Store;
 use crate::core::tunnel_keys::TunnelKeys;
 
 /// The key spaces of the state file that are wiped when the node's cluster membership ends.
-const CLUSTER_SPACES: [Space; 8] = [
-    Space::Node,
-    Space::Controller,
-    Space::Members,
-    Space::Facts,
-    Space::Logs,
-    Space::Claims,
-    Space::Ipam,
-    Space::Keys,
-];
+const CLUSTER_SPACES: [Space; 8] = Space::ALL;
 
 /// The refusal that an encrypted cluster sends to nodes that would create unencrypted networks.
 const TOO_OLD: &str = "the cluster was created with `weft init --encrypted`, and needs Weft 0.5.0 \
