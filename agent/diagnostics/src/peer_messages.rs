@@ -263,21 +263,12 @@ impl PeerMessage {
             return None;
         }
         let message = serde_json::from_slice(bytes).ok()?;
-        match &message {
-            Self::PathRequest { request: question, .. } if question.to.len() > ADDRESSES_MAX => {
-                None
-            }
-            Self::PathRequest { .. }
-            | Self::Ack { .. }
-            | Self::Failure { .. }
-            | Self::ResponseChunk { .. }
-            | Self::EventsRequest { .. }
-            | Self::TrafficRequest { .. }
-            | Self::Call { .. }
-            | Self::Resend { .. }
-            | Self::Subscribe {}
-            | Self::Event { .. } => Some(message),
+        if let Self::PathRequest { request, .. } = &message
+            && request.to.len() > ADDRESSES_MAX
+        {
+            return None;
         }
+        Some(message)
     }
 }
 
