@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use weft_agent_client::views::Protocol;
+use weft_datapath::kernel::listeners::parse_socket_address;
 use weft_datapath::kernel::namespace::{Namespace, visit};
 
 /// This constant and the following ones are the kernel's socket states
@@ -71,22 +72,12 @@ pub(super) fn datagrams_read(namespace: &Namespace) -> u64 {
 fn parse(line: &str) -> Option<Entry> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     Some(Entry {
-        local: address(fields.get(1)?)?,
-        remote: address(fields.get(2)?)?,
+        local: parse_socket_address(fields.get(1)?)?,
+        remote: parse_socket_address(fields.get(2)?)?,
         state: u8::from_str_radix(fields.get(3)?, 16).ok()?,
         queued: u64::from_str_radix(fields.get(4)?.split_once(':')?.1, 16).ok()?,
         inode: fields.get(9)?.parse().ok()?,
     })
-}
-
-/// An address is printed as 32-bit words in the machine's byte order.
-fn address(text: &str) -> Option<SocketAddr> {
-    let (ip, port) = text.split_once(':')?;
-    let word = |at: usize| Some(u32::from_str_radix(ip.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
-    let bytes = (0..ip.len()).step_by(8).map(word).collect::<Option<Vec<_>>>()?.concat();
-    let v4 = <[u8; 4]>::try_from(&bytes[..]).map(IpAddr::from);
-    let ip = v4.or_else(|_| <[u8; 16]>::try_from(&bytes[..]).map(IpAddr::from)).ok()?;
-    Some(SocketAddr::new(ip.to_canonical(), u16::from_str_radix(port, 16).ok()?))
 }
 
 #[cfg(test)]

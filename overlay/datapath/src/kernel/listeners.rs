@@ -94,6 +94,18 @@ impl Listeners {
     }
 }
 
+/// Parses a socket address of `/proc/net`, such as `0100007F:0050`. The address is printed as
+/// 32-bit words in host byte order.
+#[doc(hidden)]
+pub fn parse_socket_address(text: &str) -> Option<SocketAddr> {
+    let (ip, port) = text.split_once(':')?;
+    let word = |at: usize| Some(u32::from_str_radix(ip.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
+    let bytes = (0..ip.len()).step_by(8).map(word).collect::<Option<Vec<_>>>()?.concat();
+    let v4 = <[u8; 4]>::try_from(&bytes[..]).map(IpAddr::from);
+    let ip = v4.or_else(|_| <[u8; 16]>::try_from(&bytes[..]).map(IpAddr::from)).ok()?;
+    Some(SocketAddr::new(ip.to_canonical(), u16::from_str_radix(port, 16).ok()?))
+}
+
 /// Passes each `inet_diag_msg` of the response to `each`. A lookup ignores the request's states,
 /// and a dump ignores its address. The kernel responds during the system calls, so none blocks.
 fn request(

@@ -11,10 +11,11 @@ use std::{fs, io};
 use weft_collections::SortedSet;
 
 use super::ServiceBackends;
+use crate::firewall::Firewall;
 use crate::firewall::connections::Flow;
 use crate::firewall::message::{Attributes, Family, NftMessage, Tracked, find};
-use crate::firewall::{Firewall, set};
 use crate::kernel::error::NetlinkError;
+use crate::kernel::listeners::parse_socket_address;
 use crate::kernel::namespace::{Namespace, visit};
 use crate::kernel::sysctl;
 
@@ -143,17 +144,4 @@ fn sockets() -> io::Result<SortedSet<(SocketAddr, SocketAddr)>> {
         }));
     }
     Ok(sockets)
-}
-
-/// Parses `0100007F:0050`. The address is printed as 32-bit words in host byte order.
-fn parse_socket_address(text: &str) -> Option<SocketAddr> {
-    let (words, port) = text.split_once(':')?;
-    let mut octets = Vec::new();
-    for start in (0..words.len()).step_by(8) {
-        octets.extend(u32::from_str_radix(words.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
-    }
-    Some(SocketAddr::new(
-        set::address(&octets)?.to_canonical(),
-        u16::from_str_radix(port, 16).ok()?,
-    ))
 }
