@@ -304,7 +304,7 @@ impl Client {
 
     /// Lists this node's CNI attachments to the named network, or to all networks.
     pub async fn attachments(&self, network: Option<&str>) -> Called<Vec<AttachmentResource>> {
-        self.get(of_network(Target::new("/attachments"), network)).await
+        self.get(Target::new("/attachments").optional("network", &network)).await
     }
 
     /// Returns an attachment, including any differences from its expected kernel state.
@@ -324,7 +324,7 @@ impl Client {
 
     /// Returns whether the agent is ready to attach a container to a network, for CNI STATUS.
     pub async fn attachment_status(&self, network: Option<&str>) -> Called<AttachmentStatus> {
-        self.get(of_network(Target::new("/attachments/status"), network)).await
+        self.get(Target::new("/attachments/status").optional("network", &network)).await
     }
 
     /// Lists a network's replicated key-value tables.
@@ -380,21 +380,15 @@ impl Client {
 
     /// Streams a network's tables: first the current entries, then each change.
     pub async fn watch(&self, network: &str, query: &WatchQuery) -> Called<WatchStream> {
-        let mut target = Target::new(format!("/networks/{}/watch", segment(network)));
-        if let Some(table) = &query.table {
-            target = target.query("table", table);
-        }
-        self.open_watch(target).await
+        let target = Target::new(format!("/networks/{}/watch", segment(network)));
+        self.open_watch(target.optional("table", &query.table)).await
     }
 }
 
 pub(crate) fn events_target(path: &str, query: &EventQuery) -> Target {
-    let since = query.since_ms.to_string();
-    let mut target = Target::new(path).query("since_ms", &since);
-    if let Some(until) = query.until_ms {
-        target = target.query("until_ms", &until.to_string());
-    }
-    of_network(target, query.network.as_deref())
+    let target = Target::new(path).query("since_ms", &query.since_ms.to_string());
+    let until = query.until_ms.map(|until| until.to_string());
+    target.optional("until_ms", &until).optional("network", &query.network)
 }
 
 fn endpoint_target(network: &str, endpoint: &str, rest: &str) -> Target {
@@ -409,13 +403,6 @@ pub fn attachment_target(of: &AttachmentRef) -> Target {
     match &configuration[..] {
         "" => target,
         configuration => target.query("configuration", configuration),
-    }
-}
-
-fn of_network(target: Target, network: Option<&str>) -> Target {
-    match network {
-        Some(network) => target.query("network", network),
-        None => target,
     }
 }
 

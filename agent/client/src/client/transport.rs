@@ -41,8 +41,8 @@ impl Target {
         self
     }
 
-    pub(crate) fn optional(self, key: &str, value: &Option<String>) -> Self {
-        value.iter().fold(self, |target, value| target.query(key, value))
+    pub(crate) fn optional(self, key: &str, value: &Option<impl AsRef<str>>) -> Self {
+        value.iter().fold(self, |target, value| target.query(key, value.as_ref()))
     }
 
     pub fn as_str(&self) -> &str {
@@ -50,14 +50,7 @@ impl Target {
     }
 
     pub(crate) fn filter(self, filter: &ListFilter) -> Self {
-        let target = match &filter.name {
-            Some(name) => self.query("name", name),
-            None => self,
-        };
-        match &filter.partial_id {
-            Some(prefix) => target.query("partial-id", prefix),
-            None => target,
-        }
+        self.optional("name", &filter.name).optional("partial-id", &filter.partial_id)
     }
 }
 
