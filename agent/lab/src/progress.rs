@@ -53,7 +53,7 @@ impl Progress {
             }
             Self::Plain | Self::Quiet => None,
         };
-        Step { progress: self, shown, spinner, outcome: Outcome::Failed(String::new()) }
+        Step { progress: self, shown, spinner, verdict: Verdict::Failed, found: String::new() }
     }
 
     /// Prints a separate line.
@@ -99,12 +99,8 @@ pub(super) struct Step {
     progress: Progress,
     shown: Arc<StepState>,
     spinner: Option<JoinHandle<()>>,
-    outcome: Outcome,
-}
-
-enum Outcome {
-    Done(String),
-    Failed(String),
+    verdict: Verdict,
+    found: String,
 }
 
 impl Step {
@@ -120,17 +116,14 @@ impl Step {
     }
 
     /// Marks the progress step as successful. `found` is the result text that is shown next to it.
-    pub(super) fn done(mut self, found: impl Into<String>) {
-        self.outcome = Outcome::Done(found.into());
+    pub(super) fn done(self, found: impl Into<String>) {
+        self.finish(Verdict::Passed, found);
     }
 
     /// Marks the progress step as passed or failed. `found` is the result text that is shown next
     /// to it.
     pub(super) fn finish(mut self, good: Verdict, found: impl Into<String>) {
-        self.outcome = match good {
-            Verdict::Passed => Outcome::Done(found.into()),
-            Verdict::Failed => Outcome::Failed(found.into()),
-        };
+        (self.verdict, self.found) = (good, found.into());
     }
 }
 
@@ -157,11 +150,11 @@ impl Drop for Step {
             spinner.abort();
         }
         let took = self.shown.begin.elapsed().as_millis();
-        let (mark, colour, found) = match &self.outcome {
-            Outcome::Done(found) => ("✓", 32, found.as_str()),
-            Outcome::Failed(found) => ("✗", 31, found.as_str()),
+        let (mark, colour) = match self.verdict {
+            Verdict::Passed => ("✓", 32),
+            Verdict::Failed => ("✗", 31),
         };
-        let line = self.shown.line();
+        let (line, found) = (self.shown.line(), &self.found);
         match self.progress {
             Progress::Live => write_stderr(&format!(
                 "\r\x1b[K\x1b[{colour}m{mark}\x1b[0m {line:<32} \x1b[2m{took:>6} ms\x1b[0m  {found}\n"
