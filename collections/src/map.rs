@@ -13,9 +13,7 @@ use std::hash::{Hash, Hasher};
 use std::ops::{Bound, Index, RangeBounds, RangeFull};
 
 pub use entry::{Entry, OccupiedEntry, VacantEntry};
-pub use iterators::{
-    ExtractIf, IntoIter, IntoKeys, IntoValues, Iter, IterMut, Keys, Values, ValuesMut,
-};
+pub use iterators::{IntoIter, IntoKeys, IntoValues, Iter, IterMut, Keys, Values, ValuesMut};
 
 /// The maximum number of entries in a chunk, and thus of entries that one change moves.
 pub(crate) const CHUNK_MAX: usize = 64;
@@ -143,11 +141,13 @@ impl<K, V> SortedMap<K, V> {
 
     /// Removes and yields the entries for which `extract` returns true. Entries that the iterator
     /// does not reach stay in the map.
-    pub fn extract_if<F>(&mut self, _: RangeFull, extract: F) -> ExtractIf<'_, K, V, F>
-    where
-        F: FnMut(&K, &mut V) -> bool,
-    {
-        ExtractIf { map: self, at: Position::FIRST, extract }
+    pub fn extract_if(
+        &mut self,
+        _: RangeFull,
+        mut extract: impl FnMut(&K, &mut V) -> bool,
+    ) -> impl Iterator<Item = (K, V)> {
+        let mut at = Position::FIRST;
+        std::iter::from_fn(move || self.remove_next(&mut at, &mut extract))
     }
 
     /// Removes the first matching entry from `at` on, and leaves `at` at the entry after it.

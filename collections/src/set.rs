@@ -114,15 +114,15 @@ impl<T: Ord> SortedSet<T> {
     }
 
     /// Iterates over the elements that `other` lacks.
-    pub fn difference<'a>(&'a self, other: &'a Self) -> Selection<'a, T> {
-        Selection { elements: self.iter(), other, is_in_other: false }
+    pub fn difference<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a T> {
+        self.iter().filter(|element| !other.contains(*element))
     }
 
     /// Iterates over the elements that `other` also has.
-    pub fn intersection<'a>(&'a self, other: &'a Self) -> Selection<'a, T> {
+    pub fn intersection<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a T> {
         let (smaller, other) =
             if self.len() <= other.len() { (self, other) } else { (other, self) };
-        Selection { elements: smaller.iter(), other, is_in_other: true }
+        smaller.iter().filter(|element| other.contains(*element))
     }
 
     /// Returns whether `other` has all elements of this set.
@@ -133,26 +133,6 @@ impl<T: Ord> SortedSet<T> {
     /// Returns whether the sets have no element in common.
     pub fn is_disjoint(&self, other: &Self) -> bool {
         self.intersection(other).next().is_none()
-    }
-}
-
-/// The iterator of [`SortedSet::difference`] and [`SortedSet::intersection`].
-pub struct Selection<'a, T> {
-    elements: Iter<'a, T>,
-    other: &'a SortedSet<T>,
-    is_in_other: bool,
-}
-
-impl<'a, T: Ord> Iterator for Selection<'a, T> {
-    type Item = &'a T;
-
-    fn next(&mut self) -> Option<&'a T> {
-        loop {
-            let element = self.elements.next()?;
-            if self.other.contains(element) == self.is_in_other {
-                return Some(element);
-            }
-        }
     }
 }
 

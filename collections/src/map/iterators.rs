@@ -223,22 +223,6 @@ impl<K, V> DoubleEndedIterator for IntoValues<K, V> {
     }
 }
 
-/// The iterator of [`SortedMap::extract_if`].
-#[must_use = "entries are removed only as the iterator advances"]
-pub struct ExtractIf<'a, K, V, F> {
-    pub(super) map: &'a mut SortedMap<K, V>,
-    pub(super) at: Position,
-    pub(super) extract: F,
-}
-
-impl<K, V, F: FnMut(&K, &mut V) -> bool> Iterator for ExtractIf<'_, K, V, F> {
-    type Item = (K, V);
-
-    fn next(&mut self) -> Option<(K, V)> {
-        self.map.remove_next(&mut self.at, &mut self.extract)
-    }
-}
-
 impl<K, V> IntoIterator for SortedMap<K, V> {
     type Item = (K, V);
     type IntoIter = IntoIter<K, V>;
