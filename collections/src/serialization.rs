@@ -5,28 +5,19 @@ use std::fmt;
 use std::marker::PhantomData;
 
 use serde::de::{MapAccess, SeqAccess, Visitor};
-use serde::ser::{SerializeMap, SerializeSeq};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::{SortedMap, SortedSet};
 
 impl<K: Serialize, V: Serialize> Serialize for SortedMap<K, V> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut output = serializer.serialize_map(Some(self.len()))?;
-        for (key, value) in self {
-            output.serialize_entry(key, value)?;
-        }
-        output.end()
+        serializer.collect_map(self)
     }
 }
 
 impl<T: Serialize> Serialize for SortedSet<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut output = serializer.serialize_seq(Some(self.len()))?;
-        for element in self {
-            output.serialize_element(element)?;
-        }
-        output.end()
+        serializer.collect_seq(self)
     }
 }
 
