@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 
 use ipnetwork::IpNetwork;
+use serde::Deserialize;
 use serde::de::IgnoredAny;
-use serde::{Deserialize, Deserializer};
 use weft_agent_client::docker_networks::{CLUSTER_NETWORK_OPTION, DOCKER_OPTION};
 use weft_api::NetworkId;
+use weft_api::plugin::nullable;
 
 use super::container::{NetworkSettings, SERVICE};
 
@@ -17,12 +18,6 @@ pub const EVENT_FILTER: &str = concat!(
     r#""connect","disconnect","pause","unpause","health_status","kill","create","update","#,
     r#""remove","destroy","enable","disable"]}"#
 );
-
-pub(super) fn or_empty<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
-    input: D,
-) -> Result<T, D::Error> {
-    Ok(Option::deserialize(input)?.unwrap_or_default())
-}
 
 /// A line of `GET /events`.
 #[derive(Debug, Clone, Deserialize)]
@@ -42,7 +37,7 @@ pub struct Event {
 pub(super) struct Actor {
     #[serde(rename = "ID")]
     pub(super) id: String,
-    #[serde(default, deserialize_with = "or_empty")]
+    #[serde(default, deserialize_with = "nullable")]
     pub(super) attributes: BTreeMap<String, String>,
 }
 
@@ -51,14 +46,14 @@ pub(super) struct Actor {
 #[serde(rename_all = "PascalCase")]
 pub struct ContainerSummary {
     pub(super) id: String,
-    #[serde(default, deserialize_with = "or_empty")]
+    #[serde(default, deserialize_with = "nullable")]
     pub(super) names: Vec<String>,
     /// Text such as `Up 2 minutes (unhealthy)`.
     #[serde(default)]
     pub(super) status: String,
-    #[serde(default, deserialize_with = "or_empty")]
+    #[serde(default, deserialize_with = "nullable")]
     pub(super) network_settings: NetworkSettings,
-    #[serde(default, deserialize_with = "or_empty")]
+    #[serde(default, deserialize_with = "nullable")]
     labels: BTreeMap<String, String>,
 }
 
@@ -94,9 +89,9 @@ pub struct Network {
     pub(crate) driver: String,
     scope: String,
     pub(crate) internal: bool,
-    #[serde(deserialize_with = "or_empty")]
+    #[serde(deserialize_with = "nullable")]
     pub(crate) labels: BTreeMap<String, String>,
-    #[serde(deserialize_with = "or_empty")]
+    #[serde(deserialize_with = "nullable")]
     options: BTreeMap<String, String>,
     #[serde(rename = "IPAM")]
     ipam: Ipam,
@@ -106,7 +101,7 @@ pub struct Network {
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct Ipam {
-    #[serde(deserialize_with = "or_empty")]
+    #[serde(deserialize_with = "nullable")]
     config: Vec<Pool>,
 }
 
@@ -164,7 +159,7 @@ pub struct Service {
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct ServiceSpec {
     pub(crate) name: String,
-    #[serde(deserialize_with = "or_empty")]
+    #[serde(deserialize_with = "nullable")]
     pub(crate) labels: BTreeMap<String, String>,
     task_template: TaskTemplate,
     networks: Vec<Attachment>,

@@ -2,11 +2,12 @@
 
 use std::net::IpAddr;
 
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use weft_api::cidr::unspecified;
 use weft_api::driver::Options;
 use weft_api::error::Error;
+use weft_api::plugin::nullable;
 use weft_planner::PlanError;
 use weft_planner::publish::{HostPort, PUBLISHED_MAX, PortRequest, Protocol, PublishedPort};
 
@@ -20,12 +21,12 @@ pub struct PortBinding {
     /// The IP protocol number.
     pub proto: u8,
     /// The endpoint's address. Ignored in requests.
-    #[serde(rename = "IP", deserialize_with = "text_or_null")]
+    #[serde(rename = "IP", deserialize_with = "nullable")]
     pub ip: String,
     /// The endpoint's port.
     pub port: u16,
     /// The host address. Empty means all addresses, and `0.0.0.0` or `::` all of one family.
-    #[serde(rename = "HostIP", deserialize_with = "text_or_null")]
+    #[serde(rename = "HostIP", deserialize_with = "nullable")]
     pub host_ip: String,
     /// The host port; 0 for any.
     pub host_port: u16,
@@ -44,10 +45,6 @@ impl Default for PortBinding {
             host_port_end: 0,
         }
     }
-}
-
-fn text_or_null<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
-    Ok(Option::deserialize(from)?.unwrap_or_default())
 }
 
 /// Reads the ports to publish; none where the option is absent or null.
