@@ -6,21 +6,15 @@ use cni::skel::CmdArgs;
 use cni::types::{Code, PluginError};
 
 use super::configuration::Configuration;
-use super::socket::CallError;
 use super::{delegated, errors};
 
 /// Succeeds if the plugin is ready for ADD.
 pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<(), PluginError> {
     let configuration = Configuration::decode(&args.stdin)?;
     let network = configuration.network()?;
-    let status = configuration.agent()?.status(&network).map_err(|error| match error {
-        CallError::Absent(_) | CallError::Lost(_) | CallError::Unusable(_) => {
-            PluginError { code: Code::PLUGIN_NOT_AVAILABLE, ..errors::of(error) }
-        }
-        CallError::Refused(refused) => {
-            PluginError { code: Code::PLUGIN_NOT_AVAILABLE, ..errors::refused(refused) }
-        }
-    })?;
+    let status = configuration.agent()?.status(&network);
+    let status = status
+        .map_err(|error| PluginError { code: Code::PLUGIN_NOT_AVAILABLE, ..errors::of(error) })?;
     if !status.ready {
         let code = if status.limited_connectivity {
             Code::LIMITED_CONNECTIVITY
