@@ -3,6 +3,7 @@
 use std::net::{AddrParseError, IpAddr};
 
 use ipnetwork::{IpNetwork, IpNetworkError};
+use serde::{Deserialize, Deserializer, de::Error};
 
 /// Parses `address/prefix` and keeps the host bits: `10.1.2.3/24` is unchanged.
 ///
@@ -26,41 +27,20 @@ pub(crate) fn is_ipv4(address: IpAddr) -> bool {
     address.to_canonical().is_ipv4()
 }
 
-/// A serde adapter for `address/prefix`.
-pub(crate) mod cidr {
-    use ipnetwork::IpNetwork;
-    use serde::{Deserialize, Deserializer, Serializer, de::Error};
-
-    pub(crate) fn serialize<S: Serializer>(
-        address: &IpNetwork,
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(address)
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<IpNetwork, D::Error> {
-        let text = String::deserialize(deserializer)?;
-        super::parse_cidr(&text).map_err(D::Error::custom)
-    }
+/// Deserialises `address/prefix` with [`parse_cidr`].
+pub(crate) fn cidr<'de, D: Deserializer<'de>>(deserializer: D) -> Result<IpNetwork, D::Error> {
+    parse_cidr(&String::deserialize(deserializer)?).map_err(D::Error::custom)
 }
 
-/// A serde adapter for an optional address. As in Go, an empty string means none.
-pub(crate) mod optional {
-    use std::net::IpAddr;
-
-    use serde::{Deserialize, Deserializer, de::Error};
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<Option<IpAddr>, D::Error> {
-        let text = String::deserialize(deserializer)?;
-        if text.is_empty() {
-            return Ok(None);
-        }
-        text.parse().map(Some).map_err(D::Error::custom)
+/// Deserialises an optional address. As in Go, an empty string means none.
+pub(crate) fn optional<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<IpAddr>, D::Error> {
+    let text = String::deserialize(deserializer)?;
+    if text.is_empty() {
+        return Ok(None);
     }
+    text.parse().map(Some).map_err(D::Error::custom)
 }
 
 #[cfg(test)]

@@ -12,12 +12,12 @@ use super::address;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Route {
     /// Destination, in CIDR notation.
-    #[serde(with = "address::cidr")]
+    #[serde(deserialize_with = "address::cidr")]
     pub dst: IpNetwork,
     /// Next hop; defaults to the address's gateway.
     #[serde(
         default,
-        deserialize_with = "address::optional::deserialize",
+        deserialize_with = "address::optional",
         skip_serializing_if = "Option::is_none"
     )]
     pub gw: Option<IpAddr>,

@@ -33,12 +33,12 @@ pub struct Result {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IpConfig {
     /// The address, in CIDR notation.
-    #[serde(with = "address::cidr")]
+    #[serde(deserialize_with = "address::cidr")]
     pub ip: IpNetwork,
     /// The default gateway of the address's subnet.
     #[serde(
         default,
-        deserialize_with = "address::optional::deserialize",
+        deserialize_with = "address::optional",
         skip_serializing_if = "Option::is_none"
     )]
     pub gateway: Option<IpAddr>,

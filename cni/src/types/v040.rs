@@ -65,12 +65,12 @@ pub struct IpConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interface: Option<usize>,
     /// The address, in CIDR notation.
-    #[serde(with = "address::cidr")]
+    #[serde(deserialize_with = "address::cidr")]
     pub address: IpNetwork,
     /// The default gateway of the address's subnet.
     #[serde(
         default,
-        deserialize_with = "address::optional::deserialize",
+        deserialize_with = "address::optional",
         skip_serializing_if = "Option::is_none"
     )]
     pub gateway: Option<IpAddr>,
