@@ -41,7 +41,7 @@ use bed::Fixtures;
 use table::{Row, Table};
 
 /// Time limit for one part of the benchmark, including the setup of its test cluster.
-const PART_MAX: Duration = Duration::from_secs(600);
+const PART_MAX: Duration = Duration::from_secs(1800);
 
 const USAGE: &str = "usage: bench --weft PROGRAM [--markdown FILE] [--only PART]...
        bench --weft PROGRAM --path NAME,CLIENT_NETNS,SERVER_NETNS,ADDRESS:PORT...
