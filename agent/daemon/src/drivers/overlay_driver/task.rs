@@ -307,6 +307,7 @@ impl OverlayTask {
                 next = self.requests.try_recv().ok();
             }
         }
+        let may_change_backends = !operations.is_empty() || self.is_access_outdated;
         let failures = self.apply(operations).await;
         self.executor.sync_filters(&self.planner).await;
         let trigger = std::mem::replace(&mut self.engine_trigger, Trigger::Request);
@@ -319,7 +320,7 @@ impl OverlayTask {
         if endpoints_changed && matches!(self.restore_state, RestoreState::Restored) {
             self.update_multihoming().await;
         }
-        if matches!(self.restore_state, RestoreState::Restored) {
+        if may_change_backends && matches!(self.restore_state, RestoreState::Restored) {
             self.executor.sync_forwarded_backends(&self.planner).await;
             if std::mem::take(&mut self.is_access_outdated) {
                 self.executor.sync_access(&self.planner, false).await;
