@@ -27,11 +27,10 @@ use crate::space::Space;
 
 /// The amount that a node adds to an address's allocation counter (its generation) when it records
 /// an allocation on behalf of an unreachable owner. The owner may have writes that are not yet
-/// replicated, and the higher generation wins a merge. The owner would have to allocate the address
-/// this many times to catch up, so its writes, including releases, never override the allocation.
-const HOLD_LEAP: u64 = 1 << 16;
-/// The low bits of a generation, which count the allocations under one owner. They have room for
-/// 127 times [`HOLD_LEAP`].
+/// replicated, and the higher generation wins a merge. So may later owners that this node does not
+/// know, so the amount exceeds the generations of 16 takeovers and of all transfers between them.
+const HOLD_LEAP: u64 = 16 << (VERSION_BITS + ALLOCATION_BITS);
+/// The low bits of a generation, which count the allocations under one owner.
 const ALLOCATION_BITS: u32 = 23;
 /// The bits of a generation for each half of the address's ownership version.
 const VERSION_BITS: u32 = 20;

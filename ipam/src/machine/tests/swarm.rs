@@ -409,6 +409,24 @@ fn a_late_release_of_the_previous_owner_does_not_free_an_address() {
 }
 
 #[test]
+fn the_writes_of_an_unknown_later_owner_do_not_end_a_hold() {
+    let (mut cluster, space) = with_one_owner(3, "10.0.0.0/24");
+    cluster.isolated = Some([2].into());
+    cluster.members_changed();
+    let at = serial(&mut cluster, 1, space);
+    free(&mut cluster, 1, space, at);
+    cluster.run(SECOND * 61);
+    assert_eq!(cluster.owners(2, space).len(), 1, "the next leader has missed the transfer");
+    replay(&mut cluster, 2, space, at).unwrap();
+    cluster.isolated = None;
+    cluster.members_changed();
+    cluster.run(SECOND * 62);
+    for i in 0..3 {
+        assert_eq!(known(&cluster, i, space, at), Some(Purpose::Swarm), "at {i}");
+    }
+}
+
+#[test]
 fn successor_honours_a_hold() {
     let (mut cluster, space) = with_one_owner(3, "10.0.0.0/24");
     let at = allocate_unreplicated(&mut cluster, space);
