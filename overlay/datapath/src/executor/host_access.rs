@@ -16,7 +16,7 @@ use weft_planner::{Planner, Presence};
 
 use crate::connections::Connections;
 use crate::firewall::access::{AccessRules, is_docker_bridge};
-use crate::firewall::forwarded_backends::ForwardedBackends;
+use crate::firewall::forwarded_backends::{ForwardedBackends, Urgency};
 use crate::firewall::stale_flows::StaleFlows;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::namespace::{Namespace, visit};
@@ -103,11 +103,17 @@ impl HostAccess {
     }
 
     /// Ends the forwarded connections whose backend no longer exists.
-    pub(super) async fn sync_backends(&mut self, sockets: &mut Connections, planner: &Planner) {
+    pub(super) async fn sync_backends(
+        &mut self,
+        sockets: &mut Connections,
+        planner: &Planner,
+        urgency: Urgency,
+    ) {
         if !planner.accessed_networks().any(|(_, access)| access.forwards()) {
             return;
         }
-        let ended = async { self.backends.update(planner, sockets.outside().await?.1).await };
+        let ended =
+            async { self.backends.update(planner, sockets.outside().await?.1, urgency).await };
         if let Err(error) = ended.await {
             tracing::warn!(%error, "cannot end the connections to removed backends");
             if error.lost_responses() {

@@ -9,6 +9,7 @@ use weft_planner::op::KernelOp;
 use super::{AccessStatus, Executor, PolicyStatus};
 use crate::bpf::desired::LocalVtep;
 use crate::filters::{EngineSandboxes, Filters, FiltersView, Trigger};
+use crate::firewall::forwarded_backends::Urgency;
 use crate::kernel::error::NetlinkError;
 use crate::programs::policy;
 use crate::programs::return_path::{self, ReturnPath};
@@ -52,14 +53,14 @@ impl Executor {
     #[doc(hidden)]
     pub async fn maintain(&mut self, planner: &Planner, now: Instant) {
         self.filters.maintain(planner, now);
-        self.sync_forwarded_backends(planner).await;
+        self.access.sync_backends(&mut self.connections, planner, Urgency::Gone).await;
     }
 
-    /// Ends the connections that this host forwards to a removed or replaced container. Call it
-    /// after each change, before [`Self::sync_access`].
+    /// Ends the connections that this host forwards to an address that another container has taken.
+    /// Call it after each change, before [`Self::sync_access`].
     #[doc(hidden)]
     pub async fn sync_forwarded_backends(&mut self, planner: &Planner) {
-        self.access.sync_backends(&mut self.connections, planner).await;
+        self.access.sync_backends(&mut self.connections, planner, Urgency::Replaced).await;
     }
 
     /// Starts the fast path, or disables it if `own` is `None`. Call it before the first operation:

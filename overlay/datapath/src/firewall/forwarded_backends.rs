@@ -11,6 +11,15 @@ use weft_planner::Planner;
 
 use super::{Firewall, NetlinkError};
 
+/// The backends for which an update reads the conntrack table.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Urgency {
+    /// Only those whose address has a successor. A burst of removals then reads the table once.
+    Replaced,
+    /// All that have ceased to exist.
+    Gone,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct ForwardedBackends {
     /// The existing containers that forwarded connections may lead to, including draining backends.
@@ -28,20 +37,24 @@ impl ForwardedBackends {
         &mut self,
         planner: &Planner,
         firewall: &mut Firewall,
+        urgency: Urgency,
     ) -> Result<(), NetlinkError> {
         let networks: Vec<_> =
             planner.accessed_networks().filter(|(_, access)| access.forwards()).collect();
         let mac_of = |ip| networks.iter().find_map(|(network, _)| network.next_hop(ip, ip));
+        let is_replaced =
+            |ip, then: Option<Mac>| then.zip(mac_of(ip)).is_some_and(|(then, now)| then != now);
         // `None` for the address of something other than a Weft container.
-        let is_gone = |ip, then: Option<Mac>| {
+        let is_gone = |ip, then| {
             let (network, _) = networks.iter().find(|(network, _)| network.contains(ip))?;
-            let is_replaced = then.zip(mac_of(ip)).is_some_and(|(then, now)| then != now);
-            Some(is_replaced || planner.presence(network, ip).is_gone())
+            Some(is_replaced(ip, then) || planner.presence(network, ip).is_gone())
+        };
+        let is_due = |(ip, mac): (&IpAddr, &Option<Mac>)| match urgency {
+            Urgency::Gone => is_gone(*ip, *mac) == Some(true),
+            Urgency::Replaced => is_replaced(*ip, *mac),
         };
         let mut deleted = Ok(());
-        if !std::mem::replace(&mut self.has_read_flows, true)
-            || self.known.iter().any(|(ip, mac)| is_gone(*ip, *mac) == Some(true))
-        {
+        if !std::mem::replace(&mut self.has_read_flows, true) || self.known.iter().any(is_due) {
             let before = std::mem::take(&mut self.known);
             let is_stale = |ip| {
                 // Another program may forward to a floating address, which never had an endpoint.
