@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 
 use serde::Serialize;
 use weft_agent_client::failed_nodes::abridged;
+use weft_agent_client::quorum::RECONNECT;
 use weft_agent_client::views::Finding;
 use weft_api::control::{Check, CheckStatus};
 use weft_collections::{SharedSort, SortedMap, SortedSet};
@@ -42,17 +43,18 @@ impl Problem {
             is_peer && !names.is_empty() && names.iter().all(|name| self.peers.contains(name))
         };
         let count = |words: &str| effect.detail.matches(words).count();
+        let has_hint = |start: &str| effect.hint.as_ref().is_some_and(|it| it.starts_with(start));
         match effect.check.as_str() {
             "agent" => covers(&other.cause.nodes),
             "capacity" => has_failed,
             "peers" => has_failed && effect.status == CheckStatus::Warn,
             "probes" => is_peer,
-            "quorum" => has_failed && !effect.detail.starts_with("not enabled"),
+            "quorum" => has_failed && (has_hint(RECONNECT) || has_hint("add nodes")),
             // Each backend that is down is listed as `NAME on HOST`.
             "services" => is_path && count("(unreachable)") >= count(" on ").max(1),
             "tunnels" if effect.detail.starts_with("not probed") => cause.check == "port vxlan",
-            "tunnels" => is_path && effect.hint.as_ref().is_some_and(|it| it.starts_with("see ")),
-            _ => covers(&other.peers),
+            "tunnels" => is_path && has_hint("see "),
+            _ => has_failed && covers(&other.peers),
         }
     }
 }
@@ -140,7 +142,8 @@ fn blocked_paths(mut faults: Vec<PathFault<'_>>) -> Vec<Problem> {
     let (mut seen, mut groups) = (SortedSet::new(), SortedMap::<&str, Vec<&PathFault<'_>>>::new());
     for fault in &faults {
         let ([peer, node], summary) = (fault.ends, fault.detail.split(':').next());
-        if seen.insert((peer.min(node), peer.max(node), summary, fault.check.status)) {
+        let is_first = seen.insert((peer.min(node), peer.max(node), summary, fault.check.status));
+        if is_first || fault.is_local() {
             groups.entry(fault.detail.as_str()).or_default().push(fault);
         }
     }
@@ -269,6 +272,20 @@ mod tests {
         let expected = "peer h2 [] between `h2` and `h1`, `h3`, the gossip path is blocked: no \
                         reply on TCP port 7950";
         assert_starts(&lines(reports), &[expected]);
+    }
+
+    #[test]
+    fn a_blocked_gossip_port_hides_no_blocked_tunnel() {
+        let mut checks = blocked(&["h2"], Fault::Silence);
+        checks.push(membership::indirect_peer("h2", "192.0.2.2:7950".parse().unwrap(), "TCP"));
+        assert_starts(&lines(vec![("h1", checks)]), &["peer h2", "tunnel h2"]);
+    }
+
+    #[test]
+    fn both_hosts_are_named_if_both_block_their_tunnel() {
+        let forbids = |peer| blocked(&[peer], Fault::Forbidden);
+        let found = lines(vec![("h1", forbids("h2")), ("h2", forbids("h1"))]);
+        assert!(found.len() == 1 && found[0].contains("[h1h2]"), "{found:?}");
     }
 
     #[test]
