@@ -17,10 +17,11 @@ use weft_api::control::{
 use weft_api::{ClusterId, Definition, EndpointId, NodeId};
 use weft_collections::{SharedSort, SortedMap};
 use weft_ipam::{BlockPool, ClusterPools, Holding, Space};
+use weft_networkdb::Key;
 use weft_node::endpoints::{End, EndpointCommand};
 
 use crate::control::{Answer, ErrorKind};
-use crate::core::cluster::{MembershipError, is_unknown_address, misses_peers};
+use crate::core::cluster::{MembershipError, is_connected, is_unknown_address, misses_peers};
 use crate::core::definitions::Definitions;
 use crate::core::{Core, CoreHandle, failed_nodes, quorum};
 use crate::drivers::ipam_driver::GLOBAL_SPACE;
@@ -108,7 +109,8 @@ impl Cluster {
             let is_idle = core.in_transit() == (false, false);
             let Some(own) = core.identity().filter(|_| is_idle) else { return Ok(false) };
             if own.cluster == cluster {
-                return Ok(own.joined && !core.can_rejoin(cluster, &seeds));
+                let reaches = core.node().is_some_and(|node| is_connected(node, &seeds));
+                return Ok(own.joined && reaches && !core.can_rejoin(cluster, &seeds));
             }
             let error = format!(
                 "this node is already in cluster {}, but the invitation or token is for another \
@@ -122,7 +124,10 @@ impl Cluster {
     }
 
     async fn join_with_token(&self, token: Token, seeds: Vec<SocketAddr>) -> Answer<()> {
-        if self.has_joined(token.cluster, seeds.clone()).await? {
+        let key = Key::from_bytes(token.key);
+        if self.has_joined(token.cluster, seeds.clone()).await?
+            && self.core.with_node(move |node, _| node.db().key_ring().contains(&key)).await?
+        {
             return Ok(());
         }
         if seeds.is_empty() {

@@ -120,6 +120,7 @@ async fn key_rotation_loses_no_traffic_and_a_removed_key_cannot_join() {
         assert_eq!(status(&testbed.hosts[joiner]).state, ClusterState::None);
     }
     client.join(&new).await.expect("the new token lets it in");
+    client.join(&old).await.expect_err("a member refuses the removed key too");
     testbed.settled().await;
     agreed(&testbed).await;
     assert_not_disclosed(&testbed, &secrets);

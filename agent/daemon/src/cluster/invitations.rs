@@ -16,10 +16,10 @@ use weft_agent_client::invitations::{InvitationResource, InviteRequest, InviteRe
 use weft_agent_client::token::{Invitation, InvitationId, Token};
 use weft_agent_client::views::{Severity, Topic};
 use weft_agent_diagnostics::host_probe::connect_from;
-use weft_api::control::{ClusterState, ControlError, MemberState, Secret};
+use weft_api::control::{ClusterState, ControlError, Secret};
 use weft_networkdb::Key;
 
-use super::{Cluster, membership_error, state_of};
+use super::{Cluster, is_connected, membership_error, state_of};
 use crate::control::Answer;
 use crate::core::Core;
 use crate::core::gossip::noise::{
@@ -110,10 +110,11 @@ impl Cluster {
         let key = redeem(invitation, &nonce, self.settings.local_address, &mut seeds).await;
         // A member gets here while any peer is down, also if it only repeats its original command.
         let ended = [Refusal::Used, Refusal::Expired].map(|why| refused(invitation.id, why));
-        if key.as_ref().is_err_and(|error| ended.contains(error))
-            && self.is_alive(invitation.issuer).await
-        {
-            return Ok(());
+        if key.as_ref().is_err_and(|error| ended.contains(error)) {
+            let issuer = [invitation.issuer];
+            if self.core.with_node(move |node, _| is_connected(node, &issuer)).await == Ok(true) {
+                return Ok(());
+            }
         }
         let key = key?;
         self.join_with_token(Token { cluster, key: *key.as_bytes() }, seeds).await?;
@@ -121,14 +122,6 @@ impl Cluster {
             tracing::warn!(%error, "cannot remove the nonce of a completed join");
         }
         Ok(())
-    }
-
-    /// Returns whether this node is a member, and reaches the member at an address.
-    async fn is_alive(&self, address: SocketAddr) -> bool {
-        let found = self.core.with_node(move |node, _| {
-            node.db().members().any(|one| one.addr == address && one.state == MemberState::Alive)
-        });
-        found.await.unwrap_or(false)
     }
 
     fn record_invitation(&self, id: InvitationId, text: &str) {

@@ -62,6 +62,13 @@ pub(crate) fn misses_peers(node: &Node) -> bool {
         .any(|member| matches!(member.state, MemberState::Suspect | MemberState::Failed))
 }
 
+/// Returns whether this node reaches most members, and one at any of these addresses.
+pub(crate) fn is_connected(node: &Node, addresses: &[SocketAddr]) -> bool {
+    let current = node.db().members().filter(|member| !member.state.is_gone());
+    let (live, failed): (Vec<_>, Vec<_>) = current.partition(|member| member.state.is_live());
+    live.len() > failed.len() && live.iter().any(|member| addresses.contains(&member.addr))
+}
+
 /// Returns whether no current member has this address. The node connects to such an address only if
 /// it is explicitly given as a join address.
 pub(crate) fn is_unknown_address(node: &Node, address: SocketAddr) -> bool {
