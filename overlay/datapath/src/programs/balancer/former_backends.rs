@@ -1,6 +1,8 @@
 //! Follows the backends that have left their service, so that the load balancer can reset their
 //! connections once they no longer exist (ADR 48).
 
+use std::time::{Duration, Instant};
+
 use weft_collections::{SortedMap, SortedSet};
 use weft_planner::{Network, Planner};
 
@@ -9,10 +11,16 @@ use crate::bpf::Maps;
 use crate::bpf::map::{MacAddress, Map};
 use crate::kernel::error::NetlinkError;
 
+/// How long a service may still list an address after another container has taken it. The lists
+/// and the containers' records arrive separately.
+const LIST_DELAY_MAX: Duration = Duration::from_secs(10);
+
 #[derive(Debug)]
 pub(super) struct FormerBackends {
     map: Map<BackendKey, MacAddress>,
     all: SortedMap<Target, Former>,
+    /// The previous next hops of listed backends whose address has just changed its owner.
+    predecessors: SortedMap<Target, (MacAddress, Instant)>,
 }
 
 #[derive(Debug, Default)]
@@ -26,10 +34,18 @@ struct Former {
 
 impl FormerBackends {
     pub(super) fn open(maps: &mut Maps) -> Result<Self, NetlinkError> {
-        Ok(Self { map: maps.take("former_backends")?, all: SortedMap::new() })
+        let map = maps.take("former_backends")?;
+        Ok(Self { map, all: SortedMap::new(), predecessors: SortedMap::new() })
+    }
+
+    /// Notes that a listed backend has a successor. If the address then leaves the service, the
+    /// list was outdated, and the open connections belong to the predecessor.
+    pub(super) fn note_predecessor(&mut self, target: Target, next_hop: MacAddress) {
+        self.predecessors.insert(target, (next_hop, Instant::now()));
     }
 
     pub(super) fn add(&mut self, target: Target, next_hop: Option<MacAddress>) {
+        let next_hop = self.predecessors.remove(&target).map(|(mac, _)| mac).or(next_hop);
         self.all.entry(target).or_insert(Former { next_hop, ..Former::default() });
     }
 
@@ -53,6 +69,7 @@ impl FormerBackends {
         planner: &Planner,
         network_of: impl Fn(u16) -> Option<&'a Network>,
     ) -> Result<(), NetlinkError> {
+        self.predecessors.retain(|_, (_, since)| since.elapsed() < LIST_DELAY_MAX);
         for (&target, former) in &mut self.all {
             let wanted = network_of(target.network).and_then(|network| {
                 if planner.presence(network, target.backend).is_gone() {

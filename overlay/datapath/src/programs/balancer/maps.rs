@@ -116,6 +116,10 @@ impl ServiceMaps {
         let address = backend.address.into();
         let value = BackendValue { address, next_hop: backend.next_hop.into(), padding: 0 };
         let target = target(service, backend.address);
+        let before = self.backends.get(&target.into()).map(|backend| backend.next_hop);
+        if let Some(before) = before.filter(|before| *before != value.next_hop) {
+            self.former_backends.note_predecessor(target, before);
+        }
         self.backends.insert(&target.into(), &value)?;
         self.former_backends.remove(target)?;
         self.slots.insert(&slot_key(service, slot), &value)
