@@ -74,7 +74,9 @@ async fn connections_are_reset_when_another_container_takes_their_backends_addre
         let _server = Reporter::start(old.namespace(), &name, PORT);
         let streams = clients.connect(&name).await;
         host.detach("web").await;
-        let options = format!("blue --ip {} --ip {}", old.addresses[0], old.addresses[1]);
+        // Like a Docker container, the successor has its own MAC address.
+        let (v4, v6) = (old.addresses[0], old.addresses[1]);
+        let options = format!("blue --ip {v4} --ip {v6} --mac 02:00:00:00:00:0{number}");
         let _new = fixture.testbed.container(1, &format!("new-{number}"), &options);
         assert_reset(&streams);
     }
