@@ -159,6 +159,45 @@ mod tier_ci {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn containers_keep_their_interfaces_until_their_network_can_be_restored() {
+        let mut testbed = Testbed::cluster(1).await;
+        let blue = NetworkCreate { mtu: Some(1450), ..NetworkCreate::named("blue") };
+        for network in [blue, NetworkCreate::named("green")] {
+            testbed.hosts[0].client.create_network(&network).await.unwrap();
+        }
+        let (_other, _) = testbed.attach(0, "green", "other").await;
+        let green = testbed.hosts[0].kernel().await.pins.remove(0);
+        let (here, _) = testbed.attach(0, "blue", "one").await;
+        let (_there, two) = testbed.attach(0, "blue", "two").await;
+        let pins = testbed.hosts[0].kernel().await.pins;
+        let blue = pins.into_iter().find(|name| *name != green).unwrap();
+        let eth0 = here.link("eth0").await.index;
+        testbed.hosts[0].kill();
+        // The MTU of `blue` no longer fits, so its restore fails.
+        testbed.hosts[0].run("ip", &["link", "set", "eth0", "mtu", "1400"]);
+        testbed.hosts[0].start(&[]);
+        testbed.settled().await;
+        let host = &testbed.hosts[0];
+        let egress_returns = async |link: &str| {
+            eventually(&format!("{link} is recreated"), async || {
+                host.kernel().await.links.iter().any(|(_, name)| name == link).then_some(())
+            })
+            .await;
+        };
+        // The scan that repairs `green` also removes all orphans.
+        host.run("ip", &["link", "del", &green]);
+        egress_returns(&green).await;
+        assert_eq!(here.link("eth0").await.index, eth0);
+        here.reaches(&addresses(&two)).await;
+
+        host.run("ip", &["link", "del", &blue]);
+        host.run("ip", &["link", "set", "eth0", "mtu", "1500"]);
+        egress_returns(&blue).await;
+        assert_eq!(here.link("eth0").await.index, eth0);
+        here.reaches(&addresses(&two)).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn a_node_with_a_rolled_back_disk_rejoins_with_a_new_id() {
         let mut testbed = Testbed::cluster(2).await;
         testbed.hosts[0].client.create_network(&NetworkCreate::named("blue")).await.expect("blue");
