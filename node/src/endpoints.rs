@@ -142,13 +142,21 @@ impl Endpoints {
         self.is_from_before
     }
 
-    /// Whether the failed restore of a running container's endpoint is being retried. The driver
-    /// does not know that endpoint yet, so a repair would delete its devices.
+    /// Lists the endpoints that are being restored, or wait for a retry. The driver may not know
+    /// them yet, so a repair would delete their devices.
+    #[doc(hidden)]
+    pub fn unrestored(&self) -> impl Iterator<Item = (NetworkId, EndpointId)> {
+        let unrestored = self.by_id.values().filter(|life| {
+            (life.stage < Stage::Made && life.endpoint.sandbox.is_some())
+                || life.transition.as_ref().is_some_and(|it| it.taken == SetupMode::Again)
+        });
+        unrestored.map(|life| (life.endpoint.network, life.endpoint.id))
+    }
+
+    /// Whether [`Self::unrestored`] lists an endpoint.
     #[doc(hidden)]
     pub fn is_retrying_restore(&self) -> bool {
-        let mut transitions = self.by_id.values().filter_map(|life| life.transition.as_ref());
-        self.due.iter().any(|(_, due)| matches!(due, Due::RetryRestore(_)))
-            || transitions.any(|transition| matches!(transition.taken, SetupMode::Again))
+        self.unrestored().next().is_some()
     }
 
     /// Whether no endpoint exists or is being created.

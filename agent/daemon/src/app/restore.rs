@@ -33,8 +33,6 @@ use crate::runtime::supervisor::RequestTasks;
 /// No message marks the end of that sync. Tables are compared with one peer at a time, and a peer
 /// that has also just restarted lacks the same records.
 const TABLE_SYNC_DELAY: Duration = Duration::from_secs(10);
-/// Allows two retries of a restore. A lasting failure must not stop the repair of other networks.
-const REPAIR_PAUSE_MAX: Duration = Duration::from_secs(25);
 
 /// The result of a restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -81,23 +79,27 @@ impl Restorer {
                 (endpoint.map(|id| id.short()), requests::explain(&self.core, refusal).await);
             tracing::warn!(%network, endpoint, %error, "restore failed");
         }
-        self.pause_repair_for_retries().await?;
+        self.exempt_unrestored().await?;
         let stale =
             self.core.with_endpoints(|all| all.all().filter(|endpoint| endpoint.stale).count());
         Ok(RestoreOutcome { endpoints: endpoints.len(), stale: stale.await? })
     }
 
     /// Keeps the repair from deleting the devices of endpoints whose restore is being retried.
-    async fn pause_repair_for_retries(&self) -> Answer<()> {
+    async fn exempt_unrestored(&self) -> Answer<()> {
         let (core, overlay) = (self.core.clone(), self.overlay.clone());
-        if !core.with_endpoints(|all| all.is_retrying_restore()).await? {
-            return Ok(());
-        }
-        overlay.set_repair_paused(true).await;
+        let mut exempt = core.with_endpoints(|all| Vec::from_iter(all.unrestored())).await?;
+        overlay.set_unrestored(exempt.clone()).await;
         self.tasks.spawn(async move {
-            let is_restored = |node: &Node, _| !node.endpoints().is_retrying_restore();
-            drop(core.wait_until(REPAIR_PAUSE_MAX, is_restored).await);
-            overlay.set_repair_paused(false).await;
+            while !exempt.is_empty() {
+                let differs =
+                    move |node: &Node, _| node.endpoints().unrestored().ne(exempt.iter().copied());
+                drop(core.wait_until(Duration::MAX, differs).await);
+                let read = core.with_endpoints(|all| Vec::from_iter(all.unrestored()));
+                let Ok(unrestored) = read.await else { return };
+                exempt = unrestored;
+                overlay.set_unrestored(exempt.clone()).await;
+            }
         });
         Ok(())
     }

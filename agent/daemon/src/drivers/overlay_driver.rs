@@ -107,9 +107,9 @@ impl OverlayDriver {
         self.submit(OverlayTask::end_restoring).await;
     }
 
-    /// Pauses or resumes the repair of kernel state.
-    pub(crate) async fn set_repair_paused(&self, is_paused: bool) {
-        self.submit(move |task| task.is_repair_paused = is_paused).await;
+    /// Sets the endpoints whose restore is being retried. The repair keeps their kernel objects.
+    pub(crate) async fn set_unrestored(&self, endpoints: Vec<(NetworkId, EndpointId)>) {
+        self.submit(move |task| task.unrestored = endpoints).await;
     }
 
     /// Sets whether this node has the records of all remote endpoints. Only then may the repair of

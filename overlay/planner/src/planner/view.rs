@@ -1,13 +1,15 @@
 //! What the data path reads from the planner besides its operations.
 
+use std::borrow::Cow;
 use std::net::IpAddr;
 
-use weft_api::{EndpointId, Mac};
+use weft_api::{EndpointId, Mac, NetworkId};
 
 use super::Planner;
 use crate::access::NetworkAccess;
 use crate::names;
 use crate::network::Network;
+use crate::observed::Observed;
 use crate::op::{Bridge, Limits, Vxlan};
 
 /// An endpoint on this host that has joined a sandbox.
@@ -65,6 +67,38 @@ impl Planner {
     #[doc(hidden)]
     pub fn built_networks(&self) -> impl Iterator<Item = &Network> {
         self.networks.values().filter(|network| network.is_built())
+    }
+
+    /// Omits the kernel objects of endpoints that are not restored yet, so that a repair does not
+    /// remove them as orphans. An unused WireGuard device is not omitted, because it would keep the
+    /// keys of evicted hosts.
+    #[doc(hidden)]
+    pub fn without_unrestored<'a>(
+        &self,
+        observed: &'a Observed,
+        unrestored: &[(NetworkId, EndpointId)],
+    ) -> Cow<'a, Observed> {
+        let mut observed = Cow::Borrowed(observed);
+        for &(network, id) in unrestored {
+            let (observed, name) = (observed.to_mut(), names::namespace(network));
+            let built = self.networks.get(&network).filter(|it| it.is_built());
+            let joined = built.and_then(|it| it.endpoints.get(&id)).filter(|it| it.far.is_some());
+            if !joined.is_some_and(|it| it.is_published()) {
+                observed.published.remove(&id);
+            }
+            if joined.is_some() {
+                continue;
+            }
+            observed.handed.remove(&names::handed(id));
+            if built.is_none() {
+                observed.namespaces.remove(&name);
+                observed.host_links.remove(&name);
+            } else if let Some(there) = observed.namespaces.get_mut(&name) {
+                there.ports.remove(&names::port(id));
+                there.shapers.remove(&names::shaper(id));
+            }
+        }
+        observed
     }
 }
 

@@ -85,7 +85,7 @@ pub struct OverlayTask {
     pub(super) executor: Executor,
     requests: mpsc::Receiver<Request>,
     reconcile_every: Duration,
-    pub(super) is_repair_paused: bool,
+    pub(super) unrestored: Vec<(NetworkId, EndpointId)>,
     vanished: mpsc::Sender<Vanished>,
     pub(super) sync_state: SyncState,
     pub(super) unreachable: repair::UnreachableHosts,
@@ -187,7 +187,7 @@ impl OverlayTask {
             executor,
             requests,
             reconcile_every,
-            is_repair_paused: false,
+            unrestored: Vec::new(),
             vanished,
             sync_state: SyncState::Partial,
             unreachable: repair::UnreachableHosts::default(),
@@ -233,7 +233,6 @@ impl OverlayTask {
         loop {
             let announce_at = self.announcements.due();
             let restored = matches!(self.restore_state, RestoreState::Restored);
-            let repairs = restored && !self.is_repair_paused;
             let is_idle = subscribed.is_ok()
                 && sync_state == self.sync_state
                 && self.planner.built_networks().next().is_none();
@@ -245,7 +244,7 @@ impl OverlayTask {
                     let Some(first) = request else { return self.executor.shut_down().await };
                     self.round(first).await;
                 }
-                () = tokio::time::sleep_until(schedule.due().into()), if repairs => {
+                () = tokio::time::sleep_until(schedule.due().into()), if restored => {
                     self.stop_idle_counting().await;
                     let scan = self.reconcile().await;
                     schedule.scanned(scan, Instant::now());
@@ -448,7 +447,9 @@ impl OverlayTask {
         far: ContainerEnd,
         answer: Reply<Vec<u8>>,
     ) -> Option<Completion> {
-        let (sandbox, undo) = (Sandbox::of(&far), Undo::of(&far));
+        let is_retry = self.unrestored.contains(&(network, endpoint));
+        let undo = if is_retry { Undo::Later } else { Undo::of(&far) };
+        let sandbox = Sandbox::of(&far);
         match self.planner.join(network, endpoint, far) {
             Ok(record) => {
                 let since = Instant::now();

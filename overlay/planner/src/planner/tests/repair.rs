@@ -221,3 +221,23 @@ fn the_port_of_an_endpoint_that_left_while_the_agent_was_down_is_removed() {
     let place = Place::Network(names::namespace(nid(1)));
     assert_eq!(repair.ops, [KernelOp::RemoveLink { place, name: names::port(eid(2)) }]);
 }
+
+#[test]
+fn unrestored_endpoints_are_not_orphans() {
+    let (mut before, mut kernel) = converged();
+    let own = addresses(Some("10.1.0.12/24"), None, mac(12));
+    before.create_endpoint(nid(1), eid(2), own).unwrap();
+    before.join(nid(1), eid(2), HandOver::First).unwrap();
+    execute(&mut before, &mut kernel);
+    let observed = kernel.observe();
+    let unrestored = [(nid(1), eid(1)), (nid(1), eid(2))];
+    // The first planner lacks the network, and the second lacks only endpoint 2.
+    for planner in [Planner::new(host()), converged().0] {
+        let repair = |unrestored: &[(NetworkId, EndpointId)]| {
+            planner
+                .reconcile(&planner.without_unrestored(&observed, unrestored), SyncState::Partial)
+        };
+        assert_eq!(repair(&unrestored), Repair::default());
+        assert!(!repair(&[]).is_clean());
+    }
+}

@@ -78,7 +78,8 @@ impl OverlayTask {
         if self.sync_state == SyncState::Complete {
             self.planner.note_synced(&observed, &unreachable);
         }
-        let repair = self.planner.reconcile_without(&observed, self.sync_state, &unreachable);
+        let compared = self.planner.without_unrestored(&observed, &self.unrestored);
+        let repair = self.planner.reconcile_without(&compared, self.sync_state, &unreachable);
         for (kind, drift) in &repair.drift {
             let ((kind, objects), Drift { missing, wrong, stray }) = (kind_names(*kind), *drift);
             tracing::warn!(kind, missing, wrong, stray, "drift repaired");
