@@ -188,7 +188,10 @@ impl Nodes {
         let Some(process) = there.process.as_mut().filter(|process| process.is_resumed) else {
             return;
         };
-        let repair = process.planner.reconcile(&there.kernel.observe(), process.knowledge);
+        let unrestored = Vec::from_iter(process.node.endpoints().unrestored());
+        let observed = there.kernel.observe();
+        let compared = process.planner.without_unrestored(&observed, &unrestored);
+        let repair = process.planner.reconcile(&compared, process.knowledge);
         for op in repair.ops {
             if let Some(op) = self.mutate_op(host, op) {
                 self.apply(host, &op);

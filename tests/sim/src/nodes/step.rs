@@ -130,9 +130,7 @@ impl Nodes {
             }
             Event::Reconcile { host, generation } => {
                 if self.hosts[host].process.is_some() && self.hosts[host].generation == generation {
-                    if !self.node(host).endpoints().is_retrying_restore() {
-                        self.reconcile(host);
-                    }
+                    self.reconcile(host);
                     self.schedule(at + RECONCILE, Event::Reconcile { host, generation });
                 }
             }
