@@ -4,6 +4,7 @@ pub(crate) mod engine;
 mod engine_29;
 mod faults;
 mod options;
+mod slow_start;
 mod socket_proxy;
 mod standalone;
 mod swarm;
