@@ -193,7 +193,7 @@ impl App {
         let (vanished, vanishing) = mpsc::channel(VANISHED_QUEUED_MAX);
         let (driver, overlay) = OverlayDriver::new(planner, executor, RECONCILE_EVERY, vanished);
         let (journal, journal_writer) = Journal::new(&config.data_dir, &config.name);
-        let overlay = overlay.with_journal(journal.clone());
+        let mut overlay = overlay.with_journal(journal.clone());
         let declared = quorum::Declared {
             forget_after_seconds: limits.forget_after_seconds,
             has_engine: config.docker.is_some(),
@@ -234,6 +234,7 @@ impl App {
             driver,
             now,
         );
+        overlay.engine = controller.engine.clone();
         if let Some(MetricsAt::Address(at)) = &config.metrics {
             controller.own_ports.metrics = Some(*at);
         }

@@ -30,6 +30,7 @@ use weft_planner::{
 use super::announcements::Announcements;
 use super::portmap::PortBinding;
 use super::{Reply, Request, plan_error};
+use crate::engine::EngineState;
 use crate::runtime::clock::sleep_until;
 use crate::runtime::journal::Journal;
 
@@ -104,6 +105,7 @@ pub struct OverlayTask {
     announcements: Announcements,
     status: DataPathStatus,
     journal: Journal,
+    pub(crate) engine: EngineState,
     /// The addresses and MACs that were in conflict at the last reconciliation.
     claimed: SortedSet<Subject>,
     /// When a repair of each kind was last recorded in the journal.
@@ -199,6 +201,7 @@ impl OverlayTask {
             announcements: Announcements::default(),
             status: DataPathStatus::default(),
             journal: Journal::default(),
+            engine: EngineState::default(),
             claimed: SortedSet::new(),
             repairs_noted: SortedMap::new(),
             is_access_outdated: true,
@@ -449,7 +452,7 @@ impl OverlayTask {
     ) -> Option<Completion> {
         let is_retry = self.unrestored.contains(&(network, endpoint));
         let undo = if is_retry { Undo::Later } else { Undo::of(&far) };
-        let sandbox = Sandbox::of(&far);
+        let sandbox = Sandbox::of(&far, &self.engine.snapshot());
         match self.planner.join(network, endpoint, far) {
             Ok(record) => {
                 let since = Instant::now();

@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
+use weft_agent_docker::engine::{Snapshot, Status};
 use weft_api::EndpointId;
 use weft_collections::{SortedMap, SortedSet};
 use weft_planner::observed::Observed;
@@ -19,6 +20,9 @@ use super::{OverlayTask, Vanished};
 /// The engine needs a few hundred milliseconds to move a new interface into the container. The
 /// engine also moves the interface back to the host if the container exits while no agent runs.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(60);
+/// The longer `HANDOVER_TIMEOUT` while the engine that requested the interface runs. That engine
+/// reports a failed start itself, so this only covers a lost call.
+const RUNNING_HANDOVER_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The shorter `HANDOVER_TIMEOUT` for an interface that was given to Docker before the agent
 /// restarted.
 const ADOPTED_HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,16 +35,23 @@ pub(super) enum Sandbox {
     Managed { inode: u64 },
     /// The engine manages the namespace, so only the endpoint's bridge port is checked. The engine
     /// must move the port's veth peer into the container within this time.
-    Engine { within: Duration },
+    ///
+    /// `session` is the last of the engine's event streams that can belong to the process that
+    /// requested the interface. It is `None` for an interface from before the agent's restart.
+    Engine { within: Duration, session: Option<u64> },
 }
 
 impl Sandbox {
-    pub(super) fn of(far: &ContainerEnd) -> Self {
+    pub(super) fn of(far: &ContainerEnd, engine: &Snapshot) -> Self {
         match far {
             ContainerEnd::Placed(sandbox) => Self::Managed { inode: inode(&sandbox.path) },
-            ContainerEnd::Handed(HandOver::First) => Self::Engine { within: HANDOVER_TIMEOUT },
+            ContainerEnd::Handed(HandOver::First) => {
+                // An agent that does not follow the engine yet connects after the join.
+                let session = engine.session + u64::from(engine.status != Status::Running);
+                Self::Engine { within: HANDOVER_TIMEOUT, session: Some(session) }
+            }
             ContainerEnd::Handed(HandOver::Adopted) => {
-                Self::Engine { within: ADOPTED_HANDOVER_TIMEOUT }
+                Self::Engine { within: ADOPTED_HANDOVER_TIMEOUT, session: None }
             }
         }
     }
@@ -89,6 +100,7 @@ impl OverlayTask {
             .collect();
         let handed: SortedSet<_> =
             self.planner.vanished(observed).into_iter().map(|(_, endpoint)| endpoint).collect();
+        let engine = self.engine.snapshot();
         let gone: Vec<_> = self
             .joined
             .iter()
@@ -97,9 +109,11 @@ impl OverlayTask {
                     !ports.contains(names::port(**endpoint).as_str())
                         && (before == 0 || inode(joined.sandbox_key.as_ref()) != before)
                 }
-                Sandbox::Engine { within } => {
+                Sandbox::Engine { within, session } => {
                     let waits = observed.handed.contains(&names::handed(**endpoint));
-                    let within = grace_period.with(within);
+                    let runs = engine.status == Status::Running && Some(engine.session) <= session;
+                    let within =
+                        grace_period.with(if runs { RUNNING_HANDOVER_TIMEOUT } else { within });
                     handed.contains(*endpoint) || (waits && joined.since.elapsed() >= within)
                 }
             })
