@@ -423,3 +423,23 @@ async fn the_fake_kernel_applies_plans() {
 async fn linux_applies_plans() {
     plan_is_applied_adopted_repaired_and_removed(DataPlane::linux()).await;
 }
+
+#[tokio::test]
+async fn maintenance_repeats_a_failed_update_of_multihoming() {
+    let (mut plane, mut planner) = (DataPlane::linux(), planner());
+    for n in [1, 2] {
+        populate(&mut planner, n, plane.sandbox());
+    }
+    let DataPlane::Linux { executor, .. } = &mut plane else { unreachable!() };
+    // The update fails, because the networks' namespaces do not exist yet.
+    executor.allow_multihoming(&planner, &BTreeMap::from([(eid(1), "app"), (eid(2), "app")])).await;
+    let failures = executor.apply(std::iter::from_fn(|| planner.poll_output()).collect()).await;
+    assert!(failures.is_empty(), "{failures:?}");
+    executor.maintain(&planner, std::time::Instant::now()).await;
+    for (n, other) in [(1, "10.2.0.10"), (2, "10.1.0.10")] {
+        let network = Namespace::open(executor.pin_path(&names::namespace(nid(n)))).unwrap();
+        let list = || Command::new("nft").args(["list", "table", "inet", "weft-guard"]).output();
+        let rules = String::from_utf8(run_in(&network, list).unwrap().unwrap().stdout).unwrap();
+        assert!(rules.contains(other), "{rules}");
+    }
+}
