@@ -40,6 +40,7 @@ use crate::connections::{Connections, ignore_missing_namespace};
 pub use crate::filters::{BalancerStatus, PolicyStatus};
 use crate::filters::{Filters, POSTPONED};
 use crate::firewall::gateway::Gateway;
+use crate::firewall::guard::NetworkGuard;
 use crate::kernel::connection::{Connection, Side};
 use crate::kernel::error::NetlinkError;
 use crate::kernel::link::{self, Link};
@@ -77,6 +78,8 @@ pub struct Executor {
     filters: Filters,
     flooding: Flooding,
     netfilter: Netfilter,
+    /// The gateways' rules that could not be written, by namespace.
+    pending_guards: SortedMap<String, NetworkGuard>,
     access: HostAccess,
     forwarding: Forwarding,
     wireguard_source: WireguardSource,
@@ -107,6 +110,7 @@ impl Executor {
             filters: Filters::new(&run_dir.as_ref().join("bpf")),
             flooding: Flooding::default(),
             netfilter: Netfilter::default(),
+            pending_guards: SortedMap::new(),
             access: HostAccess::default(),
             forwarding: Forwarding::default(),
             wireguard_source: WireguardSource::default(),

@@ -27,6 +27,7 @@ impl Executor {
         let is_possible = planner.egress_networks().count() > 1;
         let mut foreign =
             if is_possible { foreign_sources(planner, sandboxes) } else { SortedMap::new() };
+        self.pending_guards.clear();
         for network in planner.egress_networks() {
             let sources = foreign.remove(&network.id).unwrap_or_default();
             let guard = NetworkGuard {
@@ -38,6 +39,17 @@ impl Executor {
             if let Err(error) = self.apply_guard(namespace, &guard).await {
                 tracing::warn!(%error, namespace, "could not update the source addresses that the \
                      gateway accepts");
+                self.pending_guards.insert(namespace.clone(), guard);
+            }
+        }
+    }
+
+    /// Repeats the failed updates of [`Self::allow_multihoming`], which has logged their errors.
+    pub(super) async fn retry_multihoming(&mut self, planner: &Planner) {
+        for (namespace, guard) in std::mem::take(&mut self.pending_guards) {
+            let exists = planner.egress_networks().any(|it| it.namespace == namespace);
+            if exists && self.apply_guard(&namespace, &guard).await.is_err() {
+                self.pending_guards.insert(namespace, guard);
             }
         }
     }

@@ -48,12 +48,13 @@ impl Executor {
         self.filters.sync_engine_links(&mut self.connections, sandboxes, trigger).await;
     }
 
-    /// Keeps room in the connection tables, and ends the connections to backends that no longer
-    /// exist. Call it about once a second.
+    /// Keeps room in the connection tables, ends the connections to backends that no longer exist,
+    /// and retries failed updates of multihoming. Call it about once a second.
     #[doc(hidden)]
     pub async fn maintain(&mut self, planner: &Planner, now: Instant) {
         self.filters.maintain(planner, now);
         self.access.sync_backends(&mut self.connections, planner, Urgency::Gone).await;
+        self.retry_multihoming(planner).await;
     }
 
     /// Ends the connections that this host forwards to an address that another container has taken.
