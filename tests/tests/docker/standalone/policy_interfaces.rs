@@ -164,6 +164,50 @@ mod tier_long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn a_container_that_weft_detaches_stays_closed_until_it_restarts() {
+        let mut docker = cluster().await;
+        let (engine, host) = (&docker.engines[0], &docker.testbed.hosts[0]);
+        host.enforce(&policy("blue"));
+        for (network, scope) in [("red", "mode: audit\ninterfaces: all\n"), ("green", "")] {
+            engine.create_network(network, &[]);
+            host.enforce(&format!("network: {network}\n{scope}{RULES}"));
+        }
+        let start = |network: &str, port: u16| {
+            let flags = format!("--network={network} --name=c{port} -p=0.0.0.0:{port}:{port}");
+            let sandbox = engine.run(&Vec::from_iter(flags.split(' '))).sandbox();
+            (Reporter::start(sandbox.namespace(), "it", port), sandbox)
+        };
+        let detach = |name: &str| {
+            let format = "--format={{range .NetworkSettings.Networks}}{{.EndpointID}}{{end}}";
+            let endpoint = engine.docker(&["inspect", format, name]).line();
+            host.weft(&["detach", &endpoint[..12]]).done();
+        };
+        let _servers = [start("blue", 6379), start("red", 81), start("green", 82)];
+        let _disconnected = start("green", 83);
+        engine.docker(&["network", "connect", "blue", "c83"]).done();
+        engine.docker(&["network", "disconnect", "blue", "c83"]).done();
+        ["c6379", "c81", "c82"].into_iter().for_each(detach);
+        let check = async |docker: &Docker| {
+            let [host, lan] = &docker.testbed.hosts[..] else { panic!("two hosts") };
+            for port in [81, 82, 83] {
+                reporter::reaches(&lan.namespace, (host.address(), port).into()).await;
+            }
+            assert!(reporter::tcp(&lan.namespace, (host.address(), 6379).into(), ATTEMPT).is_err());
+        };
+        check(&docker).await;
+        docker.testbed.hosts[0].kill();
+        docker.start_agent(0).await;
+        check(&docker).await;
+
+        let [host, lan] = &docker.testbed.hosts[..] else { panic!("two hosts") };
+        host.enforce("network: blue\ninterfaces: all");
+        docker.engines[0].docker(&["restart", "-t", "0", "c6379"]).done();
+        let restarted = docker.engines[0].container("c6379").sandbox();
+        let _server = Reporter::start(restarted.namespace(), "it", 6379);
+        reporter::reaches(&lan.namespace, (host.address(), 6379).into()).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn a_published_port_stays_closed_while_its_container_is_disconnected() {
         let docker = cluster().await;
         let [host, lan] = &docker.testbed.hosts[..] else { panic!("two hosts") };
