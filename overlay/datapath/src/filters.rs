@@ -23,7 +23,7 @@ use weft_planner::op::{FdbEntry, Neighbour, Vxlan};
 use weft_planner::{Planner, names};
 use weft_policy::Table;
 
-pub use self::engine_bridges::{GATEWAY_BRIDGE, engine_interfaces};
+pub use self::engine_bridges::{GATEWAY_BRIDGE, engine_interfaces, set_engine_links_down};
 use self::engine_links::EngineLinks;
 pub use self::engine_links::{EngineSandboxes, Trigger};
 pub use self::status::{BalancerStatus, FiltersView, PolicyStatus, ProgramStatus};

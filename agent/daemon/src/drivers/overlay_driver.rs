@@ -293,7 +293,7 @@ impl OverlayDriver {
         endpoint: EndpointId,
     ) -> Result<(), DriverError> {
         self.plan(move |task| {
-            task.joined.remove(&endpoint);
+            task.detach(endpoint);
             task.planner.leave(network, endpoint)
         })
         .await
@@ -347,7 +347,8 @@ impl OverlayDriver {
     /// Removes all networks and endpoints, and returns once their kernel state is gone.
     pub async fn clear(&self) {
         let clear = |task: &mut OverlayTask| {
-            task.joined.clear();
+            let joined: Vec<_> = task.joined.keys().copied().collect();
+            joined.into_iter().for_each(|endpoint| task.detach(endpoint));
             task.planner.clear();
             Ok(())
         };

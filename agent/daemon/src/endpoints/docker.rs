@@ -174,12 +174,16 @@ impl EngineEndpoints {
 
     /// Removes an endpoint from its sandbox, if it has one.
     pub(crate) async fn leave(&self, endpoint: EndpointId) -> Answer<()> {
+        self.enforcer.expect_leave(endpoint).await;
         self.enforcer.before_leave(endpoint).await;
         requests::command(&self.core, endpoint, EndpointCommand::Leave(Leave::Any)).await.map(drop)
     }
 
     /// Deletes an endpoint, joined or not. Succeeds if it does not exist.
     pub(crate) async fn delete(&self, engine_endpoint: &str) -> Answer<()> {
+        if let Ok(Some(Endpoint { id, sandbox: Some(_), .. })) = self.find(engine_endpoint).await {
+            self.enforcer.expect_leave(id).await;
+        }
         self.enforcer.after_leave(engine_endpoint).await;
         let id = engine_endpoint.to_owned();
         let end = move |node: &mut weft_node::Node, call, now| {

@@ -18,13 +18,13 @@ use weft_agent_client::policy::{Flow, FlowQuery};
 use weft_agent_client::views::{Severity, Topic};
 use weft_api::control::ControlError;
 use weft_api::{EndpointId, NetworkId, Stamp};
-use weft_collections::SortedMap;
+use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::watch::Changes;
 use weft_node::Node;
 use weft_node::access::BY_NAME;
 use weft_node::endpoints::{EgressProvider, Endpoint};
 use weft_node::policies::{self, Versions, waiting};
-use weft_policy::Mode;
+use weft_policy::{Mode, ScopedPolicy};
 
 use self::cache::Cache;
 use self::flow_log::FlowLog;
@@ -86,6 +86,9 @@ struct State {
     /// What the previous agent left, until the first update.
     inherited: SortedMap<NetworkId, Inherited>,
     flows: FlowLog,
+    /// The networks that enforce a policy on Docker's veths. A network stays listed if this node
+    /// loses its definition, because its containers are detached only afterwards.
+    guarded: SortedSet<NetworkId>,
 }
 
 impl State {
@@ -123,8 +126,8 @@ impl Enforcer {
         run_dir: &Path,
     ) -> Self {
         let cache = Cache::new(run_dir);
-        let state =
-            State { inherited: SortedMap::new(), flows: FlowLog::new(cache.flows()), cache };
+        let flows = FlowLog::new(cache.flows());
+        let state = State { inherited: SortedMap::new(), flows, cache, guarded: SortedSet::new() };
         let perimeter = OwnPerimeter::new(core.clone(), overlay.clone(), engine);
         Self {
             core,
@@ -141,7 +144,11 @@ impl Enforcer {
     pub(crate) async fn inherit(&self, catalog: &CatalogHandle) {
         let mut state = self.state.lock().await;
         for (id, table) in state.cache.tables() {
+            state.guarded.extend(table.0.iter().any(enforces_all).then_some(id));
             state.inherited.entry(id).or_default().table = Some(table);
+        }
+        if !state.guarded.is_empty() {
+            self.overlay.set_guarded(state.guarded.clone()).await;
         }
         for (id, network) in catalog.borrow().catalog.networks() {
             let endpoints = network.records().map(|(endpoint, _)| endpoint);
@@ -234,6 +241,7 @@ impl Enforcer {
         let before = self.applied.borrow().clone();
         let known = before.as_ref().map(|one| one.networks.clone()).unwrap_or_default();
         let (current, own) = (known.clone(), self.perimeter.addresses().await);
+        let mut known_guarded = state.guarded.clone();
         let read = self.core.with_core(move |core, _| {
             let Some(node) = core.node() else { return Default::default() };
             let versions = policies::versions(node);
@@ -242,10 +250,14 @@ impl Enforcer {
             deleted.retain(|id, _| {
                 node.db().is_deleted(*id) && node.endpoints().of(*id).next().is_some()
             });
-            (Inputs::of_all(node, &versions, &current, &own), versions, deleted)
+            known_guarded.retain(|id| {
+                node.db().definition(*id).is_some()
+                    || (node.db().is_deleted(*id) && node.endpoints().of(*id).next().is_none())
+            });
+            (Inputs::of_all(node, &versions, &current, &own), versions, deleted, known_guarded)
         });
         // This fails only while the agent stops.
-        let Ok((inputs, versions, mut networks)) = read.await else { return };
+        let Ok((inputs, versions, mut networks, known_guarded)) = read.await else { return };
         for (id, inputs) in inputs {
             let inherited = state.inherited.get(&id).cloned().unwrap_or_default();
             let network = inputs.compile(known.get(&id), inherited).await;
@@ -253,6 +265,12 @@ impl Enforcer {
                 self.note_compile_result(&network);
             }
             networks.insert(id, network);
+        }
+        let mut guarded = &state.guarded - &known_guarded;
+        guarded.extend(networks.iter().filter(|(_, it)| is_guarded(it)).map(|(id, _)| *id));
+        if guarded != state.guarded {
+            self.overlay.set_guarded(guarded.clone()).await;
+            state.guarded = guarded;
         }
         state.cache.store_tables(&networks, SAVE_INTERVAL).await;
         let is_same = |(id, new): (_, &Arc<Enforced>)| {
@@ -389,11 +407,16 @@ impl Enforcer {
         }
     }
 
+    /// Records that the engine removes an endpoint, so that its container is not closed for good.
+    pub(crate) async fn expect_leave(&self, id: EndpointId) {
+        self.overlay.expect_leave(id).await;
+    }
+
     /// Closes the interface before its endpoint leaves, unless another network needs it. Docker
     /// removes the interface and the published ports only afterwards.
     pub(crate) async fn before_leave(&self, id: EndpointId) {
         let mut networks = self.networks();
-        networks.retain(|_, it| it.scoped().any(|it| it.covers_all() && it.mode == Mode::Enforce));
+        networks.retain(|_, it| it.scoped().any(enforces_all));
         if networks.is_empty() {
             return;
         }
@@ -418,4 +441,15 @@ impl Enforcer {
     pub(crate) async fn after_leave(&self, engine_endpoint: &str) {
         self.overlay.reopen_engine_link(engine_endpoint.to_owned()).await;
     }
+}
+
+fn enforces_all(policy: &ScopedPolicy) -> bool {
+    policy.covers_all() && policy.mode == Mode::Enforce
+}
+
+/// After an error, the table in force is not that of the current policies.
+fn is_guarded(network: &Enforced) -> bool {
+    let Enforced { error, table, .. } = network;
+    network.scoped().any(enforces_all)
+        || (error.is_some() && table.covers_all() && table.is_enforcing)
 }

@@ -82,6 +82,32 @@ fn open(path: &Path) -> Result<Option<Namespace>, NetlinkError> {
     }
 }
 
+/// Sets down the bridge's end of each veth that connects a sandbox to Docker's bridges. The
+/// container cannot undo that, and the engine deletes those veths as usual.
+///
+/// # Errors
+/// The kernel refuses a request.
+pub async fn set_engine_links_down(sandbox: &Namespace) -> Result<(), NetlinkError> {
+    let host = Connection::open(&Namespace::current()?).await?;
+    set_ports_down(host, EngineBridge::Gateway, sandbox).await?;
+    let Some(directory) = sandbox.path().parent() else { return Ok(()) };
+    let Some((_, mesh)) = open_mesh(directory, None).await? else { return Ok(()) };
+    set_ports_down(mesh, EngineBridge::Mesh, sandbox).await
+}
+
+async fn set_ports_down(
+    mut connection: Connection,
+    bridge: EngineBridge,
+    sandbox: &Namespace,
+) -> Result<(), NetlinkError> {
+    let ports = Ports::list(&mut connection, bridge).await?;
+    let own = ports.to(&mut connection, sandbox).await?;
+    for port in own {
+        link::set_down(&mut connection, &port.name).await?;
+    }
+    Ok(())
+}
+
 /// Lists the interfaces of Docker's sandboxes that are on Docker's bridges. The key is the inode of
 /// the sandbox, and the interface's index in it.
 ///

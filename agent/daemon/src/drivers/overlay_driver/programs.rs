@@ -9,7 +9,7 @@ use weft_api::access::PortMapping;
 use weft_api::control::ControlError;
 use weft_api::driver::DriverError;
 use weft_api::{EndpointId, Mac, NetworkId};
-use weft_collections::SortedMap;
+use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::executor::{
     AccessStatus, BalancerStatus, DesiredServices, Eviction, Executor, FlowRecord, PolicyStatus,
     TableKind,
@@ -93,6 +93,33 @@ impl OverlayDriver {
 
     pub(crate) async fn reopen_engine_link(&self, id: String) {
         self.submit(move |task| drop(task.departures.remove(&id))).await;
+    }
+
+    /// Sets the networks whose containers lose Docker's veths if Weft detaches them.
+    pub(crate) async fn set_guarded(&self, networks: SortedSet<NetworkId>) {
+        self.submit(move |task| task.guarded = networks).await;
+    }
+
+    /// Records that the engine itself is removing an endpoint from its container.
+    pub(crate) async fn expect_leave(&self, endpoint: EndpointId) {
+        self.submit(move |task| {
+            if let Some(joined) = task.joined.get_mut(&endpoint) {
+                joined.is_leaving = true;
+            }
+        })
+        .await;
+    }
+
+    /// Treats these engine endpoints as detached from their sandboxes, unless they were restored.
+    pub(crate) async fn close_unrestored(&self, endpoints: Vec<(NetworkId, EndpointId, String)>) {
+        self.apply(move |task| {
+            for (network, endpoint, sandbox_key) in endpoints {
+                if !task.joined.contains_key(&endpoint) {
+                    task.close_if_guarded(network, sandbox_key);
+                }
+            }
+        })
+        .await;
     }
 
     /// Returns the ports that Weft publishes for those of these endpoints that it has restored.

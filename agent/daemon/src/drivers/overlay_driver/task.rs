@@ -67,6 +67,8 @@ pub(super) struct Joined {
     sandbox_key: String,
     sandbox: Sandbox,
     since: Instant,
+    /// The engine is disconnecting the container, and handles its other interfaces.
+    pub(super) is_leaving: bool,
 }
 
 /// The progress of restoring the previous run's endpoints.
@@ -117,6 +119,10 @@ pub struct OverlayTask {
     link_events: Option<Changes>,
     /// By the engine's id of the endpoint.
     pub(super) departures: SortedMap<String, Departure>,
+    /// The networks that enforce a policy on Docker's veths.
+    pub(super) guarded: SortedSet<NetworkId>,
+    /// The keys of the detached sandboxes whose Docker veths are still up.
+    unclosed: SortedSet<String>,
     /// How thoroughly the current round compares the filters on Docker's veths.
     pub(super) engine_trigger: Trigger,
 }
@@ -207,6 +213,8 @@ impl OverlayTask {
             is_access_outdated: true,
             link_events: None,
             departures: SortedMap::new(),
+            guarded: SortedSet::new(),
+            unclosed: SortedSet::new(),
             engine_trigger: Trigger::Request,
         }
     }
@@ -458,7 +466,8 @@ impl OverlayTask {
                 let since = Instant::now();
                 self.departures.retain(|_, it| it.sandbox_key != sandbox_key);
                 self.note_multihoming(endpoint, &sandbox_key);
-                self.joined.insert(endpoint, Joined { network, sandbox_key, sandbox, since });
+                let joined = Joined { network, sandbox_key, sandbox, since, is_leaving: false };
+                self.joined.insert(endpoint, joined);
                 Some(Completion::Join { network, endpoint, record, undo, answer })
             }
             Err(error) => refuse(plan_error(error), answer),
@@ -498,6 +507,8 @@ impl OverlayTask {
     }
 
     async fn apply(&mut self, operations: Vec<KernelOp>) -> Vec<(usize, NetlinkError)> {
+        // The operations may remove the policy filters.
+        self.close_detached().await;
         if operations.is_empty() {
             return Vec::new();
         }

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 use weft_agent_docker::engine::{Snapshot, Status};
-use weft_api::EndpointId;
+use weft_api::{EndpointId, NetworkId};
 use weft_collections::{SortedMap, SortedSet};
+use weft_datapath::filters::set_engine_links_down;
 use weft_planner::observed::Observed;
 use weft_planner::{ContainerEnd, HandOver, names};
 
@@ -125,7 +126,12 @@ impl OverlayTask {
             .collect();
         for vanished in gone {
             tracing::info!(endpoint = %vanished.endpoint, "sandbox vanished");
-            self.joined.remove(&vanished.endpoint);
+            // An engine that disconnects a container moves the interface, and leaves the port.
+            if handed.contains(&vanished.endpoint) {
+                self.detach(vanished.endpoint);
+            } else {
+                self.joined.remove(&vanished.endpoint);
+            }
             if self.planner.leave(vanished.network, vanished.endpoint).is_ok() {
                 let operations = self.take_operations();
                 self.apply(operations).await;
@@ -140,6 +146,38 @@ impl OverlayTask {
                 break;
             }
             self.unreported.pop_front();
+        }
+    }
+
+    /// Forgets an endpoint's sandbox, which is closed unless its engine has asked for this.
+    pub(in super::super) fn detach(&mut self, endpoint: EndpointId) {
+        if let Some(joined) = self.joined.remove(&endpoint)
+            && matches!(joined.sandbox, Sandbox::Engine { .. })
+            && !joined.is_leaving
+        {
+            self.close_if_guarded(joined.network, joined.sandbox_key);
+        }
+    }
+
+    /// A container without its endpoint has no identity, so its policy can only deny everything.
+    pub(in super::super) fn close_if_guarded(&mut self, network: NetworkId, sandbox_key: String) {
+        if self.guarded.contains(&network) {
+            self.unclosed.insert(sandbox_key);
+        }
+    }
+
+    /// Sets the Docker veths of detached containers down. Unlike a filter, that needs no record to
+    /// outlast the agent, and ends with the veth.
+    pub(super) async fn close_detached(&mut self) {
+        for key in std::mem::take(&mut self.unclosed) {
+            let closed = match weft_agent_dns::open_namespace(&key) {
+                Ok(Some(sandbox)) => set_engine_links_down(&sandbox).await,
+                absent_or_failed => absent_or_failed.map(drop),
+            };
+            if let Err(error) = closed {
+                tracing::warn!(%error, "a detached container can bypass its policy; retrying");
+                self.unclosed.insert(key);
+            }
         }
     }
 
