@@ -109,6 +109,7 @@ async fn answer_requests(mut stream: UnixStream, swarm: &str) -> Option<()> {
         let body = match path {
             "/info" => json!({"Swarm": {"ControlAvailable": true}}),
             "/swarm" => json!({"ID": swarm}),
+            "/networks/rebuilt" | "/networks/kept" => json!({"Name": NAME}),
             // The engine still has its local copy of the removed network.
             "/networks" => json!([
                 {"Id": "kept", "Driver": "weft:latest", "Containers": null},
@@ -169,6 +170,30 @@ async fn compose_up_survives_a_down_and_up_on_another_host() {
     engines[1].network(&engine_id(3), &subnet, &gateway, json!({}));
     let subnet: IpNetwork = subnet.parse().expect("a subnet");
     assert_eq!(knows(&testbed.hosts[0].client, NAME).await.subnets[0].pool, subnet);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_swarm_network_gets_a_suffix_only_if_it_evades_no_policy() {
+    let (testbed, engines) = plugins(2, "global", "").await;
+    serve_manager(&testbed, "h1", "ours");
+    // Like a former Swarm host on 0.4.0, this node declares no role, so its Swarm seems alive.
+    allocate(&engines[1], "old", NAME);
+    let host = &testbed.hosts[0];
+    knows(&host.client, NAME).await;
+    let request = |id: &str, subnet: &str| {
+        let data = json!([{"Pool": subnet}]);
+        json!({"NetworkID": id, "Options": {}, "IPv4Data": data})
+    };
+    engines[0].call("NetworkDriver.AllocateNetwork", request("kept", "10.0.2.0/24"));
+    knows(&host.client, "shop-kept").await;
+
+    host.enforce("name: closed\nnetwork: shop\nisolate: {ingress: all}");
+    let mut rebuilt = request("rebuilt", "10.0.3.0/24");
+    engines[0].refused("NetworkDriver.AllocateNetwork", rebuilt.clone(), &["has policies"]);
+    // An existing network survives a change of the leader, and the hint's option works.
+    engines[0].call("NetworkDriver.AllocateNetwork", request("kept", "10.0.2.0/24"));
+    rebuilt["Options"] = json!({"network": "other"});
+    engines[0].call("NetworkDriver.AllocateNetwork", rebuilt);
 }
 
 mod tier_ci {
