@@ -17,6 +17,7 @@ use weft_networkdb::SWARM_NETWORK_OPTION;
 use weft_node::Node;
 use weft_node::policies::{self, waiting};
 use weft_node::swarm::{SWARM_IPAM_OPTION, swarm_network_id};
+use weft_policy::Policy;
 
 use super::leader_addresses::Registration;
 use super::network_match::{NetworkSpec, vnis_of};
@@ -169,10 +170,11 @@ impl Plugin {
         self.deletions.finish_deletions(Some(&name), None).await?;
         // A suffix would evade the name's policies, so the name's holder must be known to stay.
         let holder = self.definitions.named(&name).await?;
-        if let Some(holder) = holder.filter(|one| swarm_network_id(one).is_some())
-            && self.deletions.missed_removal(&holder).await? != Some(false)
-        {
-            return Err(concurrent_change(&name));
+        if let Some(holder) = holder.filter(|one| swarm_network_id(one).is_some()) {
+            if self.deletions.missed_removal(&holder).await? != Some(false) {
+                return Err(concurrent_change(&name));
+            }
+            self.check_has_no_policy(&holder).await?;
         }
         let suffixed = format!("{name}-{}", id.get(..SUFFIX_LENGTH).unwrap_or(id));
         for name in [name, suffixed] {
@@ -181,6 +183,27 @@ impl Plugin {
             }
         }
         Ok(own_name(id))
+    }
+
+    /// Refuses a second network for a name with policies. The holder's Swarm may only seem alive,
+    /// because a host on 0.4.0 does not declare that it has left (ADR 78).
+    async fn check_has_no_policy(&self, holder: &Definition) -> Answer<()> {
+        let id = holder.id;
+        let read = self.core.with_node(move |node, _| policies::versions(node).remove(&id));
+        let versions = read.await?.unwrap_or_default();
+        // The policy of `enable_icc=false` comes from each network's own options.
+        if versions.iter().all(|(name, it)| name == Policy::ICC || it.digest.is_none()) {
+            return Ok(());
+        }
+        Err(ControlError::conflict(format!(
+            "network `{}` belongs to another Swarm network, and has policies that would not apply \
+             under another name",
+            holder.name
+        ))
+        .with_hint(
+            "if that network's Swarm is lost, upgrade Weft on its former hosts, or remove them \
+             from the cluster; otherwise set the driver option `network` to another name",
+        ))
     }
 
     /// Refuses a network whose name is unknown if a policy may be waiting for that network.
