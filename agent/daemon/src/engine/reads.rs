@@ -218,3 +218,48 @@ pub(crate) fn describe(error: EngineError) -> Failure {
     };
     Failure { kind, reason }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+    use tokio::net::UnixListener;
+
+    use super::*;
+
+    /// Serves a container of a foreign platform. Only that platform's image has its label `role`.
+    async fn serve(listener: UnixListener) {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let mut lines = BufReader::new(&mut stream).lines();
+            let request = lines.next_line().await.unwrap().unwrap();
+            while lines.next_line().await.unwrap().is_some_and(|line| !line.is_empty()) {}
+            let platform = json!({"architecture": "s390x", "os": "linux"});
+            let body = if request.contains("/containers/") {
+                json!({
+                    "Id": "0123456789abcdef", "Name": "/one", "Image": "sha256:1",
+                    "Config": {"Labels": {"role": "good", "tier": "data"}},
+                    "ImageManifestDescriptor": {"platform": platform}, "NetworkSettings": {},
+                })
+            } else if request.contains(&format!("?platform={}", segment(&platform.to_string()))) {
+                json!({"Architecture": "s390x", "Config": {"Labels": {"role": "good"}}})
+            } else {
+                json!({"Architecture": "amd64", "Config": {}})
+            };
+            let length = body.to_string().len();
+            let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{body}");
+            stream.write_all(response.as_bytes()).await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn labels_of_another_platforms_image_grant_nothing() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("docker.sock");
+        let (reader, engine) = (Reader::new(ImageTrust::Distrusted), Engine::new(&socket));
+        let container = tokio::select! {
+            () = serve(UnixListener::bind(&socket).unwrap()) => panic!("the server has stopped"),
+            container = reader.inspect(&engine, "one") => container.unwrap().unwrap(),
+        };
+        assert_eq!(container.labels, [("tier".to_owned(), "data".to_owned())]);
+    }
+}
