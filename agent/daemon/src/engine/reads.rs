@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde_json::json;
 use tokio::time::timeout;
 use weft_agent_client::client::{Lines, segment};
 use weft_agent_client::engine::{Engine, EngineError};
@@ -61,7 +62,7 @@ impl Events {
 /// Sends the follower's requests.
 pub(super) struct Reader {
     trust: ImageTrust,
-    /// The images of inspected containers, by path. An id is a hash of the configuration.
+    /// The images of inspected containers, by path. An id is a hash of the content.
     images: Mutex<SortedMap<String, Image>>,
     /// The networks of inspected containers, by path. Their settings never change.
     networks: Mutex<SortedMap<String, Network>>,
@@ -121,7 +122,11 @@ impl Reader {
         if self.trust != ImageTrust::Trusted {
             let image = match container.labelled_image() {
                 Some(id) => {
-                    cached(engine, &self.images, format!("/images/{}/json", segment(id))).await
+                    let mut path = format!("/images/{}/json", segment(id));
+                    if let Some(platform) = container.foreign_platform() {
+                        path = format!("{path}?platform={}", segment(&json!(platform).to_string()));
+                    }
+                    cached(engine, &self.images, path).await
                 }
                 None => Ok(Image::default()),
             };
@@ -221,7 +226,6 @@ pub(crate) fn describe(error: EngineError) -> Failure {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
     use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
     use tokio::net::UnixListener;
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use weft_agent_client::docker_names::SHORT_ID_LENGTH;
 use weft_agent_client::docker_networks::DOCKER_OPTION;
 use weft_collections::SortedMap;
@@ -39,6 +39,8 @@ pub struct Inspection {
     pub(super) name: String,
     #[serde(default)]
     image: String,
+    /// Only the containerd image store has images with several platforms.
+    image_manifest_descriptor: Option<Manifest>,
     #[serde(skip)]
     pub(super) image_labels: ImageLabels,
     #[serde(default)]
@@ -49,6 +51,20 @@ pub struct Inspection {
     pub(super) state: State,
     pub(super) network_settings: NetworkSettings,
     pub(super) mounts: Option<Vec<Mount>>,
+}
+
+#[derive(Deserialize)]
+struct Manifest {
+    platform: Option<Platform>,
+}
+
+#[derive(Deserialize, Serialize, Default)]
+#[serde(default)]
+struct Platform {
+    architecture: String,
+    os: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    variant: String,
 }
 
 #[derive(Deserialize, Default)]
@@ -165,6 +181,17 @@ impl Inspection {
     /// Returns the image's id, unless the container has no label that could come from the image.
     pub fn labelled_image(&self) -> Option<&str> {
         self.config.labels.as_ref().filter(|labels| !labels.is_empty()).map(|_| self.image.as_str())
+    }
+
+    /// Returns the container's platform, unless it is this host's, which the engine assumes when it
+    /// describes an image. Each platform of an image has its own labels.
+    pub fn foreign_platform(&self) -> Option<impl Serialize> {
+        let platform = self.image_manifest_descriptor.as_ref()?.platform.as_ref()?;
+        let is_native = matches!(
+            (std::env::consts::ARCH, platform.architecture.as_str(), platform.variant.as_str()),
+            ("x86_64", "amd64", "") | ("aarch64", "arm64", "" | "v8") | (_, "", _)
+        );
+        (!is_native).then_some(platform)
     }
 
     /// Separates the image's labels. Without this call, all labels and the host name are trusted.
