@@ -22,11 +22,13 @@ use std::time::{Duration, Instant};
 use weft_api::{Definition, NetworkId, NodeId};
 use weft_collections::SortedMap;
 
+use crate::allocation::Allocation;
 use crate::codec;
 use crate::interval::width;
 use crate::message::{Message, TransferId};
 use crate::output::{Output, Reason};
 use crate::pool::{Cause, Pool, ReuseDelay};
+use crate::ranges::decode_marks;
 use crate::record::Donation;
 use crate::space::Space;
 
@@ -188,39 +190,50 @@ pub struct Ipam {
 impl Ipam {
     /// Handles a message from a peer's allocator. Malformed messages are counted and ignored.
     pub fn handle_message(&mut self, from: NodeId, bytes: &[u8], now: Instant) {
-        let Some(message) = codec::decode::<Message>(bytes) else {
+        if self.on_message(from, bytes, now).is_none() {
             self.counters.malformed += 1;
-            return;
-        };
-        match message {
+        }
+    }
+
+    /// Returns `None` if the message is malformed.
+    fn on_message(&mut self, from: NodeId, bytes: &[u8], now: Instant) -> Option<()> {
+        let space = |subject: Vec<u8>| Space::from_subject(&subject);
+        match codec::decode::<Message>(bytes)? {
             Message::Ask { id, subject, want } => {
-                self.on_ask(from, id, &subject, want, &[], now);
+                self.on_ask(from, id, space(subject)?, want, &[], now);
             }
             // Ignore a forwarded range request if the requester is not alive. A node that has
             // failed or is being removed must not receive ranges.
             Message::Pass { asker, .. } if !self.alive.contains(&asker) => {}
             Message::Pass { asker, id, subject, want, tried } => {
-                self.on_ask(asker, id, &subject, want, &tried, now);
+                self.on_ask(asker, id, space(subject)?, want, &tried, now);
             }
-            Message::Grant { id, subject, delta } => self.on_grant(id, &subject, &delta, now),
+            Message::Grant { id, subject, delta } => {
+                self.on_grant(id, space(subject)?, &decode_marks(&delta)?, now);
+            }
             Message::Refuse { id, subject, refusal, delta, passed } => {
                 let details = (delta.as_deref(), passed);
-                self.on_refuse(from, id, &subject, refusal, details, now);
+                self.on_refuse(from, id, space(subject)?, refusal, details, now);
             }
             Message::Transfer { id, subject, delta, rested } => {
-                self.on_transfer(from, id, &subject, &delta, &rested, now);
+                self.on_transfer(from, id, space(subject)?, &decode_marks(&delta)?, &rested, now);
             }
             Message::Received { id } => self.on_received(from, id, now),
             Message::Release { subject, at, generation } => {
-                self.on_release(&subject, at, generation, now);
+                self.release_owned(space(subject)?, at, generation, now);
             }
+            Message::Hold { kind, .. } if !kind.is_valid() => return None,
             Message::Hold { id, subject, at, kind, terms: _, after } => {
-                self.on_hold(from, id, &subject, &Hold { at, kind, after });
+                self.on_hold(from, id, space(subject)?, &Hold { at, kind, after });
             }
-            Message::Held { id, subject, state } => self.on_held(id, &subject, &state, now),
+            Message::Held { id, subject, state } => {
+                let state = Allocation::decode(&state).ok().filter(|it| *it != Allocation::Dropped);
+                self.on_held(id, space(subject)?, state?, now);
+            }
             Message::Leave { id, last } => self.on_leave(from, id, last),
             Message::Farewell { id, yours } => self.on_farewell(from, id, &yours, now),
         }
+        Some(())
     }
 
     /// Sets the live members. The list may or may not include this node.

@@ -84,6 +84,12 @@ impl Ranges {
     }
 }
 
+/// Returns `None` if the bytes are malformed, or mark the space as dropped.
+pub(crate) fn decode_marks(bytes: &[u8]) -> Option<IntervalMap<Mark>> {
+    let Ok(Ranges::Marked(marks)) = Ranges::decode(bytes) else { return None };
+    Some(marks)
+}
+
 pub(crate) fn encode_marks(marks: &IntervalMap<Mark>) -> Vec<u8> {
     let mut owners: Vec<NodeId> = marks.iter().map(|(_, _, mark)| mark.owner).collect();
     owners.sort_unstable();

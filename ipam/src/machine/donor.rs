@@ -29,15 +29,11 @@ impl Ipam {
         &mut self,
         from: NodeId,
         id: TransferId,
-        subject: &[u8],
+        space: Space,
         want: AskWant,
         tried: &[NodeId],
         now: Instant,
     ) {
-        let Some(space) = Space::from_subject(subject) else {
-            self.counters.malformed += 1;
-            return;
-        };
         if let Some(known) = self.donations.get(&from) {
             if let Some(Donation { subject, delta }) = known.get(&id).cloned() {
                 self.send(from, &Message::Grant { id, subject, delta });
@@ -59,7 +55,7 @@ impl Ipam {
             Err((refusal, at)) => {
                 let delta = self.owner_delta(space, at);
                 let passed = self.forward_ask(from, id, space, want, tried);
-                let subject = subject.to_vec();
+                let subject = space.subject();
                 self.send(from, &Message::Refuse { id, subject, refusal, delta, passed });
             }
         }

@@ -185,12 +185,8 @@ impl Ipam {
     // ---- between nodes
 
     /// Responds to a peer's request to allocate one of this node's addresses.
-    pub(super) fn on_hold(&mut self, from: NodeId, id: TransferId, subject: &[u8], hold: &Hold) {
-        let Some(space) = Space::from_subject(subject).filter(|_| hold.kind.is_valid()) else {
-            self.counters.malformed += 1;
-            return;
-        };
-        let subject = subject.to_vec();
+    pub(super) fn on_hold(&mut self, from: NodeId, id: TransferId, space: Space, hold: &Hold) {
+        let subject = space.subject();
         if let Err(refusal) = self.answer_hold(space, hold) {
             let place = (refusal == Refusal::NotOwner).then_some(hold.at);
             let delta = self.owner_delta(space, place);
@@ -237,13 +233,13 @@ impl Ipam {
     }
 
     /// Handles the owner's response to a `Hold` request.
-    pub(super) fn on_held(&mut self, id: TransferId, subject: &[u8], state: &[u8], now: Instant) {
-        let (Some(space), Ok(state @ Allocation::Live { .. })) =
-            (Space::from_subject(subject), Allocation::decode(state))
-        else {
-            self.counters.malformed += 1;
-            return;
-        };
+    pub(super) fn on_held(
+        &mut self,
+        id: TransferId,
+        space: Space,
+        state: Allocation,
+        now: Instant,
+    ) {
         let Some(target) = self.asked(id, space) else { return };
         let Span::Held { at, .. } = target.span else { return };
         self.asks.remove(&target);

@@ -16,7 +16,7 @@ use super::{Ipam, Phase};
 use crate::interval::IntervalMap;
 use crate::message::{Message, TransferId};
 use crate::pool::Pool;
-use crate::ranges::{Ranges, encode_marks};
+use crate::ranges::{decode_marks, encode_marks};
 use crate::space::Space;
 
 /// The maximum number of departing peers that are tracked.
@@ -98,11 +98,9 @@ impl Ipam {
             return;
         }
         for (subject, delta) in yours {
-            match Space::from_subject(subject).map(|space| (space, Ranges::decode(delta))) {
-                Some((space, Ok(Ranges::Marked(marks)))) => {
-                    self.merge_received_marks(space, &marks, now)
-                }
-                Some((_, Ok(Ranges::Dropped) | Err(_))) | None => self.counters.malformed += 1,
+            match Space::from_subject(subject).zip(decode_marks(delta)) {
+                Some((space, marks)) => self.merge_received_marks(space, &marks, now),
+                None => self.counters.malformed += 1,
             }
         }
         self.on_received(from, id, now);

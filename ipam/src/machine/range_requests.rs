@@ -13,7 +13,7 @@ use crate::allocation::Kind;
 use crate::error::{Error, Shortage};
 use crate::interval::{IntervalMap, width};
 use crate::message::{AskWant, Message, Refusal, Terms, TransferId, Urgency};
-use crate::ranges::{Mark, Ranges};
+use crate::ranges::{Mark, decode_marks};
 use crate::space::Space;
 
 /// The maximum number of range requests to peers (asks) in progress.
@@ -258,21 +258,21 @@ impl Ipam {
         self.send(to, &Message::Ask { id, subject, want });
     }
 
-    pub(super) fn on_grant(&mut self, id: TransferId, subject: &[u8], delta: &[u8], now: Instant) {
-        let Some((space, Ok(Ranges::Marked(marks)))) =
-            Space::from_subject(subject).map(|space| (space, Ranges::decode(delta)))
-        else {
-            self.counters.malformed += 1;
-            return;
-        };
-        self.merge_received_marks(space, &marks, now);
+    pub(super) fn on_grant(
+        &mut self,
+        id: TransferId,
+        space: Space,
+        marks: &IntervalMap<Mark>,
+        now: Instant,
+    ) {
+        self.merge_received_marks(space, marks, now);
         let target = self.asked(id, space);
         let ask = target.as_ref().and_then(|target| self.asks.remove(target));
         let whole = space.bounds();
         if let Some(pool) = self.pools.get_mut(&space)
-            && skips_reuse_delay(space, target.as_ref(), ask.as_ref(), &marks)
+            && skips_reuse_delay(space, target.as_ref(), ask.as_ref(), marks)
         {
-            pool.trust(whole.0, whole.1, &marks, &mut self.out);
+            pool.trust(whole.0, whole.1, marks, &mut self.out);
         }
         if let Some(target) = target.filter(|_| ask.is_some_and(|a| a.scope == Scope::Resting)) {
             self.assign_delayed(&target, now);
@@ -285,16 +285,12 @@ impl Ipam {
         &mut self,
         from: NodeId,
         id: TransferId,
-        subject: &[u8],
+        space: Space,
         refusal: Refusal,
         (delta, passed): (Option<&[u8]>, Option<NodeId>),
         now: Instant,
     ) {
-        let Some(space) = Space::from_subject(subject) else {
-            self.counters.malformed += 1;
-            return;
-        };
-        if let Some(Ok(Ranges::Marked(marks))) = delta.map(Ranges::decode) {
+        if let Some(marks) = delta.and_then(decode_marks) {
             self.merge_received_marks(space, &marks, now);
         }
         let Some(target) = self.asked(id, space) else { return };

@@ -33,14 +33,6 @@ impl Ipam {
         self.drive(space, at, now);
     }
 
-    pub(super) fn on_release(&mut self, subject: &[u8], at: u128, generation: u64, now: Instant) {
-        let Some(space) = Space::from_subject(subject) else {
-            self.counters.malformed += 1;
-            return;
-        };
-        self.release_owned(space, at, generation, now);
-    }
-
     /// Retries the releases that are due.
     pub(super) fn repeat_releases(&mut self, now: Instant) {
         self.drive_picked(|_, release| release.next <= now, now);
@@ -95,7 +87,7 @@ impl Ipam {
 
     /// Releases an address that this node owns, unless the address has been released or allocated
     /// again since the allocation that `generation` identifies.
-    fn release_owned(&mut self, space: Space, at: u128, generation: u64, now: Instant) {
+    pub(super) fn release_owned(&mut self, space: Space, at: u128, generation: u64, now: Instant) {
         if self.phase != Phase::Ready {
             return;
         }

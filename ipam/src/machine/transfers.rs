@@ -12,7 +12,7 @@ use crate::error::Error;
 use crate::interval::IntervalMap;
 use crate::message::{Message, TransferId};
 use crate::output::Output;
-use crate::ranges::{Mark, Ranges, encode_marks};
+use crate::ranges::{Mark, encode_marks};
 use crate::space::Space;
 
 /// The number of times that the message for a new network's initial range transfer is sent. The
@@ -124,26 +124,20 @@ impl Ipam {
         &mut self,
         from: NodeId,
         id: TransferId,
-        subject: &[u8],
-        delta: &[u8],
+        space: Space,
+        marks: &IntervalMap<Mark>,
         rested: &[(u128, u128)],
         now: Instant,
     ) {
-        let Some((space, Ok(Ranges::Marked(marks)))) =
-            Space::from_subject(subject).map(|space| (space, Ranges::decode(delta)))
-        else {
-            self.counters.malformed += 1;
-            return;
-        };
         // Do not accept ranges after this node has left the cluster or stopped allocating, because
         // nobody could then use them.
         if matches!(self.phase, Phase::Left | Phase::Stopped) {
             return;
         }
-        self.merge_received_marks(space, &marks, now);
+        self.merge_received_marks(space, marks, now);
         if let Some(pool) = self.pools.get_mut(&space) {
             for &(low, high) in rested.iter().filter(|(low, high)| low <= high) {
-                pool.trust(low, high, &marks, &mut self.out);
+                pool.trust(low, high, marks, &mut self.out);
             }
         }
         self.send(from, &Message::Received { id });
