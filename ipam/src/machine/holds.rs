@@ -45,18 +45,6 @@ pub(super) struct Hold {
     pub(super) after: u64,
 }
 
-/// The node that decides on the allocation of a specific address.
-enum Decider {
-    /// This node decides whether the address may be allocated. Contains the decision.
-    Here(Result<(), Error>),
-    /// A peer decides: the address's live owner, or an owner that is not known yet. The request
-    /// waits.
-    Other(Wait),
-    /// The address's owner is unreachable, so no node can decide. An earlier allocation that a new
-    /// Swarm leader repeats is accepted without the owner's confirmation.
-    OwnerUnreachable,
-}
-
 impl Ipam {
     /// Tries to allocate a specific address without an endpoint. [`Terms::Replay`] is only for a
     /// new Swarm leader that repeats an earlier allocation.
@@ -76,43 +64,27 @@ impl Ipam {
         let ends = terms == Terms::Replay && self.releases.contains_key(&(space, at));
         let held = pool.held(at).filter(|_| !ends);
         if held != Some(&kind) {
-            let decider = match held {
-                Some(_) => Decider::Here(Err(Error::IpAlreadyAllocated)),
-                None => self.decider(pool, at, &kind, terms),
-            };
-            match decider {
-                Decider::Here(Ok(())) => self.hold(space, at, kind),
-                Decider::Here(Err(error)) => return refused(error),
-                Decider::Other(wait) => return Attempt::Wait(wait),
-                Decider::OwnerUnreachable => {
+            if held.is_some() || self.is_barred(pool, at, &kind) || pool.endpoint(at).is_some() {
+                return refused(Error::IpAlreadyAllocated);
+            }
+            match pool.owner(at) {
+                None => return Attempt::Wait(Wait::Hold(Error::OwnerUnknown(space.show(at)))),
+                Some(owner) if owner == self.node && pool.is_open(at) => self.hold(space, at, kind),
+                Some(owner) if owner == self.node => return refused(Error::IpAlreadyAllocated),
+                // No node can decide, so an earlier allocation that a new Swarm leader repeats is
+                // accepted without the owner's confirmation.
+                Some(_) if terms == Terms::Replay && self.is_owner_unreachable(space, at) => {
                     let after = used_generation(pool, at).saturating_add(HOLD_LEAP);
                     self.hold_after(space, at, kind, after);
+                }
+                Some(_) => {
+                    let span = Span::Held { at, kind, terms };
+                    return Attempt::Wait(Wait::Ask(Target { space, span }));
                 }
             }
         }
         let granted = space.address(at).map(Granted::Address);
         Attempt::Done(granted.ok_or(Error::NoIpReturned))
-    }
-
-    /// Determines which node decides on an address that has no known allocation.
-    fn decider(&self, pool: &Pool, at: u128, kind: &Kind, terms: Terms) -> Decider {
-        if self.is_barred(pool, at, kind) || pool.endpoint(at).is_some() {
-            return Decider::Here(Err(Error::IpAlreadyAllocated));
-        }
-        let space = pool.space;
-        match pool.owner(at) {
-            None => Decider::Other(Wait::Hold(Error::OwnerUnknown(space.show(at)))),
-            Some(owner) if owner == self.node => {
-                Decider::Here(pool.is_open(at).then_some(()).ok_or(Error::IpAlreadyAllocated))
-            }
-            Some(_) if terms == Terms::Replay && self.is_owner_unreachable(space, at) => {
-                Decider::OwnerUnreachable
-            }
-            Some(_) => {
-                let span = Span::Held { at, kind: kind.clone(), terms };
-                Decider::Other(Wait::Ask(Target { space, span }))
-            }
-        }
     }
 
     /// Whether `at` must not be allocated as `kind`, regardless of which node owns it. That is so
