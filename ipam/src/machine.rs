@@ -352,9 +352,7 @@ impl Ipam {
 
     /// The state of a space, created on first use. `None` if the space's network is deleted.
     fn pool_mut(&mut self, space: Space) -> Option<&mut Pool> {
-        if let Space::Subnet { network, .. } = space
-            && self.deleted.contains(&network)
-        {
+        if self.is_deleted(space) {
             return None;
         }
         if !self.pools.contains_key(&space) {

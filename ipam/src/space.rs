@@ -105,7 +105,12 @@ impl Space {
     /// The network that the key (subject) of an ownership or allocation record belongs to. `None`
     /// for VNIs and default pools, which belong to no network.
     pub fn network_of(subject: &[u8]) -> Option<NetworkId> {
-        match Self::split(subject)?.0 {
+        Self::split(subject)?.0.network()
+    }
+
+    /// The network of a subnet.
+    pub(crate) fn network(self) -> Option<NetworkId> {
+        match self {
             Self::Subnet { network, .. } => Some(network),
             Self::Vni | Self::Blocks(_) => None,
         }

@@ -125,9 +125,6 @@ impl Ipam {
     }
 
     pub(super) fn is_deleted(&self, space: Space) -> bool {
-        match space {
-            Space::Subnet { network, .. } => self.deleted.contains(&network),
-            Space::Vni | Space::Blocks(_) => false,
-        }
+        space.network().is_some_and(|network| self.deleted.contains(&network))
     }
 }

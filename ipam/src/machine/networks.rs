@@ -80,8 +80,8 @@ impl Ipam {
     /// delay. Its VNIs are never reused. At startup, call this method for every deleted network.
     pub fn forget_network(&mut self, network: NetworkId, now: Instant) {
         self.deleted.insert(network);
-        let spaces: Vec<Space> = self.pools.keys().copied().filter(|s| of(*s, network)).collect();
-        for space in spaces {
+        let spaces: Vec<Space> = self.pools.keys().copied().collect();
+        for space in spaces.into_iter().filter(|space| space.network() == Some(network)) {
             self.drop_allocations(space);
             self.drop_fact(FactKind::Ranges, space.subject());
             self.drop_space(space, now);
@@ -97,7 +97,14 @@ impl Ipam {
             if let Some(pool) = self.pools.get_mut(&space) {
                 pool.block(blocked);
             }
-            self.free_blocks(space, &freed, now);
+            // A VNI is never freed, because a member that was unreachable during the deletion may
+            // still use the VNI for the deleted network.
+            for (low, high) in freed.into_iter().filter(|_| space != Space::Vni) {
+                if let Some(pool) = self.pools.get_mut(&space) {
+                    pool.unspend(low, high, &mut self.out);
+                }
+                self.start_reuse_delay(space, low, high, Cause::Released, now);
+            }
         }
     }
 
@@ -229,44 +236,16 @@ impl Ipam {
 
     /// Drops all state of a deleted network's subnet.
     pub(super) fn drop_space(&mut self, space: Space, now: Instant) {
-        if let Space::Subnet { network, .. } = space {
-            self.deleted.insert(network);
-        }
+        self.deleted.extend(space.network());
         if let Some(pool) = self.pools.remove(&space) {
             pool.erase(&mut self.out);
         }
         self.asks.retain(|target, _| target.space != space);
         self.reuse_delays.retain(|rest| rest.1 != space);
-        let gone: Vec<_> = self.releases.keys().filter(|key| key.0 == space).copied().collect();
-        for (space, at) in gone {
-            self.releases.remove(&(space, at));
-            self.out.push_back(Key::Release(space, at).remove());
-        }
+        let gone = self.releases.extract_if(.., |key, _| key.0 == space);
+        self.out.extend(gone.map(|((space, at), _)| Key::Release(space, at).remove()));
         self.fail_waiting(|waiting| waiting.job.is_of(space), &Error::BadPool);
         self.retry_held(now);
-    }
-
-    fn free_blocks(&mut self, space: Space, freed: &[(u128, u128)], now: Instant) {
-        match space {
-            // A VNI is never freed, because a member that was unreachable during the deletion may
-            // still use the VNI for the deleted network.
-            Space::Subnet { .. } | Space::Vni => {}
-            Space::Blocks(_) => {
-                for &(low, high) in freed {
-                    if let Some(pool) = self.pools.get_mut(&space) {
-                        pool.unspend(low, high, &mut self.out);
-                    }
-                    self.start_reuse_delay(space, low, high, Cause::Released, now);
-                }
-            }
-        }
-    }
-}
-
-fn of(space: Space, of: NetworkId) -> bool {
-    match space {
-        Space::Subnet { network, .. } => network == of,
-        Space::Vni | Space::Blocks(_) => false,
     }
 }
 

@@ -87,11 +87,7 @@ impl Ipam {
                             pool.marks = marks;
                         }
                     }
-                    Ranges::Dropped => {
-                        if let Space::Subnet { network, .. } = space {
-                            self.deleted.insert(network);
-                        }
-                    }
+                    Ranges::Dropped => self.deleted.extend(space.network()),
                 }
             }
             FactKind::Allocation => {
@@ -156,19 +152,12 @@ impl Ipam {
 
     /// Removes the records of deleted networks that a crash left behind.
     fn drop_deleted(&mut self) {
-        let forgotten: Vec<Space> =
-            self.pools.keys().copied().filter(|space| self.is_deleted(*space)).collect();
-        for space in forgotten {
-            if let Some(pool) = self.pools.remove(&space) {
-                pool.erase(&mut self.out);
-            }
+        let is_deleted = |of: Space| of.network().is_some_and(|id| self.deleted.contains(&id));
+        for (_, pool) in self.pools.extract_if(.., |space, _| is_deleted(*space)) {
+            pool.erase(&mut self.out);
         }
-        let releases: Vec<_> =
-            self.releases.keys().copied().filter(|at| self.is_deleted(at.0)).collect();
-        for (space, at) in releases {
-            self.releases.remove(&(space, at));
-            self.out.push_back(Key::Release(space, at).remove());
-        }
+        let gone = self.releases.extract_if(.., |key, _| is_deleted(key.0));
+        self.out.extend(gone.map(|((space, at), _)| Key::Release(space, at).remove()));
     }
 
     /// Applies the stored grants to peers again. A granted range thus stays with its new owner,
