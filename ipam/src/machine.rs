@@ -350,8 +350,9 @@ impl Ipam {
         TransferId { boot: self.boot, serial: self.serial }
     }
 
-    /// The state of a space, created on first use. `None` if the space's network is deleted.
-    fn pool_mut(&mut self, space: Space) -> Option<&mut Pool> {
+    /// The state of a space, created on first use, and the queue for its outputs. `None` if the
+    /// space's network is deleted.
+    fn pool_mut(&mut self, space: Space) -> Option<(&mut Pool, &mut VecDeque<Output>)> {
         if self.is_deleted(space) {
             return None;
         }
@@ -360,7 +361,7 @@ impl Ipam {
             pool.block(self.blocked_of(space));
             self.pools.insert(space, pool);
         }
-        self.pools.get_mut(&space)
+        Some((self.pools.get_mut(&space)?, &mut self.out))
     }
 
     fn start_reuse_delay(

@@ -70,12 +70,8 @@ impl Ipam {
         for (low, high, mark) in marks.within(first, last) {
             inside.set(low, high, *mark);
         }
-        let mut out = std::mem::take(&mut self.out);
-        let changes = match self.pool_mut(space) {
-            Some(pool) => pool.join(&inside, &mut out),
-            None => Vec::new(),
-        };
-        self.out = out;
+        let Some((pool, out)) = self.pool_mut(space) else { return Vec::new() };
+        let changes = pool.join(&inside, out);
         let mut gained = false;
         for change in &changes {
             self.warn(space, change);

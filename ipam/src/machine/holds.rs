@@ -141,12 +141,10 @@ impl Ipam {
         let released = allocation.held().is_none();
         self.stamp += 1;
         let (node, stamp) = (self.node, self.stamp);
-        let mut out = std::mem::take(&mut self.out);
-        let needs_delay = self.pool_mut(space).is_some_and(|pool| {
-            let new = pool.set_allocation(at, allocation, stamp, &mut out);
+        let needs_delay = self.pool_mut(space).is_some_and(|(pool, out)| {
+            let new = pool.set_allocation(at, allocation, stamp, out);
             new && released && pool.owner(at) == Some(node)
         });
-        self.out = out;
         if needs_delay {
             self.start_reuse_delay(space, at, at, Cause::Released, now);
         }

@@ -191,20 +191,14 @@ impl Ipam {
     /// whether it did.
     fn found(&mut self, space: Space, (low, high): (u128, u128), version: u64) -> bool {
         let owner = self.node;
-        let mut out = std::mem::take(&mut self.out);
-        let founded = match self.pool_mut(space) {
-            Some(pool) if pool.marks.is_empty() => {
-                let mut delta = IntervalMap::default();
-                delta.set(low, high, Mark { version, owner });
-                pool.join(&delta, &mut out);
-                out.push_back(pool.fact(&delta));
-                pool.settle(low, high, &mut out);
-                true
-            }
-            Some(_) | None => false,
-        };
-        self.out = out;
-        founded
+        let unowned = self.pool_mut(space).filter(|(pool, _)| pool.marks.is_empty());
+        let Some((pool, out)) = unowned else { return false };
+        let mut delta = IntervalMap::default();
+        delta.set(low, high, Mark { version, owner });
+        pool.join(&delta, out);
+        out.push_back(pool.fact(&delta));
+        pool.settle(low, high, out);
+        true
     }
 
     /// The VNIs or default pools in `space` that active networks use.

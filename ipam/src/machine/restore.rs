@@ -83,7 +83,7 @@ impl Ipam {
                 let space = Space::from_subject(subject)?;
                 match Ranges::decode(bytes).ok()? {
                     Ranges::Marked(marks) => {
-                        if let Some(pool) = self.pool_mut(space) {
+                        if let Some((pool, _)) = self.pool_mut(space) {
                             pool.marks = marks;
                         }
                     }
@@ -92,13 +92,10 @@ impl Ipam {
             }
             FactKind::Allocation => {
                 let (space, at) = parse_at(subject)?;
-                match Allocation::decode(bytes).ok()? {
-                    Allocation::Dropped => {}
-                    live @ Allocation::Live { .. } => {
-                        if let Some(pool) = self.pool_mut(space) {
-                            pool.restore_allocation(at, live);
-                        }
-                    }
+                if let live @ Allocation::Live { .. } = Allocation::decode(bytes).ok()?
+                    && let Some((pool, _)) = self.pool_mut(space)
+                {
+                    pool.restore_allocation(at, live);
                 }
             }
         }
