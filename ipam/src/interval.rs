@@ -17,6 +17,14 @@ impl<V> Default for IntervalMap<V> {
     }
 }
 
+impl FromIterator<(u128, u128)> for IntervalSet {
+    fn from_iter<I: IntoIterator<Item = (u128, u128)>>(intervals: I) -> Self {
+        let mut set = Self::default();
+        intervals.into_iter().for_each(|(low, high)| set.set(low, high, ()));
+        set
+    }
+}
+
 impl<V: Clone + Eq> IntervalMap<V> {
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u128, u128, &V)> {
         self.spans.iter().map(|(&low, (high, value))| (low, *high, value))
@@ -117,10 +125,13 @@ pub(crate) fn width(low: u128, high: u128) -> u128 {
 }
 
 /// The parts of `low..=high` that are in none of `holes`.
-pub(crate) fn complement(low: u128, high: u128, holes: &IntervalSet) -> Vec<(u128, u128)> {
-    let mut left = IntervalSet::default();
-    left.set(low, high, ());
-    for (l, h, ()) in holes.within(low, high) {
+pub(crate) fn complement<V: Clone + Eq>(
+    low: u128,
+    high: u128,
+    holes: &IntervalMap<V>,
+) -> Vec<(u128, u128)> {
+    let mut left = IntervalSet::from_iter([(low, high)]);
+    for (l, h, _) in holes.within(low, high) {
         left.clear(l, h);
     }
     left.iter().map(|(l, h, ())| (l, h)).collect()

@@ -8,7 +8,7 @@ use weft_api::{EndpointId, NodeId};
 use weft_collections::SortedMap;
 
 use crate::allocation::{Allocation, Kind};
-use crate::interval::{IntervalMap, IntervalSet, width};
+use crate::interval::{IntervalMap, IntervalSet, complement, width};
 use crate::output::{FactKind, Output};
 use crate::ranges::{Change, Mark, encode_marks, merge};
 use crate::record::{Bound, Cursor, Key};
@@ -222,11 +222,8 @@ impl Pool {
 
     /// The allocated default pools, by index, that no active network uses.
     pub(crate) fn pending(&self) -> Vec<u128> {
-        let mut left = self.spent.clone();
-        for (low, high, ()) in self.blocked.iter() {
-            left.clear(low, high);
-        }
-        left.iter().flat_map(|(low, high, ())| low..=high).collect()
+        let unused = self.spent.iter().flat_map(|(l, h, ())| complement(l, h, &self.blocked));
+        unused.flat_map(|(low, high)| low..=high).collect()
     }
 
     pub(crate) fn is_spent(&self, at: u128) -> bool {
@@ -236,12 +233,7 @@ impl Pool {
     /// The ranges to hand over when this node leaves. They exclude the addresses of endpoints, and
     /// VNIs that were ever allocated, which must not be reused.
     pub(crate) fn leaving(&self) -> IntervalSet {
-        let mut pieces = IntervalSet::default();
-        for (low, high, mark) in self.marks.iter() {
-            if mark.owner == self.node {
-                pieces.set(low, high, ());
-            }
-        }
+        let mut pieces = IntervalSet::from_iter(self.ours(0, u128::MAX));
         for at in self.endpoints.keys() {
             pieces.clear(*at, *at);
         }
@@ -284,21 +276,15 @@ impl Pool {
     /// Completes the restore from disk. Starts a reuse delay for each owned range that is not
     /// recorded as having finished its delay, and returns those ranges.
     pub(crate) fn restored(&mut self, until: Instant) -> Vec<(u128, u128)> {
-        let mut unsettled = IntervalSet::default();
-        for (low, high, mark) in self.marks.iter() {
-            if mark.owner == self.node {
-                unsettled.set(low, high, ());
-            }
-        }
-        for (low, high, ()) in self.settled.iter() {
-            unsettled.clear(low, high);
-        }
-        for (low, high, ()) in unsettled.iter() {
+        let owned = IntervalSet::from_iter(self.ours(0, u128::MAX));
+        let unsettled: Vec<_> =
+            owned.iter().flat_map(|(l, h, ())| complement(l, h, &self.settled)).collect();
+        for &(low, high) in &unsettled {
             self.rest.set(low, high, ReuseDelay { until, cause: Cause::Released });
         }
         let (low, high) = self.space.bounds();
         self.refresh(low, high);
-        unsettled.iter().map(|(low, high, ())| (low, high)).collect()
+        unsettled
     }
 
     // ---- ranges

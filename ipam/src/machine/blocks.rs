@@ -229,10 +229,7 @@ fn is_low(pool: &Pool) -> bool {
 fn open(pool: &Pool, avoid: &[IpNetwork]) -> Vec<(u128, u128)> {
     let (low, high) = pool.space.bounds();
     let Space::Blocks(blocks) = pool.space else { return vec![(low, high)] };
-    let mut closed = IntervalSet::default();
-    for (l, h) in avoid.iter().filter_map(|prefix| blocks.overlapped(*prefix)) {
-        closed.set(l, h, ());
-    }
+    let closed: IntervalSet = avoid.iter().filter_map(|one| blocks.overlapped(*one)).collect();
     let mut ranges = complement(low, high, &closed);
     if ranges.len() > ASK_RANGES_MAX {
         ranges.shared_sort_by_key(|&(l, h)| std::cmp::Reverse(width(l, h)));

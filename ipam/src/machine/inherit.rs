@@ -15,7 +15,7 @@ use std::time::Instant;
 use weft_api::{NodeId, Vni};
 
 use super::{Ipam, Phase};
-use crate::interval::{IntervalMap, IntervalSet, complement, width};
+use crate::interval::{IntervalMap, complement, width};
 use crate::pool::{Cause, Pool};
 use crate::ranges::{Change, Mark};
 use crate::record::Key;
@@ -192,11 +192,7 @@ impl Ipam {
             return Vec::new();
         }
         let (first, last) = space.bounds();
-        let mut known = IntervalSet::default();
-        for (low, high, _) in pool.marks.within(first, last) {
-            known.set(low, high, ());
-        }
-        complement(first, last, &known)
+        complement(first, last, &pool.marks)
     }
 
     /// Marks the VNIs of networks as used, regardless of which node allocated them.

@@ -203,13 +203,7 @@ impl Ipam {
 
     /// The VNIs or default pools in `space` that active networks use.
     pub(super) fn blocked_of(&self, space: Space) -> IntervalSet {
-        let mut blocked = IntervalSet::default();
-        for definition in self.definitions.values() {
-            for (low, high) in overlapped(space, definition) {
-                blocked.set(low, high, ());
-            }
-        }
-        blocked
+        self.definitions.values().flat_map(|definition| overlapped(space, definition)).collect()
     }
 
     pub(super) fn drop_fact(&mut self, kind: FactKind, subject: Vec<u8>) {
