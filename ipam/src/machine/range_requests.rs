@@ -8,7 +8,7 @@ use weft_api::NodeId;
 use weft_collections::SortedMap;
 
 use super::Ipam;
-use super::requests::{Job, Wait};
+use super::requests::Wait;
 use crate::allocation::Kind;
 use crate::error::{Error, Shortage};
 use crate::interval::{IntervalMap, width};
@@ -45,22 +45,14 @@ pub(super) enum Span {
     },
 }
 
-/// Whether a request to a peer for a range accepts only free addresses, or also recently released
-/// ones.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Scope {
-    Free,
-    /// Free addresses, and also recently released ones. Used when no node has a free address.
-    Resting,
-}
-
 /// A range request to peers that is in progress. `donor` is the peer that is currently being asked.
 #[derive(Debug)]
 pub(super) struct Ask {
     id: TransferId,
     donor: NodeId,
     urgency: Urgency,
-    scope: Scope,
+    /// The request also accepts recently released addresses, because no node has a free one.
+    accepts_delayed: bool,
     /// The number of times that the request was sent to the current `donor`.
     tries: u32,
     /// Peers that refused the request or did not respond.
@@ -75,10 +67,10 @@ impl Ask {
     /// `false` if the request already accepted them. Peers that did not respond are not tried
     /// again.
     pub(super) fn widen(&mut self, id: TransferId) -> bool {
-        if self.scope == Scope::Resting {
+        if self.accepts_delayed {
             return false;
         }
-        (self.id, self.scope) = (id, Scope::Resting);
+        (self.id, self.accepts_delayed) = (id, true);
         self.tried.clone_from(&self.silent);
         true
     }
@@ -106,7 +98,7 @@ impl Ipam {
             id,
             donor: self.node,
             urgency,
-            scope: Scope::Free,
+            accepts_delayed: false,
             tries: 0,
             tried: BTreeSet::new(),
             silent: BTreeSet::new(),
@@ -131,7 +123,7 @@ impl Ipam {
             // owner, or because no owner is known. Retry the waiting requests locally.
             Next::Nobody => {
                 self.asks.remove(target);
-                self.retry(|w| matches!(&w.wait, Wait::Ask(t) if t == target), now);
+                self.retry(|waiting| waiting.waits_for(target), now);
             }
             Next::Fail(_) if !is_top_up && self.fall_back(target, now) => {}
             Next::Fail(error) => {
@@ -240,7 +232,7 @@ impl Ipam {
             Span::Exact(_) | Span::Held { .. } => 0,
         };
         let Some(ask) = self.asks.get_mut(target) else { return };
-        let last = if ask.scope == Scope::Resting { ACCEPT_DELAYED } else { last };
+        let last = if ask.accepts_delayed { ACCEPT_DELAYED } else { last };
         ask.tries += 1;
         ask.next = now + self.config.ask_timeout;
         let (to, id, subject) = (ask.donor, ask.id, target.space.subject());
@@ -268,13 +260,19 @@ impl Ipam {
         self.merge_received_marks(space, marks, now);
         let target = self.asked(id, space);
         let ask = target.as_ref().and_then(|target| self.asks.remove(target));
-        let whole = space.bounds();
-        if let Some(pool) = self.pools.get_mut(&space)
-            && skips_reuse_delay(space, target.as_ref(), ask.as_ref(), marks)
-        {
-            pool.trust(whole.0, whole.1, marks, &mut self.out);
+        let accepts_delayed = ask.is_some_and(|ask| ask.accepts_delayed);
+        // A single granted address may have been released recently, if it was requested explicitly
+        // or because no node had a free address. Such an address keeps its reuse delay, so only the
+        // requests that wait for it can take it. A single address that no request waits for any
+        // more also keeps the delay, because the reason for requesting it is unknown.
+        let wants_any = matches!(target, Some(Target { span: Span::Ranges(_), .. }));
+        let is_one_address = matches!(space, Space::Subnet { .. }) && marks.total() == 1;
+        let skips_delay = !is_one_address || (wants_any && !accepts_delayed);
+        if skips_delay && let Some(pool) = self.pools.get_mut(&space) {
+            let (low, high) = space.bounds();
+            pool.trust(low, high, marks, &mut self.out);
         }
-        if let Some(target) = target.filter(|_| ask.is_some_and(|a| a.scope == Scope::Resting)) {
+        if accepts_delayed && let Some(target) = target {
             self.assign_delayed(&target, now);
         }
         self.retry_space(space, now);
@@ -311,20 +309,17 @@ impl Ipam {
             ask.next = now + self.config.ask_timeout;
             return;
         }
-        match (refusal, &target.span) {
-            (Refusal::InUse, Span::Exact(_) | Span::Held { .. }) => {
-                self.asks.remove(&target);
-                self.conclude(&target, &Error::IpAlreadyAllocated);
+        let error = match (refusal, &target.span) {
+            (Refusal::InUse, Span::Exact(_) | Span::Held { .. }) => Error::IpAlreadyAllocated,
+            (Refusal::Resting(ms), Span::Exact(_) | Span::Held { .. }) => {
+                Error::Resting(Duration::from_millis(ms))
             }
-            (Refusal::Resting(left_ms), Span::Exact(_) | Span::Held { .. }) => {
-                self.asks.remove(&target);
-                self.conclude(&target, &Error::Resting(Duration::from_millis(left_ms)));
+            (Refusal::None | Refusal::NotOwner | Refusal::NotReady, _) | (_, Span::Ranges(_)) => {
+                return self.advance(&target, now);
             }
-            (Refusal::None | Refusal::NotOwner | Refusal::NotReady, _)
-            | (Refusal::InUse | Refusal::Resting(_), Span::Ranges(_)) => {
-                self.advance(&target, now);
-            }
-        }
+        };
+        self.asks.remove(&target);
+        self.conclude(&target, &error);
     }
 
     pub(super) fn repeat_asks(&mut self, now: Instant) {
@@ -361,10 +356,10 @@ impl Ipam {
     }
 
     /// The error for a local request that timed out while waiting for a peer's response.
-    pub(super) fn unanswered(&self, target: &Target, job: &Job) -> Error {
-        match (&target.span, job) {
-            (Span::Ranges(ranges), _) => self.shortage(target, ranges),
-            (Span::Exact(at) | Span::Held { at, .. }, Job::Address(_) | Job::Block { .. }) => {
+    pub(super) fn unanswered(&self, target: &Target) -> Error {
+        match &target.span {
+            Span::Ranges(ranges) => self.shortage(target, ranges),
+            Span::Exact(at) | Span::Held { at, .. } => {
                 let owner = self.asks.get(target).map_or(self.node, |ask| ask.donor);
                 Error::OwnerAway { address: target.space.show(*at), owner }
             }
@@ -385,28 +380,6 @@ impl Ipam {
 impl Target {
     fn is_replay(&self) -> bool {
         matches!(&self.span, Span::Held { terms: Terms::Replay, .. })
-    }
-}
-
-/// Whether a range that a peer granted can be allocated immediately, without a reuse delay.
-///
-/// A single granted address may have been released recently, if it was requested explicitly or
-/// because no node had a free address. Such an address keeps its reuse delay, so only the requests
-/// that wait for it can take it. A single address that no request waits for any more also keeps the
-/// delay, because the reason for requesting it is unknown.
-fn skips_reuse_delay(
-    space: Space,
-    target: Option<&Target>,
-    ask: Option<&Ask>,
-    marks: &IntervalMap<Mark>,
-) -> bool {
-    let is_one = marks.total() == 1;
-    match (space, target.map(|target| &target.span)) {
-        (Space::Vni | Space::Blocks(_), _) => true,
-        (Space::Subnet { .. }, Some(Span::Ranges(_))) => {
-            !is_one || ask.is_none_or(|ask| ask.scope == Scope::Free)
-        }
-        (Space::Subnet { .. }, Some(Span::Exact(_) | Span::Held { .. }) | None) => !is_one,
     }
 }
 

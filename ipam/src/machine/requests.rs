@@ -141,12 +141,8 @@ impl Ipam {
 
     /// Fails the waiting requests that `pick` selects.
     pub(super) fn fail_waiting(&mut self, pick: impl Fn(&Waiting) -> bool, error: &Error) {
-        let picked: Vec<u64> =
-            self.waiting.iter().filter(|(_, w)| pick(w)).map(|(&arrival, _)| arrival).collect();
-        for arrival in picked {
-            if let Some(waiting) = self.waiting.remove(&arrival) {
-                self.done(waiting.ticket, Err(error.clone()));
-            }
+        for (_, Waiting { ticket, .. }) in self.waiting.extract_if(.., |_, waiting| pick(waiting)) {
+            self.out.push_back(Output::Done { ticket, result: Err(error.clone()) });
         }
     }
 
@@ -158,7 +154,7 @@ impl Ipam {
             let waiting = entry.remove();
             let error = match &waiting.wait {
                 Wait::Hold(error) => error.clone(),
-                Wait::Ask(target) => self.unanswered(target, &waiting.job),
+                Wait::Ask(target) => self.unanswered(target),
             };
             self.done(waiting.ticket, Err(error));
         }
