@@ -182,7 +182,7 @@ impl Ipam {
         let size = self.shares(space, &[dynamic]).reserve();
         for to in members.into_iter().take(INITIAL_RECEIVERS) {
             if let Some(piece) = self.piece_of_size(space, &[dynamic], size) {
-                self.transfer(space, &[piece], to, now);
+                self.transfer(space, &[piece], to, [to].into(), now);
             }
         }
     }

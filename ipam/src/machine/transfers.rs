@@ -73,22 +73,12 @@ impl Ipam {
         let pieces: Vec<_> = pool.leaving().iter().map(|(l, h, ())| (l, h)).collect();
         if !pieces.is_empty() {
             let to = self.alive.clone();
-            self.transfer_and_notify(space, &pieces, successor, to, now);
+            self.transfer(space, &pieces, successor, to, now);
         }
     }
 
-    /// Transfers ranges to a node that did not request them.
+    /// Transfers ranges to `owner`, which did not request them, and notifies the nodes in `to`.
     pub(super) fn transfer(
-        &mut self,
-        space: Space,
-        pieces: &[(u128, u128)],
-        to: NodeId,
-        now: Instant,
-    ) {
-        self.transfer_and_notify(space, pieces, to, BTreeSet::from([to]), now);
-    }
-
-    fn transfer_and_notify(
         &mut self,
         space: Space,
         pieces: &[(u128, u128)],
