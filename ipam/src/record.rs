@@ -67,18 +67,11 @@ impl Key {
             Self::Settled(space, at) => at_key(3, space, *at),
             Self::Spent(space, at) => at_key(4, space, *at),
             Self::Donation(node, id) => {
-                let mut bytes = vec![5];
-                bytes.extend(node.as_bytes());
-                bytes.extend(id.boot.to_be_bytes());
-                bytes.extend(id.serial.to_be_bytes());
-                bytes
+                let (boot, serial) = (id.boot.to_be_bytes(), id.serial.to_be_bytes());
+                [&[5][..], node.as_bytes(), &boot, &serial].concat()
             }
             Self::Release(space, at) => at_key(6, space, *at),
-            Self::Cursor(space) => {
-                let mut bytes = vec![7];
-                bytes.extend(space.subject());
-                bytes
-            }
+            Self::Cursor(space) => [vec![7], space.subject()].concat(),
             Self::Inherited(node) => [&[8], node.as_bytes().as_slice()].concat(),
         }
     }
@@ -126,10 +119,7 @@ pub fn is_own_record(key: &[u8]) -> bool {
 }
 
 fn at_key(tag: u8, space: &Space, at: u128) -> Vec<u8> {
-    let mut bytes = vec![tag];
-    bytes.extend(space.subject());
-    bytes.extend(at.to_be_bytes());
-    bytes
+    [vec![tag], allocation_subject(space, at)].concat()
 }
 
 /// Parses an encoded space followed by an offset. This pair is the key of a replicated allocation
@@ -143,9 +133,7 @@ pub(crate) fn parse_at(bytes: &[u8]) -> Option<(Space, u128)> {
 
 /// The key of the replicated record for an address's allocation.
 pub(crate) fn allocation_subject(space: &Space, at: u128) -> Vec<u8> {
-    let mut bytes = space.subject();
-    bytes.extend(at.to_be_bytes());
-    bytes
+    [&space.subject()[..], &at.to_be_bytes()].concat()
 }
 
 #[cfg(test)]
