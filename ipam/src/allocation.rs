@@ -100,11 +100,8 @@ pub fn join_allocations(
     incoming: &[u8],
 ) -> Result<Option<Vec<u8>>, JoinError> {
     let incoming = Allocation::decode(incoming)?;
-    let newer = match current {
-        Some(current) => incoming > Allocation::decode(current)?,
-        None => true,
-    };
-    Ok(newer.then(|| incoming.encode()))
+    let current = current.map(Allocation::decode).transpose()?;
+    Ok(current.is_none_or(|current| incoming > current).then(|| incoming.encode()))
 }
 
 #[cfg(test)]

@@ -93,11 +93,8 @@ impl Join for AccessJoin {
     /// Selects the newer of two versions of a record. Its bytes are stored without re-encoding, to
     /// preserve fields that later releases add.
     fn join(&self, current: Option<&[u8]>, incoming: &[u8]) -> Result<Joined, JoinError> {
-        let new = (version(incoming)?, incoming);
-        let is_newer = match current {
-            Some(current) => new > (version(current)?, current),
-            None => true,
-        };
+        let new = (Some(version(incoming)?), Some(incoming));
+        let is_newer = new > (current.map(version).transpose()?, current);
         Ok(if is_newer { Joined::Changed(incoming.to_vec()) } else { Joined::Unchanged })
     }
 

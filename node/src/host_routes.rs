@@ -71,12 +71,9 @@ pub struct HostRoutesJoin;
 impl Join for HostRoutesJoin {
     fn join(&self, current: Option<&[u8]>, incoming: &[u8]) -> Result<Joined, JoinError> {
         let incoming = decode(incoming)?;
-        let newer = match current {
-            // Only one node writes this record, so equal versions should have equal routes. If they
-            // differ anyway, comparing the routes too makes all nodes pick the same record.
-            Some(current) => incoming > decode(current)?,
-            None => true,
-        };
+        // Only one node writes this record, so equal versions should have equal routes. If they
+        // differ anyway, comparing the routes too makes all nodes pick the same record.
+        let newer = current.map(decode).transpose()?.is_none_or(|current| incoming > current);
         Ok(if newer { Joined::Changed(codec::encode(&incoming)) } else { Joined::Unchanged })
     }
 }

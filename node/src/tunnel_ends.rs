@@ -52,11 +52,8 @@ impl Join for TunnelEndJoin {
     /// Selects the newer of two versions of a record. Its bytes are stored without re-encoding, to
     /// preserve fields that later releases add.
     fn join(&self, current: Option<&[u8]>, incoming: &[u8]) -> Result<Joined, JoinError> {
-        let new = (decode(incoming)?, incoming);
-        let newer = match current {
-            Some(current) => new > (decode(current)?, current),
-            None => true,
-        };
+        let new = (Some(decode(incoming)?), Some(incoming));
+        let newer = new > (current.map(decode).transpose()?, current);
         Ok(if newer { Joined::Changed(incoming.to_vec()) } else { Joined::Unchanged })
     }
 }
