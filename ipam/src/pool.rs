@@ -456,7 +456,11 @@ impl Pool {
         true
     }
 
+    /// Marks a VNI or default pool as allocated, if this node owns it.
     pub(crate) fn spend(&mut self, at: u128, out: &mut VecDeque<Output>) {
+        if self.is_spent(at) || self.owner(at) != Some(self.node) {
+            return;
+        }
         self.alter(Set::Spent, at, at, |set, low, high| set.set(low, high, ()), out);
         self.refresh(at, at);
     }

@@ -198,11 +198,7 @@ impl Ipam {
     /// Marks the VNIs of networks as used, regardless of which node allocated them.
     fn spend_vnis(&mut self, vnis: &[Vni]) {
         let Some(pool) = self.pools.get_mut(&Space::Vni) else { return };
-        for at in vnis.iter().map(|vni| u128::from(vni.get())) {
-            if !pool.is_spent(at) && !pool.ours(at, at).is_empty() {
-                pool.spend(at, &mut self.out);
-            }
-        }
+        vnis.iter().for_each(|vni| pool.spend(vni.get().into(), &mut self.out));
     }
 }
 

@@ -47,10 +47,7 @@ impl Ipam {
                 pool.block_more(low, high);
                 // Mark the network's VNI as used for good if this node owns it, even if another
                 // node allocated it. A VNI is never reused.
-                if pool.space == Space::Vni
-                    && !pool.is_spent(low)
-                    && !pool.ours(low, low).is_empty()
-                {
+                if pool.space == Space::Vni {
                     pool.spend(low, &mut self.out);
                 }
             }
