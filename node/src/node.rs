@@ -110,17 +110,13 @@ impl Node {
         let id = config.node;
         let mut ipam_config = weft_ipam::Config::new(id, config.seed);
         ipam_config.rest = config.rest;
-        let allocations: Vec<_> = restored
-            .iter()
-            .filter(|(space, ..)| *space == Space::Ipam)
-            .map(|(_, key, value)| (key.clone(), value.clone()))
-            .collect();
-        let kept = restored.iter().filter(|(space, ..)| *space == Space::Controller);
-        let endpoints = Endpoints::restore(kept.map(|(_, key, value)| (&key[..], &value[..])))?;
+        let of = |wanted: Space| restored.iter().filter(move |(space, ..)| *space == wanted);
+        let allocations: Vec<_> =
+            of(Space::Ipam).map(|(_, key, value)| (key.clone(), value.clone())).collect();
+        let kept = of(Space::Controller).map(|(_, key, value)| (&key[..], &value[..]));
+        let endpoints = Endpoints::restore(kept)?;
         let quorum = voting::restore(id, &restored)?;
-        let is_readmitted = restored
-            .iter()
-            .any(|(space, key, _)| *space == Space::Node && key == readmission::UNCHECKED);
+        let is_readmitted = of(Space::Node).any(|(_, key, _)| key == readmission::UNCHECKED);
         let mut db = NetworkDb::new(joins::db_config(config), restored, now)?;
         db.history().enable();
         let voting = Voting::new(id, quorum, &mut db, now);
@@ -154,16 +150,11 @@ impl Node {
             can_repair_policies: false,
             lost: SortedMap::new(),
         };
-        let definitions: Vec<_> = node.db.definitions().cloned().collect();
-        for definition in &definitions {
+        for definition in node.db.definitions() {
             node.ipam.on_definition(definition, now);
         }
-        let deleted: Vec<NetworkId> = node
-            .db
-            .facts(FactKind::DELETED)
-            .filter_map(|(subject, _)| subject.try_into().ok().map(NetworkId::from_bytes))
-            .collect();
-        for network in deleted {
+        let deleted = node.db.facts(FactKind::DELETED).filter_map(|(id, _)| id.try_into().ok());
+        for network in deleted.map(NetworkId::from_bytes) {
             node.ipam.forget_network(network, now);
         }
         node.update_ipam_members(now);
@@ -494,10 +485,8 @@ impl Node {
                 for subnet in &definition.subnets {
                     let (network, pool) = (definition.id, subnet.pool);
                     let subject = weft_ipam::Space::Subnet { network, pool }.subject();
-                    let ranges = self.db.fact(FactKind::RANGES, &subject).map(<[u8]>::to_vec);
-                    if let Some(ranges) = ranges {
-                        let kind = weft_ipam::FactKind::Ranges;
-                        self.ipam.handle_fact(kind, &subject, &ranges, now);
+                    if let Some(ranges) = self.db.fact(FactKind::RANGES, &subject) {
+                        self.ipam.handle_fact(weft_ipam::FactKind::Ranges, &subject, ranges, now);
                     }
                 }
                 self.ipam.on_definition(&definition, now);
