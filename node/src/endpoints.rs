@@ -372,12 +372,6 @@ impl Endpoints {
         OperationId(self.serial)
     }
 
-    pub(crate) fn next_operation(&mut self, subject: Subject) -> OperationId {
-        let work = self.next_id();
-        self.operations.insert(work, subject);
-        work
-    }
-
     /// Looks at the endpoints that are already in a sandbox (network namespace). Returns the
     /// sandbox's id if there are any, and whether the sandbox still lacks default routes.
     ///

@@ -299,10 +299,6 @@ impl Node {
         self.settle(now);
     }
 
-    pub(crate) fn note_due(&mut self, at: Instant, id: EndpointId) {
-        self.endpoints.due.insert((at, Due::Endpoint(id)));
-    }
-
     /// The latest time at which to call [`Node::handle_timeout`].
     pub fn poll_timeout(&self) -> Option<Instant> {
         let db = self.db.poll_timeout().map(|(due, _)| due);
@@ -474,7 +470,11 @@ impl Node {
                 if let Some(draft) = self.drafts.remove(&id) {
                     return self.defined(*draft, outcome, asked, now);
                 }
-                self.inherit(&outcome, now);
+                // Taking over the ranges of the members that `weft forget` removed here stores the
+                // takeover and the removal in one disk transaction.
+                if let weft_networkdb::Outcome::Forgotten(nodes) = &outcome {
+                    self.ipam.inherit(nodes, &Vec::from_iter(self.db.vnis()), now);
+                }
                 self.finish_forced_removal(id, &outcome, now);
                 Effect::Claim { id, outcome, asked }
             }
@@ -561,15 +561,6 @@ impl Node {
             Ip::LeaveDone { unacknowledged } => return self.handed_over(unacknowledged, now),
         };
         self.outputs.push_back(output);
-    }
-
-    /// Takes over the address ranges of members that were removed with `weft forget`. Doing so here
-    /// stores the takeover and the removal in one disk transaction.
-    fn inherit(&mut self, outcome: &weft_networkdb::Outcome, now: Instant) {
-        if let weft_networkdb::Outcome::Forgotten(nodes) = outcome {
-            let taken: Vec<_> = self.db.vnis().collect();
-            self.ipam.inherit(nodes, &taken, now);
-        }
     }
 
     fn update_ipam_members(&mut self, now: Instant) {

@@ -130,7 +130,8 @@ impl Node {
     }
 
     pub(crate) fn start_operation(&mut self, subject: Subject, work: Operation) {
-        let id = self.endpoints.next_operation(subject);
+        let id = self.endpoints.next_id();
+        self.endpoints.operations.insert(id, subject);
         self.outputs.push_back(Effect::Operation { id, operation: Box::new(work) });
     }
 

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use weft_api::{EndpointId, NetworkId};
+use weft_api::NetworkId;
 
 use crate::endpoints::{
     Answer, AttachedFor, Call, DriverState, Due, Hold, Operation, Outcome, Refusal, Reply, Subject,
@@ -125,7 +125,9 @@ impl Node {
         let definition = self.db.definition(network).ok_or(Refusal::NoNetwork(network))?;
         let definition = Box::new(definition.clone());
         self.db.attach(network, now).map_err(Refusal::Table)?;
-        self.endpoints.usages.insert(network, Usage::new(user));
+        let (known, waiting) = (DriverState::Creating, vec![user]);
+        let usage = Usage { known, waiting, kept_until: None, pending_answers: Vec::new() };
+        self.endpoints.usages.insert(network, usage);
         self.start_operation(Subject::Network(network), Operation::MakeNetwork(definition));
         Ok(false)
     }
@@ -216,7 +218,12 @@ impl Node {
     /// waits for it.
     fn notify_user(&mut self, user: User, known: Result<(), Refusal>, now: Instant) {
         match user {
-            User::Endpoint(id) => self.network_known(id, known),
+            User::Endpoint(id) => {
+                self.wake_endpoint(id);
+                if let Err(refusal) = known {
+                    self.roll_back(id, refusal);
+                }
+            }
             User::Host => {}
             User::Engine(engine_network, call) => {
                 let Some(hold) = self.endpoints.hold(&engine_network).cloned() else {
@@ -237,13 +244,6 @@ impl Node {
                     }
                 }
             }
-        }
-    }
-
-    fn network_known(&mut self, id: EndpointId, known: Result<(), Refusal>) {
-        self.wake_endpoint(id);
-        if let Err(refusal) = known {
-            self.roll_back(id, refusal);
         }
     }
 

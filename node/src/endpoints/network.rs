@@ -38,14 +38,3 @@ pub(crate) struct Usage {
     /// The responses to send once the network is deleted.
     pub(crate) pending_answers: Vec<(Call, Answer)>,
 }
-
-impl Usage {
-    pub(crate) fn new(user: User) -> Self {
-        Self {
-            known: DriverState::Creating,
-            waiting: vec![user],
-            kept_until: None,
-            pending_answers: Vec::new(),
-        }
-    }
-}

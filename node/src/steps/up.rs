@@ -9,7 +9,7 @@ use weft_ipam::{Granted, Purpose, Request, Space, Want};
 use weft_networkdb::TableError;
 
 use crate::endpoints::{
-    AllocatedBy, Choice, CreateEndpoint, JoinTarget, Operation, Refusal, Requester, Sandbox,
+    AllocatedBy, Choice, CreateEndpoint, Due, JoinTarget, Operation, Refusal, Requester, Sandbox,
     SetupMode, Stage, Step, Subject, User, Wait,
 };
 use crate::node::Node;
@@ -142,8 +142,7 @@ impl Node {
         result: Result<Granted, weft_ipam::Error>,
         now: Instant,
     ) {
-        self.wait(id, Wait::Nothing);
-        self.endpoints.runnable.push_back(id);
+        self.wake_endpoint(id);
         let Some(make) = self.make_mut(id) else { return };
         let network = make.network;
         let error = match result {
@@ -201,7 +200,7 @@ impl Node {
     ) -> Result<(), Refusal> {
         if let Some(retry_at) = self.conflict(id, &definition, now)? {
             self.wait(id, Wait::Until(retry_at));
-            self.note_due(retry_at, id);
+            self.endpoints.due.insert((retry_at, Due::Endpoint(id)));
             return Ok(());
         }
         let transition = self.endpoints.life(id).and_then(|life| life.transition.as_ref());
