@@ -121,10 +121,8 @@ impl Node {
         let ports = endpoint.engine.as_ref().and_then(|engine| engine.published.clone());
         if let Some(ports) = ports.filter(|_| has_entered) {
             let work = Operation::Publish { endpoint: Box::new(endpoint), ports };
-            let publishing = Transition {
-                taken: SetupMode::Again,
-                ..self.run_in_place(id, Step::Publish, work, None)
-            };
+            let mut publishing = self.run_in_place(id, Step::Publish, work, None);
+            publishing.taken = SetupMode::Again;
             if let Some(life) = self.endpoints.life_mut(id) {
                 life.transition = Some(publishing);
             }
@@ -158,11 +156,8 @@ impl Node {
     /// `false` if the endpoint was restored or has no sandbox.
     pub(crate) fn leave_unrestored(&mut self, id: EndpointId, now: Instant) -> bool {
         let life = self.endpoints.life_mut(id).filter(|life| life.stage < Stage::Made);
-        let Some((sandbox, life)) =
-            life.and_then(|life| Some((life.endpoint.sandbox.take()?, life)))
-        else {
-            return false;
-        };
+        let Some(life) = life else { return false };
+        let Some(sandbox) = life.endpoint.sandbox.take() else { return false };
         let (network, write) = (life.endpoint.network, life.endpoint.to_write());
         self.unpublish(network, sandbox.entries, now);
         self.persist(write);

@@ -240,19 +240,14 @@ impl Node {
                 return;
             }
             transition.wait = Wait::Nothing;
-            let step = match life.stage.cmp(&transition.goal) {
-                Ordering::Less => self.step_up(id, now),
-                Ordering::Greater => {
-                    self.step_down(id, now);
-                    Ok(())
+            match life.stage.cmp(&transition.goal) {
+                Ordering::Less => {
+                    if let Err(refusal) = self.step_up(id, now) {
+                        self.roll_back(id, refusal);
+                    }
                 }
-                Ordering::Equal => {
-                    self.finish_transition(id, now);
-                    Ok(())
-                }
-            };
-            if let Err(refusal) = step {
-                self.roll_back(id, refusal);
+                Ordering::Greater => self.step_down(id, now),
+                Ordering::Equal => self.finish_transition(id, now),
             }
         }
     }
@@ -306,21 +301,13 @@ impl Node {
             },
             EndpointCommand::Resume { lost } => Ok(self.restore_endpoint(id, lost, call)),
             EndpointCommand::Publish(ports) => {
-                let endpoint = Box::new(life.endpoint.clone());
-                Ok(Some(self.run_in_place(
-                    id,
-                    Step::Publish,
-                    Operation::Publish { endpoint, ports },
-                    call,
-                )))
+                let work = Operation::Publish { endpoint: Box::new(life.endpoint.clone()), ports };
+                Ok(Some(self.run_in_place(id, Step::Publish, work, call)))
             }
             EndpointCommand::Unpublish => {
                 let published = life.endpoint.engine.as_mut().and_then(|of| of.published.take());
-                let network = life.endpoint.network;
-                published.map_or(Ok(None), |_| {
-                    let work = Operation::Unpublish { network, endpoint: id };
-                    Ok(Some(self.run_in_place(id, Step::Unpublish, work, call)))
-                })
+                let work = Operation::Unpublish { network: life.endpoint.network, endpoint: id };
+                Ok(published.map(|_| self.run_in_place(id, Step::Unpublish, work, call)))
             }
             EndpointCommand::Rename(names) => {
                 self.rename(id, names, now);
@@ -462,16 +449,7 @@ impl Node {
                 }
             }
             (Step::Unpublish, Ok(_)) => {}
-            (
-                Step::Allocate | Step::Make | Step::Join | Step::Publish,
-                Ok(
-                    Done::Whole
-                    | Done::Allocated(..)
-                    | Done::Made(_)
-                    | Done::Joined(..)
-                    | Done::Published(_),
-                ),
-            ) => {
+            (Step::Allocate | Step::Make | Step::Join | Step::Publish, Ok(_)) => {
                 let odd = weft_api::control::ControlError::internal("unexpected driver response");
                 self.roll_back(id, Refusal::Driver(odd));
             }

@@ -19,29 +19,23 @@ impl Node {
         match life.stage {
             Stage::Joined => {
                 let sandbox = life.endpoint.sandbox.take();
-                let ends = life
-                    .transition
-                    .as_ref()
-                    .is_some_and(|transition| transition.goal == Stage::Gone);
-                let keep = ends && life.endpoint.container.is_some();
+                let goal = life.transition.as_ref().map(|transition| transition.goal);
+                let keep = goal == Some(Stage::Gone) && life.endpoint.container.is_some();
                 // Delete the endpoint's replicated table entries first, so that peers stop sending
                 // to the endpoint before its interface is removed.
                 self.unpublish(network, sandbox.map(|s| s.entries).unwrap_or_default(), now);
                 self.exchange(now);
                 self.ask_driver(id, Step::Leave, Operation::Leave { network, endpoint: id, keep });
             }
-            Stage::Made => {
-                self.ask_driver(id, Step::End, Operation::EndEndpoint { network, endpoint: id });
-            }
-            Stage::Addressed if life.is_at_plugin => {
-                self.ask_driver(id, Step::End, Operation::EndEndpoint { network, endpoint: id });
-            }
-            Stage::Addressed => {
+            Stage::Addressed if !life.is_at_plugin => {
                 life.stage = Stage::Named;
                 let addresses: Vec<_> = life.endpoint.addresses().collect();
                 for address in addresses {
                     self.release_address(id, address, now);
                 }
+            }
+            Stage::Made | Stage::Addressed => {
+                self.ask_driver(id, Step::End, Operation::EndEndpoint { network, endpoint: id });
             }
             Stage::Named => {
                 life.stage = Stage::Gone;

@@ -102,19 +102,15 @@ impl Node {
                 let had = make.addresses.had().to_vec();
                 return self.set_addresses(id, &had);
             };
+            let booking = ask.address.and_then(|address| self.endpoints.booking(network, address));
+            let mut known = booking.filter(|one| one.endpoint == id).map(|one| one.address);
             if has_swarm_ipam(&definition) {
                 match self.swarm_address(id, &definition, ask.pool, ask.address) {
-                    Ok(address) => {
-                        if let Some(make) = self.make_mut(id) {
-                            make.addresses.take(address);
-                        }
-                    }
+                    Ok(address) => known = Some(address),
                     Err(refusal) => return self.roll_back(id, refusal),
                 }
-                continue;
             }
-            let booking = ask.address.and_then(|address| self.endpoints.booking(network, address));
-            if let Some(address) = booking.filter(|one| one.endpoint == id).map(|one| one.address) {
+            if let Some(address) = known {
                 if let Some(make) = self.make_mut(id) {
                     make.addresses.take(address);
                 }
@@ -285,9 +281,7 @@ impl Node {
             self.roll_back(id, refusal);
         }
     }
-}
 
-impl Node {
     /// Publishes a table entry for as long as the endpoint is in its sandbox. An identical entry
     /// from a previous run is kept.
     pub(crate) fn publish(
