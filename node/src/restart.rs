@@ -58,14 +58,8 @@ impl Node {
             self.persist(Hold::removal(&hold.engine_network));
             return self.hold_restored(hold, None);
         }
-        if hold.attached_for == AttachedFor::Endpoints {
-            return;
-        }
-        let user = User::Engine(hold.engine_network.clone(), None);
-        match self.knows_network(hold.network, user, now) {
-            Ok(true) => self.hold_restored(hold, None),
-            Ok(false) => {}
-            Err(refusal) => self.hold_restored(hold, Some(refusal)),
+        if hold.attached_for == AttachedFor::TheNetwork {
+            self.ensure_known(hold.network, User::Engine(hold.engine_network.clone(), None), now);
         }
     }
 

@@ -98,7 +98,7 @@ impl Node {
     }
 
     /// Ensures that the driver has created a network, and then notifies `user`.
-    fn ensure_known(&mut self, network: NetworkId, user: User, now: Instant) {
+    pub(crate) fn ensure_known(&mut self, network: NetworkId, user: User, now: Instant) {
         match self.knows_network(network, user.clone(), now) {
             Ok(true) => self.notify_user(user, Ok(()), now),
             Ok(false) => {}
