@@ -71,11 +71,9 @@ impl Node {
     pub(crate) fn delete_orphans_of(&mut self, network: NetworkId, now: Instant) {
         for table in ENDPOINT_TABLES.into_iter().chain([NAMES_TABLE]) {
             let entries = self.db.walk_counting(network, table).into_iter();
-            let orphans: Vec<Entry> = entries.filter(|entry| self.is_orphan(entry)).collect();
-            for entry in orphans {
-                #[expect(clippy::disallowed_methods, reason = "the entry exists and is ours")]
-                drop(self.db.delete_entry(network, table, &entry.key, now));
-            }
+            let orphans = entries.filter(|entry| self.is_orphan(entry));
+            let keys = orphans.map(|entry| (table.to_owned(), entry.key.to_string())).collect();
+            self.unpublish(network, keys, now);
         }
     }
 

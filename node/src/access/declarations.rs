@@ -10,11 +10,11 @@ use serde::{Deserialize, Serialize};
 use weft_api::access::Publication;
 use weft_api::{EndpointId, NetworkId};
 use weft_collections::SortedMap;
-use weft_networkdb::{FactError, FactKind, TableError};
+use weft_networkdb::{FactError, TableError};
 
 use super::entries::set_entry;
 use super::requesters::Origin;
-use super::{State, write};
+use super::{read, write};
 use crate::Node;
 
 /// The table of declarations. Its keys are endpoint ids.
@@ -148,10 +148,7 @@ pub fn declare(
 
 /// Returns the record of a service, whose name must be in lower case.
 pub fn settings(node: &Node, network: NetworkId, name: &str) -> Option<Settings> {
-    let subject = [network.as_bytes(), &[SETTINGS][..], name.as_bytes()].concat();
-    serde_json::from_slice::<State<Settings>>(node.db().fact(FactKind::ACCESS, &subject)?)
-        .ok()?
-        .value
+    read(node, (network, SETTINGS, name.as_bytes()))
 }
 
 /// Writes or removes the record of a service.

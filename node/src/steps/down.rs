@@ -42,8 +42,7 @@ impl Node {
                 if !life.endpoint.is_known_outside() {
                     let name = life.endpoint.name.clone();
                     // Another node's entry for the same name may have replaced this node's entry.
-                    #[expect(clippy::disallowed_methods, reason = "no entry is left to delete")]
-                    drop(self.db.delete_entry(network, NAMES_TABLE, &name, now));
+                    self.unpublish(network, vec![(NAMES_TABLE.to_owned(), name)], now);
                 }
             }
             Stage::Gone => {}
