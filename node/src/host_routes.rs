@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::time::Instant;
 
-use ipnetwork::IpNetwork;
+use ipnetwork::{IpNetwork, Ipv4Network};
 use serde::{Deserialize, Serialize};
 use weft_api::NodeId;
 use weft_collections::SharedSort;
@@ -35,14 +35,10 @@ struct HostRoutes {
 /// Release 0.1.0 treats the marker (127.0.0.0/8) as another prefix to avoid, which is harmless
 /// because no network can use it. Records written by that release have no marker, so all their
 /// prefixes count as on-link.
-const ROUTED_FOLLOW: IpNetwork = IpNetwork::V4(loopback());
-
-const fn loopback() -> ipnetwork::Ipv4Network {
-    match ipnetwork::Ipv4Network::new_checked(Ipv4Addr::new(127, 0, 0, 0), 8) {
-        Some(network) => network,
-        None => panic!("8 is a prefix length"),
-    }
-}
+const ROUTED_FOLLOW: IpNetwork = match Ipv4Network::new_checked(Ipv4Addr::new(127, 0, 0, 0), 8) {
+    Some(network) => IpNetwork::V4(network),
+    None => panic!("8 is a prefix length"),
+};
 
 /// How a host reaches a prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -121,31 +117,26 @@ pub fn publish(node: &mut Node, routes: &[IpNetwork], now: Instant) -> Result<()
 
 /// Returns the routes of all members, except those that left or were removed with `weft forget`.
 pub fn of_members(node: &Node) -> Vec<HostRoute> {
-    let of_member = |(member, routes): (String, Vec<IpNetwork>)| {
-        let own = routes.iter().position(|to| *to == ROUTED_FOLLOW).unwrap_or(routes.len());
-        let route = move |(at, to)| {
-            let reach = if at < own { Reach::OnLink } else { Reach::Routed };
-            HostRoute { member: member.clone(), to, reach }
-        };
-        routes.into_iter().enumerate().map(route).filter(|route| route.to != ROUTED_FOLLOW)
-    };
-    facts(node).flat_map(of_member).collect()
+    let mut all = Vec::new();
+    for (subject, bytes) in node.db().facts(FactKind::HOST_ROUTES) {
+        let (Ok(id), Ok(record)) = (subject.try_into(), decode(bytes)) else { continue };
+        let member = node.db().member(NodeId::from_bytes(id));
+        let Some(member) = member.filter(|member| !member.state.is_gone()) else { continue };
+        let mut reach = Reach::OnLink;
+        for to in record.routes {
+            if to == ROUTED_FOLLOW {
+                reach = Reach::Routed;
+            } else {
+                all.push(HostRoute { member: member.name.clone(), to, reach });
+            }
+        }
+    }
+    all
 }
 
 /// Returns the routes and name servers of all current members, each with the member's name.
 pub fn by_host(node: &Node) -> Vec<(String, IpNetwork)> {
     of_members(node).into_iter().map(|route| (route.member, route.to)).collect()
-}
-
-/// Each current member's name and published routes. Omits members that left or were removed with
-/// `weft forget`.
-fn facts(node: &Node) -> impl Iterator<Item = (String, Vec<IpNetwork>)> + '_ {
-    node.db().facts(FactKind::HOST_ROUTES).filter_map(|(subject, bytes)| {
-        let id = NodeId::from_bytes(subject.try_into().ok()?);
-        let member = node.db().member(id)?;
-        (!member.state.is_gone())
-            .then(|| Some((member.name.clone(), decode(bytes).ok()?.routes)))?
-    })
 }
 
 #[cfg(test)]
