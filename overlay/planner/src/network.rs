@@ -225,20 +225,17 @@ impl Network {
 
     /// The operations that write the FDB and neighbour entries of all known peers.
     pub(crate) fn program_peers(&self) -> impl Iterator<Item = KernelOp> {
-        self.segments.iter().enumerate().flat_map(move |(index, segment)| {
-            let fdb = self.peers.fdb(index).map(move |entry| KernelOp::ReplaceFdb {
-                namespace: self.namespace.clone(),
-                device: segment.vxlan.name.clone(),
-                entry,
-            });
-            let neighbours =
-                self.peers.neighbours(index).map(move |entry| KernelOp::ReplaceNeighbour {
-                    namespace: self.namespace.clone(),
-                    device: segment.vxlan.neighbours_on().to_owned(),
-                    entry,
-                });
-            fdb.chain(neighbours)
-        })
+        let changes = (0..self.segments.len()).flat_map(move |at| {
+            let fdb = self.peers.fdb(at).map(move |entry| Change::SetFdb(at, entry));
+            fdb.chain(self.peers.neighbours(at).map(move |entry| Change::SetNeighbour(at, entry)))
+        });
+        changes.map(move |change| self.entry_op(change))
+    }
+
+    /// The operation that makes a change to an FDB or neighbour entry.
+    pub(crate) fn entry_op(&self, change: Change) -> KernelOp {
+        let Self { namespace, segments, endpoints, .. } = self;
+        EntryPlanner { namespace, segments, endpoints }.op(change)
     }
 
     /// Borrows the peer database, and the `EntryPlanner` that turns its changes into operations.

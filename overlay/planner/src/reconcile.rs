@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_api::{EndpointId, NetworkId};
+use weft_api::{EndpointId, Mac, NetworkId};
 use weft_collections::{SortedMap, SortedSet};
 
 use crate::endpoint::{ContainerEnd, Endpoint};
@@ -11,7 +11,7 @@ use crate::names;
 use crate::network::Network;
 use crate::observed::{Observed, ObservedNamespace, ObservedPort};
 use crate::op::{Bridge, Egress, KernelOp, Place, Vxlan};
-use crate::peer_db::SegmentIndex;
+use crate::peer_db::{Change, SegmentIndex};
 use crate::wireguard::Wireguard;
 
 /// Whether the planner has received all peer records.
@@ -409,54 +409,29 @@ fn entries(
     }
     let is_complete = sync_state == SyncState::Complete;
     for (index, segment) in network.segments.iter().enumerate() {
-        let device = &segment.vxlan.name;
         let none = (BTreeSet::new(), BTreeSet::new());
-        let (fdb, neighbours) = match there.vxlans.get(device) {
+        let (fdb, neighbours) = match there.vxlans.get(&segment.vxlan.name) {
             Some(vxlan) if !fresh.contains(&index) => (&vxlan.fdb, &vxlan.neighbours),
             Some(_) | None => (&none.0, &none.1),
         };
-        let (namespace, device) = (|| network.namespace.clone(), || device.clone());
-        let neighbour_device = || segment.vxlan.neighbours_on().to_owned();
         let kept = fdb.iter().filter(|entry| unheard.contains(&entry.vtep));
         let kept: SortedSet<_> = kept.map(|entry| entry.mac).collect();
-        let drift = difference(
-            network.peers.fdb(index),
-            fdb,
-            |e| e.mac,
-            |e| is_complete && !kept.contains(&e.mac),
-            |change| {
-                repair.ops.push(match change {
-                    EntryChange::Set(entry) => {
-                        KernelOp::ReplaceFdb { namespace: namespace(), device: device(), entry }
-                    }
-                    EntryChange::Remove(entry) => {
-                        KernelOp::RemoveFdb { namespace: namespace(), device: device(), entry }
-                    }
-                });
-            },
-        );
+        let is_removable = |mac: Mac| is_complete && !kept.contains(&mac);
+        let in_segment = |change| match change {
+            EntryChange::Set(entry) => Change::SetFdb(index, entry),
+            EntryChange::Remove(entry) => Change::RemoveFdb(index, entry),
+        };
+        let emit = |change| repair.ops.push(network.entry_op(in_segment(change)));
+        let desired = network.peers.fdb(index);
+        let drift = difference(desired, fdb, |e| e.mac, |e| is_removable(e.mac), emit);
         repair.add(Kind::Fdb, drift);
+        let in_segment = |change| match change {
+            EntryChange::Set(entry) => Change::SetNeighbour(index, entry),
+            EntryChange::Remove(entry) => Change::RemoveNeighbour(index, entry),
+        };
+        let emit = |change| repair.ops.push(network.entry_op(in_segment(change)));
         let desired = network.peers.neighbours(index);
-        let drift = difference(
-            desired,
-            neighbours,
-            |e| e.ip,
-            |e| is_complete && !kept.contains(&e.mac),
-            |change| {
-                repair.ops.push(match change {
-                    EntryChange::Set(entry) => KernelOp::ReplaceNeighbour {
-                        namespace: namespace(),
-                        device: neighbour_device(),
-                        entry,
-                    },
-                    EntryChange::Remove(entry) => KernelOp::RemoveNeighbour {
-                        namespace: namespace(),
-                        device: neighbour_device(),
-                        entry,
-                    },
-                });
-            },
-        );
+        let drift = difference(desired, neighbours, |e| e.ip, |e| is_removable(e.mac), emit);
         repair.add(Kind::Neighbour, drift);
     }
 }
