@@ -17,22 +17,11 @@ pub const WIREGUARD_V4: u32 = 20 + 8 + 16 + 16;
 /// The WireGuard overhead with an outer IPv6 header, in bytes.
 pub const WIREGUARD_V6: u32 = 40 + 8 + 16 + 16;
 
-/// Which address families the endpoints of a network have.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Families {
-    V4Only,
-    WithV6,
-}
+/// The minimum link MTU for IPv4 (RFC 791).
+pub(crate) const MINIMUM_V4: u32 = 68;
 
-impl Families {
-    /// The minimum link MTU for these families (RFC 791, RFC 8200).
-    const fn minimum(self) -> u32 {
-        match self {
-            Self::V4Only => 68,
-            Self::WithV6 => 1280,
-        }
-    }
-}
+/// The minimum link MTU for IPv6 (RFC 8200).
+pub(crate) const MINIMUM_V6: u32 = 1280;
 
 /// The largest MTU of an endpoint on this host, in a network that is not encrypted.
 pub fn maximum(host: &Host) -> u32 {
@@ -61,16 +50,11 @@ pub const fn overhead(vtep: IpAddr, is_encrypted: bool) -> u32 {
 }
 
 /// The MTU of a network's endpoints on this host.
-pub(crate) fn of_network(
-    asked: Option<u32>,
-    families: Families,
-    maximum: u32,
-) -> Result<u32, PlanError> {
+pub(crate) fn of_network(asked: Option<u32>, minimum: u32, maximum: u32) -> Result<u32, PlanError> {
     let mtu = asked.unwrap_or(maximum);
     if mtu > maximum {
         return Err(PlanError::MtuTooLarge { asked: mtu, maximum });
     }
-    let minimum = families.minimum();
     if mtu < minimum {
         return Err(PlanError::MtuTooSmall { mtu, minimum });
     }
@@ -88,9 +72,9 @@ mod tests {
 
     #[test]
     fn default_is_uplink_mtu_minus_overhead() {
-        let over_v4 = of_network(None, Families::WithV6, maximum(&host("192.0.2.1", 1500)));
+        let over_v4 = of_network(None, MINIMUM_V6, maximum(&host("192.0.2.1", 1500)));
         assert_eq!(over_v4, Ok(1450));
-        let over_v6 = of_network(None, Families::WithV6, maximum(&host("2001:db8::1", 1500)));
+        let over_v6 = of_network(None, MINIMUM_V6, maximum(&host("2001:db8::1", 1500)));
         assert_eq!(over_v6, Ok(1430));
     }
 
@@ -102,7 +86,7 @@ mod tests {
 
     #[test]
     fn an_mtu_that_does_not_fit_is_refused_with_the_maximum() {
-        let refused = of_network(Some(1451), Families::V4Only, maximum(&host("192.0.2.1", 1500)));
+        let refused = of_network(Some(1451), MINIMUM_V4, maximum(&host("192.0.2.1", 1500)));
         assert_eq!(refused, Err(PlanError::MtuTooLarge { asked: 1451, maximum: 1450 }));
         assert!(refused.unwrap_err().to_string().contains("at most 1450"));
     }
@@ -110,13 +94,10 @@ mod tests {
     #[test]
     fn mtu_below_family_minimum_is_refused() {
         let h = maximum(&host("192.0.2.1", 1500));
-        assert_eq!(of_network(Some(68), Families::V4Only, h), Ok(68));
+        assert_eq!(of_network(Some(68), MINIMUM_V4, h), Ok(68));
         let refused = |mtu, minimum| Err(PlanError::MtuTooSmall { mtu, minimum });
-        assert_eq!(of_network(Some(67), Families::V4Only, h), refused(67, 68));
-        assert_eq!(of_network(Some(1279), Families::WithV6, h), refused(1279, 1280));
-        assert_eq!(
-            of_network(None, Families::V4Only, maximum(&host("192.0.2.1", 10))),
-            refused(0, 68)
-        );
+        assert_eq!(of_network(Some(67), MINIMUM_V4, h), refused(67, 68));
+        assert_eq!(of_network(Some(1279), MINIMUM_V6, h), refused(1279, 1280));
+        assert_eq!(of_network(None, MINIMUM_V4, maximum(&host("192.0.2.1", 10))), refused(0, 68));
     }
 }

@@ -9,7 +9,7 @@ use weft_collections::SortedMap;
 
 use crate::endpoint::{Addresses, ContainerEnd, DefaultRoute, Endpoint, Sandbox};
 use crate::error::PlanError;
-use crate::mtu::{self, Families};
+use crate::mtu;
 use crate::names;
 use crate::op::{
     Egress, EndpointLink, EngineLink, HandOver, KernelOp, Limits, Origin, Place, Route,
@@ -46,7 +46,7 @@ pub struct Network {
     pub(crate) peers: PeerDb,
     /// The MTU in the definition.
     requested_mtu: Option<u32>,
-    families: Families,
+    minimum_mtu: u32,
     internal: bool,
     /// Traffic to other hosts goes through WireGuard.
     pub(crate) encrypted: bool,
@@ -60,13 +60,10 @@ impl Network {
         if definition.subnets.is_empty() {
             return Err(PlanError::NoSubnet(id));
         }
-        let families = if definition.subnets.iter().any(|s| s.pool.is_ipv6()) {
-            Families::WithV6
-        } else {
-            Families::V4Only
-        };
+        let has_ipv6 = definition.subnets.iter().any(|s| s.pool.is_ipv6());
+        let minimum_mtu = if has_ipv6 { mtu::MINIMUM_V6 } else { mtu::MINIMUM_V4 };
         let encrypted = definition.is_encrypted();
-        let mtu = mtu::of_network(definition.mtu, families, mtu::largest(host, encrypted))?;
+        let mtu = mtu::of_network(definition.mtu, minimum_mtu, mtu::largest(host, encrypted))?;
         let mac = gateway_mac(id);
         let segments = segment::of_definition(definition, host, mac, mtu)?;
         let pools: Vec<_> = segments
@@ -95,7 +92,7 @@ impl Network {
             hosts: BTreeMap::new(),
             peers: PeerDb::new(definition.is_floating()),
             requested_mtu: definition.mtu,
-            families,
+            minimum_mtu,
             internal: definition.internal,
             encrypted,
             is_swarms: definition.options.contains_key(SWARM_NETWORK_OPTION),
@@ -115,7 +112,7 @@ impl Network {
     /// whether the MTU changed.
     pub(crate) fn update_mtu(&mut self, host: &Host) -> bool {
         let maximum = mtu::largest(host, self.encrypted);
-        let Ok(mtu) = mtu::of_network(self.requested_mtu, self.families, maximum) else {
+        let Ok(mtu) = mtu::of_network(self.requested_mtu, self.minimum_mtu, maximum) else {
             return false;
         };
         for segment in &mut self.segments {
