@@ -13,8 +13,8 @@ use weft_collections::{SortedMap, SortedSet};
 use crate::names;
 use crate::observed::{Observed, ObservedNamespace, ObservedPort, ObservedVxlan};
 use crate::op::{
-    Bridge, Egress, EndpointLink, EngineLink, FdbEntry, HandOver, KernelOp, Limits, Neighbour,
-    Origin, Place, Vxlan,
+    Egress, EndpointLink, EngineLink, FdbEntry, HandOver, KernelOp, Limits, Neighbour, Origin,
+    Place, Vxlan,
 };
 use crate::publish::PublishedPort;
 use crate::wireguard::{Found, NAMESPACE, Wireguard};
@@ -86,68 +86,49 @@ impl FakeKernel {
         match op {
             KernelOp::EnsureNamespace { name } => {
                 self.namespaces.entry(name.clone()).or_default();
-                Ok(())
             }
-            KernelOp::RemoveNamespace { name } => {
-                self.remove_namespace(name);
-                Ok(())
-            }
+            KernelOp::RemoveNamespace { name } => self.remove_namespace(name),
             KernelOp::EnsureWireguard { device, .. } => {
                 self.wireguard = Some(Wireguard::clone(device));
-                Ok(())
             }
-            KernelOp::RemoveWireguard => {
-                self.remove_wireguard();
-                Ok(())
+            KernelOp::RemoveWireguard => self.remove_wireguard(),
+            KernelOp::EnsureBridge { namespace, bridge } => {
+                self.namespace(namespace)?.bridges.insert(bridge.name.clone(), bridge.clone());
             }
-            KernelOp::EnsureBridge { namespace, bridge } => self.ensure_bridge(namespace, bridge),
-            KernelOp::EnsureVxlan { namespace, vxlan } => self.ensure_vxlan(namespace, vxlan),
-            KernelOp::EnsureEndpoint { namespace, link } => self.ensure_endpoint(namespace, link),
-            KernelOp::EnsureHanded { namespace, link } => self.ensure_handed(namespace, link),
+            KernelOp::EnsureVxlan { namespace, vxlan } => self.ensure_vxlan(namespace, vxlan)?,
+            KernelOp::EnsureEndpoint { namespace, link } => {
+                self.ensure_endpoint(namespace, link)?
+            }
+            KernelOp::EnsureHanded { namespace, link } => self.ensure_handed(namespace, link)?,
             KernelOp::EnsureLimits { namespace, port, shaper, limits } => {
-                self.ensure_limits(namespace, port, shaper, *limits)
+                self.ensure_limits(namespace, port, shaper, *limits)?;
             }
-            KernelOp::EnsureWayOut { namespace, way: egress } => {
-                self.ensure_egress(namespace, egress)
-            }
-            KernelOp::RemoveWayOut { way: egress, .. } => {
-                self.remove_egress(&egress.host_link);
-                Ok(())
-            }
-            KernelOp::EnsurePublished { endpoint, ports } => self.publish(*endpoint, ports),
-            KernelOp::RemovePublished { endpoint } => {
-                self.published.remove(endpoint);
-                Ok(())
-            }
-            KernelOp::RemoveLink { place, name } => {
-                self.remove_link(place, name);
-                Ok(())
-            }
+            KernelOp::EnsureWayOut { namespace, way } => self.ensure_egress(namespace, way)?,
+            KernelOp::RemoveWayOut { way, .. } => self.remove_egress(&way.host_link),
+            KernelOp::EnsurePublished { endpoint, ports } => self.publish(*endpoint, ports)?,
+            KernelOp::RemovePublished { endpoint } => _ = self.published.remove(endpoint),
+            KernelOp::RemoveLink { place, name } => self.remove_link(place, name),
             KernelOp::ReplaceFdb { namespace, device, entry } => {
                 self.device(namespace, device)?.replace_fdb(entry);
-                Ok(())
             }
             KernelOp::RemoveFdb { namespace, device, entry } => {
                 if let Ok(device) = self.device(namespace, device) {
                     device.fdb.remove(entry);
                 }
-                Ok(())
             }
             KernelOp::ReplaceNeighbour { namespace, device, entry } => {
                 self.neighbour_device(namespace, device)?.replace_neighbour(entry);
-                Ok(())
             }
             KernelOp::RemoveNeighbour { namespace, device, entry } => {
                 if let Ok(device) = self.neighbour_device(namespace, device) {
                     device.neighbours.remove(entry);
                 }
-                Ok(())
             }
             KernelOp::Announce { namespace, ports, entry, .. } => {
                 self.announce(namespace, ports, entry);
-                Ok(())
             }
         }
+        Ok(())
     }
 
     /// Executes a batch in order and continues after a failure, as the executor does. Returns the
@@ -244,11 +225,6 @@ impl FakeKernel {
             return Ok(());
         }
         Err(FakeError::NoDevice { namespace: namespace.to_owned(), name: name.to_owned() })
-    }
-
-    fn ensure_bridge(&mut self, namespace: &str, bridge: &Bridge) -> Result<(), FakeError> {
-        self.namespace(namespace)?.bridges.insert(bridge.name.clone(), bridge.clone());
-        Ok(())
     }
 
     fn ensure_vxlan(&mut self, namespace: &str, vxlan: &Vxlan) -> Result<(), FakeError> {
