@@ -199,11 +199,11 @@ impl Planner {
             network.send_from(local);
         }
         for segment in &network.segments {
-            if let Some(by) = self.vnis.get(&segment.vni) {
-                return Err(PlanError::VniTaken { vni: segment.vni, by: *by });
+            if let Some(by) = self.vnis.get(&segment.vxlan.vni) {
+                return Err(PlanError::VniTaken { vni: segment.vxlan.vni, by: *by });
             }
         }
-        self.vnis.extend(network.segments.iter().map(|s| (s.vni, id)));
+        self.vnis.extend(network.segments.iter().map(|s| (s.vxlan.vni, id)));
         self.take_over_egress(&network);
         self.networks.insert(id, network);
         self.plan_hosts(id);

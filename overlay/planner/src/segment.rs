@@ -75,7 +75,6 @@ impl Pool {
 /// One broadcast domain of a network, as this host builds it.
 #[derive(Debug, Clone)]
 pub(crate) struct Segment {
-    pub(crate) vni: Vni,
     pub(crate) pools: Vec<Pool>,
     pub(crate) bridge: Bridge,
     pub(crate) vxlan: Vxlan,
@@ -88,8 +87,6 @@ pub(crate) fn of_definition(
     mac: Mac,
     mtu: u32,
 ) -> Result<Vec<Segment>, PlanError> {
-    let floods = flooded(definition);
-    let origin = if definition.is_encrypted() { Origin::Wireguard } else { Origin::Host };
     let mut segments: Vec<Segment> = Vec::new();
     for subnet in &definition.subnets {
         let pool = Pool::new(subnet.pool, subnet.gateway)?;
@@ -97,8 +94,8 @@ pub(crate) fn of_definition(
         if let Some(other) = clash {
             return Err(PlanError::PoolsOverlap(other.net, pool.net));
         }
-        let at = segments.iter().position(|s| s.vni == subnet.vni).unwrap_or_else(|| {
-            segments.push(Segment::empty(subnet.vni, host, mac, mtu, (origin, floods)));
+        let at = segments.iter().position(|s| s.vxlan.vni == subnet.vni).unwrap_or_else(|| {
+            segments.push(Segment::empty(subnet.vni, definition, host, mac, mtu));
             segments.len() - 1
         });
         segments[at].add(pool);
@@ -107,13 +104,7 @@ pub(crate) fn of_definition(
 }
 
 impl Segment {
-    fn empty(
-        vni: Vni,
-        host: &Host,
-        mac: Mac,
-        mtu: u32,
-        (origin, floods): (Origin, Flooded),
-    ) -> Self {
+    fn empty(vni: Vni, definition: &Definition, host: &Host, mac: Mac, mtu: u32) -> Self {
         let name = names::bridge(vni);
         let vxlan = Vxlan {
             name: names::vxlan(vni),
@@ -122,11 +113,11 @@ impl Segment {
             local: host.vtep,
             mtu,
             bridge: name.clone(),
-            origin,
-            floods,
+            origin: if definition.is_encrypted() { Origin::Wireguard } else { Origin::Host },
+            floods: flooded(definition),
         };
         let bridge = Bridge { name, mac, mtu, addresses: Vec::new() };
-        Self { vni, pools: Vec::new(), bridge, vxlan }
+        Self { pools: Vec::new(), bridge, vxlan }
     }
 
     fn add(&mut self, pool: Pool) {
