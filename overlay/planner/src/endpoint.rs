@@ -120,13 +120,10 @@ impl Endpoint {
         let place_v6 = v6.map(|ip| place(ip.into())).transpose()?;
         let segment = match (place_v4, place_v6) {
             (None, None) => return Err(PlanError::NoAddress(id)),
-            (Some((segment, _)), None) | (None, Some((segment, _))) => segment,
-            (Some((a, pool4)), Some((b, pool6))) => {
-                if a != b {
-                    return Err(PlanError::TwoSegments(pool4.net, pool6.net));
-                }
-                a
+            (Some((a, pool4)), Some((b, pool6))) if a != b => {
+                return Err(PlanError::TwoSegments(pool4.net, pool6.net));
             }
+            (Some((segment, _)), _) | (None, Some((segment, _))) => segment,
         };
         Ok(Self {
             peer: Peer { segment, v4, v6, mac, vtep, stamp, replaces },

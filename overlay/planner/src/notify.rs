@@ -79,16 +79,11 @@ fn check(
         Ok((segment, _)) => Ok(segment),
         Err(_) => Err(Refusal::AddressOutside { endpoint, address: ip }),
     };
-    let segment = match (v4, v6) {
-        (Some(v4), Some(v6)) => {
-            let (a, b) = (place(v4.into())?, place(v6.into())?);
-            if a != b {
-                return Err(Refusal::TwoSegments(endpoint));
-            }
-            a
-        }
-        (Some(v4), None) => place(v4.into())?,
-        (None, Some(v6)) => place(v6.into())?,
+    let of_v4 = v4.map(|ip| place(ip.into())).transpose()?;
+    let of_v6 = v6.map(|ip| place(ip.into())).transpose()?;
+    let segment = match (of_v4, of_v6) {
+        (Some(a), Some(b)) if a != b => return Err(Refusal::TwoSegments(endpoint)),
+        (Some(segment), _) | (None, Some(segment)) => segment,
         (None, None) => {
             return Err(Refusal::Malformed(endpoint, crate::record::RecordError::NoAddress));
         }
