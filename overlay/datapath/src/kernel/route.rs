@@ -169,12 +169,12 @@ async fn destinations(
     table: u32,
     kinds: &[RouteType],
 ) -> Result<SortedMap<IpNetwork, RouteProtocol>, NetlinkError> {
-    let all = dump(connection, None).await?.into_iter().filter_map(Destination::decode);
+    let all = dump(connection, None).await?.into_iter();
     let found = all.filter(|route| route.table == table && kinds.contains(&route.kind));
     Ok(found.map(|route| (route.to, route.protocol)).collect())
 }
 
-/// A route of any type, without its next hops.
+/// A route of any type.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Destination {
     pub(crate) to: IpNetwork,
@@ -182,11 +182,27 @@ pub(crate) struct Destination {
     pub(crate) kind: RouteType,
     protocol: RouteProtocol,
     metric: u32,
+    /// `None` if the route has no next hop, or several.
+    link: Option<u32>,
+    via: Option<IpAddr>,
+    source: Option<IpAddr>,
+    onlink: Onlink,
 }
 
 impl Destination {
     pub(crate) fn blocks(&self) -> bool {
         BLOCKING.contains(&self.kind)
+    }
+
+    fn is_default(&self) -> bool {
+        self.table == MAIN && self.to.prefix() == 0
+    }
+
+    /// `None` unless this is a unicast route with an output link.
+    fn entry(self) -> Option<Entry> {
+        let Self { to, table, kind, link, via, onlink, .. } = self;
+        let link = link.filter(|_| kind == RouteType::Unicast)?;
+        Some(Entry { route: Route { to, via }, link, table, onlink })
     }
 
     fn decode(message: RouteNetlinkMessage) -> Option<Self> {
@@ -195,16 +211,23 @@ impl Destination {
         };
         let mut to = unspecified(header.address_family)?;
         let (mut table, mut metric) = (u32::from(header.table), 0);
+        let (mut link, mut via, mut source) = (None, None, None);
         for attribute in &attributes {
             match attribute {
                 RouteAttribute::Destination(address) => to = ip(address)?,
                 RouteAttribute::Table(number) => table = *number,
                 RouteAttribute::Priority(number) => metric = *number,
+                RouteAttribute::Oif(index) => link = Some(*index),
+                RouteAttribute::Gateway(address) => via = ip(address),
+                RouteAttribute::PrefSource(address) => source = ip(address),
                 _ => {}
             }
         }
         let to = IpNetwork::new(to, header.destination_prefix_length).ok()?;
-        Some(Self { to, table, kind: header.kind, protocol: header.protocol, metric })
+        let (kind, protocol) = (header.kind, header.protocol);
+        let onlink =
+            if header.flags.contains(RouteFlags::Onlink) { Onlink::Yes } else { Onlink::No };
+        Some(Self { to, table, kind, protocol, metric, link, via, source, onlink })
     }
 }
 
@@ -219,7 +242,7 @@ pub(crate) async fn of_others(
 pub(crate) async fn by_owner(
     connection: &mut Connection,
 ) -> Result<(Vec<Destination>, Vec<Destination>), NetlinkError> {
-    let all = dump(connection, None).await?.into_iter().filter_map(Destination::decode);
+    let all = dump(connection, None).await?.into_iter();
     let is_ours =
         |route: &Destination| TABLES.contains(&route.table) || route.metric == POOL_METRIC;
     Ok(all.partition(is_ours))
@@ -230,7 +253,7 @@ pub(crate) async fn by_owner(
 /// # Errors
 /// When the kernel refuses.
 pub async fn list(connection: &mut Connection) -> Result<Vec<Entry>, NetlinkError> {
-    Ok(dump(connection, None).await?.into_iter().filter_map(decode).collect())
+    Ok(dump(connection, None).await?.into_iter().filter_map(Destination::entry).collect())
 }
 
 /// Like [`list`], for one output link: `ip route show table all dev LINK`.
@@ -242,7 +265,8 @@ pub(crate) async fn list_on(
         Err(error) if error.is(Errno::ENODEV) => Vec::new(),
         found => found?,
     };
-    Ok(found.into_iter().filter_map(decode).filter(|entry| entry.link == link).collect())
+    let entries = found.into_iter().filter_map(Destination::entry);
+    Ok(entries.filter(|entry| entry.link == link).collect())
 }
 
 /// How a forwarded packet arrives.
@@ -286,14 +310,9 @@ pub(crate) async fn resolve(
         Err(error) if UNREACHABLE.iter().any(|errno| error.is(*errno)) => return Ok(None),
         found => found?,
     };
-    Ok(found.into_iter().find_map(|message| {
-        let RouteNetlinkMessage::NewRoute(route) = &message else { return None };
-        let source = route.attributes.iter().find_map(|attribute| match attribute {
-            RouteAttribute::PrefSource(address) => ip(address),
-            _ => None,
-        });
-        let Entry { route, link, table, .. } = decode(message)?;
-        Some(Resolved { link, table, source, via: route.via })
+    Ok(found.into_iter().filter_map(Destination::decode).find_map(|found| {
+        let Entry { route, link, table, .. } = found.entry()?;
+        Some(Resolved { link, table, source: found.source, via: route.via })
     }))
 }
 
@@ -314,9 +333,8 @@ pub async fn route_to(
     connection: &mut Connection,
     ip: IpAddr,
 ) -> Result<Option<RouteLookup>, NetlinkError> {
-    Ok(resolve(connection, ip, None)
-        .await?
-        .map(|Resolved { link, via, .. }| RouteLookup { link, via }))
+    let found = resolve(connection, ip, None).await?;
+    Ok(found.map(|Resolved { link, via, .. }| RouteLookup { link, via }))
 }
 
 /// Whether there is a default route in either address family.
@@ -324,7 +342,7 @@ pub async fn route_to(
 /// # Errors
 /// When the kernel refuses.
 pub async fn has_default(connection: &mut Connection) -> Result<bool, NetlinkError> {
-    Ok(!default_route_families(connection).await?.is_empty())
+    Ok(dump(connection, None).await?.iter().any(Destination::is_default))
 }
 
 /// Whether the main table has a default route of any type in the address family of `address`.
@@ -335,28 +353,14 @@ pub async fn has_default_for(
     connection: &mut Connection,
     address: IpAddr,
 ) -> Result<bool, NetlinkError> {
-    Ok(default_route_families(connection).await?.contains(&family(address)))
-}
-
-/// Lists the address families that have a default route in the main table. It reads the raw
-/// messages, because [`list`] omits unreachable and multipath routes.
-async fn default_route_families(
-    connection: &mut Connection,
-) -> Result<Vec<AddressFamily>, NetlinkError> {
-    let families = dump(connection, None).await?.into_iter().filter_map(|message| {
-        let RouteNetlinkMessage::NewRoute(RouteMessage { header, .. }) = message else {
-            return None;
-        };
-        let is_default = u32::from(header.table) == MAIN && header.destination_prefix_length == 0;
-        is_default.then_some(header.address_family)
-    });
-    Ok(families.collect())
+    let routes = dump(connection, None).await?;
+    Ok(routes.iter().any(|route| route.is_default() && route.to.is_ipv4() == address.is_ipv4()))
 }
 
 async fn dump(
     connection: &mut Connection,
     link: Option<u32>,
-) -> Result<Vec<RouteNetlinkMessage>, NetlinkError> {
+) -> Result<Vec<Destination>, NetlinkError> {
     let mut found = Vec::new();
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
         let mut message = RouteMessage::default();
@@ -365,30 +369,7 @@ async fn dump(
         let request = RouteNetlinkMessage::GetRoute(message);
         found.extend(connection.dump(|| "list routes".to_owned(), request).await?);
     }
-    Ok(found)
-}
-
-fn decode(message: RouteNetlinkMessage) -> Option<Entry> {
-    let RouteNetlinkMessage::NewRoute(message) = message else { return None };
-    if message.header.kind != RouteType::Unicast {
-        return None;
-    }
-    let nowhere = unspecified(message.header.address_family)?;
-    let (mut to, mut via, mut link, mut table) =
-        (nowhere, None, None, u32::from(message.header.table));
-    for attribute in &message.attributes {
-        match attribute {
-            RouteAttribute::Destination(address) => to = ip(address)?,
-            RouteAttribute::Gateway(address) => via = ip(address),
-            RouteAttribute::Oif(index) => link = Some(*index),
-            RouteAttribute::Table(number) => table = *number,
-            _ => {}
-        }
-    }
-    let to = IpNetwork::new(to, message.header.destination_prefix_length).ok()?;
-    let onlink =
-        if message.header.flags.contains(RouteFlags::Onlink) { Onlink::Yes } else { Onlink::No };
-    Some(Entry { route: Route { to, via }, link: link?, table, onlink })
+    Ok(found.into_iter().filter_map(Destination::decode).collect())
 }
 
 /// The destination of a route that has no destination attribute.
