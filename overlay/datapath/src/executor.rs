@@ -193,13 +193,13 @@ impl Executor {
             }
         }
         let failed: SortedSet<_> = failures[before..].iter().map(|(at, _)| at - first).collect();
-        self.flooding.after_entries(&mut self.connections, ops, &failed).await;
         let mut done = SortedMap::<_, Vec<_>>::new();
         for (at, op) in ops.iter().enumerate() {
             if let Some(entry) = Entry::of(op).filter(|_| !failed.contains(&at)) {
                 done.entry(entry.namespace).or_default().push(op);
             }
         }
+        self.flooding.after_entries(&mut self.connections, &done).await;
         self.filters.after_entries(&mut self.connections, &done).await;
     }
 

@@ -2,21 +2,15 @@
 //! addresses from containers.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 
 use nix::errno::Errno;
-use weft_api::Mac;
-use weft_collections::{SortedMap, SortedSet};
+use weft_collections::SortedMap;
 use weft_planner::op::KernelOp;
 
 use super::Flooding;
 use crate::connections::{Connections, Network};
 use crate::kernel::error::NetlinkError;
 use crate::kernel::{address, link, neigh};
-
-/// The new owner's MAC for each changed IP address, by namespace. `None` means that the address was
-/// released.
-type Moved = SortedMap<String, SortedMap<IpAddr, Option<Mac>>>;
 
 impl Flooding {
     /// Installs the anti-spoofing rules of a network. Its containers can then announce, by ARP or
@@ -31,42 +25,37 @@ impl Flooding {
     }
 
     /// Updates the anti-spoofing rules with the address owners that these neighbour operations set
-    /// or removed. Operations whose index is in `failed` are ignored.
+    /// or removed.
     pub(super) async fn guard_by_entries(
         &mut self,
         sockets: &mut Connections,
-        ops: &[KernelOp],
-        failed: &SortedSet<usize>,
+        namespace: &str,
+        ops: &[&KernelOp],
     ) {
-        for (namespace, holders) in self.moved_holders(ops, failed) {
-            let followed = match sockets.network(&namespace).await {
-                Ok(network) => follow(network, holders).await,
-                Err(error) => Err(error),
-            };
-            self.report_unguarded(&namespace, followed);
-        }
-    }
-
-    fn moved_holders(&self, ops: &[KernelOp], failed: &SortedSet<usize>) -> Moved {
-        let mut moved = Moved::new();
-        if self.floods.is_empty() {
-            return moved;
-        }
-        for (_, op) in ops.iter().enumerate().filter(|(at, _)| !failed.contains(at)) {
-            let (namespace, device, ip, mac) = match op {
-                KernelOp::ReplaceNeighbour { namespace, device, entry } => {
-                    (namespace, device, entry.ip, Some(entry.mac))
+        // The new owner's MAC for each changed address. `None` means that it was released.
+        let mut holders = SortedMap::new();
+        for op in ops {
+            let (device, ip, mac) = match op {
+                KernelOp::ReplaceNeighbour { device, entry, .. } => {
+                    (device, entry.ip, Some(entry.mac))
                 }
-                KernelOp::RemoveNeighbour { namespace, device, entry } => {
-                    (namespace, device, entry.ip, None)
-                }
+                KernelOp::RemoveNeighbour { device, entry, .. } => (device, entry.ip, None),
                 _ => continue,
             };
             if self.floods.has_bridge(namespace, device) {
-                moved.entry(namespace.clone()).or_default().insert(ip, mac);
+                holders.insert(ip, mac);
             }
         }
-        moved
+        if holders.is_empty() {
+            return;
+        }
+        let followed = async {
+            let network = sockets.network(namespace).await?;
+            let (firewall, claims) = network.firewall().await?;
+            let followed = claims.follow(firewall, holders).await;
+            network.reopen_after(followed)
+        };
+        self.report_unguarded(namespace, followed.await);
     }
 
     /// Logs a failure to update the anti-spoofing rules. Every reconciliation retries the update,
@@ -97,13 +86,4 @@ async fn guard(network: &mut Network, bridges: &BTreeSet<String>) -> Result<(), 
     let (firewall, claims) = network.firewall().await?;
     let guarded = claims.ensure(firewall, holders).await;
     network.reopen_after(guarded)
-}
-
-async fn follow(
-    network: &mut Network,
-    holders: SortedMap<IpAddr, Option<Mac>>,
-) -> Result<(), NetlinkError> {
-    let (firewall, claims) = network.firewall().await?;
-    let followed = claims.follow(firewall, holders).await;
-    network.reopen_after(followed)
 }

@@ -6,9 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use nix::errno::Errno::{EEXIST, ENOENT};
-use weft_api::Mac;
 use weft_collections::SortedMap;
-use weft_planner::op::{FdbEntry, Vxlan};
+use weft_planner::op::{FdbEntry, KernelOp, Vxlan};
 
 use super::connection::{BATCH_MAX, Connection, Request};
 use super::error::{NetlinkError, Refusal};
@@ -75,29 +74,33 @@ impl Floods {
         self.devices.is_empty()
     }
 
-    /// Records an FDB change, and returns the resulting change to the flood list.
-    pub(crate) fn follow(&mut self, at: (&str, &str), mac: Mac, change: Change) -> HostChange {
-        let key = (at.0.to_owned(), at.1.to_owned());
-        let Some(device) = self.devices.get_mut(&key) else { return HostChange::default() };
-        match change {
-            Change::Set(host) => device.remotes.set((SEGMENT, mac), host),
-            Change::Removed(host) => {
-                device.remotes.remove((SEGMENT, mac), host).unwrap_or_default()
+    /// Records one namespace's FDB operations, and returns the resulting changes to each device's
+    /// flood list.
+    pub(crate) fn follow(&mut self, ops: &[&KernelOp]) -> SortedMap<String, Vec<HostChange>> {
+        let mut moved = SortedMap::<String, Vec<HostChange>>::new();
+        for op in ops {
+            let (KernelOp::ReplaceFdb { namespace, device, entry }
+            | KernelOp::RemoveFdb { namespace, device, entry }) = op
+            else {
+                continue;
+            };
+            let key = (namespace.clone(), device.clone());
+            let Some(Device { remotes, .. }) = self.devices.get_mut(&key) else { continue };
+            let hosts = match op {
+                KernelOp::ReplaceFdb { .. } => remotes.set((SEGMENT, entry.mac), entry.vtep),
+                _ => remotes.remove((SEGMENT, entry.mac), entry.vtep).unwrap_or_default(),
+            };
+            if hosts != HostChange::default() {
+                moved.entry(device.clone()).or_default().push(hosts);
             }
         }
+        moved
     }
 
     /// Forgets the devices of a namespace.
     pub(crate) fn forget(&mut self, namespace: &str) {
         self.devices.retain(|(place, _), _| place != namespace);
     }
-}
-
-/// A change to an FDB entry.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Change {
-    Set(IpAddr),
-    Removed(IpAddr),
 }
 
 /// Adds new hosts to a device's flood list and removes departed ones.
