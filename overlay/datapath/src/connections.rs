@@ -228,6 +228,13 @@ impl Connections {
         self.networks.clear();
         self.wireguard = None;
     }
+
+    /// Calls [`Self::reset`] if the error means that responses were lost.
+    pub(crate) fn reset_after(&mut self, error: &NetlinkError) {
+        if error.lost_responses() {
+            self.reset();
+        }
+    }
 }
 
 fn is_at(namespace: &Namespace, path: &Path) -> bool {

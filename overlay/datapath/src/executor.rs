@@ -431,10 +431,7 @@ impl Executor {
         }
         let network = self.connections.network(namespace).await?;
         let found = link::find(&mut network.connection, name).await;
-        if found.as_ref().is_err_and(NetlinkError::lost_responses) {
-            self.connections.reset();
-        }
-        Ok(found?.is_some())
+        Ok(found.inspect_err(|error| self.connections.reset_after(error))?.is_some())
     }
 
     async fn ensure_egress(
@@ -509,8 +506,7 @@ impl Executor {
                 self.netfilter.verify(&mut self.connections, observed).await;
                 self.filters.verify(&mut self.connections, observed).await;
             }
-            Err(error) if error.lost_responses() => self.connections.reset(),
-            Err(_) => {}
+            Err(error) => self.connections.reset_after(error),
         }
         observed
     }

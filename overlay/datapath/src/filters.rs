@@ -412,9 +412,7 @@ impl Filters {
     /// Records an error that affects all programs of a network.
     fn report(&mut self, sockets: &mut Connections, name: &str, done: Result<(), NetlinkError>) {
         let Err(error) = done.or_else(ignore_missing_namespace) else { return };
-        if error.lost_responses() {
-            sockets.reset();
-        }
+        sockets.reset_after(&error);
         self.fail(name, &error);
     }
 

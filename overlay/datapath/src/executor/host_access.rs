@@ -67,10 +67,8 @@ impl HostAccess {
         let routed = route_pods_to_host(sockets, planner).await;
         let outcome =
             routed.and(self.ensure_access_rules(sockets, planner, has_return_path, verify).await);
-        if outcome.as_ref().is_err_and(NetlinkError::lost_responses) {
-            sockets.reset();
-        }
-        let error = outcome.err().map(|error| error.to_string());
+        let error =
+            outcome.err().inspect(|it| sockets.reset_after(it)).map(|error| error.to_string());
         if let Some(error) = error.as_ref().filter(|_| error != self.status.error) {
             tracing::warn!(error, "cannot set up exposed networks and published services");
         }
@@ -116,9 +114,7 @@ impl HostAccess {
             async { self.backends.update(planner, sockets.outside().await?.1, urgency).await };
         if let Err(error) = ended.await {
             tracing::warn!(%error, "cannot end the connections to removed backends");
-            if error.lost_responses() {
-                sockets.reset();
-            }
+            sockets.reset_after(&error);
         }
     }
 

@@ -70,9 +70,7 @@ impl Executor {
         };
         if let Err(error) = adapted.await {
             tracing::warn!(%error, "cannot adapt to the host's firewall and routing rules");
-            if error.lost_responses() {
-                self.connections.reset();
-            }
+            self.connections.reset_after(&error);
         }
     }
 

@@ -29,12 +29,8 @@ impl Executor {
             }
             let mut sum = TunnelTraffic::default();
             for vni in vnis {
-                if let Err(error) = self.add_traffic(&name, *vni, &mut sum).await {
-                    if error.lost_responses() {
-                        self.connections.reset();
-                    }
-                    return Err(error);
-                }
+                let added = self.add_traffic(&name, *vni, &mut sum).await;
+                added.inspect_err(|error| self.connections.reset_after(error))?;
             }
             all.insert(*id, sum);
         }
