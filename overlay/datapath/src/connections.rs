@@ -12,7 +12,7 @@ use weft_planner::wireguard::NAMESPACE;
 use crate::firewall::Firewall;
 use crate::firewall::claims::Claims;
 use crate::kernel::cache::Cache;
-use crate::kernel::connection::Connection;
+use crate::kernel::connection::{Connection, Side};
 use crate::kernel::error::NetlinkError;
 use crate::kernel::namespace::{self, Namespace};
 use crate::kernel::wireguard::Place;
@@ -66,10 +66,9 @@ impl Network {
 
 /// The host's and one network's sockets, borrowed together.
 pub(crate) struct HostAndNetwork<'a> {
-    pub(crate) host: &'a mut Connection,
-    pub(crate) host_namespace: &'a Namespace,
+    pub(crate) host: Side<'a>,
     pub(crate) firewall: &'a mut Firewall,
-    pub(crate) network: &'a mut Network,
+    pub(crate) network: Side<'a>,
     pub(crate) wireguard: Option<&'a mut Place>,
 }
 
@@ -201,11 +200,12 @@ impl Connections {
         self.outside().await?;
         self.network(name).await?;
         self.wireguard().await?;
+        let host = self.to_host.as_mut().expect("it was opened above");
+        let network = self.networks.get_mut(name).expect("it was opened above");
         Ok(HostAndNetwork {
-            host: self.to_host.as_mut().expect("it was opened above"),
-            host_namespace: &self.host,
+            host: Side { connection: host, namespace: &self.host },
             firewall: self.firewall.as_mut().expect("it was opened above"),
-            network: self.networks.get_mut(name).expect("it was opened above"),
+            network: Side { connection: &mut network.connection, namespace: &network.namespace },
             wireguard: self.wireguard.as_mut(),
         })
     }

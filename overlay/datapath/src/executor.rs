@@ -36,12 +36,12 @@ use self::host_access::HostAccess;
 use self::netfilter::Netfilter;
 use self::wireguard_source::WireguardSource;
 pub use crate::bpf::desired::DesiredServices;
-use crate::connections::{Connections, ignore_missing_namespace};
+use crate::connections::{Connections, HostAndNetwork, ignore_missing_namespace};
 pub use crate::filters::{BalancerStatus, PolicyStatus};
 use crate::filters::{Filters, POSTPONED};
 use crate::firewall::gateway::Gateway;
 use crate::firewall::guard::NetworkGuard;
-use crate::kernel::connection::{Connection, Side};
+use crate::kernel::connection::Connection;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::link::{self, Link};
 use crate::kernel::namespace::{self, Namespace};
@@ -237,10 +237,10 @@ impl Executor {
             }
             KernelOp::EnsureHanded { namespace, link } => {
                 let both = self.connections.both(namespace).await?;
-                let (host, network) =
-                    ((both.host, both.host_namespace), &mut both.network.connection);
+                let host = (both.host.connection, both.host.namespace);
                 let filters = self.filters.for_port(namespace, op);
-                endpoint::ensure_filtered_for_engine(network, host, link, filters).await
+                endpoint::ensure_filtered_for_engine(both.network.connection, host, link, filters)
+                    .await
             }
             KernelOp::EnsureLimits { namespace, port, shaper, limits } => {
                 let network = self.connections.network(namespace).await?;
@@ -374,15 +374,15 @@ impl Executor {
 
     async fn ensure_vxlan(&mut self, namespace: &str, wanted: &Vxlan) -> Result<(), NetlinkError> {
         let both = self.connections.both(namespace).await?;
-        let network = both.network;
         let origin = match (wanted.origin, both.wireguard) {
-            (Origin::Host, place) => (both.host, place.map(|place| &place.namespace)),
+            (Origin::Host, place) => (both.host.connection, place.map(|place| &place.namespace)),
             (Origin::Wireguard, Some(place)) => (&mut place.connection, Some(&place.namespace)),
             // An earlier operation failed to create the WireGuard device.
             (Origin::Wireguard, None) => return Err(NetlinkError::NoWireguard),
         };
-        let (inside, filters) = (&mut network.connection, self.filters.for_link(namespace));
-        let made = vxlan::ensure_from(origin, inside, &network.namespace, wanted, filters).await;
+        let (inside, filters) = (both.network, self.filters.for_link(namespace));
+        let made =
+            vxlan::ensure_from(origin, inside.connection, inside.namespace, wanted, filters).await;
         match made {
             Err(error) if error.is(Errno::EEXIST) => Err(self.vni_in_use(wanted).await),
             outcome => outcome,
@@ -440,12 +440,10 @@ impl Executor {
         egress: &Egress,
         rules: egress::HostRules,
     ) -> Result<(), NetlinkError> {
-        let both = self.connections.both(namespace).await?;
-        let host = Side { connection: both.host, namespace: both.host_namespace };
-        let network =
-            Side { connection: &mut both.network.connection, namespace: &both.network.namespace };
+        let HostAndNetwork { host, network, firewall, .. } =
+            self.connections.both(namespace).await?;
         let filters = self.filters.for_link(namespace);
-        let ensured = egress::ensure(host, network, both.firewall, egress, rules, filters).await;
+        let ensured = egress::ensure(host, network, firewall, egress, rules, filters).await;
         if ensured.is_err() {
             // The cleanup may have removed the last egress link. Report the original error.
             return ensured.and(Forwarding::release(&mut self.connections, None).await);

@@ -44,12 +44,12 @@ impl Executor {
         sum: &mut TunnelTraffic,
     ) -> Result<(), NetlinkError> {
         let both = self.connections.both(namespace).await?;
-        let network = &mut both.network.connection;
+        let network = both.network.connection;
         sum.device += with_ethernet_headers(traffic::of(network, &names::vxlan(vni)).await?);
         if let Some(fast_path) = self.filters.program::<FastPath>() {
             let sum = sum.shortcut.get_or_insert_default();
             *sum += fast_path.segment_traffic(vni);
-            *sum += transit::drops(both.host, network, vni.into()).await?;
+            *sum += transit::drops(both.host.connection, network, vni.into()).await?;
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use super::{Filters, position};
 use crate::bpf::attachments::{LinkRole, Placement, Target};
 use crate::bpf::desired::{FastPathMode, LocalVtep};
 use crate::bpf::lifecycle::HOST;
-use crate::connections::{Connections, ignore_missing_namespace};
+use crate::connections::{Connections, HostAndNetwork, ignore_missing_namespace};
 use crate::kernel::connection::{Connection, Side};
 use crate::kernel::error::NetlinkError;
 use crate::kernel::link::{self, PrepareLink};
@@ -139,10 +139,7 @@ impl Filters {
         let fast_path = self.program::<FastPath>().filter(|it| it.has_segment(network, vxlan));
         let Some(own) = fast_path.map(FastPath::address) else { return };
         let ensured = async {
-            let both = sockets.both(namespace).await?;
-            let mut host = Side { connection: both.host, namespace: both.host_namespace };
-            let connection = &mut both.network.connection;
-            let mut network = Side { connection, namespace: &both.network.namespace };
+            let HostAndNetwork { mut host, mut network, .. } = sockets.both(namespace).await?;
             let (outer, inner) = transit::ensure(&mut host, &mut network, own, vxlan).await?;
             let link = (outer.index, LinkRole::HostTransit);
             self.place_on_host(host.connection, link, Placement::Attach(0)).await?;
