@@ -102,9 +102,7 @@ pub(super) async fn apply(
         let device = entry.device;
         if !devices.contains_key(device) {
             match link::find(connection, device).await {
-                Ok(found) => {
-                    devices.insert(device, found.map(|link| link.index));
-                }
+                Ok(found) => _ = devices.insert(device, found.map(|link| link.index)),
                 Err(error) => {
                     failures.push((*position, error));
                     continue;
@@ -144,14 +142,7 @@ async fn send(
         }
         // The batch failed as a whole, and it is unknown which operations the kernel executed. So
         // report the same error for each operation.
-        Err(error) => {
-            let doing = error.to_string();
-            failures.extend(
-                sent.iter().map(|(position, _)| {
-                    (*position, NetlinkError::Unknown { doing: doing.clone() })
-                }),
-            );
-        }
+        Err(error) => failures.extend(sent.iter().map(|(at, _)| (*at, unknown(&error)))),
     }
 }
 
@@ -163,8 +154,9 @@ pub(super) fn unreachable(
 ) -> Vec<(usize, NetlinkError)> {
     let gone = matches!(error, NetlinkError::NamespaceGone(_) | NetlinkError::NotNamespace(_));
     let failed = ops.iter().filter(|(_, entry)| !(gone && entry.removes()));
-    let doing = error.to_string();
-    failed
-        .map(|(position, _)| (*position, NetlinkError::Unknown { doing: doing.clone() }))
-        .collect()
+    failed.map(|(at, _)| (*at, unknown(error))).collect()
+}
+
+fn unknown(cause: &NetlinkError) -> NetlinkError {
+    NetlinkError::Unknown { doing: cause.to_string() }
 }
