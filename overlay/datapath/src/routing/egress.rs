@@ -17,6 +17,7 @@ pub(crate) mod rules;
 pub mod unreachable;
 
 use std::collections::BTreeSet;
+use std::net::IpAddr::{V4, V6};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
@@ -60,31 +61,22 @@ const DISCARD_MAC: Mac = Mac::from_bytes([0x02, 0x77, 0x65, 0x66, 0x74, 0x03]);
 
 /// The addresses of one end of the egress veth pair, and those of the opposite end.
 struct Transit {
-    v4: (Ipv4Addr, Ipv4Addr),
-    v6: (Ipv6Addr, Ipv6Addr),
+    addresses: [(IpAddr, IpAddr); 2],
     peer_mac: Mac,
-    loopback: Loopback,
-}
-
-/// Whether an end of the egress link routes 127.0.0.0/8 (`route_localnet`). Endpoints cannot send
-/// such packets to the host, because their network's namespace drops them.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Loopback {
-    Routed,
-    Dropped,
+    /// Whether this end routes 127.0.0.0/8 (`route_localnet`). Endpoints cannot send such packets
+    /// to the host, because their network's namespace drops them.
+    routes_loopback: bool,
 }
 
 const ON_HOST: Transit = Transit {
-    v4: (HOST_V4, NETWORK_V4),
-    v6: (HOST_V6, NETWORK_V6),
+    addresses: [(V4(HOST_V4), V4(NETWORK_V4)), (V6(HOST_V6), V6(NETWORK_V6))],
     peer_mac: NETWORK_MAC,
-    loopback: Loopback::Routed,
+    routes_loopback: true,
 };
 const ON_NETWORK: Transit = Transit {
-    v4: (NETWORK_V4, HOST_V4),
-    v6: (NETWORK_V6, HOST_V6),
+    addresses: [(V4(NETWORK_V4), V4(HOST_V4)), (V6(NETWORK_V6), V6(HOST_V6))],
     peer_mac: HOST_MAC,
-    loopback: Loopback::Dropped,
+    routes_loopback: false,
 };
 
 /// What the caller knows about the host's routing and nftables rules for an egress link. Checking
@@ -93,16 +85,6 @@ const ON_NETWORK: Transit = Transit {
 pub(crate) enum HostRules {
     Complete,
     Unknown,
-}
-
-fn has_family(pools: &[IpNetwork], v6: Family) -> bool {
-    pools.iter().any(|pool| pool.is_ipv6() == (v6 == Family::V6))
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Family {
-    V4,
-    V6,
 }
 
 /// Creates or completes a network's egress. On failure, a newly created veth pair is removed.
@@ -200,7 +182,7 @@ async fn route_to_host(
     table: u32,
 ) -> Result<(), NetlinkError> {
     for to in defaults(pools) {
-        let via = if to.is_ipv4() { IpAddr::V4(HOST_V4) } else { IpAddr::V6(HOST_V6) };
+        let via = if to.is_ipv4() { V4(HOST_V4) } else { V6(HOST_V6) };
         let route = Route { to, via: Some(via) };
         route::replace(network, &Entry { route, link, table, onlink: Onlink::Yes }).await?;
     }
@@ -261,10 +243,10 @@ async fn set_end(
 ) -> Result<u32, NetlinkError> {
     let key = |family: &str, key: &str| format!("{family}/conf/{name}/{key}");
     let settings = [(key("ipv6", "disable_ipv6"), "0"), (key("ipv6", "accept_ra"), "0")];
-    if has_family(&egress.pools, Family::V6) {
+    if egress.pools.iter().any(IpNetwork::is_ipv6) {
         sysctl::write_all(side.namespace, &settings)?;
     }
-    if transit.loopback == Loopback::Routed {
+    if transit.routes_loopback {
         // `route_localnet` lets host processes connect to a published port on 127.0.0.1.
         // `rp_filter` is loose, because a strict filter would drop the endpoints' packets if the
         // host also has its own route to their pool.
@@ -278,17 +260,12 @@ async fn set_end(
     if !found.up {
         link::set_up(side.connection, name).await?;
     }
-    let mut ends: Vec<(IpNetwork, IpAddr)> = Vec::new();
-    if has_family(&egress.pools, Family::V4) {
-        ends.push((IpNetwork::from(IpAddr::V4(transit.v4.0)), transit.v4.1.into()));
-    }
-    if has_family(&egress.pools, Family::V6) {
-        ends.push((IpNetwork::from(IpAddr::V6(transit.v6.0)), transit.v6.1.into()));
-    }
-    for (own, peer) in ends {
-        address::add(side.connection, found.index, own).await?;
-        let entry = Neighbour { ip: peer, mac: transit.peer_mac };
-        neigh::replace(side.connection, found.index, &entry).await?;
+    for (own, peer) in transit.addresses {
+        if egress.pools.iter().any(|pool| pool.is_ipv4() == own.is_ipv4()) {
+            address::add(side.connection, found.index, own.into()).await?;
+            let entry = Neighbour { ip: peer, mac: transit.peer_mac };
+            neigh::replace(side.connection, found.index, &entry).await?;
+        }
     }
     Ok(found.index)
 }
@@ -299,12 +276,12 @@ fn defaults(pools: &[IpNetwork]) -> BTreeSet<IpNetwork> {
 }
 
 fn discard_hop(pool: IpNetwork) -> IpAddr {
-    if pool.is_ipv4() { IpAddr::V4(DISCARD_V4) } else { IpAddr::V6(DISCARD_V6) }
+    if pool.is_ipv4() { V4(DISCARD_V4) } else { V6(DISCARD_V6) }
 }
 
 /// The host's routes to a pool.
 pub(crate) fn pool_routes(pool: IpNetwork, link: u32) -> [Entry; 2] {
-    let network = if pool.is_ipv4() { IpAddr::V4(NETWORK_V4) } else { IpAddr::V6(NETWORK_V6) };
+    let network = if pool.is_ipv4() { V4(NETWORK_V4) } else { V6(NETWORK_V6) };
     [(DISCARD_TABLE, discard_hop(pool)), (TABLE, network)].map(|(table, via)| Entry {
         route: Route { to: pool, via: Some(via) },
         link,
