@@ -60,16 +60,16 @@ pub(crate) async fn ensure_filtered(
         Some(port) => port.peer_namespace == link::number_of(network, sandbox).await?,
         None => false,
     };
-    let made = match (&port, &far) {
-        (Some(port), Some(far)) if are_pair(port, far) && here => Created::Before,
+    let is_new = match (&port, &far) {
+        (Some(port), Some(far)) if are_pair(port, far) && here => false,
         (_, Some(_)) => return Err(sandbox::exists(&wanted.ifname, sandbox)),
         (Some(_), None) => {
             link::remove(network, &wanted.port).await?;
-            Created::Now
+            true
         }
-        (None, None) => Created::Now,
+        (None, None) => true,
     };
-    if made == Created::Now {
+    if is_new {
         let near = veth::End::named(&wanted.port);
         let far = veth::End { mac: Some(wanted.mac), ..veth::End::named(&wanted.ifname) };
         veth::create(network, &near, &far, sandbox, wanted.mtu).await?;
@@ -80,10 +80,21 @@ pub(crate) async fn ensure_filtered(
     };
     let completed = async {
         filters.prepare(network, &wanted.port).await?;
-        complete(network, bridge_index, &mut inside, sandbox, (wanted, mtu)).await
+        let bridge = (wanted.bridge.as_str(), bridge_index);
+        let port = Port { name: &wanted.port, bridge, mac: wanted.mac, mtu: wanted.mtu };
+        port.complete(network).await?;
+        let interface = Interface {
+            ifname: wanted.ifname.clone(),
+            mac: Some(wanted.mac),
+            mtu: Some(mtu),
+            addresses: wanted.addresses.clone(),
+            routes: wanted.routes.clone(),
+        };
+        sandbox::configure(&mut inside, sandbox, &interface).await?;
+        link::wait_until_running(network, &wanted.port).await
     };
     let completed = completed.await;
-    if completed.is_err() && made == Created::Now {
+    if completed.is_err() && is_new {
         // Report the original error, not a cleanup error.
         let _ = link::remove(network, &wanted.port).await;
     }
@@ -112,7 +123,7 @@ pub(crate) async fn ensure_filtered_for_engine(
 ) -> Result<(), NetlinkError> {
     let bridge_index = link::get(network, &wanted.bridge).await?.index;
     let mut mtu = wanted.mtu;
-    let made = match (link::find(network, &wanted.port).await?, wanted.hand_over) {
+    let is_new = match (link::find(network, &wanted.port).await?, wanted.hand_over) {
         (Some(port), HandOver::First | HandOver::Adopted) => {
             port.expect_kind("veth")?;
             if !mtu::update_peer(network, host_namespace, &port.name, mtu).await {
@@ -121,12 +132,12 @@ pub(crate) async fn ensure_filtered_for_engine(
                 // drops packets that exceed the receiving end's MTU.
                 mtu = port.mtu;
             }
-            Created::Before
+            false
         }
         (None, HandOver::Adopted) => return Err(NetlinkError::HandedGone(wanted.port.clone())),
-        (None, HandOver::First) => Created::Now,
+        (None, HandOver::First) => true,
     };
-    if made == Created::Now {
+    if is_new {
         if let Some(left) = link::find(host, &wanted.host_link).await? {
             if !is_handed(&left) {
                 let found = format!("{} of another program", left.kind);
@@ -146,7 +157,7 @@ pub(crate) async fn ensure_filtered_for_engine(
     if completed.is_ok() {
         completed = port.complete(network).await;
     }
-    if completed.is_err() && made == Created::Now {
+    if completed.is_err() && is_new {
         // Report the original error, not a cleanup error.
         let _ = link::remove(network, &wanted.port).await;
     }
@@ -158,41 +169,10 @@ pub(crate) fn is_handed(link: &Link) -> bool {
     link.kind == "veth" && link.group == HANDED_GROUP && names::is_handed(&link.name)
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Created {
-    Before,
-    Now,
-}
-
 /// Whether each link is the other's veth peer, by index.
 pub(crate) fn are_pair(a: &Link, b: &Link) -> bool {
     let veth = a.kind == "veth" && b.kind == "veth";
     veth && a.peer == Some(b.index) && b.peer == Some(a.index)
-}
-
-async fn complete(
-    network: &mut Connection,
-    bridge_index: u32,
-    inside: &mut Connection,
-    sandbox: &Namespace,
-    (wanted, mtu): (&EndpointLink, u32),
-) -> Result<(), NetlinkError> {
-    let port = Port {
-        name: &wanted.port,
-        bridge: (&wanted.bridge, bridge_index),
-        mac: wanted.mac,
-        mtu: wanted.mtu,
-    };
-    port.complete(network).await?;
-    let interface = Interface {
-        ifname: wanted.ifname.clone(),
-        mac: Some(wanted.mac),
-        mtu: Some(mtu),
-        addresses: wanted.addresses.clone(),
-        routes: wanted.routes.clone(),
-    };
-    sandbox::configure(inside, sandbox, &interface).await?;
-    link::wait_until_running(network, &wanted.port).await
 }
 
 /// The bridge end of a veth pair.
