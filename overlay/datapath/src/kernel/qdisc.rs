@@ -4,7 +4,7 @@
 //! through a shaped `ifb` device and then continues on its path. This delays excess packets, where
 //! a policer would drop them.
 
-use netlink_packet_core::{DefaultNla, Emitable, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, Nla};
+use netlink_packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, Nla};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::tc::{
     TcAction, TcActionAttribute, TcActionMirrorOption, TcActionOption, TcActionType, TcAttribute,
@@ -21,8 +21,6 @@ use super::link;
 use super::message::{find_attribute, number};
 use super::tc::{self, Qdisc, header};
 
-/// TCA_OPTIONS (linux/rtnetlink.h).
-const OPTIONS: u16 = 2;
 /// `TCA_TBF_PARMS` (linux/pkt_sched.h): the `tc_tbf_qopt` structure.
 const PARAMETERS: u16 = 1;
 /// `TCA_TBF_RATE64`: the rate in bytes per second.
@@ -82,14 +80,7 @@ async fn shape(
         DefaultNla::new(RATE64, limit.rate_bytes_s.to_ne_bytes().to_vec()),
         DefaultNla::new(BURST, limit.burst_bytes.to_ne_bytes().to_vec()),
     ];
-    let options = options.as_slice();
-    let mut bytes = vec![0; options.buffer_len()];
-    options.emit(&mut bytes);
-    let attributes = vec![
-        TcAttribute::Kind("tbf".to_owned()),
-        TcAttribute::Other(DefaultNla::new(OPTIONS, bytes)),
-    ];
-    let message = TcMessage::from_parts(header(index, TcHandle::ROOT), attributes);
+    let message = tc::with_options(header(index, TcHandle::ROOT), "tbf", &options);
     let request = (RouteNetlinkMessage::NewQueueDiscipline(message), NLM_F_CREATE | NLM_F_REPLACE);
     network.change(|| format!("limit `{name}`"), request).await
 }

@@ -136,14 +136,7 @@ pub(crate) async fn attach<F: AsFd>(
     if wanted.class != 0 {
         options.push(DefaultNla::new(CLASS, u32::from(wanted.class).to_ne_bytes().to_vec()));
     }
-    let options = options.as_slice();
-    let mut bytes = vec![0; options.buffer_len()];
-    options.emit(&mut bytes);
-    let attributes = vec![
-        TcAttribute::Kind("bpf".to_owned()),
-        TcAttribute::Other(DefaultNla::new(OPTIONS, bytes)),
-    ];
-    let message = TcMessage::from_parts(filter(link, slot), attributes);
+    let message = with_options(filter(link, slot), "bpf", &options);
     let request = (RouteNetlinkMessage::NewTrafficFilter(message), NLM_F_CREATE | NLM_F_REPLACE);
     connection.change(|| format!("attach `{}` to link {link}", wanted.name), request).await
 }
@@ -304,6 +297,14 @@ fn kind(answer: &RouteNetlinkMessage) -> Option<Qdisc> {
 fn index(answer: &RouteNetlinkMessage) -> Option<u32> {
     let RouteNetlinkMessage::NewQueueDiscipline(message) = answer else { return None };
     Some(message.header.index.cast_unsigned())
+}
+
+/// A message for a kind of qdisc or filter whose options the packet library cannot encode.
+pub(super) fn with_options(header: TcHeader, kind: &str, options: &[DefaultNla]) -> TcMessage {
+    let mut bytes = vec![0; options.buffer_len()];
+    options.emit(&mut bytes);
+    let options = TcAttribute::Other(DefaultNla::new(OPTIONS, bytes));
+    TcMessage::from_parts(header, vec![TcAttribute::Kind(kind.to_owned()), options])
 }
 
 /// The header of a filter for all protocols.
