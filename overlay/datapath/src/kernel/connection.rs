@@ -239,13 +239,8 @@ where
         if messages.is_empty() {
             return Ok(Vec::new());
         }
-        let mut answers = match self.exchange(messages).await {
-            Ok(answers) => answers,
-            Err(lost) => return Err(lost.into_error(doing())),
-        };
-        let Some(last) = answers.pop() else {
-            return Err(NetlinkError::Closed { doing: doing() });
-        };
+        let mut answers = self.exchange(messages).await.map_err(|lost| lost.into_error(doing()))?;
+        let last = answers.pop().ok_or_else(|| NetlinkError::Closed { doing: doing() })?;
         self.refusals(&last, count).ok_or_else(|| NetlinkError::Overrun { doing: doing() })
     }
 

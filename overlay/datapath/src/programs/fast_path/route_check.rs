@@ -8,9 +8,7 @@ use std::net::IpAddr;
 
 use netlink_packet_core::DefaultNla;
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteMessage, RouteMetric, RouteType,
-};
+use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, RouteType};
 
 use super::LocalVtep;
 use crate::kernel::address::family;
@@ -32,17 +30,13 @@ pub(super) async fn link_to(
     (own, peer): (LocalVtep, IpAddr),
     size: u32,
 ) -> Result<Option<u32>, NetlinkError> {
-    let address = |ip| match ip {
-        IpAddr::V4(ip) => RouteAddress::Inet(ip),
-        IpAddr::V6(ip) => RouteAddress::Inet6(ip),
-    };
     let mut message = RouteMessage::default();
     message.header.address_family = family(peer);
     message.header.destination_prefix_length = if peer.is_ipv4() { 32 } else { 128 };
     message.header.source_prefix_length = message.header.destination_prefix_length;
     message.attributes = vec![
-        RouteAttribute::Destination(address(peer)),
-        RouteAttribute::Source(address(own.address)),
+        RouteAttribute::Destination(peer.into()),
+        RouteAttribute::Source(own.address.into()),
         RouteAttribute::Other(DefaultNla::new(IP_PROTOCOL, vec![UDP])),
         RouteAttribute::Other(DefaultNla::new(DESTINATION_PORT, own.port.to_be_bytes().to_vec())),
     ];
