@@ -158,20 +158,6 @@ impl fmt::Display for Labels {
     }
 }
 
-impl TryFrom<String> for Labels {
-    type Error = ParseIntError;
-
-    fn try_from(text: String) -> Result<Self, ParseIntError> {
-        text.parse()
-    }
-}
-
-impl From<Labels> for String {
-    fn from(labels: Labels) -> Self {
-        labels.to_string()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

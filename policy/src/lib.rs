@@ -23,6 +23,7 @@ mod scoped;
 mod selector;
 mod site;
 mod table;
+mod text;
 mod topology;
 mod yaml;
 

@@ -151,26 +151,6 @@ impl fmt::Display for Port {
     }
 }
 
-macro_rules! serialised_as_text {
-    ($($type:ty),*) => {$(
-        impl TryFrom<String> for $type {
-            type Error = PortError;
-
-            fn try_from(text: String) -> Result<Self, PortError> {
-                text.parse()
-            }
-        }
-
-        impl From<$type> for String {
-            fn from(value: $type) -> Self {
-                value.to_string()
-            }
-        }
-    )*};
-}
-
-serialised_as_text!(Port, Ports);
-
 #[cfg(test)]
 mod tests {
     use super::*;
