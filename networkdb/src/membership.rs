@@ -141,11 +141,8 @@ impl Membership {
 
     /// Returns the member list sent on streams, which omits removed nodes and this node.
     pub(crate) fn list(&self) -> Vec<Record> {
-        self.foca
-            .iter_membership_state()
-            .filter(|member| !self.roster.is_gone(member.id().node))
-            .map(Record::from)
-            .collect()
+        let all = self.foca.iter_membership_state();
+        all.filter(|member| !self.roster.is_gone(member.id().node)).cloned().collect()
     }
 
     /// Returns the nodes that are known only from this node's or a peer's stored member list, and
@@ -194,12 +191,12 @@ impl Membership {
     /// its hello to that peer, to show that it already knows the peer.
     pub(crate) fn unheard_record(&self, node: NodeId) -> Option<Record> {
         let member = self.roster.get(node).filter(|_| self.record(node).is_none())?;
-        Some(Record { identity: identity_of(member), incarnation: 0, standing: Standing::Alive })
+        Some(Record::alive(identity_of(member)))
     }
 
     /// Returns the record that foca (the SWIM library) has of a node.
     pub(crate) fn record(&self, node: NodeId) -> Option<Record> {
-        self.foca.iter_membership_state().find(|m| m.id().node == node).map(Record::from)
+        self.foca.iter_membership_state().find(|m| m.id().node == node).cloned()
     }
 
     /// Handles a foca packet from an authenticated peer. Fails if the packet cannot be decoded or
@@ -245,12 +242,12 @@ impl Membership {
             if known.is_false_death(&record) {
                 // The record marks a live peer as down. SWIM cannot undo `Down`, so forward the
                 // record to that peer instead of applying it. The peer then takes a new identity.
-                let to = record.identity.node;
+                let to = record.id().node;
                 let message = JoinMessage::Members(vec![record]);
                 self.outputs.push_back(Output::Send { to, message });
                 continue;
             }
-            useful.push(foca::Member::from(record));
+            useful.push(record);
         }
         let any = !useful.is_empty();
         swim::ignore(self.foca.apply_many(useful.into_iter(), true, &mut self.outbox));
@@ -263,13 +260,13 @@ impl Membership {
     /// Returns this node's member record, which refutes a suspicion that this node has failed.
     pub(crate) fn own_record(&self) -> Record {
         // Zero is fine: foca (the SWIM library) adds the real incarnation number to each packet.
-        Record { identity: self.identity().clone(), incarnation: 0, standing: Standing::Alive }
+        Record::alive(self.identity().clone())
     }
 
     /// Sends a peer the `Announce` message of foca (the SWIM library).
     pub(crate) fn announce(&mut self, node: NodeId, now: Instant) {
         if let Some(record) = self.record(node) {
-            swim::ignore(self.foca.announce(record.identity, &mut self.outbox));
+            swim::ignore(self.foca.announce(record.id().clone(), &mut self.outbox));
             self.after(now);
         }
     }
@@ -291,8 +288,7 @@ impl Membership {
             self.changed(change);
         }
         if let Some(record) = record {
-            let down = Record { standing: Standing::Down, ..record };
-            let down = foca::Member::from(down);
+            let down = Record::new(record.id().clone(), record.incarnation(), Standing::Down);
             swim::ignore(self.foca.apply_many(std::iter::once(down), true, &mut self.outbox));
             self.after(now);
         }
@@ -378,7 +374,7 @@ impl Membership {
     /// end.
     fn declare_down(&mut self, suspect: Identity, incarnation: u16) {
         if self.is_suspect(&suspect, incarnation) {
-            let down = foca::Member::new(suspect, incarnation, foca::State::Down);
+            let down = Record::new(suspect, incarnation, Standing::Down);
             swim::ignore(self.foca.apply_many(std::iter::once(down), true, &mut self.outbox));
         }
     }
@@ -387,7 +383,7 @@ impl Membership {
         self.foca.iter_members().any(|member| {
             member.id() == node
                 && member.incarnation() == incarnation
-                && member.state() == foca::State::Suspect
+                && member.state() == Standing::Suspect
         })
     }
 
@@ -401,7 +397,7 @@ impl Membership {
         let others: Vec<NodeId> = self
             .foca
             .iter_members()
-            .filter(|member| member.state() == foca::State::Alive)
+            .filter(|member| member.state() == Standing::Alive)
             .map(|member| member.id().node)
             .collect();
         let time = self.settings.suspect_to_down_after;
@@ -425,7 +421,7 @@ impl Membership {
 
     /// Returns whether to pass a member record to the SWIM library. Handles those about this node.
     fn admit(&mut self, record: &Record) -> bool {
-        let id = &record.identity;
+        let id = record.id();
         let own = self.foca.identity();
         if id.node == own.node {
             if contradicts(id.boot, own.boot) {
@@ -434,8 +430,8 @@ impl Membership {
             if id != own {
                 return false;
             }
-            let suspicion = record.suspicion();
-            if record.standing == Standing::Suspect && self.suspected != Some(suspicion) {
+            let suspicion = (id.renewal, record.incarnation());
+            if record.state() == Standing::Suspect && self.suspected != Some(suspicion) {
                 self.suspected = Some(suspicion);
                 self.health.worsen();
             }
@@ -504,12 +500,12 @@ impl Membership {
         let suspects: Vec<Record> = self
             .foca
             .iter_members()
-            .filter(|m| m.state() == foca::State::Suspect && waiting.contains(m.id()))
-            .map(Record::from)
+            .filter(|m| m.state() == Standing::Suspect && waiting.contains(m.id()))
+            .cloned()
             .collect();
         self.buddy_at = (!suspects.is_empty()).then(|| now + BUDDY_PERIOD);
         for record in suspects {
-            let to = record.identity.node;
+            let to = record.id().node;
             let message = JoinMessage::Members(vec![record]);
             self.outputs.push_back(Output::Send { to, message });
         }
@@ -524,13 +520,13 @@ impl Membership {
         let suspects: Vec<Record> = self
             .foca
             .iter_members()
-            .filter(|m| m.state() == foca::State::Suspect && !waiting.contains(&m.id()))
-            .map(Record::from)
+            .filter(|m| m.state() == Standing::Suspect && !waiting.contains(&m.id()))
+            .cloned()
             .collect();
         let index = self.reminded.checked_rem(suspects.len());
         if let Some(record) = index.and_then(|index| suspects.into_iter().nth(index)) {
             self.reminded = self.reminded.wrapping_add(1);
-            let to = record.identity.node;
+            let to = record.id().node;
             let message = JoinMessage::Members(vec![record]);
             self.outputs.push_back(Output::Send { to, message });
         }
@@ -538,7 +534,7 @@ impl Membership {
 
     /// Updates one node in the member table, because a full refresh is slow in a large cluster.
     fn note(&mut self, identity: Identity, standing: Standing) {
-        for change in self.roster.set(&Record { identity, incarnation: 0, standing }) {
+        for change in self.roster.set(&Record::new(identity, 0, standing)) {
             self.changed(change);
         }
         self.adapt();
@@ -550,7 +546,7 @@ impl Membership {
         let mut changes = self.roster.set_own(&own);
         for member in self.foca.iter_membership_state() {
             if !self.roster.agrees(member) {
-                changes.extend(self.roster.set(&Record::from(member)));
+                changes.extend(self.roster.set(member));
             }
         }
         for change in changes {
@@ -573,7 +569,7 @@ impl Membership {
     fn changed(&mut self, change: Change) {
         let node = change.node();
         let write = if let Change::RecordDropped(_) = change {
-            if let Some(Record { identity, .. }) = self.record(node) {
+            if let Some(identity) = self.record(node).map(|record| record.id().clone()) {
                 swim::ignore(self.foca.handle_timer(Timer::RemoveDown(identity), &mut self.outbox));
             }
             Some(Roster::removal(node))

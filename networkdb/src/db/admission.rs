@@ -246,7 +246,7 @@ impl NetworkDb {
         reply: Result<&[Record], &str>,
         now: Instant,
     ) {
-        let responder = reply.unwrap_or_default().first().map(|record| &record.identity);
+        let responder = reply.unwrap_or_default().first().map(Record::id);
         // A reply reveals a clone only if it has the same node id but comes from another process (a
         // different `boot`). A host with two addresses also answers at its previous address, but
         // from the same process.

@@ -142,9 +142,7 @@ impl NetworkDb {
             Some(member) if member.boot == sender.boot => {
                 let record =
                     self.sync.facts.is_archiving().then(|| self.membership.record(member.id));
-                record
-                    .flatten()
-                    .is_none_or(|record| self.refuses_release(&record.identity).is_none())
+                record.flatten().is_none_or(|record| self.refuses_release(record.id()).is_none())
             }
             Some(member) => {
                 if sender.boot > member.boot && !self.membership.roster().is_gone(sender.node) {
@@ -207,7 +205,7 @@ impl NetworkDb {
             JoinMessage::Members(records) => {
                 let own = self.config.node;
                 let suspected =
-                    records.iter().any(|r| r.identity.node == own && r.standing != Standing::Alive);
+                    records.iter().any(|r| r.id().node == own && r.state() != Standing::Alive);
                 self.membership.handle_records(from, records, now);
                 if suspected {
                     self.membership.announce(from, now);

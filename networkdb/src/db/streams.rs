@@ -10,7 +10,7 @@ use crate::db::admission::Hello;
 use crate::db::leave::Leave;
 use crate::db::{Joining, NetworkDb};
 use crate::membership::dialer::Target;
-use crate::membership::identity::{Identity, Record, Standing, contradicts};
+use crate::membership::identity::{Identity, Record, contradicts};
 use crate::membership::join::JoinMessage;
 use crate::membership::removed_nodes::Gone;
 use crate::output::{Bound, JoinRefusal, Output, RolledBackBy, StreamId, StreamInput};
@@ -214,7 +214,7 @@ impl NetworkDb {
             None => {}
         }
         let Some(member) = self.membership.roster().get(node) else {
-            let knows_us = members.iter().any(|record| record.identity.node == self.config.node);
+            let knows_us = members.iter().any(|record| record.id().node == self.config.node);
             if knows_us && self.never_had_peers() {
                 return Err(self.refuse_rolled_back(identity));
             }
@@ -270,7 +270,7 @@ impl NetworkDb {
     ) {
         let node = identity.node;
         let joins = members.is_empty() && self.membership.roster().get(node).is_none();
-        members.push(Record { identity, incarnation: 0, standing: Standing::Alive });
+        members.push(Record::alive(identity));
         self.membership.handle_records(node, members, now);
         if let Some((peer, source)) =
             self.membership.roster().get(node).zip(self.streams.source(stream))
@@ -356,7 +356,7 @@ impl NetworkDb {
         if was_lost {
             self.dialer.retry_now(now);
         }
-        members.push(Record { identity, incarnation: 0, standing: Standing::Alive });
+        members.push(Record::alive(identity));
         self.membership.handle_records(node, members, now);
         self.settle(now);
         if *self.membership.identity() != sent_identity {

@@ -75,8 +75,8 @@ impl Confirmations {
     /// Marks the question about a node suspected of failure as answered, if a peer sent its record
     /// of that node. Records that the suspected node sent about itself do not count.
     pub(crate) fn on_records(&mut self, from: NodeId, records: &[Record]) {
-        for record in records.iter().filter(|record| record.identity.node != from) {
-            if let Some(doubt) = self.confirmations.get_mut(&record.identity.node) {
+        for record in records.iter().filter(|record| record.id().node != from) {
+            if let Some(doubt) = self.confirmations.get_mut(&record.id().node) {
                 doubt.answered = true;
             }
         }
@@ -105,7 +105,7 @@ mod tests {
         let addr = "10.0.0.1:7950".parse().unwrap();
         let identity =
             Identity { node: of, boot: Boot::default(), renewal: 0, addr, name: String::new() };
-        Record { identity, incarnation: 0, standing: Standing::Suspect }
+        Record::new(identity, 0, Standing::Suspect)
     }
 
     #[test]

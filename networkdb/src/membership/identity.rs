@@ -64,54 +64,7 @@ impl foca::Identity for Identity {
 }
 
 /// A node's SWIM state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum Standing {
-    Alive,
-    Suspect,
-    Down,
-}
+pub(crate) type Standing = foca::State;
 
-impl Standing {
-    pub(crate) fn of(member: &foca::Member<Identity>) -> Self {
-        match member.state() {
-            foca::State::Alive => Self::Alive,
-            foca::State::Suspect => Self::Suspect,
-            foca::State::Down => Self::Down,
-        }
-    }
-}
-
-/// One record of the member list.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Record {
-    pub(crate) identity: Identity,
-    pub(crate) incarnation: u16,
-    pub(crate) standing: Standing,
-}
-
-impl Record {
-    /// Returns the node's two SWIM counters, `renewal` and the incarnation number, which together
-    /// identify one suspicion that the node has failed. The node increments one of them when it
-    /// refutes the suspicion.
-    pub(crate) fn suspicion(&self) -> (u32, u16) {
-        (self.identity.renewal, self.incarnation)
-    }
-}
-
-impl From<&foca::Member<Identity>> for Record {
-    fn from(member: &foca::Member<Identity>) -> Self {
-        let (identity, incarnation) = (member.id().clone(), member.incarnation());
-        Self { identity, incarnation, standing: Standing::of(member) }
-    }
-}
-
-impl From<Record> for foca::Member<Identity> {
-    fn from(record: Record) -> Self {
-        let state = match record.standing {
-            Standing::Alive => foca::State::Alive,
-            Standing::Suspect => foca::State::Suspect,
-            Standing::Down => foca::State::Down,
-        };
-        Self::new(record.identity, record.incarnation, state)
-    }
-}
+/// One record of the member list. Golden tests pin foca's encoding of it.
+pub(crate) type Record = foca::Member<Identity>;

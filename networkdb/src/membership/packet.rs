@@ -1,10 +1,9 @@
 //! Parses foca packets, so that they can be filtered before foca processes them.
 
 use bytes::BufMut;
-use foca::Codec;
 
 use crate::membership::identity::{Identity, Record};
-use crate::wire::codec::{self, CodecError, FocaCodec};
+use crate::wire::codec::{self, CodecError};
 
 /// Why a packet is refused.
 #[derive(Debug, PartialEq, Eq)]
@@ -36,8 +35,8 @@ impl Packet {
             at += 2;
             for _ in 0..u16::from_be_bytes([count[0], count[1]]) {
                 let rest = bytes.get(at..).unwrap_or_default();
-                let (member, used) = codec::decode_prefix::<foca::Member<Identity>>(rest)?;
-                updates.push(Record::from(&member));
+                let (member, used) = codec::decode_prefix::<Record>(rest)?;
+                updates.push(member);
                 at += used;
             }
         }
@@ -48,7 +47,7 @@ impl Packet {
         let mut bytes = codec::encode(&self.header)?;
         bytes.put_u16(u16::try_from(self.updates.len()).unwrap_or(u16::MAX));
         for update in &self.updates {
-            FocaCodec.encode_member(&foca::Member::from(update.clone()), &mut bytes)?;
+            bytes.extend(codec::encode(update)?);
         }
         Ok(bytes)
     }

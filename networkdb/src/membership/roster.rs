@@ -216,13 +216,9 @@ impl Roster {
 
     /// Returns whether a node's entry in the member table matches the record that foca (the SWIM
     /// library) has.
-    pub(crate) fn agrees(&self, member: &foca::Member<Identity>) -> bool {
+    pub(crate) fn agrees(&self, member: &Record) -> bool {
         let id = member.id();
-        let state = match member.state() {
-            foca::State::Alive => MemberState::Alive,
-            foca::State::Suspect => MemberState::Suspect,
-            foca::State::Down => MemberState::Failed,
-        };
+        let state = state_of(member);
         let agrees = |own: &Member| {
             (own.boot, own.addr, own.state) == (id.boot, id.addr, state) && own.name == id.name
         };
@@ -232,12 +228,8 @@ impl Roster {
     /// Updates a node in the member table from the record that foca (the SWIM library) has, and
     /// returns the changes.
     pub(crate) fn set(&mut self, record: &Record) -> Vec<Change> {
-        let Identity { node, boot, addr, name, .. } = record.identity.clone();
-        let state = match record.standing {
-            Standing::Alive => MemberState::Alive,
-            Standing::Suspect => MemberState::Suspect,
-            Standing::Down => MemberState::Failed,
-        };
+        let Identity { node, boot, addr, name, .. } = record.id().clone();
+        let state = state_of(record);
         let old = self.members.get(&node);
         if self.is_gone(node) || old.is_some_and(|old| boot < old.boot) {
             return Vec::new();
@@ -332,6 +324,14 @@ impl Roster {
         let state = MemberState::Forgotten;
         self.members.insert(id, Member { id, boot, name, addr, state });
         vec![Change::Renamed(id)]
+    }
+}
+
+fn state_of(record: &Record) -> MemberState {
+    match record.state() {
+        Standing::Alive => MemberState::Alive,
+        Standing::Suspect => MemberState::Suspect,
+        Standing::Down => MemberState::Failed,
     }
 }
 

@@ -30,7 +30,7 @@ fn records() -> Vec<Record> {
     [Standing::Alive, Standing::Suspect, Standing::Down]
         .into_iter()
         .zip(["10.0.0.1:7950", "[fd00::1]:7950", "10.0.0.2:7951"])
-        .map(|(standing, addr)| Record { identity: identity(addr), incarnation: 300, standing })
+        .map(|(standing, addr)| Record::new(identity(addr), 300, standing))
         .collect()
 }
 
@@ -304,7 +304,7 @@ fn packets_of_the_membership_protocol_have_their_golden_bytes() {
     }
     for record in records() {
         let mut bytes = Vec::new();
-        codec::FocaCodec.encode_member(&foca::Member::from(record), &mut bytes).unwrap();
+        codec::FocaCodec.encode_member(&record, &mut bytes).unwrap();
         lines += &(hex(&bytes) + "\n");
     }
     let path = fixture().with_file_name("membership-1.hex");
