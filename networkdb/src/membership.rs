@@ -199,35 +199,27 @@ impl Membership {
         self.foca.iter_membership_state().find(|m| m.id().node == node).cloned()
     }
 
-    /// Handles a foca packet from an authenticated peer. Fails if the packet cannot be decoded or
-    /// names another sender.
-    pub(crate) fn handle_packet(
-        &mut self,
-        from: NodeId,
-        bytes: &[u8],
-        now: Instant,
-    ) -> Result<(), packet::PacketError> {
-        let mut packet = Packet::read(bytes)?;
+    /// Handles a foca packet from an authenticated peer. Returns `false` if the packet cannot be
+    /// decoded or names another sender.
+    #[must_use]
+    pub(crate) fn handle_packet(&mut self, from: NodeId, bytes: &[u8], now: Instant) -> bool {
+        let Ok(mut packet) = Packet::read(bytes) else { return false };
         if packet.header.src.node != from {
-            return Err(packet::PacketError::OtherSender);
+            return false;
         }
         if self.roster.is_gone(from) {
-            return Ok(());
+            return true;
         }
         self.probing.on_packet(from, &packet.header.message, now);
         let before = packet.updates.len();
         packet.updates.retain(|update| self.admit(update));
-        let filtered;
-        let bytes = if packet.updates.len() == before {
-            bytes
-        } else {
-            filtered = packet.write()?;
-            &filtered
-        };
+        let is_filtered = packet.updates.len() != before;
+        let Ok(filtered) = is_filtered.then(|| packet.write()).transpose() else { return false };
+        let bytes = filtered.as_deref().unwrap_or(bytes);
         // Ignore errors: at this point, an error only means that foca ignored the packet.
         swim::ignore(self.foca.handle_data(bytes, &mut self.outbox));
         self.after(now);
-        Ok(())
+        true
     }
 
     /// Merges member records from an authenticated peer.

@@ -170,7 +170,7 @@ impl NetworkDb {
         }
         match message {
             Message::Membership(bytes) => {
-                if self.membership.handle_packet(from, &bytes, now).is_err() {
+                if !self.membership.handle_packet(from, &bytes, now) {
                     self.counters.undecodable += 1;
                 }
             }

@@ -5,21 +5,6 @@ use bytes::BufMut;
 use crate::membership::identity::{Identity, Record};
 use crate::wire::codec::{self, CodecError};
 
-/// Why a packet is refused.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum PacketError {
-    /// It does not decode.
-    Codec(CodecError),
-    /// The header names a node other than the authenticated sender.
-    OtherSender,
-}
-
-impl From<CodecError> for PacketError {
-    fn from(error: CodecError) -> Self {
-        Self::Codec(error)
-    }
-}
-
 /// A decoded foca packet: its header, and the member updates that it carries.
 #[derive(Debug)]
 pub(crate) struct Packet {
