@@ -234,12 +234,10 @@ impl Membership {
             if known.is_false_death(&record) {
                 // The record marks a live peer as down. SWIM cannot undo `Down`, so forward the
                 // record to that peer instead of applying it. The peer then takes a new identity.
-                let to = record.id().node;
-                let message = JoinMessage::Members(vec![record]);
-                self.outputs.push_back(Output::Send { to, message });
-                continue;
+                self.outputs.push_back(send_to_subject(record));
+            } else {
+                useful.push(record);
             }
-            useful.push(record);
         }
         let any = !useful.is_empty();
         swim::ignore(self.foca.apply_many(useful.into_iter(), true, &mut self.outbox));
@@ -371,12 +369,12 @@ impl Membership {
         }
     }
 
+    fn suspects(&self) -> impl Iterator<Item = &Record> {
+        self.foca.iter_members().filter(|member| member.state() == Standing::Suspect)
+    }
+
     fn is_suspect(&self, node: &Identity, incarnation: u16) -> bool {
-        self.foca.iter_members().any(|member| {
-            member.id() == node
-                && member.incarnation() == incarnation
-                && member.state() == Standing::Suspect
-        })
+        self.suspects().any(|member| member.id() == node && member.incarnation() == incarnation)
     }
 
     /// Returns whether an expired suspicion may end, because it is confirmed or was refuted.
@@ -488,19 +486,11 @@ impl Membership {
 
     /// Notifies the nodes that this node suspects, so that they can refute the suspicion.
     fn notify_suspects(&mut self, now: Instant) {
-        let waiting: Vec<Identity> = self.timers.suspects().cloned().collect();
-        let suspects: Vec<Record> = self
-            .foca
-            .iter_members()
-            .filter(|m| m.state() == Standing::Suspect && waiting.contains(m.id()))
-            .cloned()
-            .collect();
+        let waiting: Vec<&Identity> = self.timers.suspects().collect();
+        let suspects: Vec<Record> =
+            self.suspects().filter(|m| waiting.contains(&m.id())).cloned().collect();
         self.buddy_at = (!suspects.is_empty()).then(|| now + BUDDY_PERIOD);
-        for record in suspects {
-            let to = record.id().node;
-            let message = JoinMessage::Members(vec![record]);
-            self.outputs.push_back(Output::Send { to, message });
-        }
+        self.outputs.extend(suspects.into_iter().map(send_to_subject));
     }
 
     /// Notifies one node, in round-robin order, that other peers (not this node) suspect it.
@@ -509,18 +499,12 @@ impl Membership {
     /// the suspect is really dead, this node's own probes detect that.
     fn remind_suspect(&mut self) {
         let waiting: Vec<&Identity> = self.timers.suspects().collect();
-        let suspects: Vec<Record> = self
-            .foca
-            .iter_members()
-            .filter(|m| m.state() == Standing::Suspect && !waiting.contains(&m.id()))
-            .cloned()
-            .collect();
+        let suspects: Vec<Record> =
+            self.suspects().filter(|m| !waiting.contains(&m.id())).cloned().collect();
         let index = self.reminded.checked_rem(suspects.len());
         if let Some(record) = index.and_then(|index| suspects.into_iter().nth(index)) {
             self.reminded = self.reminded.wrapping_add(1);
-            let to = record.id().node;
-            let message = JoinMessage::Members(vec![record]);
-            self.outputs.push_back(Output::Send { to, message });
+            self.outputs.push_back(send_to_subject(record));
         }
     }
 
@@ -579,6 +563,11 @@ impl Membership {
             member.id != own && matches!(member.state, MemberState::Alive | MemberState::Suspect)
         })
     }
+}
+
+/// Sends a record to the node that it describes.
+fn send_to_subject(record: Record) -> Output {
+    Output::Send { to: record.id().node, message: JoinMessage::Members(vec![record]) }
 }
 
 /// Returns a member's last known identity.
