@@ -164,9 +164,8 @@ impl Membership {
             if !self.roster.has_room() {
                 return self.outputs.push_back(Output::Overflow(Bound::Members));
             }
-            if let Some(change) = self.roster.adopt(identity) {
-                self.changed(change);
-            }
+            let change = self.roster.adopt(identity);
+            self.changed(change);
         }
     }
 
@@ -559,9 +558,7 @@ impl Membership {
     /// Returns the peers that are alive or suspect.
     pub(crate) fn alive(&self) -> impl Iterator<Item = &Member> {
         let own = self.identity().node;
-        self.roster.iter().filter(move |member| {
-            member.id != own && matches!(member.state, MemberState::Alive | MemberState::Suspect)
-        })
+        self.roster.iter().filter(move |member| member.id != own && member.state.is_live())
     }
 }
 

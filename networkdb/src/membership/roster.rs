@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 use weft_api::{Boot, NodeId, Space, Write};
-use weft_collections::SortedMap;
+use weft_collections::{SortedMap, SortedSet};
 
 use crate::membership::identity::{Identity, Record, Standing};
 use crate::membership::removed_nodes::Gone;
@@ -68,7 +68,7 @@ pub(crate) struct Roster {
     /// Nodes loaded from disk and not seen since startup. Proposals of cluster-wide changes and the
     /// readiness check wait for them as for live nodes, until the first attempt to contact them
     /// fails.
-    unheard: SortedMap<NodeId, ()>,
+    unheard: SortedSet<NodeId>,
     /// The last identities of nodes that a peer reported as removed with `weft forget`. Each is
     /// kept here until the cluster-wide `Forgotten` record confirms the removal.
     former: SortedMap<NodeId, Identity>,
@@ -84,7 +84,7 @@ impl Roster {
         let unheard = restored
             .values()
             .filter(|member| member.state == MemberState::Failed)
-            .map(|member| (member.id, ()))
+            .map(|member| member.id)
             .collect();
         let gone: SortedMap<NodeId, Gone> = restored
             .values()
@@ -104,10 +104,7 @@ impl Roster {
     ) -> Result<SortedMap<NodeId, Member>, RestoreError> {
         let damaged = RestoreError::Undecodable { what: "member" };
         let mut members = SortedMap::new();
-        for (space, key, value) in records {
-            if *space != Space::Members {
-                continue;
-            }
+        for (_, key, value) in records.iter().filter(|(space, ..)| *space == Space::Members) {
             let id: [u8; 16] = key.as_slice().try_into().map_err(|_| damaged.clone())?;
             let id = NodeId::from_bytes(id);
             let stored: Stored = codec::decode(value).map_err(|_| damaged.clone())?;
@@ -173,8 +170,7 @@ impl Roster {
 
     /// Returns whether a node is alive or suspect.
     pub(crate) fn answers(&self, node: NodeId) -> bool {
-        let state = self.get(node).map(|member| member.state);
-        matches!(state, Some(MemberState::Alive | MemberState::Suspect))
+        self.get(node).is_some_and(|member| member.state.is_live())
     }
 
     /// Returns whether the node has a record or is removed.
@@ -185,29 +181,23 @@ impl Roster {
     /// Returns whether a node was loaded from this node's stored member list, and has not been
     /// heard from since startup.
     pub(crate) fn is_unheard(&self, node: NodeId) -> bool {
-        self.unheard.contains_key(&node)
+        self.unheard.contains(&node)
     }
 
     /// Returns the nodes that were loaded from disk and have not been heard from since startup.
     pub(crate) fn unheard(&self) -> impl Iterator<Item = NodeId> {
-        self.unheard.keys().copied()
+        self.unheard.iter().copied()
     }
 
     /// Marks as failed a node that was loaded from disk and not heard from since startup, after an
     /// unsuccessful attempt to contact it.
     pub(crate) fn set_unreachable(&mut self, node: NodeId) -> Option<Change> {
-        self.unheard.remove(&node).map(|()| Change::Failed(node))
+        self.unheard.remove(&node).then_some(Change::Failed(node))
     }
 
     /// Stores this node's current identity.
     pub(crate) fn set_own(&mut self, own: &Identity) -> Vec<Change> {
-        let member = Member {
-            id: own.node,
-            boot: own.boot,
-            name: own.name.clone(),
-            addr: own.addr,
-            state: MemberState::Alive,
-        };
+        let member = member_of(own.clone(), MemberState::Alive);
         match self.members.insert(own.node, member.clone()) {
             Some(old) if old == member => Vec::new(),
             Some(_) | None => vec![Change::Own(own.node)],
@@ -222,7 +212,7 @@ impl Roster {
         let agrees = |own: &Member| {
             (own.boot, own.addr, own.state) == (id.boot, id.addr, state) && own.name == id.name
         };
-        self.members.get(&id.node).is_some_and(agrees) && !self.unheard.contains_key(&id.node)
+        self.members.get(&id.node).is_some_and(agrees) && !self.unheard.contains(&id.node)
     }
 
     /// Updates a node in the member table from the record that foca (the SWIM library) has, and
@@ -235,44 +225,39 @@ impl Roster {
             return Vec::new();
         }
         let new = Member { id: node, boot, name, addr, state };
-        if old == Some(&new) && !self.unheard.contains_key(&node) {
+        if old == Some(&new) && !self.unheard.contains(&node) {
             return Vec::new();
         }
-        let first_seen = self.unheard.remove(&node).is_some();
+        let first_seen = self.unheard.remove(&node);
         let old = self.members.insert(node, new.clone());
-        let live = |state| matches!(state, MemberState::Alive | MemberState::Suspect);
-        let was_live = old.as_ref().is_some_and(|old| live(old.state));
+        let was_live = old.as_ref().is_some_and(|old| old.state.is_live());
         let mut changes = Vec::new();
         if old.as_ref().is_some_and(|old| (&old.name, old.addr) != (&new.name, new.addr)) {
             changes.push(Change::Renamed(node));
         }
         let restarted = old.as_ref().is_some_and(|old| old.boot != boot);
-        if live(state) && (!was_live || restarted) {
+        if state.is_live() && (!was_live || restarted) {
             changes.push(Change::Up(node, boot));
-        } else if !live(state) && (was_live || old.is_none() || first_seen) {
+        } else if !state.is_live() && (was_live || old.is_none() || first_seen) {
             changes.push(Change::Failed(node));
         }
         changes
     }
 
-    /// Adds an unresponsive node that a peer reported in a `Silent` message. The node starts in
-    /// state `Failed`.
-    pub(crate) fn adopt(&mut self, silent: Identity) -> Option<Change> {
-        let Identity { node: id, boot, addr, name, .. } = silent;
-        if self.knows(id) {
-            return None;
-        }
-        self.members.insert(id, Member { id, boot, name, addr, state: MemberState::Failed });
-        Some(Change::Failed(id))
+    /// Adds an unknown, unresponsive node that a peer reported in a `Silent` message. The node
+    /// starts in state `Failed`.
+    pub(crate) fn adopt(&mut self, silent: Identity) -> Change {
+        let node = silent.node;
+        self.members.entry(node).or_insert(member_of(silent, MemberState::Failed));
+        Change::Failed(node)
     }
 
     /// Removes a node permanently. If the node is unknown, only its id is stored, which is enough
     /// to refuse the node later.
     pub(crate) fn set_gone(&mut self, node: NodeId, gone: Gone) -> Vec<Change> {
         self.unheard.remove(&node);
-        if let Some(Identity { boot, addr, name, .. }) = self.former.remove(&node) {
-            let state = MemberState::Failed;
-            self.members.entry(node).or_insert(Member { id: node, boot, name, addr, state });
+        if let Some(former) = self.former.remove(&node) {
+            self.members.entry(node).or_insert(member_of(former, MemberState::Failed));
         }
         let before = self.gone.insert(node, gone);
         if before == Some(gone) {
@@ -303,7 +288,7 @@ impl Roster {
     /// Stores the last address of a node removed with `weft forget`. If the cluster-wide record of
     /// the removal has not arrived yet, the address is set aside until that record arrives.
     pub(crate) fn note_former(&mut self, identity: Identity) -> Vec<Change> {
-        let Identity { node: id, boot, addr, name, .. } = identity.clone();
+        let id = identity.node;
         if !self.knows(id) {
             if self.former.len() < self.limit {
                 self.former.insert(id, identity);
@@ -321,10 +306,13 @@ impl Roster {
             }
             self.last_gone.push_back(id);
         }
-        let state = MemberState::Forgotten;
-        self.members.insert(id, Member { id, boot, name, addr, state });
+        self.members.insert(id, member_of(identity, MemberState::Forgotten));
         vec![Change::Renamed(id)]
     }
+}
+
+fn member_of(Identity { node: id, boot, addr, name, .. }: Identity, state: MemberState) -> Member {
+    Member { id, boot, name, addr, state }
 }
 
 fn state_of(record: &Record) -> MemberState {
