@@ -24,10 +24,7 @@ pub(super) fn ignore(_: Result<(), foca::Error>) {}
 pub(crate) fn max_transmissions(members: usize) -> NonZeroU8 {
     let n = f64::from(u32::try_from(members.max(1)).unwrap_or(u32::MAX));
     let wanted = ((n.ln() + (1.0 / MISS).ln()) / (1.0 - LOSS)).ceil();
-    (1..=u8::MAX)
-        .find(|tx| f64::from(*tx) >= wanted)
-        .and_then(NonZeroU8::new)
-        .unwrap_or(NonZeroU8::MAX)
+    NonZeroU8::new(wanted as u8).unwrap_or(NonZeroU8::MAX)
 }
 
 /// Returns the suspicion timeout, which grows with the logarithm of the cluster size.
@@ -36,11 +33,8 @@ pub(crate) fn suspicion(timing: &Timing, members: usize) -> Duration {
     timing.suspicion.mul_f64(n.log10().max(1.0))
 }
 
-const fn count(n: usize) -> NonZeroUsize {
-    match NonZeroUsize::new(n) {
-        Some(n) => n,
-        None => NonZeroUsize::MIN,
-    }
+fn count(n: usize) -> NonZeroUsize {
+    NonZeroUsize::new(n).unwrap_or(NonZeroUsize::MIN)
 }
 
 pub(crate) fn settings(timing: &Timing, packet: usize, members: usize) -> foca::Config {

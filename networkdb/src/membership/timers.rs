@@ -30,10 +30,7 @@ impl Timers {
     /// then by timer type, which is the order in which foca must handle them.
     pub(crate) fn due(&mut self, now: Instant) -> Vec<(Instant, Timer<Identity>)> {
         let mut due = Vec::new();
-        while let Some(entry) = self.queue.first_entry() {
-            if entry.key().0 > now {
-                break;
-            }
+        while let Some(entry) = self.queue.first_entry().filter(|entry| entry.key().0 <= now) {
             let ((at, _), timer) = entry.remove_entry();
             due.push((at, timer));
         }
