@@ -49,7 +49,7 @@ use crate::table::durable::{coverage_removal, coverage_write, record_removal};
 use crate::table::log::Log;
 use crate::table::replica::Replica;
 use crate::times::DurationHistogram;
-use crate::watch::{Opened, WatchFilter, WatchId, Watches};
+use crate::watch::{WatchFilter, WatchId, Watches};
 
 pub use message::Message;
 pub use output::{Alarm, Bound, Carrier, Counters, MemberChange, Output, Reason, RestoreError};
@@ -362,12 +362,10 @@ impl Sync {
 
     /// Opens a watch.
     pub fn watch(&mut self, filter: WatchFilter) -> WatchId {
-        let (id, opened) = self.watches.open(filter, self.limits.watches);
-        match opened {
-            Opened::Active => {}
-            Opened::Full => self.overflow(Bound::Watches),
-        }
-        id
+        self.watches.open(filter, self.limits.watches).unwrap_or_else(|id| {
+            self.overflow(Bound::Watches);
+            id
+        })
     }
 
     /// Closes a watch.

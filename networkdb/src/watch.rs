@@ -35,15 +35,15 @@ pub(crate) struct Watches {
 }
 
 impl Watches {
-    /// Opens a watch. A watch beyond `max` gets an id but receives no events.
-    pub(crate) fn open(&mut self, filter: WatchFilter, max: usize) -> (WatchId, Opened) {
+    /// Opens a watch. A watch beyond `max` gets its id as an error, and receives no events.
+    pub(crate) fn open(&mut self, filter: WatchFilter, max: usize) -> Result<WatchId, WatchId> {
         self.last += 1;
         let id = WatchId(self.last);
         if self.open.len() >= max {
-            return (id, Opened::Full);
+            return Err(id);
         }
         self.open.insert(id, filter);
-        (id, Opened::Active)
+        Ok(id)
     }
 
     pub(crate) fn close(&mut self, id: WatchId) {
@@ -62,11 +62,4 @@ impl Watches {
             .filter(move |(_, filter)| filter.admits(network, table, key))
             .map(|(id, _)| *id)
     }
-}
-
-/// Whether a new watch receives events.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Opened {
-    Active,
-    Full,
 }

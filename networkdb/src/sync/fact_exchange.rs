@@ -39,7 +39,7 @@ impl Sync {
         now: Instant,
     ) -> Result<(), FactError> {
         let fact = WireFact { kind, subject: subject.to_vec(), state: delta.to_vec() };
-        if self.join_fact(&fact)? == MergeResult::Changed {
+        if self.join_fact(&fact)? {
             self.push_own_fact(fact, now);
         }
         Ok(())
@@ -107,11 +107,11 @@ impl Sync {
     pub(crate) fn take_facts(&mut self, relay: Relay, facts: Vec<WireFact>, now: Instant) {
         for fact in facts {
             match self.join_fact(&fact) {
-                Ok(result) => {
+                Ok(is_changed) => {
                     if let Some(until) = self.arc_of(relay) {
                         self.pass_fact(until, fact.clone(), now);
                     }
-                    if result == MergeResult::Changed && relay != Relay::Never {
+                    if is_changed && relay != Relay::Never {
                         self.relay_fact(fact, now);
                     }
                 }
@@ -123,9 +123,10 @@ impl Sync {
         }
     }
 
-    fn join_fact(&mut self, fact: &WireFact) -> Result<MergeResult, FactError> {
+    /// Returns whether the merge changed the record.
+    fn join_fact(&mut self, fact: &WireFact) -> Result<bool, FactError> {
         let Some(write) = self.facts.join(fact, &self.limits)? else {
-            return Ok(MergeResult::Unchanged);
+            return Ok(false);
         };
         let state = write.value.clone().unwrap_or_default();
         let WireFact { kind, subject, .. } = fact;
@@ -139,7 +140,7 @@ impl Sync {
         if let Some(node) = member_gone(*kind, subject) {
             self.remove_peer(node);
         }
-        Ok(MergeResult::Changed)
+        Ok(true)
     }
 
     /// Compares a peer's hash of all cluster-wide records with this node's, after the two nodes'
@@ -291,13 +292,6 @@ impl Sync {
             self.outputs.push_back(Output::FactsSynced(node));
         }
     }
-}
-
-/// Whether a merge changed a cluster-wide record.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum MergeResult {
-    Changed,
-    Unchanged,
 }
 
 /// Returns the network that a cluster-wide record of kind `Deleted` marks as deleted.

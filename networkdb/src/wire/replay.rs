@@ -23,16 +23,18 @@ impl Window {
             *self = Self { boot, ..Self::default() };
         }
         let Some(above) = counter.checked_add(1) else { return false };
+        let (word, bit) = Self::place(counter);
         if above > self.top {
             let from = self.top.max(above.saturating_sub(WIDTH));
             for passed in from..above {
-                self.set(passed, Received::No);
+                let (word, bit) = Self::place(passed);
+                self.seen[word] &= !bit;
             }
             self.top = above;
-        } else if self.top - above >= WIDTH || self.is_set(counter) {
+        } else if self.top - above >= WIDTH || self.seen[word] & bit != 0 {
             return false;
         }
-        self.set(counter, Received::Yes);
+        self.seen[word] |= bit;
         true
     }
 
@@ -40,25 +42,6 @@ impl Window {
         let slot = counter % WIDTH;
         (usize::try_from(slot / 64).unwrap_or(0), 1 << (slot % 64))
     }
-
-    fn is_set(&self, counter: u64) -> bool {
-        let (word, bit) = Self::place(counter);
-        self.seen[word] & bit != 0
-    }
-
-    fn set(&mut self, counter: u64, seen: Received) {
-        let (word, bit) = Self::place(counter);
-        match seen {
-            Received::Yes => self.seen[word] |= bit,
-            Received::No => self.seen[word] &= !bit,
-        }
-    }
-}
-
-#[derive(Clone, Copy)]
-enum Received {
-    Yes,
-    No,
 }
 
 #[cfg(test)]
