@@ -301,11 +301,7 @@ impl NetworkDb {
                 Reason::Start => self.ready = Readiness::Waiting,
                 Reason::Membership => self.membership.handle_timeout(now),
                 Reason::Sync => self.sync.handle_timeout(now),
-                Reason::Claims => {
-                    let Self { claims, membership, sync, definitions, in_use, keyring, .. } = self;
-                    let view = parts::PartsView { membership, sync, definitions, in_use, keyring };
-                    claims.handle_timeout(&view, now);
-                }
+                Reason::Claims => self.with_claims(|claims, view| claims.handle_timeout(view, now)),
                 Reason::Join => self.dial(now),
                 Reason::Streams => self.close_idle(now),
                 Reason::Leave => self.drive_leave(now),

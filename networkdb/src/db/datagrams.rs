@@ -6,8 +6,8 @@ use std::time::Instant;
 use rand::Rng;
 use weft_api::{Boot, NodeId};
 
+use crate::db::NetworkDb;
 use crate::db::leave::Leave;
-use crate::db::{NetworkDb, parts};
 use crate::membership::dialer::Target;
 use crate::membership::identity::Standing;
 use crate::membership::join::JoinMessage;
@@ -176,11 +176,9 @@ impl NetworkDb {
             }
             Message::Join(message) => self.on_join_message(from, message, now),
             Message::Sync(message) => self.sync.handle_message(from, message, now),
-            Message::Claims(message) => {
-                let message = self.take_ceded(message, now);
-                let Self { claims, membership, sync, definitions, in_use, keyring, .. } = self;
-                let view = parts::PartsView { membership, sync, definitions, in_use, keyring };
-                claims.handle_message(from, message, &view, now);
+            Message::Claims(mut message) => {
+                self.take_ceded(&mut message, now);
+                self.with_claims(|claims, view| claims.handle_message(from, message, view, now));
             }
             Message::Keys(message) => self.on_keys_message(Some(from), message, now),
             Message::App { channel, bytes } if self.history.uses(channel) => {

@@ -110,17 +110,12 @@ impl NetworkDb {
     /// Merges the address ownership records that a peer sent in a `Ceded` message when it accepted
     /// a node removal. The records must be merged before the removal counts the message as
     /// received.
-    pub(super) fn take_ceded(
-        &mut self,
-        mut message: claims::Message,
-        now: Instant,
-    ) -> claims::Message {
-        if let claims::Message::Ceded { claim, facts, .. } = &mut message
+    pub(super) fn take_ceded(&mut self, message: &mut claims::Message, now: Instant) {
+        if let claims::Message::Ceded { claim, facts, .. } = message
             && claim.node == self.config.node
         {
             self.sync.take_facts(Relay::New, std::mem::take(facts), now);
         }
-        message
     }
 
     /// Returns the last address of a node removed with `weft forget`, so that this node can notify

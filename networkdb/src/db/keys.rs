@@ -260,9 +260,7 @@ impl NetworkDb {
             return;
         }
         self.keyring.on_state(state, now);
-        let Self { claims, membership, sync, definitions, in_use, keyring, .. } = self;
-        let view = parts::PartsView { membership, sync, definitions, in_use, keyring };
-        claims.on_keys(&view, now);
+        self.with_claims(|claims, view| claims.on_keys(view, now));
         if self.keyring.lacks_any() {
             // Request the missing key by sending this node's key ring to some peers. A peer that
             // has the key replies with its own ring.

@@ -6,7 +6,7 @@ use std::time::Instant;
 use weft_api::{Definition, NetworkId};
 
 use crate::claims::{ClaimBody, ClaimId, Origin};
-use crate::db::{NetworkDb, parts};
+use crate::db::NetworkDb;
 
 impl NetworkDb {
     /// Proposes a new network to all peers, and sets the definition's `stamp` (Lamport time).
@@ -28,9 +28,7 @@ impl NetworkDb {
     }
 
     pub(super) fn submit(&mut self, body: ClaimBody, now: Instant) -> ClaimId {
-        let Self { claims, membership, sync, definitions, in_use, keyring, .. } = self;
-        let view = parts::PartsView { membership, sync, definitions, in_use, keyring };
-        let id = claims.submit(body, &view, now);
+        let id = self.with_claims(|claims, view| claims.submit(body, view, now));
         self.settle(now);
         id
     }

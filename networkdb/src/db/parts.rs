@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use weft_api::{Definition, NetworkId, NodeId, Vni};
 
-use crate::claims::{self, Definitions, RotationStatus, Standing, View};
+use crate::claims::{self, Claims, Definitions, RotationStatus, Standing, View};
 use crate::db::leave::Leave;
 use crate::db::{Joining, NetworkDb, Readiness};
 use crate::facts::FactKind;
@@ -122,6 +122,12 @@ pub(super) fn gone_change(gone: Gone) -> MemberChange {
 }
 
 impl NetworkDb {
+    /// Calls the proposal protocol with its view of the other components.
+    pub(super) fn with_claims<T>(&mut self, call: impl FnOnce(&mut Claims, &dyn View) -> T) -> T {
+        let Self { claims, membership, sync, definitions, in_use, keyring, .. } = self;
+        call(claims, &PartsView { membership, sync, definitions, in_use, keyring })
+    }
+
     /// Routes outputs between the components until none are left.
     pub(super) fn settle(&mut self, now: Instant) {
         loop {
@@ -199,7 +205,8 @@ impl NetworkDb {
                 return;
             }
             Change::UnknownGone(_, gone) => {
-                return self.notify_claims(node, gone_change(gone), now);
+                let change = gone_change(gone);
+                return self.with_claims(|claims, view| claims.on_member(node, change, view, now));
             }
             Change::RecordDropped(_) => {
                 self.channels.remove(&node);
@@ -210,13 +217,7 @@ impl NetworkDb {
         };
         self.outputs.push_back(Output::Member(event));
         self.sync.on_member(node, change, now);
-        self.notify_claims(node, change, now);
-    }
-
-    fn notify_claims(&mut self, node: NodeId, change: MemberChange, now: Instant) {
-        let Self { claims, membership, sync, definitions, in_use, keyring, .. } = self;
-        let view = PartsView { membership, sync, definitions, in_use, keyring };
-        claims.on_member(node, change, &view, now);
+        self.with_claims(|claims, view| claims.on_member(node, change, view, now));
     }
 
     fn route_sync(&mut self, output: sync::Output, now: Instant) {
@@ -267,9 +268,7 @@ impl NetworkDb {
             claims::DefinitionsChange::None => None,
         };
         if let Some(network) = network {
-            let Self { claims, membership, sync, definitions, in_use, keyring, .. } = self;
-            let view = PartsView { membership, sync, definitions, in_use, keyring };
-            claims.on_fact(network, &view, now);
+            self.with_claims(|claims, view| claims.on_fact(network, view, now));
         }
         self.on_gone_fact(kind, &subject, now);
         self.on_keys_fact(kind, &value, now);
