@@ -257,14 +257,10 @@ impl NetworkDb {
         now: Instant,
     ) {
         let limits = &self.config.limits;
-        let Ok(bytes) = codec::encode(message) else {
-            self.outputs.push_back(Output::Overflow(Bound::Frame));
-            return;
+        let encoded = codec::encode(message).ok().filter(|bytes| bytes.len() < limits.frame_bytes);
+        let Some(bytes) = encoded else {
+            return self.outputs.push_back(Output::Overflow(Bound::Frame));
         };
-        if bytes.len() >= limits.frame_bytes {
-            self.outputs.push_back(Output::Overflow(Bound::Frame));
-            return;
-        }
         let fits = bytes.len() + OVERHEAD <= limits.datagram_bytes;
         for node in to {
             let unknown = self.membership.roster().get(*node).is_none();

@@ -499,22 +499,23 @@ impl NetworkDb {
     fn stream_is_up(&mut self, stream: StreamId, node: NodeId, now: Instant) {
         self.streams.set(stream, Phase::Up(node), now);
         for frame in self.streams.take_queue(node) {
-            self.counters.frames_out += 1;
-            self.counters.frame_bytes_out += frame.len() as u64;
-            self.outputs.push_back(Output::StreamFrame { stream, bytes: frame });
+            self.send_frame(stream, frame);
         }
     }
 
     pub(super) fn put_frame(&mut self, stream: StreamId, message: &Message) {
         match codec::encode(message) {
             Ok(body) if body.len() < self.config.limits.frame_bytes => {
-                let bytes = Message::frame(&body);
-                self.counters.frames_out += 1;
-                self.counters.frame_bytes_out += bytes.len() as u64;
-                self.outputs.push_back(Output::StreamFrame { stream, bytes });
+                self.send_frame(stream, Message::frame(&body));
             }
             Ok(_) | Err(_) => self.outputs.push_back(Output::Overflow(Bound::Frame)),
         }
+    }
+
+    fn send_frame(&mut self, stream: StreamId, bytes: Vec<u8>) {
+        self.counters.frames_out += 1;
+        self.counters.frame_bytes_out += bytes.len() as u64;
+        self.outputs.push_back(Output::StreamFrame { stream, bytes });
     }
 
     /// Sends on the peer's stream, or queues the message until one opens.
@@ -522,9 +523,7 @@ impl NetworkDb {
         let bytes = Message::frame(body);
         if let Some(stream) = self.streams.usable(node, now) {
             self.streams.touch(stream, now);
-            self.counters.frames_out += 1;
-            self.counters.frame_bytes_out += bytes.len() as u64;
-            self.outputs.push_back(Output::StreamFrame { stream, bytes });
+            self.send_frame(stream, bytes);
         } else if self.streams.enqueue(node, bytes) {
             self.dialer.want(Target::Node(node), now);
             self.dial(now);
