@@ -16,8 +16,8 @@
 //! Only that boot of that receiver can decrypt the datagram, and the sender and its boot are
 //! authenticated.
 
-use chacha20poly1305::aead::{AeadInPlace, KeyInit};
-use chacha20poly1305::{Tag, XChaCha20Poly1305, XNonce};
+use chacha20poly1305::aead::{Aead, KeyInit, Payload};
+use chacha20poly1305::{XChaCha20Poly1305, XNonce};
 use weft_api::{Boot, ClusterId, NodeId};
 
 use crate::keys::{Key, KeyRing};
@@ -120,19 +120,10 @@ pub(crate) fn seal(keys: &KeyRing, mut header: Header, to: End, plaintext: &[u8]
     let clear = header.write();
     let mut associated = clear.clone();
     to.write(&mut associated);
-    let mut bytes = Vec::with_capacity(HEADER + plaintext.len() + TAG);
-    bytes.extend_from_slice(&clear);
-    bytes.extend_from_slice(plaintext);
-    let cipher = XChaCha20Poly1305::new(key.as_bytes().into());
-    let tag = cipher
-        .encrypt_in_place_detached(
-            XNonce::from_slice(&header.nonce),
-            &associated,
-            &mut bytes[HEADER..],
-        )
+    let sealed = XChaCha20Poly1305::new(key.as_bytes().into())
+        .encrypt(XNonce::from_slice(&header.nonce), Payload { msg: plaintext, aad: &associated })
         .expect("a datagram is far below the cipher's limit");
-    bytes.extend_from_slice(&tag);
-    bytes
+    [clear, sealed].concat()
 }
 
 /// Decrypts a datagram whose header was read from the same bytes.
@@ -142,18 +133,14 @@ pub(crate) fn open(
     to: End,
     bytes: &[u8],
 ) -> Result<Vec<u8>, EnvelopeError> {
-    let (clear, sealed) = bytes.split_at_checked(HEADER).ok_or(EnvelopeError::Malformed)?;
-    let text_len = sealed.len().checked_sub(TAG).ok_or(EnvelopeError::Malformed)?;
-    let (text, tag) = sealed.split_at(text_len);
+    let parts = bytes.split_at_checked(HEADER).filter(|(_, sealed)| sealed.len() >= TAG);
+    let (clear, sealed) = parts.ok_or(EnvelopeError::Malformed)?;
     let mut associated = clear.to_vec();
     to.write(&mut associated);
-    let (nonce, tag) = (XNonce::from_slice(&header.nonce), Tag::from_slice(tag));
+    let nonce = XNonce::from_slice(&header.nonce);
     let open = |key: &Key| {
-        let mut plaintext = text.to_vec();
-        XChaCha20Poly1305::new(key.as_bytes().into())
-            .decrypt_in_place_detached(nonce, &associated, &mut plaintext, tag)
-            .ok()
-            .map(|()| plaintext)
+        let payload = Payload { msg: sealed, aad: &associated };
+        XChaCha20Poly1305::new(key.as_bytes().into()).decrypt(nonce, payload).ok()
     };
     keys.candidates(header.key_id).find_map(open).ok_or(EnvelopeError::BadAuth)
 }
