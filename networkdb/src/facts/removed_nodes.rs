@@ -1,6 +1,6 @@
 //! Compact storage for the cluster-wide records (facts) that mark nodes as departed or removed with
 //! `weft forget`. These facts accumulate for the lifetime of the cluster and carry no data, so each
-//! is stored as just the node id.
+//! is stored as just its kind and the node id.
 
 use weft_collections::SortedSet;
 
@@ -15,10 +15,7 @@ type Id = [u8; 16];
 
 /// The nodes that left the cluster or were removed with `weft forget`.
 #[derive(Debug, Default)]
-pub(crate) struct Gone {
-    left: SortedSet<Id>,
-    forgotten: SortedSet<Id>,
-}
+pub(crate) struct Gone(SortedSet<(FactKind, Id)>);
 
 impl Gone {
     /// Returns whether a cluster-wide record marks a node as removed, and so can be stored here as
@@ -28,28 +25,16 @@ impl Gone {
         of_gone && subject.len() == size_of::<Id>() && state == TOMBSTONE
     }
 
-    fn of(&self, kind: FactKind) -> Option<&SortedSet<Id>> {
-        match kind {
-            FactKind::LEFT => Some(&self.left),
-            FactKind::FORGOTTEN => Some(&self.forgotten),
-            _ => None,
-        }
-    }
-
     /// Stores a cluster-wide record that marks a node as removed. [`Self::takes`] must be true for
     /// the record.
     pub(crate) fn insert(&mut self, kind: FactKind, subject: &[u8]) {
         let Ok(id) = subject.try_into() else { return };
-        if kind == FactKind::LEFT {
-            self.left.insert(id);
-        } else {
-            self.forgotten.insert(id);
-        }
+        self.0.insert((kind, id));
     }
 
     pub(crate) fn get(&self, kind: FactKind, subject: &[u8]) -> Option<&'static [u8]> {
-        let id: &Id = subject.try_into().ok()?;
-        self.of(kind)?.contains(id).then_some(TOMBSTONE.as_slice())
+        let id: Id = subject.try_into().ok()?;
+        self.0.contains(&(kind, id)).then_some(TOMBSTONE.as_slice())
     }
 
     /// Returns whether a node is removed.
@@ -58,10 +43,15 @@ impl Gone {
     }
 
     pub(crate) fn of_kind(&self, kind: FactKind) -> impl Iterator<Item = (&[u8], &[u8])> + '_ {
-        self.of(kind).into_iter().flatten().map(|id| (id.as_slice(), TOMBSTONE.as_slice()))
+        let all = self.0.range((kind, [0; 16])..=(kind, [u8::MAX; 16]));
+        all.map(|(_, id)| (id.as_slice(), TOMBSTONE.as_slice()))
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (FactKind, &[u8], &[u8])> + '_ {
+        self.0.iter().map(|(kind, id)| (*kind, id.as_slice(), TOMBSTONE.as_slice()))
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.left.len() + self.forgotten.len()
+        self.0.len()
     }
 }

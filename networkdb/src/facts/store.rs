@@ -91,9 +91,7 @@ impl Store {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (FactKind, &[u8], &[u8])> + '_ {
-        let gone = [FactKind::LEFT, FactKind::FORGOTTEN].into_iter().flat_map(|kind| {
-            self.gone.of_kind(kind).map(move |(subject, state)| (kind, subject, state))
-        });
+        let gone = self.gone.iter();
         self.facts.iter().map(|((kind, subject), state)| (*kind, &**subject, &**state)).chain(gone)
     }
 
@@ -372,9 +370,7 @@ fn bound(what: &'static str, size: usize, bound: usize) -> Result<(), FactError>
 }
 
 fn disk_key(kind: FactKind, subject: &[u8]) -> Vec<u8> {
-    let mut key = vec![kind.0];
-    key.extend_from_slice(subject);
-    key
+    [[kind.0].as_slice(), subject].concat()
 }
 
 fn key_hash(kind: FactKind, subject: &[u8]) -> u64 {
