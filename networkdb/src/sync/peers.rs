@@ -2,7 +2,6 @@
 
 use std::time::Instant;
 
-use crdts::GSet;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use weft_api::NodeId;
@@ -29,10 +28,7 @@ pub(crate) struct Peers {
     by_time: SortedSet<(Instant, NodeId)>,
     /// Nodes that left or were removed with `weft forget`. The set only grows, and converges on all
     /// nodes.
-    ///
-    /// `GSet` comes from the `crdts` crate. Logs do not use that crate's `VClock` to track received
-    /// sequence numbers, because a `VClock` can represent neither gaps nor an empty log.
-    gone: GSet<NodeId>,
+    gone: SortedSet<NodeId>,
     rng: ChaCha8Rng,
 }
 
@@ -42,7 +38,7 @@ impl Peers {
             known: SortedMap::new(),
             to_hide: SortedMap::new(),
             by_time: SortedSet::new(),
-            gone: GSet::new(),
+            gone: SortedSet::new(),
             rng: ChaCha8Rng::from_seed(seed),
         }
     }
@@ -68,9 +64,7 @@ impl Peers {
     pub(crate) fn remove(&mut self, node: NodeId) -> bool {
         self.known.remove(&node);
         self.hide_never(node);
-        let is_new = !self.gone.contains(&node);
-        self.gone.insert(node);
-        is_new
+        self.gone.insert(node)
     }
 
     pub(crate) fn is_gone(&self, node: NodeId) -> bool {
