@@ -157,39 +157,34 @@ impl Sync {
         if node == self.node {
             return;
         }
-        match change {
-            MemberChange::Up { .. } => self.on_up(node, now),
-            MemberChange::Failed => {
-                if self.peers.is_gone(node) || !self.has_room_for(node) {
-                    return;
-                }
-                let peer = self.peers.add(node);
-                peer.is_up = false;
-                // The peer may receive new cluster-wide records while it is unreachable, so
-                // synchronise again when it returns.
-                peer.facts_synced = false;
-                self.peers.hide_later(node, now + self.timing.hide_after);
-                self.exchanges.retain(|_, (with, _)| *with != node);
-                if self.fact_exchange.is_some_and(|(with, _)| with == node) {
-                    self.fact_exchange = None;
-                }
-            }
-            MemberChange::Left | MemberChange::Forgotten => self.remove_peer(node),
-        }
-    }
-
-    fn on_up(&mut self, node: NodeId, now: Instant) {
+        let is_up = match change {
+            MemberChange::Up { .. } => true,
+            MemberChange::Failed => false,
+            MemberChange::Left | MemberChange::Forgotten => return self.remove_peer(node),
+        };
         if self.peers.is_gone(node) || !self.has_room_for(node) {
             return;
         }
         let peer = self.peers.add(node);
-        peer.is_up = true;
+        peer.is_up = is_up;
+        // The peer may receive new cluster-wide records while it is unreachable, so synchronise
+        // again when it returns.
         peer.facts_synced = false;
-        self.forget_confirmed(|_, peer| peer == node);
-        self.unhide(node);
-        self.check(node);
-        self.round_soon(now);
-        self.fetch_unheard(now);
+        if is_up {
+            self.forget_confirmed(|_, peer| peer == node);
+            self.unhide(node);
+            self.check(node);
+            self.round_soon(now);
+            self.fetch_unheard(now);
+        } else {
+            self.peers.hide_later(node, now + self.timing.hide_after);
+            self.cancel_exchanges(node);
+        }
+    }
+
+    fn cancel_exchanges(&mut self, peer: NodeId) {
+        self.exchanges.retain(|_, (with, _)| *with != peer);
+        self.fact_exchange.take_if(|(with, _)| *with == peer);
     }
 
     fn has_room_for(&mut self, node: NodeId) -> bool {
@@ -206,11 +201,8 @@ impl Sync {
             return;
         }
         self.pulls.retain(|(_, owner), awaited| *owner != node && awaited.from != node);
-        self.exchanges.retain(|_, (with, _)| *with != node);
+        self.cancel_exchanges(node);
         self.forget_confirmed(|_, peer| peer == node);
-        if self.fact_exchange.is_some_and(|(with, _)| with == node) {
-            self.fact_exchange = None;
-        }
         let networks: Vec<NetworkId> = self.replicas.keys().copied().collect();
         for network in networks {
             let replica = self.replicas.get_mut(&network);

@@ -277,8 +277,7 @@ impl Sync {
 
     fn end_fact_exchange(&mut self, peer: NodeId) {
         self.mark_synced(peer);
-        if self.fact_exchange.is_some_and(|(with, _)| with == peer) {
-            self.fact_exchange = None;
+        if self.fact_exchange.take_if(|(with, _)| *with == peer).is_some() {
             for other in self.peers.unsynced() {
                 self.check(other);
             }
