@@ -255,7 +255,7 @@ impl Sync {
                 break;
             }
             match reason {
-                Reason::Flush => self.flush_queue(now),
+                Reason::Flush => self.flush(now),
                 Reason::Pull => self.pull_due(now),
                 Reason::Confirm => self.request_acks(now),
                 Reason::Round => self.round(now),
@@ -270,7 +270,7 @@ impl Sync {
     /// Returns the next deadline and its reason.
     pub fn poll_timeout(&self) -> Option<(Instant, Reason)> {
         let deadlines = [
-            self.queue.due().map(|due| (due, Reason::Flush)),
+            self.queue.due.map(|due| (due, Reason::Flush)),
             self.pulls.values().map(|awaited| (awaited.due, Reason::Pull)).min(),
             self.ack_states.values().map(|acks| (acks.due, Reason::Confirm)).min(),
             Some((self.next_round, Reason::Round)),
@@ -285,11 +285,6 @@ impl Sync {
         let removals = self.facts.drop_of_removed_nodes(&self.limits);
         self.outputs.extend(removals.into_iter().map(Output::Persist));
         self.outputs.pop_front()
-    }
-
-    /// Sends batched changes immediately, before a stop.
-    pub fn flush(&mut self, now: Instant) {
-        self.flush_queue(now);
     }
 
     /// Stops writing under this `NodeId`, because the disk was rolled back or cloned, or the node

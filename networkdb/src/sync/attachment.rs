@@ -35,7 +35,7 @@ impl Sync {
         self.write(ATTACHMENTS, key_of(network), Some(Vec::new().into()), now)?;
         // Announce that this node is attached to the network before fetching the network's tables,
         // so that peers send this node any later changes.
-        self.flush_queue(now);
+        self.flush(now);
         self.fetch(network, now);
         Ok(())
     }
@@ -76,7 +76,7 @@ impl Sync {
             let effects = replica.map(|replica| replica.drop_log(owner, Cause::Detached));
             self.emit_events(network, &effects.unwrap_or_default());
         }
-        self.flush_queue(now);
+        self.flush(now);
         Ok(())
     }
 

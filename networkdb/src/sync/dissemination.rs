@@ -12,7 +12,7 @@ use std::time::Instant;
 use weft_api::{NetworkId, NodeId};
 
 use super::Sync;
-use super::message::{Message, Pushed, Relay, WireFact};
+use super::message::{Message, Relay, WireFact};
 use super::output::Carrier;
 use super::push::cut;
 use crate::table::record::Record;
@@ -77,11 +77,7 @@ impl Sync {
         batches: &[(Vec<Record>, Carrier)],
     ) {
         for (first, until) in arcs(ring, self.limits.push_to_all) {
-            for (records, carrier) in batches {
-                let logs = vec![Pushed { owner, records: records.clone() }];
-                let message = Message::Push { network, relay: Relay::Arc { until }, logs };
-                self.send(vec![first], message, *carrier);
-            }
+            self.push_batches(&[first], network, owner, Relay::Arc { until }, batches.to_vec());
         }
     }
 

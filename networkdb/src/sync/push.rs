@@ -24,16 +24,12 @@ pub(crate) struct Queue {
     own_facts: Vec<WireFact>,
     relayed_facts: Vec<WireFact>,
     bytes: usize,
-    due: Option<Instant>,
+    pub(crate) due: Option<Instant>,
     /// The end of the batching interval that follows the last send.
     batch_until: Option<Instant>,
 }
 
 impl Queue {
-    pub(crate) const fn due(&self) -> Option<Instant> {
-        self.due
-    }
-
     /// Schedules a flush immediately, or at the end of the current batching interval.
     pub(crate) fn call(&mut self, now: Instant) {
         let at = self.batch_until.map_or(now, |until| until.max(now));
@@ -95,8 +91,8 @@ impl Sync {
         true
     }
 
-    /// Sends all queued changes.
-    pub(crate) fn flush_queue(&mut self, now: Instant) {
+    /// Sends batched changes immediately, for example before a stop.
+    pub fn flush(&mut self, now: Instant) {
         let batch_until = Some(now + self.timing.coalesce);
         let queue = std::mem::replace(&mut self.queue, Queue { batch_until, ..Queue::default() });
         for ((network, owner, until), records) in queue.record_arcs {
@@ -157,7 +153,7 @@ impl Sync {
         }
     }
 
-    fn push_batches(
+    pub(crate) fn push_batches(
         &mut self,
         to: &[NodeId],
         network: NetworkId,
