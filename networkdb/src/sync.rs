@@ -46,7 +46,7 @@ use weft_collections::SortedMap;
 use crate::facts::store::Store;
 use crate::table::Cause;
 use crate::table::durable::{coverage_removal, coverage_write, record_removal};
-use crate::table::log::Log;
+use crate::table::log::{Extent, Log};
 use crate::table::replica::Replica;
 use crate::times::DurationHistogram;
 use crate::watch::{WatchFilter, WatchId, Watches};
@@ -220,6 +220,15 @@ impl Sync {
         }
     }
 
+    fn log(&self, network: NetworkId, owner: NodeId) -> Option<&Log> {
+        self.replicas.get(&network)?.log(owner)
+    }
+
+    /// Returns the sequence numbers of a log that this node has received.
+    fn extent(&self, network: NetworkId, owner: NodeId) -> Extent {
+        self.log(network, owner).map(|log| log.extent().clone()).unwrap_or_default()
+    }
+
     /// Handles a message from a peer.
     pub fn handle_message(&mut self, from: NodeId, message: Message, now: Instant) {
         if self.accept(from, from) != receive::Accept::Yes {
@@ -334,10 +343,8 @@ impl Sync {
         }
         // Store this node's Lamport time with its attachment log first. Otherwise, dropping the
         // logs below could make the Lamport time go backwards after a restart.
-        let attachments =
-            self.replicas.get(&ATTACHMENTS).and_then(|replica| replica.log(self.node));
         let none = Log::default();
-        let log = attachments.unwrap_or(&none);
+        let log = self.log(ATTACHMENTS, self.node).unwrap_or(&none);
         let coverage = coverage_write(ATTACHMENTS, self.node, log, self.lamport);
         self.outputs.push_back(Output::Persist(coverage));
         for network in over {

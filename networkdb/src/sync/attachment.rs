@@ -49,20 +49,12 @@ impl Sync {
         if !self.is_attached(network) {
             return Err(TableError::NotAttached(network));
         }
-        let replica = self.replicas.get(&network);
-        let own: Vec<EntryKey> = replica
-            .and_then(|replica| replica.log(self.node))
-            .into_iter()
-            .flat_map(|log| log.iter())
-            .filter(|(_, held)| held.value.is_some())
-            .map(|(at, _)| at.clone())
-            .collect();
-        let others: Vec<NodeId> = replica
-            .into_iter()
-            .flat_map(Replica::logs)
-            .map(|(owner, _)| owner)
-            .filter(|owner| *owner != self.node)
-            .collect();
+        let held = self.log(network, self.node).into_iter().flat_map(|log| log.iter());
+        let own: Vec<EntryKey> =
+            held.filter(|(_, held)| held.value.is_some()).map(|(at, _)| at.clone()).collect();
+        let logs = self.replicas.get(&network).into_iter().flat_map(Replica::logs);
+        let others: Vec<NodeId> =
+            logs.map(|(owner, _)| owner).filter(|owner| *owner != self.node).collect();
         for at in own {
             self.write(network, at, None, now)?;
         }

@@ -81,7 +81,7 @@ impl Sync {
 
     fn announce_own(&mut self, network: NetworkId, now: Instant) {
         let Some(mut acks) = self.ack_states.remove(&network) else { return };
-        let head = self.own_head(network);
+        let head = self.extent(network, self.node).head;
         let group = self.group(network, self.node);
         if group.len() > self.limits.push_to_all {
             return;
@@ -127,17 +127,13 @@ impl Sync {
 
     pub(crate) fn announce_to_late(&mut self) {
         for (network, peer) in std::mem::take(&mut self.late) {
-            let head = self.own_head(network);
+            let head = self.extent(network, self.node).head;
             if self.is_attached(network) && self.confirmed_head(network, peer) < head {
                 let heads = vec![(self.node, head)];
                 let message = Message::Announce { network, heads, wish: ReplyMode::Difference };
                 self.send(vec![peer], message, Carrier::Datagram);
             }
         }
-    }
-
-    fn own_head(&self, network: NetworkId) -> u64 {
-        self.replicas.get(&network).map_or(0, |replica| replica.extent(self.node).head)
     }
 
     /// Returns the sequence number up to which a peer has acknowledged this node's log.
@@ -152,7 +148,7 @@ impl Sync {
         heads: &[(NodeId, u64)],
         now: Instant,
     ) {
-        let own = self.own_head(network);
+        let own = self.extent(network, self.node).head;
         for (_, head) in heads.iter().filter(|(owner, _)| *owner == self.node) {
             let confirmed = self.confirmed.entry((network, from)).or_default();
             *confirmed = (*confirmed).max(*head).min(own);

@@ -20,8 +20,7 @@ impl Sync {
     /// Returns whether this node has undeleted entries in a network, including entries that another
     /// node's write to the same key has superseded.
     pub fn has_own_entries(&self, network: NetworkId) -> bool {
-        let log = self.replicas.get(&network).and_then(|replica| replica.log(self.node));
-        log.is_some_and(|log| log.live_entries() > 0)
+        self.log(network, self.node).is_some_and(|log| log.live_entries() > 0)
     }
 
     pub(crate) fn log_progress(&self, network: NetworkId, owner: NodeId) -> (u64, u64) {

@@ -104,8 +104,7 @@ impl Sync {
             .collect();
         for (network, owner, from) in due {
             self.pull_again_later(network, owner, now);
-            let extent = self.replicas.get(&network).map(|replica| replica.extent(owner));
-            self.pull(from, network, vec![(owner, extent.unwrap_or_default())]);
+            self.pull(from, network, vec![(owner, self.extent(network, owner))]);
         }
     }
 
@@ -195,8 +194,7 @@ impl Sync {
             self.check_own_extent(network, theirs);
             return None;
         }
-        let own =
-            self.replicas.get(&network).map(|replica| replica.extent(owner)).unwrap_or_default();
+        let own = self.extent(network, owner);
         if own.includes(theirs) || !self.holds(network) {
             return None;
         }
@@ -223,8 +221,7 @@ impl Sync {
             if (own_only && owner != self.node) || self.peers.is_gone(owner) {
                 continue;
             }
-            let log = self.replicas.get(&network).and_then(|replica| replica.log(owner));
-            let Some(log) = log else { continue };
+            let Some(log) = self.log(network, owner) else { continue };
             if total > self.limits.answer_bytes {
                 rest = Rest::More;
                 break;

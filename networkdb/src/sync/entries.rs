@@ -162,8 +162,8 @@ impl Sync {
 
     /// Whether this node has a live record for the key.
     fn owns(&self, network: NetworkId, at: &EntryKey) -> bool {
-        let log = self.replicas.get(&network).and_then(|replica| replica.log(self.node));
-        log.and_then(|log| log.held(at)).is_some_and(|held| held.value.is_some())
+        let held = self.log(network, self.node).and_then(|log| log.held(at));
+        held.is_some_and(|held| held.value.is_some())
     }
 
     /// Returns the winning record for a key, unless the node that wrote it has failed and its

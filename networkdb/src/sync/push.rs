@@ -170,7 +170,7 @@ impl Sync {
     /// Sends a few random peers only the log's latest sequence number. Those peers request any
     /// records that do not reach them otherwise (rule 10 in `sync.rs`).
     fn announce_to_few(&mut self, group: Vec<NodeId>, network: NetworkId, owner: NodeId) {
-        let head = self.replicas.get(&network).map_or(0, |replica| replica.extent(owner).head);
+        let head = self.extent(network, owner).head;
         let few = fanout(group.len());
         let lazy = self.peers.pick(group, few);
         if head > 0 {

@@ -114,7 +114,7 @@ impl Sync {
             self.persist_attachments(owner, &changed);
             self.welcome_late(now);
         }
-        let head = self.replicas.get(&network).map_or(0, |replica| replica.extent(owner).head);
+        let head = self.extent(network, owner).head;
         if self.pulls.get(&(network, owner)).is_some_and(|awaited| head >= awaited.head) {
             self.pulls.remove(&(network, owner));
         }
@@ -161,14 +161,9 @@ impl Sync {
         if self.is_dropped(network) {
             return;
         }
-        let replica = self.replicas.get(&network);
-        let log = replica.and_then(|replica| replica.log(self.node));
-        let held = log.and_then(|log| log.held(&record.at));
+        let log = self.log(network, self.node);
         let head = log.map_or(0, |log| log.extent().head);
-        let differs = held.is_some_and(|held| {
-            held.seq == record.seq && (held.stamp != record.stamp || held.value != record.value)
-        });
-        if record.seq > head || differs {
+        if record.seq > head || log.is_some_and(|log| log.contradicts(record)) {
             self.own_record_unknown();
         }
     }
@@ -184,11 +179,7 @@ impl Sync {
     /// Detects a rollback of this node's disk: a peer reports sequence numbers of this node's log
     /// that this node does not have.
     pub(crate) fn check_own_extent(&mut self, network: NetworkId, theirs: &Extent) {
-        if self.is_dropped(network) {
-            return;
-        }
-        let own = self.replicas.get(&network).map(|replica| replica.extent(self.node));
-        if !own.unwrap_or_default().includes(theirs) {
+        if !self.is_dropped(network) && !self.extent(network, self.node).includes(theirs) {
             self.own_record_unknown();
         }
     }

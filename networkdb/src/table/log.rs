@@ -131,13 +131,17 @@ impl Log {
         Ok(())
     }
 
+    /// Returns whether the log has a different record with the same key and sequence number.
+    pub(crate) fn contradicts(&self, record: &Record) -> bool {
+        self.live.get(&record.at).is_some_and(|held| {
+            held.seq == record.seq && (held.stamp != record.stamp || held.value != record.value)
+        })
+    }
+
     /// Classifies a record without storing it (rules 2 and 4 in `sync.rs`).
     pub(crate) fn judge(&self, record: &Record, limits: &Limits) -> Verdict {
         if self.extent.covers(record.seq) {
-            let differs = self.live.get(&record.at).is_some_and(|held| {
-                held.seq == record.seq && (held.stamp != record.stamp || held.value != record.value)
-            });
-            return if differs { Verdict::Conflict } else { Verdict::Stale };
+            return if self.contradicts(record) { Verdict::Conflict } else { Verdict::Stale };
         }
         match self.room(record, limits) {
             Ok(()) => Verdict::New,
