@@ -94,16 +94,18 @@ impl Sync {
         }
     }
 
-    /// Pulls announced records that have not arrived.
+    /// Pulls announced records that have not arrived. Schedules a limited number of retries,
+    /// because the pull or its reply may be lost.
     pub(crate) fn pull_due(&mut self, now: Instant) {
-        let due: Vec<_> = self
-            .pulls
-            .iter()
-            .filter(|(_, awaited)| awaited.due <= now)
-            .map(|((network, owner), awaited)| (*network, *owner, awaited.from))
-            .collect();
-        for (network, owner, from) in due {
-            self.pull_again_later(network, owner, now);
+        let mut due = Vec::new();
+        for (log, awaited) in self.pulls.iter_mut().filter(|(_, awaited)| awaited.due <= now) {
+            due.push((*log, awaited.from));
+            awaited.pulled += 1;
+            awaited.due = now + awaited.pause;
+            awaited.pause *= 2;
+        }
+        self.pulls.retain(|_, awaited| awaited.pulled <= PULLS_MAX);
+        for ((network, owner), from) in due {
             self.pull(from, network, vec![(owner, self.extent(network, owner))]);
         }
     }
@@ -139,18 +141,6 @@ impl Sync {
         awaited.head = awaited.head.max(head);
         awaited.due = awaited.due.min(due);
         self.round_soon(now);
-    }
-
-    /// Schedules a limited number of retries, because the pull or its reply may be lost.
-    fn pull_again_later(&mut self, network: NetworkId, owner: NodeId, now: Instant) {
-        let Some(awaited) = self.pulls.get_mut(&(network, owner)) else { return };
-        awaited.pulled += 1;
-        if awaited.pulled > PULLS_MAX {
-            self.pulls.remove(&(network, owner));
-            return;
-        }
-        awaited.due = now + awaited.pause;
-        awaited.pause *= 2;
     }
 
     pub(crate) fn take_deltas(
