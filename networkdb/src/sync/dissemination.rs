@@ -64,8 +64,8 @@ impl Sync {
     /// Rotates a list of recipients to a random start, so that the same nodes do not always have to
     /// forward the changes.
     pub(crate) fn whole_ring(&mut self, mut group: Vec<NodeId>) -> Vec<NodeId> {
-        let begin = self.peers.random(group.len() as u64);
-        group.rotate_left(usize::try_from(begin).unwrap_or(0));
+        let begin = self.peers.random(group.len());
+        group.rotate_left(begin);
         group
     }
 

@@ -63,14 +63,8 @@ impl Sync {
             }
             for (at, _) in replica.log(owner).into_iter().flat_map(|log| log.iter()) {
                 let counted = replica.counted(at).filter(|counted| counted.owner == owner);
-                let (before, after) = match cause {
-                    Cause::Returned => (None, counted),
-                    Cause::Hidden
-                    | Cause::Written
-                    | Cause::Left
-                    | Cause::Superseded
-                    | Cause::Detached => (counted, None),
-                };
+                let (before, after) =
+                    if cause == Cause::Returned { (None, counted) } else { (counted, None) };
                 events.extend(event(*network, at, before.as_ref(), after.as_ref(), cause));
             }
         }

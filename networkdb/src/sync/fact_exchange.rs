@@ -179,8 +179,7 @@ impl Sync {
             // The list of record hashes is too large for one frame, so some hash buckets are
             // omitted. Start at a random bucket, so that buckets that always differ do not crowd
             // out the others forever.
-            let first = self.peers.random(buckets.len() as u64);
-            let first = usize::try_from(first).unwrap_or(0);
+            let first = self.peers.random(buckets.len());
             cut_digest(&mut buckets, &mut items, first, most);
             buckets.push(PART);
         }
@@ -223,7 +222,7 @@ impl Sync {
         if count <= most {
             return true;
         }
-        let first = usize::try_from(self.peers.random(give.len() as u64)).unwrap_or(0);
+        let first = self.peers.random(give.len());
         give.rotate_left(first);
         give.truncate(most.max(1));
         give.sort_unstable();
@@ -243,9 +242,8 @@ impl Sync {
             pull.sort_unstable();
             self.send_facts(from, &pull, Vec::new(), rest);
         }
-        match rest {
-            Rest::Nothing => self.end_fact_exchange(from),
-            Rest::More => {}
+        if rest == Rest::Nothing {
+            self.end_fact_exchange(from);
         }
     }
 

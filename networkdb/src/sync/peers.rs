@@ -111,16 +111,15 @@ impl Peers {
         self.by_time.iter().take_while(|(at, _)| *at <= now).map(|(_, node)| *node).collect()
     }
 
-    pub(crate) fn random(&mut self, below: u64) -> u64 {
-        self.rng.next_u64() % below.max(1)
+    pub(crate) fn random(&mut self, below: usize) -> usize {
+        (self.rng.next_u64() % below.max(1) as u64) as usize
     }
 
     /// Picks `count` of the candidates at random, in random order.
     pub(crate) fn pick(&mut self, mut from: Vec<NodeId>, count: usize) -> Vec<NodeId> {
         let count = count.min(from.len());
         for index in 0..count {
-            let left = (from.len() - index) as u64;
-            let other = index + usize::try_from(self.random(left)).unwrap_or(0);
+            let other = index + self.random(from.len() - index);
             from.swap(index, other);
         }
         from.truncate(count);

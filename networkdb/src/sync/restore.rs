@@ -5,16 +5,17 @@ use std::time::Instant;
 use weft_api::{NetworkId, NodeId, Space};
 use weft_collections::SortedMap;
 
+use super::Sync;
 use super::fact_exchange::member_gone;
 use super::output::{Output, RestoreError};
-use super::{ATTACHMENTS, Sync};
+use crate::facts::FactKind;
 use crate::table::Cause;
 use crate::table::durable::{Coverage, Line, read};
 use crate::table::log::Log;
 use crate::table::record::Record;
 use crate::table::replica::{Effect, Replica};
 
-type Restored = SortedMap<(NetworkId, NodeId), (Option<Coverage>, Vec<Record>)>;
+type Restored = SortedMap<(NetworkId, NodeId), (Coverage, Vec<Record>)>;
 
 impl Sync {
     pub(crate) fn restore(
@@ -33,7 +34,7 @@ impl Sync {
                         logs.entry((network, owner)).or_default().1.push(record);
                     }
                     Some(Line::Coverage(network, owner, coverage)) => {
-                        logs.entry((network, owner)).or_default().0 = Some(coverage);
+                        logs.entry((network, owner)).or_default().0 = coverage;
                     }
                     None => return Err(RestoreError::Log(hex(key))),
                 },
@@ -47,16 +48,12 @@ impl Sync {
         }
         let left_over = self.facts.drop_left_over(&self.limits);
         self.outputs.extend(left_over.into_iter().map(Output::Persist));
-        let gone = [crate::facts::FactKind::LEFT, crate::facts::FactKind::FORGOTTEN];
-        let gone: Vec<NodeId> = gone
-            .into_iter()
-            .flat_map(|kind| self.facts.of_kind(kind).map(move |(subject, _)| (kind, subject)))
-            .filter_map(|(kind, subject)| member_gone(kind, subject))
-            .filter(|node| *node != self.node)
-            .collect();
-        gone.into_iter().for_each(|node| {
-            self.peers.remove(node);
-        });
+        for kind in [FactKind::LEFT, FactKind::FORGOTTEN] {
+            let gone = self.facts.of_kind(kind).filter_map(|(key, _)| member_gone(kind, key));
+            for node in gone.filter(|node| *node != self.node) {
+                self.peers.remove(node);
+            }
+        }
         for ((network, owner), (coverage, records)) in logs {
             if !self.peers.is_gone(owner) {
                 self.restore_log(network, owner, coverage, records, now);
@@ -69,13 +66,11 @@ impl Sync {
         &mut self,
         network: NetworkId,
         owner: NodeId,
-        coverage: Option<Coverage>,
+        coverage: Coverage,
         records: Vec<Record>,
         now: Instant,
     ) {
         let own = owner == self.node;
-        let coverage =
-            coverage.unwrap_or(Coverage { extent: Default::default(), floor: 0, lamport: 0 });
         let mut log = Log::restore(coverage.extent, coverage.floor);
         let stamps = records.iter().map(|record| record.stamp);
         self.lamport = stamps.fold(self.lamport.max(coverage.lamport), u64::max);
@@ -95,9 +90,7 @@ impl Sync {
             .into_iter()
             .map(|at| Effect { by: owner, at, before: None, after: None, cause: Cause::Written })
             .collect();
-        if network == ATTACHMENTS {
-            self.note_attachments(network, &effects);
-        }
+        self.note_attachments(network, &effects);
     }
 }
 

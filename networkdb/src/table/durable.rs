@@ -18,7 +18,7 @@ pub(crate) enum Line {
 }
 
 /// A log's metadata that cannot be derived from its records.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Coverage {
     pub(crate) extent: Extent,
     pub(crate) floor: u64,
@@ -57,11 +57,7 @@ pub(crate) fn coverage_removal(network: NetworkId, owner: NodeId) -> Write {
 }
 
 fn log_key(kind: u8, network: NetworkId, owner: NodeId) -> Vec<u8> {
-    let mut key = Vec::with_capacity(34);
-    key.push(kind);
-    key.extend_from_slice(network.as_bytes());
-    key.extend_from_slice(owner.as_bytes());
-    key
+    [[kind].as_slice(), network.as_bytes(), owner.as_bytes()].concat()
 }
 
 fn record_key(network: NetworkId, owner: NodeId, at: &EntryKey) -> Vec<u8> {
@@ -107,11 +103,8 @@ pub(crate) fn read(key: &[u8], value: &[u8]) -> Option<Line> {
             while let (Some(first), Some(last)) = (number(), number()) {
                 above.insert(first, last);
             }
-            Some(Line::Coverage(
-                network,
-                owner,
-                Coverage { extent: Extent { head, above }, floor, lamport },
-            ))
+            let coverage = Coverage { extent: Extent { head, above }, floor, lamport };
+            Some(Line::Coverage(network, owner, coverage))
         }
         _ => None,
     }

@@ -9,8 +9,7 @@ pub struct Ranges(Vec<(u64, u64)>);
 impl Ranges {
     /// Returns whether `seq` is in the set.
     pub fn contains(&self, seq: u64) -> bool {
-        let after = self.0.partition_point(|&(first, _)| first <= seq);
-        after > 0 && self.0[after - 1].1 >= seq
+        self.spans(seq, seq)
     }
 
     /// Returns whether all of `first..=last` is in the set.
