@@ -44,30 +44,13 @@ pub use outcome::{ClaimError, Outcome};
 pub(crate) use record::META_KEY;
 pub(crate) use view::{RotationStatus, Standing, View};
 
-/// Durations of the claim protocol.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Timing {
-    /// A proposal that has not been accepted is withdrawn after this time. Default 5 s.
-    pub(crate) timeout: Duration,
-    /// Delay before the first retransmission; later ones wait twice as long. Default 200 ms.
-    pub(crate) retransmit: Duration,
-    /// Minimum backoff before a refused proposal is retried. Default 10 ms.
-    pub(crate) pause: Duration,
-    /// Delay before a node that accepted a peer's proposal first asks that peer for the outcome.
-    /// The delay doubles with each request, up to 32 times this value. Default 1 s.
-    pub(crate) inquire: Duration,
-}
-
-impl Default for Timing {
-    fn default() -> Self {
-        Self {
-            timeout: Duration::from_secs(5),
-            retransmit: Duration::from_millis(200),
-            pause: Duration::from_millis(10),
-            inquire: Duration::from_secs(1),
-        }
-    }
-}
+/// Delay before the first retransmission; later ones wait twice as long.
+const RETRANSMIT: Duration = Duration::from_millis(200);
+/// Minimum backoff before a refused proposal is retried.
+const PAUSE: Duration = Duration::from_millis(10);
+/// Delay before a node that accepted a peer's proposal first asks that peer for the outcome. The
+/// delay doubles with each request, up to 32 times this value.
+const INQUIRE: Duration = Duration::from_secs(1);
 
 /// An action that the protocol for agreeing on cluster-wide changes asks its caller to execute.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -109,7 +92,8 @@ pub(crate) enum Reason {
 #[derive(Debug)]
 pub(crate) struct Claims {
     node: NodeId,
-    timing: Timing,
+    /// A proposal that has not been accepted is withdrawn after this time.
+    timeout: Duration,
     rng: ChaCha8Rng,
     meta: Meta,
     leaving: bool,
@@ -133,13 +117,13 @@ impl Claims {
     pub(crate) fn new<'a>(
         node: NodeId,
         seed: [u8; 32],
-        timing: Timing,
+        timeout: Duration,
         restored: impl IntoIterator<Item = (&'a [u8], &'a [u8])>,
         now: Instant,
     ) -> Result<Self, RestoreError> {
         let mut claims = Self {
             node,
-            timing,
+            timeout,
             rng: ChaCha8Rng::from_seed(seed),
             meta: Meta::default(),
             leaving: false,

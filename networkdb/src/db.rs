@@ -179,7 +179,7 @@ impl NetworkDb {
         let claims = Claims::new(
             config.node,
             claims_seed,
-            crate::claims::Timing { timeout: config.timing.claim_timeout, ..Default::default() },
+            config.timing.claim_timeout,
             restored
                 .iter()
                 .filter(|(space, ..)| *space == Space::Claims)

@@ -9,7 +9,7 @@ use weft_collections::SortedMap;
 use super::message::{ClaimBody, ClaimId, Message, Refusal, Subject, Verdict};
 use super::record::{self, HeldRecord, Promise};
 use super::view::{Standing, View};
-use super::{Claims, Output, conflict, forget, rotate};
+use super::{Claims, INQUIRE, Output, conflict, forget, rotate};
 
 /// Maximum number of peers' pending proposals that this node stores. Further proposals are refused.
 pub(super) const MAX_HELD: usize = 1024;
@@ -114,7 +114,7 @@ impl Claims {
     pub(crate) fn inquire_of(&mut self, claimant: NodeId, now: Instant) -> bool {
         let mut asked = Vec::new();
         for (claim, held) in self.held.iter_mut().filter(|(claim, _)| claim.node == claimant) {
-            held.backoff = self.timing.inquire;
+            held.backoff = INQUIRE;
             held.inquire_at = now + held.backoff;
             asked.push((*claim, held.record.body.subject()));
         }
@@ -126,10 +126,9 @@ impl Claims {
     }
 
     pub(super) fn inquire_due(&mut self, view: &dyn View, now: Instant) {
-        let longest = self.timing.inquire * 32;
         let mut asked = Vec::new();
         for (claim, held) in self.held.iter_mut().filter(|(_, held)| held.inquire_at <= now) {
-            held.backoff = (held.backoff * 2).min(longest);
+            held.backoff = (held.backoff * 2).min(INQUIRE * 32);
             held.inquire_at = now + held.backoff;
             asked.push((*claim, held.record.body.subject()));
         }
@@ -261,8 +260,7 @@ impl Claims {
     pub(super) fn hold(&mut self, claim: ClaimId, record: HeldRecord, now: Instant) {
         self.outputs.push_back(Output::Persist(record::put_held(claim, &record)));
         self.bar(&record.body);
-        let backoff = self.timing.inquire;
-        self.held.insert(claim, Held { record, inquire_at: now + backoff, backoff });
+        self.held.insert(claim, Held { record, inquire_at: now + INQUIRE, backoff: INQUIRE });
     }
 
     pub(super) fn release_where(&mut self, wanted: impl Fn(&ClaimId, &Held) -> bool) {

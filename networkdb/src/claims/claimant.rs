@@ -15,7 +15,7 @@ use super::outcome::{ClaimError, Outcome};
 use super::record;
 use super::rotate;
 use super::view::{Standing, View};
-use super::{Claims, Output};
+use super::{Claims, Output, PAUSE, RETRANSMIT};
 
 /// Maximum number of this node's proposals in progress. Further proposals are refused.
 const MAX_OWN: usize = 64;
@@ -116,7 +116,7 @@ impl Claims {
             return id;
         }
         let until = rotate::not_before(&body, view).map_or(now, |until| until.max(now));
-        let deadline = until + self.timing.timeout;
+        let deadline = until + self.timeout;
         let phase = Phase::Backoff { until, node: self.node, what: String::new() };
         self.own.insert(id.number, Own { body, deadline, refused: 0, asked: false, phase });
         if until == now {
@@ -185,8 +185,8 @@ impl Claims {
         let proposed = Proposed {
             number,
             round: 0,
-            resend_at: now + self.timing.retransmit,
-            backoff: self.timing.retransmit,
+            resend_at: now + RETRANSMIT,
+            backoff: RETRANSMIT,
             asked: BTreeSet::new(),
             accepted: SortedMap::new(),
             ceded: SortedMap::new(),
@@ -374,7 +374,7 @@ impl Claims {
     fn back_off(&mut self, ticket: u64, (node, what): (NodeId, String), factor: u32, now: Instant) {
         let random = self.rng.next_u64();
         let Some(own) = self.own.get_mut(&ticket) else { return };
-        let base = self.timing.pause * factor * (1 << own.refused.min(5));
+        let base = PAUSE * factor * (1 << own.refused.min(5));
         let micros = u64::try_from(base.as_micros()).unwrap_or(u64::MAX).max(1);
         let until = now + base + Duration::from_micros(random % micros);
         own.refused = own.refused.saturating_add(1);
@@ -434,11 +434,10 @@ impl Claims {
 
     fn resend(&mut self, ticket: u64, view: &dyn View, now: Instant) {
         let node = self.node;
-        let longest = self.timing.retransmit * 2;
         let Some((body, proposed)) = self.attempt(ticket) else { return };
         let body = body.clone();
         proposed.round = proposed.round.saturating_add(1);
-        proposed.backoff = (proposed.backoff * 2).min(longest);
+        proposed.backoff = (proposed.backoff * 2).min(RETRANSMIT * 2);
         proposed.resend_at = now + proposed.backoff;
         let mut again = proposed.unanswered(node, &body, view);
         again.extend(proposed.outdated(&again, view));

@@ -12,7 +12,7 @@ use super::UP;
 use crate::claims::definition_fact::{Change, DefinitionJoin, Definitions, DeletedJoin};
 use crate::claims::{
     ClaimBody, ClaimId, Claims, MemberChange, Message, Outcome, Output, RotationStatus, Standing,
-    Timing, View, record,
+    View, record,
 };
 use crate::facts::{FactKind, Join, Joined};
 use crate::keys::{Fingerprint, RingJoin, RingState};
@@ -198,7 +198,8 @@ impl Cluster {
         let node = self.node_mut(n);
         node.boots += 1;
         let restored = node.disk.iter().map(|(key, value)| (key.as_slice(), value.as_slice()));
-        let claims = Claims::new(id(n), [n ^ node.boots; 32], Timing::default(), restored, now);
+        let timeout = Duration::from_secs(5);
+        let claims = Claims::new(id(n), [n ^ node.boots; 32], timeout, restored, now);
         node.claims = Some(claims.expect("the disk holds what was written"));
         node.view.kept.clear();
         // Discard the outcomes from before the restart. No caller waits for them, and a new
