@@ -14,7 +14,7 @@ use weft_api::{Definition, NetworkId, NodeId, Write};
 use weft_collections::SortedMap;
 
 use crate::facts::FactKind;
-use crate::keys::Fingerprint;
+use crate::keys::{Fingerprint, RING_SUBJECT, RingState};
 
 mod acceptor;
 mod claimant;
@@ -269,27 +269,28 @@ impl Claims {
         match body {
             ClaimBody::Define { definition, .. } => self.put_definition(definition),
             ClaimBody::Delete(network) => self.put_deleted(*network),
-            ClaimBody::Forget { victims, .. } => self.put_forgotten(victims),
+            ClaimBody::Forget { victims, .. } => {
+                for victim in victims {
+                    self.put(FactKind::FORGOTTEN, victim.as_bytes(), TOMBSTONE.to_vec());
+                }
+            }
             ClaimBody::Rotate { key, rotation, base, .. } => {
-                self.put_rotated(*rotation, *key, *base);
+                let ring = RingState::rotated((*rotation, *key), *base);
+                self.put(FactKind::KEYS, RING_SUBJECT, ring.encode());
             }
         }
     }
 
     fn put_definition(&mut self, definition: &Definition) {
-        self.outputs.push_back(Output::PutFact {
-            kind: FactKind::DEFINITION,
-            subject: definition.id.as_bytes().to_vec(),
-            value: definition_fact::encode(definition),
-        });
+        self.put(FactKind::DEFINITION, definition.id.as_bytes(), record::encode(definition));
     }
 
     fn put_deleted(&mut self, network: NetworkId) {
-        self.outputs.push_back(Output::PutFact {
-            kind: FactKind::DELETED,
-            subject: network.as_bytes().to_vec(),
-            value: definition_fact::TOMBSTONE.to_vec(),
-        });
+        self.put(FactKind::DELETED, network.as_bytes(), TOMBSTONE.to_vec());
+    }
+
+    fn put(&mut self, kind: FactKind, subject: &[u8], value: Vec<u8>) {
+        self.outputs.push_back(Output::PutFact { kind, subject: subject.to_vec(), value });
     }
 
     fn send(&mut self, to: NodeId, message: Message) {

@@ -35,7 +35,7 @@ pub(crate) struct DefinitionJoin;
 impl Join for DefinitionJoin {
     fn join(&self, current: Option<&[u8]>, incoming: &[u8]) -> Result<Joined, JoinError> {
         let incoming = decode(incoming)?;
-        let bytes = encode(&incoming);
+        let bytes = record::encode(&incoming);
         let Some(current) = current else { return Ok(Joined::Changed(bytes)) };
         let kept = decode(current)?;
         if (incoming.stamp, bytes.as_slice()) < (kept.stamp, current) {
@@ -80,10 +80,6 @@ impl Join for GoneJoin {
         }
         Ok(current.map_or_else(|| Joined::Changed(incoming.to_vec()), |_| Joined::Unchanged))
     }
-}
-
-pub(super) fn encode(definition: &Definition) -> Vec<u8> {
-    record::encode(definition)
 }
 
 fn decode(bytes: &[u8]) -> Result<Definition, JoinError> {

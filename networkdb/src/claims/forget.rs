@@ -14,8 +14,7 @@ use super::conflict::MAX_VICTIMS;
 use super::message::{ClaimBody, ClaimId, Reach, Refusal, Subject};
 use super::outcome::ClaimError;
 use super::view::{Standing, View};
-use super::{Claims, Output, definition_fact};
-use crate::facts::FactKind;
+use super::{Claims, Output};
 
 /// A flag bit in the Lamport time of a network definition.
 ///
@@ -167,16 +166,6 @@ impl Claims {
                 let answer = self.rng.next_u64();
                 self.outputs.push_back(Output::Cede { to: claim.node, claim, answer });
             }
-        }
-    }
-
-    pub(super) fn put_forgotten(&mut self, victims: &[NodeId]) {
-        for victim in victims {
-            self.outputs.push_back(Output::PutFact {
-                kind: FactKind::FORGOTTEN,
-                subject: victim.as_bytes().to_vec(),
-                value: definition_fact::TOMBSTONE.to_vec(),
-            });
         }
     }
 

@@ -9,12 +9,11 @@ use std::time::Instant;
 
 use weft_api::NodeId;
 
+use super::Claims;
 use super::acceptor::is_done;
 use super::message::{ClaimBody, ClaimId, Refusal, Subject};
 use super::view::{RotationStatus, View};
-use super::{Claims, Output};
-use crate::facts::FactKind;
-use crate::keys::{Fingerprint, RING_SUBJECT, RingState};
+use crate::keys::Fingerprint;
 
 /// The subject of a rotation, as shown in errors.
 pub(super) const NAME: &str = "the cluster's key";
@@ -89,13 +88,5 @@ impl Claims {
     /// Returns whether a pending proposal to rotate the cluster key needs this key.
     pub(super) fn needs_key(&self, key: Fingerprint) -> bool {
         self.rotations().any(|(_, other)| other == key)
-    }
-
-    pub(super) fn put_rotated(&mut self, rotation: u64, key: Fingerprint, base: Fingerprint) {
-        self.outputs.push_back(Output::PutFact {
-            kind: FactKind::KEYS,
-            subject: RING_SUBJECT.to_vec(),
-            value: RingState::rotated((rotation, key), base).encode(),
-        });
     }
 }

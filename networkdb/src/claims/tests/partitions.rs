@@ -1,7 +1,8 @@
 use super::cluster::{Cluster, id};
 use super::*;
 use crate::claims::MemberChange;
-use crate::claims::definition_fact::{DefinitionJoin, Definitions, DeletedJoin, encode};
+use crate::claims::definition_fact::{DefinitionJoin, Definitions, DeletedJoin};
+use crate::claims::record::encode;
 use crate::facts::{FactKind, Join, Joined};
 
 /// Returns a partitioned cluster whose sides {1, 2} and {3, 4} have declared each other failed.
