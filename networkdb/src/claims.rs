@@ -204,7 +204,7 @@ impl Claims {
             // continue to block conflicting proposals, with the exception in `may_overtake`.
             MemberChange::Failed => {}
         }
-        self.release_forgotten(view);
+        self.release_done_of(|subject| matches!(subject, Subject::Forget(_)), view);
         self.on_view_changed(view, now);
     }
 

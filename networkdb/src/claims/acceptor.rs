@@ -104,6 +104,17 @@ impl Claims {
         });
     }
 
+    /// Drops the proposals for the selected subjects whose result is already stored as a
+    /// cluster-wide record.
+    pub(super) fn release_done_of(&mut self, selects: fn(&Subject) -> bool, view: &dyn View) {
+        let done = |body: &ClaimBody| {
+            let subject = body.subject();
+            selects(&subject) && is_done(&subject, view)
+        };
+        self.finished.retain(|_, body| !done(body));
+        self.release_where(|_, held| done(&held.record.body));
+    }
+
     /// Drops the pending proposals of a node that left the cluster, and so can never finish them.
     pub(super) fn release_of(&mut self, claimant: NodeId) {
         self.release_where(|claim, _| claim.node == claimant);

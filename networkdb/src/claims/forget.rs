@@ -9,7 +9,6 @@ use rand::Rng;
 use weft_api::{NodeId, Stamp};
 use weft_collections::SortedSet;
 
-use super::acceptor::is_done;
 use super::conflict::MAX_VICTIMS;
 use super::message::{ClaimBody, ClaimId, Reach, Refusal, Subject};
 use super::outcome::ClaimError;
@@ -195,15 +194,5 @@ impl Claims {
                 ClaimBody::Forget { .. } | ClaimBody::Rotate { .. } => {}
             }
         }
-    }
-
-    /// Drops the pending proposals to remove nodes that have all been removed already.
-    pub(super) fn release_forgotten(&mut self, view: &dyn View) {
-        let done = |body: &ClaimBody| match body.subject() {
-            Subject::Definition(_) | Subject::Delete(_) | Subject::Rotate(_) => false,
-            subject @ Subject::Forget(_) => is_done(&subject, view),
-        };
-        self.finished.retain(|_, body| !done(body));
-        self.release_where(|_, held| done(&held.record.body));
     }
 }

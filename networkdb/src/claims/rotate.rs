@@ -10,7 +10,6 @@ use std::time::Instant;
 use weft_api::NodeId;
 
 use super::Claims;
-use super::acceptor::is_done;
 use super::message::{ClaimBody, ClaimId, Refusal, Subject};
 use super::view::{RotationStatus, View};
 use crate::keys::Fingerprint;
@@ -57,12 +56,7 @@ pub(super) fn objection(
 impl Claims {
     /// Handles a change of the key ring, which `view` already reflects.
     pub(crate) fn on_keys(&mut self, view: &dyn View, now: Instant) {
-        let done = |body: &ClaimBody| match body.subject() {
-            Subject::Definition(_) | Subject::Delete(_) | Subject::Forget(_) => false,
-            subject @ Subject::Rotate(_) => is_done(&subject, view),
-        };
-        self.finished.retain(|_, body| !done(body));
-        self.release_where(|_, held| done(&held.record.body));
+        self.release_done_of(|subject| matches!(subject, Subject::Rotate(_)), view);
         self.on_view_changed(view, now);
     }
 
