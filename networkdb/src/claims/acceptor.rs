@@ -88,10 +88,8 @@ impl Claims {
 
     pub(super) fn on_settled(&mut self, claim: ClaimId, verdict: Verdict, view: &dyn View) {
         let Some(held) = self.release(claim) else { return };
-        match verdict {
-            Verdict::Withdrawn => {}
-            Verdict::InForce if is_done(&held.record.body.subject(), view) => {}
-            Verdict::InForce => self.put_fact(&held.record.body),
+        if verdict == Verdict::InForce && !is_done(&held.record.body.subject(), view) {
+            self.put_fact(&held.record.body);
         }
     }
 
@@ -144,9 +142,8 @@ impl Claims {
             asked.push((*claim, held.record.body.subject()));
         }
         for (claim, subject) in asked {
-            match view.standing(claim.node) {
-                Standing::Live => self.send(claim.node, Message::Inquire { claim, subject }),
-                Standing::Gone | Standing::Failed | Standing::Unknown => {}
+            if view.standing(claim.node) == Standing::Live {
+                self.send(claim.node, Message::Inquire { claim, subject });
             }
         }
     }

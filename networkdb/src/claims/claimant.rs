@@ -115,7 +115,8 @@ impl Claims {
             self.decide(id.number, Outcome::Refused(error), false);
             return id;
         }
-        let until = rotate::not_before(&body, view).map_or(now, |until| until.max(now));
+        let is_rotation = matches!(body, ClaimBody::Rotate { .. });
+        let until = view.next_rotation_at().filter(|_| is_rotation).map_or(now, |at| at.max(now));
         let deadline = until + self.timeout;
         let phase = Phase::Backoff { until, node: self.node, what: String::new() };
         self.own.insert(id.number, Own { body, deadline, refused: 0, asked: false, phase });
@@ -150,11 +151,10 @@ impl Claims {
         match &mut body {
             ClaimBody::Define { definition, .. } => {
                 let in_force = view.definitions().map(|other| other.stamp.lamport);
-                let held = self.held.values().filter_map(|held| match &held.record.body {
-                    ClaimBody::Define { definition, .. } => Some(definition.stamp.lamport),
-                    ClaimBody::Delete(_) | ClaimBody::Forget { .. } | ClaimBody::Rotate { .. } => {
-                        None
-                    }
+                let held = self.held.values().filter_map(|held| {
+                    let body = &held.record.body;
+                    let ClaimBody::Define { definition, .. } = body else { return None };
+                    Some(definition.stamp.lamport)
                 });
                 let seen = in_force.chain(held).map(forget::in_time).max().unwrap_or(0);
                 self.meta.lamport = self.meta.lamport.max(seen).saturating_add(1);
@@ -303,21 +303,15 @@ impl Claims {
         self.withdraw(ticket);
         let Some(own) = self.own.get(&ticket) else { return };
         let outcome = match (&own.body, refusal) {
-            (ClaimBody::Define { definition, origins }, Refusal::InForce(other)) => {
-                if view.is_deleted(other.id) {
-                    // The peer refused because of a network that is already deleted. The peer has
-                    // not received that deletion yet, so retry later.
-                    self.back_off(ticket, (other.stamp.node, other.name), 1, now);
-                    return;
-                }
+            (ClaimBody::Define { definition, origins }, Refusal::InForce(other))
+                if !view.is_deleted(other.id) =>
+            {
                 against(definition, origins, other)
             }
-            (
-                ClaimBody::Delete(_) | ClaimBody::Forget { .. } | ClaimBody::Rotate { .. },
-                Refusal::InForce(other),
-            ) => {
-                self.back_off(ticket, (other.stamp.node, other.name), 1, now);
-                return;
+            // The peer refused because of a network that is already deleted. The peer has not
+            // received that deletion yet, so retry later.
+            (_, Refusal::InForce(other)) => {
+                return self.back_off(ticket, (other.stamp.node, other.name), 1, now);
             }
             (mine, Refusal::Pending { claim, body }) => {
                 let factor = if outranks((mine, ticket), (&body, claim.number)) { 1 } else { 4 };
@@ -563,17 +557,12 @@ fn invalid(definition: &Definition, what: &'static str) -> ClaimError {
 /// Returns whether this node's proposal retries sooner than the conflicting proposal. The order is
 /// arbitrary, but both proposing nodes must compute the same order.
 fn outranks((mine, ticket): (&ClaimBody, u64), (other, number): (&ClaimBody, u64)) -> bool {
-    match (mine, other) {
-        (
-            ClaimBody::Define { definition: mine, .. },
-            ClaimBody::Define { definition: other, .. },
-        ) => (mine.stamp, mine.id) < (other.stamp, other.id),
-        (ClaimBody::Delete(_) | ClaimBody::Forget { .. } | ClaimBody::Rotate { .. }, _)
-        | (
-            ClaimBody::Define { .. },
-            ClaimBody::Delete(_) | ClaimBody::Forget { .. } | ClaimBody::Rotate { .. },
-        ) => ticket < number,
+    if let ClaimBody::Define { definition: mine, .. } = mine
+        && let ClaimBody::Define { definition: other, .. } = other
+    {
+        return (mine.stamp, mine.id) < (other.stamp, other.id);
     }
+    ticket < number
 }
 
 fn name(body: &ClaimBody) -> String {

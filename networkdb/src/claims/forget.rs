@@ -30,10 +30,7 @@ pub(super) fn in_time(lamport: u64) -> u64 {
 
 /// Returns whether the proposal `body` would remove `node` from the cluster.
 pub(super) fn names(body: &ClaimBody, node: NodeId) -> bool {
-    match body {
-        ClaimBody::Define { .. } | ClaimBody::Delete(_) | ClaimBody::Rotate { .. } => false,
-        ClaimBody::Forget { victims, .. } => victims.contains(&node),
-    }
+    matches!(body, ClaimBody::Forget { victims, .. } if victims.contains(&node))
 }
 
 /// Returns the nodes that must accept a proposal, according to the local member list.
@@ -159,12 +156,9 @@ impl Claims {
     /// After this node has accepted a proposal to remove nodes, sends its address ownership records
     /// to the proposing node. Does nothing for other proposals.
     pub(super) fn cede(&mut self, claim: ClaimId, subject: &Subject) {
-        match subject {
-            Subject::Definition(_) | Subject::Delete(_) | Subject::Rotate(_) => {}
-            Subject::Forget(_) => {
-                let answer = self.rng.next_u64();
-                self.outputs.push_back(Output::Cede { to: claim.node, claim, answer });
-            }
+        if let Subject::Forget(_) = subject {
+            let answer = self.rng.next_u64();
+            self.outputs.push_back(Output::Cede { to: claim.node, claim, answer });
         }
     }
 

@@ -20,24 +20,11 @@ pub(super) const NAME: &str = "the cluster's key";
 /// Returns whether a key rotation cannot be evaluated yet: this node lacks the old or the new key,
 /// or messages encrypted with the previous key may still be in flight.
 pub(super) fn is_early(body: &ClaimBody, view: &dyn View, now: Instant) -> bool {
-    match body {
-        ClaimBody::Define { .. } | ClaimBody::Delete(_) | ClaimBody::Forget { .. } => false,
-        ClaimBody::Rotate { key, rotation, base, .. } => {
-            let too_soon = view.next_rotation_at().is_some_and(|until| until > now);
-            match view.rotation_status(*rotation, *key, *base) {
-                RotationStatus::Ready => too_soon,
-                RotationStatus::Early => true,
-                RotationStatus::Done | RotationStatus::Superseded => false,
-            }
-        }
-    }
-}
-
-/// Returns the earliest time at which the proposal may be sent to peers.
-pub(super) fn not_before(body: &ClaimBody, view: &dyn View) -> Option<Instant> {
-    match body {
-        ClaimBody::Define { .. } | ClaimBody::Delete(_) | ClaimBody::Forget { .. } => None,
-        ClaimBody::Rotate { .. } => view.next_rotation_at(),
+    let ClaimBody::Rotate { key, rotation, base, .. } = body else { return false };
+    match view.rotation_status(*rotation, *key, *base) {
+        RotationStatus::Ready => view.next_rotation_at().is_some_and(|until| until > now),
+        RotationStatus::Early => true,
+        RotationStatus::Done | RotationStatus::Superseded => false,
     }
 }
 
