@@ -262,7 +262,7 @@ impl Claims {
     /// key.
     fn key_alone(&self, body: &ClaimBody) -> Option<Fingerprint> {
         let ClaimBody::Rotate { key, .. } = body else { return None };
-        (!self.needs_key(*key)).then_some(*key)
+        self.rotations().all(|(_, other)| other != *key).then_some(*key)
     }
 
     fn put_fact(&mut self, body: &ClaimBody) {

@@ -476,7 +476,7 @@ impl Claims {
     }
 
     /// Returns the nodes that have not replied to this node's proposal for `subject`.
-    pub(super) fn unanswered(&self, subject: &Subject, view: &dyn View) -> Vec<NodeId> {
+    pub(crate) fn unanswered(&self, subject: &Subject, view: &dyn View) -> Vec<NodeId> {
         let own = self.own.values().find(|own| own.body.subject() == *subject);
         own.map_or_else(Vec::new, |own| match &own.phase {
             Phase::Proposed(proposed) => {

@@ -79,21 +79,16 @@ pub(super) fn remove_held(claim: ClaimId) -> Write {
 
 pub(super) fn read(key: &[u8], value: &[u8]) -> Result<Record, RestoreError> {
     let damaged = || RestoreError(key.iter().map(|byte| format!("{byte:02x}")).collect());
-    let record = match key {
-        META_KEY => decode(value).map(Record::Meta),
-        [b'o', number @ ..] => read_number(number).zip(decode(value)).map(own),
-        [b'h', claim @ ..] => read_claim(claim).zip(decode(value)).map(held),
+    parse(key, value).ok_or_else(damaged)
+}
+
+fn parse(key: &[u8], value: &[u8]) -> Option<Record> {
+    match key {
+        META_KEY => Some(Record::Meta(decode(value)?)),
+        [b'o', number @ ..] => Some(Record::Own(read_number(number)?, decode(value)?)),
+        [b'h', claim @ ..] => Some(Record::Held(read_claim(claim)?, decode(value)?)),
         _ => None,
-    };
-    record.ok_or_else(damaged)
-}
-
-fn own((number, body): (u64, ClaimBody)) -> Record {
-    Record::Own(number, body)
-}
-
-fn held((claim, record): (ClaimId, HeldRecord)) -> Record {
-    Record::Held(claim, record)
+    }
 }
 
 fn write(key: Vec<u8>, value: Option<Vec<u8>>) -> Write {

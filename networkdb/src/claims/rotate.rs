@@ -7,8 +7,6 @@
 
 use std::time::Instant;
 
-use weft_api::NodeId;
-
 use super::Claims;
 use super::message::{ClaimBody, ClaimId, Refusal, Subject};
 use super::view::{RotationStatus, View};
@@ -59,15 +57,5 @@ impl Claims {
             ClaimBody::Rotate { key, .. } => Some((claim, *key)),
             ClaimBody::Define { .. } | ClaimBody::Delete(_) | ClaimBody::Forget { .. } => None,
         })
-    }
-
-    /// Returns the nodes that this node's rotation is waiting for.
-    pub(crate) fn waits_for(&self, key: Fingerprint, view: &dyn View) -> Vec<NodeId> {
-        self.unanswered(&Subject::Rotate(key), view)
-    }
-
-    /// Returns whether a pending proposal to rotate the cluster key needs this key.
-    pub(super) fn needs_key(&self, key: Fingerprint) -> bool {
-        self.rotations().any(|(_, other)| other == key)
     }
 }

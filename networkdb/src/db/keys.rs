@@ -6,7 +6,7 @@ use std::time::Instant;
 use rand::seq::SliceRandom;
 use weft_api::NodeId;
 
-use crate::claims::{self, ClaimBody, ClaimId, Reach, View};
+use crate::claims::{self, ClaimBody, ClaimId, Reach, Subject, View};
 use crate::db::{NetworkDb, lockout, parts};
 use crate::facts::FactKind;
 use crate::keys::{
@@ -143,7 +143,7 @@ impl NetworkDb {
             role: KeyRole::Pending,
             rotation: latest.saturating_add(1),
             claimant: Some(claim.node),
-            missing: self.claims.waits_for(id, &view),
+            missing: self.claims.unanswered(&Subject::Rotate(id), &view),
         });
         in_force.chain(pending).collect()
     }
