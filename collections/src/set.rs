@@ -2,7 +2,7 @@
 
 use std::borrow::Borrow;
 use std::fmt;
-use std::ops::{BitAnd, BitOr, RangeBounds, RangeFull, Sub};
+use std::ops::{BitAnd, RangeBounds, RangeFull, Sub};
 
 use crate::map::{IntoKeys, Keys, SortedMap};
 
@@ -161,16 +161,6 @@ impl<T: Ord + Clone> BitAnd for &SortedSet<T> {
 
     fn bitand(self, other: Self) -> SortedSet<T> {
         self.intersection(other).cloned().collect()
-    }
-}
-
-impl<T: Ord + Clone> BitOr for &SortedSet<T> {
-    type Output = SortedSet<T>;
-
-    fn bitor(self, other: Self) -> SortedSet<T> {
-        let mut union = self.clone();
-        union.extend(other.iter().cloned());
-        union
     }
 }
 

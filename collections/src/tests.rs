@@ -158,7 +158,6 @@ proptest! {
         let [ours, our_other] = [&left, &right].map(|keys| SortedSet::from_iter(keys.clone()));
         let [reference, other] = [left, right].map(BTreeSet::from_iter);
         assert_eq!(describe(&ours - &our_other), describe(&reference - &other));
-        assert_eq!(describe(&ours | &our_other), describe(&reference | &other));
         assert_eq!(describe(&ours & &our_other), describe(&reference & &other));
         assert_eq!(ours.is_subset(&our_other), reference.is_subset(&other));
         assert_eq!(ours.is_disjoint(&our_other), reference.is_disjoint(&other));
