@@ -11,7 +11,7 @@ use crate::runtime_info::WaitNotice;
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// No agent can be reached on the socket. Nothing was changed.
-    #[error("{}", explain(.path, .source))]
+    #[error("{}", explain(.path, .source).0)]
     Socket {
         /// The socket's path.
         path: PathBuf,
@@ -34,23 +34,8 @@ pub enum ClientError {
 impl ClientError {
     /// Returns a suggested fix.
     pub fn hint(&self) -> Option<String> {
-        if let Self::Socket { path, .. } = self
-            && let Some((_, hint)) = WaitNotice::read(path)
-        {
-            return Some(format!("if this does not pass, {hint}"));
-        }
         match self {
-            Self::Socket { source, .. } => Some(
-                match ConnectFailure::of(source) {
-                    ConnectFailure::Absent | ConnectFailure::NotListening => {
-                        "start it with `weft agent`, or specify its socket with --socket or \
-                         WEFT_SOCKET"
-                    }
-                    ConnectFailure::Denied => "run as root, or as a member of the socket's group",
-                    ConnectFailure::Other => "check the path given with --socket or WEFT_SOCKET",
-                }
-                .to_owned(),
-            ),
+            Self::Socket { path, source } => Some(explain(path, source).1),
             Self::Refused(error) => {
                 Some(error.hint.clone().unwrap_or_else(|| hint_for(error.kind).to_owned()))
             }
@@ -79,44 +64,24 @@ const fn hint_for(kind: ErrorKind) -> &'static str {
     }
 }
 
-/// Why connecting to the socket failed.
-enum ConnectFailure {
-    /// The socket does not exist.
-    Absent,
-    /// No process listens on the socket.
-    NotListening,
-    /// Permission was denied.
-    Denied,
-    /// Any other error.
-    Other,
-}
-
-impl ConnectFailure {
-    fn of(error: &io::Error) -> Self {
-        let kind = error.kind();
-        if kind == io::ErrorKind::NotFound {
-            Self::Absent
-        } else if kind == io::ErrorKind::ConnectionRefused {
-            Self::NotListening
-        } else if kind == io::ErrorKind::PermissionDenied {
-            Self::Denied
-        } else {
-            Self::Other
-        }
+/// Returns why connecting to the socket failed, and a hint.
+fn explain(path: &std::path::Path, error: &io::Error) -> (String, String) {
+    if let Some((cause, hint)) = WaitNotice::read(path) {
+        let cause = format!("the agent is waiting to start: {cause}");
+        return (cause, format!("if this does not pass, {hint}"));
     }
-}
-
-fn explain(path: &std::path::Path, error: &io::Error) -> String {
-    if let Some((cause, _)) = WaitNotice::read(path) {
-        return format!("the agent is waiting to start: {cause}");
-    }
-    let path = path.display();
-    match ConnectFailure::of(error) {
-        ConnectFailure::Absent => format!("no agent runs here: `{path}` does not exist"),
-        ConnectFailure::NotListening => {
-            format!("no agent runs here: no process listens on `{path}`")
-        }
-        ConnectFailure::Denied => format!("permission denied for the control socket `{path}`"),
-        ConnectFailure::Other => format!("cannot connect to the control socket `{path}`: {error}"),
-    }
+    let (path, kind) = (path.display(), error.kind());
+    let start = "start it with `weft agent`, or specify its socket with --socket or WEFT_SOCKET";
+    let (cause, hint) = if kind == io::ErrorKind::NotFound {
+        (format!("no agent runs here: `{path}` does not exist"), start)
+    } else if kind == io::ErrorKind::ConnectionRefused {
+        (format!("no agent runs here: no process listens on `{path}`"), start)
+    } else if kind == io::ErrorKind::PermissionDenied {
+        let hint = "run as root, or as a member of the socket's group";
+        (format!("permission denied for the control socket `{path}`"), hint)
+    } else {
+        let hint = "check the path given with --socket or WEFT_SOCKET";
+        (format!("cannot connect to the control socket `{path}`: {error}"), hint)
+    };
+    (cause, hint.to_owned())
 }
