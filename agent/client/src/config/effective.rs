@@ -4,7 +4,7 @@ use serde::Serialize;
 use serde_json::Value;
 use weft_api::driver::Scope;
 
-use crate::config::{Config, Docker, Host, Layer, LogFormat, Source, Sources, StartUp};
+use crate::config::{Config, Docker, Host, Layer, Limits, LogFormat, Source, Sources, StartUp};
 use crate::failure::Failure;
 
 /// One key of the effective configuration.
@@ -30,71 +30,49 @@ pub fn explain(sources: &Sources, host: &dyn Host) -> Result<(Config, Vec<Settin
         .map_err(|error| Failure::failed(format!("cannot encode the settings as JSON: {error}")))?;
     let settings = meanings(&config)
         .into_iter()
-        .map(|(key, meaning)| Setting {
-            key,
-            value: values[key].clone(),
-            source: sources.of(key),
-            meaning,
-        })
-        .chain(limit_settings(sources))
-        .chain([image_setting(sources)])
-        .chain([removal_setting(sources), vxlan_filter_setting(sources)])
-        .chain([plaintext_setting(sources), health_setting(sources)])
+        .map(|(key, meaning)| (key, values[key].clone(), meaning))
+        .chain(limit_settings(&sources.limits()))
+        .map(|(key, value, meaning)| Setting { key, value, source: sources.of(key), meaning })
         .collect();
     Ok((config, settings))
 }
 
-fn plaintext_setting(sources: &Sources) -> Setting {
-    let (key, value) = ("accept_plaintext", sources.limits().accept_plaintext.unwrap_or(false));
-    let effect = if value { "no" } else { "a" };
-    let meaning = format!("unencrypted networks on public addresses cause {effect} warning");
-    Setting { key, value: value.into(), source: sources.of(key), meaning }
-}
-
-fn health_setting(sources: &Sources) -> Setting {
-    let (key, value) = ("health_connect_interval_ms", sources.limits().health_connect_interval());
-    let meaning = "health checks connect this often to a port without a visible listener".into();
-    Setting { key, value: (value.as_millis() as u64).into(), source: sources.of(key), meaning }
-}
-
-fn removal_setting(sources: &Sources) -> Setting {
-    let (key, value) = ("forget_after_seconds", sources.limits().forget_after_seconds);
-    let meaning = match value {
-        Some(_) => "the cluster removes this node once it has been unreachable for this long",
-        None => "this node is not disposable",
+/// Returns the key, value and meaning of each setting in [`Limits`].
+fn limit_settings(limits: &Limits) -> [(&'static str, Value, String); 8] {
+    let size = |key: &'static str, value: Option<u32>, meaning: &str| {
+        let default = if value.is_none() { "; `weft status` shows the default" } else { "" };
+        (key, Value::from(value), format!("{meaning}{default}"))
     };
-    Setting { key, value: value.into(), source: sources.of(key), meaning: meaning.to_owned() }
-}
-
-fn vxlan_filter_setting(sources: &Sources) -> Setting {
-    let (key, value) = ("vxlan_members_only", sources.limits().vxlan_members_only.unwrap_or(true));
-    let senders = if value { "only from members" } else { "from all but removed hosts" };
-    let meaning = format!("VXLAN packets are accepted {senders}");
-    Setting { key, value: value.into(), source: sources.of(key), meaning }
-}
-
-fn image_setting(sources: &Sources) -> Setting {
-    let (key, value) = ("trust_image_labels", sources.limits().trust_image_labels);
-    let meaning = match value {
+    let images = match limits.trust_image_labels {
         Some(true) => "an image's labels can open ports and match allow rules",
         Some(false) => "image labels and host names grant nothing",
         None => "false, unless this host was upgraded from release 0.4.0 or earlier",
     };
-    Setting { key, value: value.into(), source: sources.of(key), meaning: meaning.to_owned() }
-}
-
-fn limit_settings(sources: &Sources) -> [Setting; 3] {
-    let limits = sources.limits();
-    let all = [
-        ("max_connections", limits.max_connections, "open TCP connections in each eBPF table"),
-        ("max_flows", limits.max_flows, "other flows in each eBPF table"),
-        ("max_backends", limits.max_backends, "backends of all services"),
-    ];
-    all.map(|(key, value, meaning)| {
-        let default = if value.is_none() { "; `weft status` shows the default" } else { "" };
-        let meaning = format!("{meaning}{default}");
-        Setting { key, value: value.into(), source: sources.of(key), meaning }
-    })
+    let removal = match limits.forget_after_seconds {
+        Some(_) => "the cluster removes this node once it has been unreachable for this long",
+        None => "this node is not disposable",
+    };
+    let members_only = limits.vxlan_members_only.unwrap_or(true);
+    let senders = if members_only { "only from members" } else { "from all but removed hosts" };
+    let accepts_plaintext = limits.accept_plaintext.unwrap_or(false);
+    let effect = if accepts_plaintext { "no" } else { "a" };
+    let plaintext = format!("unencrypted networks on public addresses cause {effect} warning");
+    let interval_ms = limits.health_connect_interval().as_millis() as u64;
+    let health = "health checks connect this often to a port without a visible listener";
+    [
+        size("max_connections", limits.max_connections, "open TCP connections in each eBPF table"),
+        size("max_flows", limits.max_flows, "other flows in each eBPF table"),
+        size("max_backends", limits.max_backends, "backends of all services"),
+        ("trust_image_labels", limits.trust_image_labels.into(), images.into()),
+        ("forget_after_seconds", limits.forget_after_seconds.into(), removal.into()),
+        (
+            "vxlan_members_only",
+            members_only.into(),
+            format!("VXLAN packets are accepted {senders}"),
+        ),
+        ("accept_plaintext", accepts_plaintext.into(), plaintext),
+        ("health_connect_interval_ms", interval_ms.into(), health.into()),
+    ]
 }
 
 /// Converts the validated configuration back to a `Layer` of settings. Keys without a default keep
