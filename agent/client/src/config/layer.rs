@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use ipnetwork::{IpNetwork, Ipv4Network, Ipv6Network};
+use ipnetwork::{Ipv4Network, Ipv6Network};
 use serde::{Deserialize, Serialize};
 use weft_api::driver::Scope;
 use weft_collections::SortedMap;
@@ -271,11 +271,6 @@ impl Layer {
                 Some((variable, meant))
             })
             .collect()
-    }
-
-    /// Returns the configured default IPv4 and IPv6 subnet pools as `IpNetwork` values.
-    pub(crate) fn default_pools(&self) -> (Option<IpNetwork>, Option<IpNetwork>) {
-        (self.default4.map(IpNetwork::V4), self.default6.map(IpNetwork::V6))
     }
 }
 

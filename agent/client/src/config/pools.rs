@@ -10,6 +10,8 @@ use crate::config::{ConfigError, Layer};
 const PREFIX6_MAX: u8 = 126;
 /// Longest prefix of a default IPv4 subnet: two hosts, plus the network and broadcast addresses.
 const PREFIX4_MAX: u8 = 30;
+const DEFAULT4: Ipv4Network =
+    Ipv4Network::new_checked(std::net::Ipv4Addr::new(10, 64, 0, 0), 12).expect("12 is a prefix");
 
 /// The default subnet pools and VNI range of a cluster created on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,14 +33,11 @@ pub struct Pools {
 impl Pools {
     /// Validates the configured subnet pools and VNI range, and fills in the defaults.
     pub(crate) fn checked(layer: &Layer) -> Result<Self, ConfigError> {
-        let default4 = match layer.default4 {
-            Some(pool) => pool,
-            None => default4()?,
-        };
+        let default4 = layer.default4.unwrap_or(DEFAULT4);
         let default4_prefix = layer.default4_prefix.unwrap_or(20);
         let default6_prefix = layer.default6_prefix.unwrap_or(64);
         check_pool("default4", default4.into(), "default4_prefix", default4_prefix, PREFIX4_MAX)?;
-        match layer.default_pools().1 {
+        match layer.default6.map(IpNetwork::V6) {
             Some(pool) => {
                 check_pool("default6", pool, "default6_prefix", default6_prefix, PREFIX6_MAX)?;
             }
@@ -65,11 +64,6 @@ impl Pools {
             vni_last,
         })
     }
-}
-
-fn default4() -> Result<Ipv4Network, ConfigError> {
-    Ipv4Network::new(std::net::Ipv4Addr::new(10, 64, 0, 0), 12)
-        .map_err(|_| refused("default4", "10.64.0.0/12", "it is not a valid network"))
 }
 
 fn refused(key: &'static str, value: impl ToString, reason: &'static str) -> ConfigError {
