@@ -68,13 +68,13 @@ pub use pod::{
     PodValueArgs, SearchPath,
 };
 pub(crate) use policy::{
-    FlowsArgs, PolicyApplyArgs, PolicyArgs, PolicyAuditArgs, PolicyCheckArgs, PolicyCommand,
-    PolicyInspectArgs, PolicyLearnArgs, PolicyLsArgs, PolicyName, PolicyRmArgs,
+    FlowsArgs, PolicyApplyArgs, PolicyAuditArgs, PolicyCheckArgs, PolicyCommand, PolicyInspectArgs,
+    PolicyLearnArgs, PolicyLsArgs, PolicyName, PolicyRmArgs,
 };
-pub(crate) use quorum::{QuorumArgs, QuorumCommand};
+pub(crate) use quorum::QuorumCommand;
 pub(crate) use service::{LocalScope, ServiceInspectArgs, ServiceInvocation, ServiceOptions};
 pub use service::{ServiceCreateArgs, ServiceLsArgs, ServiceRmArgs};
-pub(crate) use swarm::{SwarmAdoptArgs, SwarmArgs, SwarmCommand, SwarmNodeArgs, SwarmSetupArgs};
+pub(crate) use swarm::{SwarmAdoptArgs, SwarmCommand, SwarmNodeArgs, SwarmSetupArgs};
 pub use table::{
     TableArgs, TableCommand, TableDeleteArgs, TableGetArgs, TableLsArgs, TableWatchArgs,
     TableWriteArgs,
@@ -155,13 +155,16 @@ pub(crate) enum Invocation {
     Man(ManArgs),
     Evict(EvictArgs),
     Invite(InviteArgs),
-    Quorum(QuorumArgs),
+    #[command(subcommand)]
+    Quorum(QuorumCommand),
     Bugreport(BugreportArgs),
     Expose(ExposeArgs),
     Unexpose(UnexposeArgs),
-    Policy(PolicyArgs),
+    #[command(subcommand)]
+    Policy(PolicyCommand),
     Flows(FlowsArgs),
-    Swarm(SwarmArgs),
+    #[command(subcommand)]
+    Swarm(SwarmCommand),
     Version(VersionArgs),
 }
 

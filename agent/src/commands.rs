@@ -171,13 +171,13 @@ where
         Invocation::Man(args) => man::exec(&args),
         Invocation::Evict(args) => evict::exec(args).await,
         Invocation::Invite(args) => invite::exec(args).await,
-        Invocation::Quorum(args) => quorum::exec(args.command).await,
+        Invocation::Quorum(command) => quorum::exec(command).await,
         Invocation::Bugreport(args) => bugreport::exec(args).await,
         Invocation::Expose(args) => expose::exec(args).await,
         Invocation::Unexpose(args) => expose::undo(args).await,
-        Invocation::Policy(args) => policy::exec(args).await,
+        Invocation::Policy(command) => policy::exec(command).await,
         Invocation::Flows(args) => flows::exec(args).await,
-        Invocation::Swarm(args) => swarm::exec(args.command).await,
+        Invocation::Swarm(command) => swarm::exec(command).await,
         Invocation::Version(args) => version::exec(&args),
     }
 }

@@ -11,19 +11,12 @@ use crate::cli::value::{self, name};
 use crate::cli::{Connection, Output};
 
 /// Manages network policies, which restrict the connections of a network's containers.
-#[derive(Debug, Args)]
-#[command(subcommand_required = true, arg_required_else_help = true)]
+#[derive(Debug, Subcommand)]
 #[command(after_help = "\
 Examples:
   weft policy audit blue
   weft policy learn blue > shop.yml              # after the application has run
   weft policy apply shop.yml")]
-pub(crate) struct PolicyArgs {
-    #[command(subcommand)]
-    pub(crate) command: PolicyCommand,
-}
-
-#[derive(Debug, Subcommand)]
 pub(crate) enum PolicyCommand {
     Apply(PolicyApplyArgs),
     Ls(PolicyLsArgs),

@@ -13,23 +13,21 @@ use crate::cli::{Connection, Output};
 ///
 /// Afterwards, `driver: weft:latest` selects Weft for a network of a stack. It is safe to repeat
 /// each of these commands.
-#[derive(Debug, Args)]
+#[derive(Debug, Subcommand)]
 #[command(after_help = "\
 Examples:
   weft swarm setup --init                          # on the first manager
   ssh manager weft invite | weft swarm setup --token-file -    # on each other node")]
-pub(crate) struct SwarmArgs {
-    #[command(subcommand)]
-    pub(crate) command: SwarmCommand,
-}
-
-#[derive(Debug, Subcommand)]
 pub(crate) enum SwarmCommand {
     Setup(SwarmSetupArgs),
     Adopt(SwarmAdoptArgs),
     Migrate(SwarmMigrateArgs),
     Deploy(SwarmDeployArgs),
-    Remove(SwarmRemoveArgs),
+    /// Undoes `setup` on this node, or `deploy` on all nodes.
+    ///
+    /// The command fails while a network uses the plugin. A packaged agent keeps running.
+    #[command(after_help = "Examples:\n  weft swarm remove")]
+    Remove(SwarmNodeArgs),
     Task(SwarmTaskArgs),
 }
 
@@ -127,16 +125,6 @@ pub(crate) struct SwarmDeployArgs {
     pub(crate) node: SwarmNodeArgs,
     /// Weft's image, in a registry that all nodes can reach
     pub(crate) image: String,
-}
-
-/// Undoes `setup` on this node, or `deploy` on all nodes.
-///
-/// The command fails while a network uses the plugin. A packaged agent keeps running.
-#[derive(Debug, Args)]
-#[command(after_help = "Examples:\n  weft swarm remove")]
-pub(crate) struct SwarmRemoveArgs {
-    #[command(flatten)]
-    pub(crate) node: SwarmNodeArgs,
 }
 
 /// Runs as a task of the service that `deploy` creates.

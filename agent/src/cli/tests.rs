@@ -226,8 +226,7 @@ fn policy_check_takes_the_port_after_a_colon_or_a_space() {
     let server = |words: &str| {
         let line = format!("weft policy check web {words}");
         let parsed = parsed(&line.split(' ').collect::<Vec<_>>());
-        let Ok(Invocation::Policy(PolicyArgs { command: PolicyCommand::Check(check) })) = parsed
-        else {
+        let Ok(Invocation::Policy(PolicyCommand::Check(check))) = parsed else {
             panic!("{parsed:?}")
         };
         check.server()

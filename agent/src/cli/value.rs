@@ -1,13 +1,12 @@
 //! Parsers for flag values that need more than clap's built-in parsing.
 
-use std::net::IpAddr;
 use std::path::PathBuf;
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
-use ipnetwork::IpNetwork;
 use jiff::civil::{DateTime, Time};
 use jiff::{Span, Timestamp, Zoned};
 use weft_agent_client::text;
+pub(crate) use weft_agent_client::text::{address, network as cidr};
 use weft_agent_client::views::Destination;
 
 /// An option in the form `KEY=VALUE`.
@@ -27,16 +26,6 @@ pub(crate) fn key_value(text: &str) -> Result<KeyValue, String> {
         }
         Some(_) | None => Err("an option is KEY=VALUE".to_owned()),
     }
-}
-
-/// Parses an IP address, ignoring a trailing prefix length.
-pub(crate) fn address(text: &str) -> Result<IpAddr, String> {
-    text::address(text)
-}
-
-/// Parses a network in CIDR notation. The host bits must be zero.
-pub(crate) fn cidr(text: &str) -> Result<IpNetwork, String> {
-    text::network(text)
 }
 
 /// Parses a path, and strips surrounding quotes, which an environment file may leave in place.

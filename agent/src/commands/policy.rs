@@ -13,16 +13,16 @@ use weft_collections::SortedSet;
 use weft_policy::{Mode, Policy, Prediction, ScopedPolicy, Verdict};
 
 use crate::cli::{
-    PolicyApplyArgs, PolicyArgs, PolicyAuditArgs, PolicyCheckArgs, PolicyCommand,
-    PolicyInspectArgs, PolicyLearnArgs, PolicyLsArgs, PolicyName, PolicyRmArgs,
+    PolicyApplyArgs, PolicyAuditArgs, PolicyCheckArgs, PolicyCommand, PolicyInspectArgs,
+    PolicyLearnArgs, PolicyLsArgs, PolicyName, PolicyRmArgs,
 };
 use crate::commands::flows;
 use crate::commands::output::{self, printable};
 use crate::commands::progress::with_progress;
 
 /// Runs a subcommand of `weft policy`.
-pub(crate) async fn exec(args: PolicyArgs) -> Result<(), Failure> {
-    match args.command {
+pub(crate) async fn exec(command: PolicyCommand) -> Result<(), Failure> {
+    match command {
         PolicyCommand::Apply(args) => apply(args).await,
         PolicyCommand::Ls(args) => list(args).await,
         PolicyCommand::Inspect(args) => inspect(args).await,

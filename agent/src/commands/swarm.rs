@@ -55,7 +55,7 @@ pub(crate) async fn exec(command: SwarmCommand) -> Result<(), Failure> {
                 true => Ok(()),
                 false => relay::remove(node).await,
             };
-            on_node(&args.node, "the plugin is not installed any more", remove).await
+            on_node(&args, "the plugin is not installed any more", remove).await
         }
         SwarmCommand::Task(args) => {
             let task = async |node: &mut LocalNode| match args.remove {
