@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 use weft_api::NodeId;
 use weft_api::control::MemberState;
 
+use crate::text::listed;
+
 /// The number of nodes that `weft forget --failed` removes with one request. A proposal can name
 /// 256, including the removed nodes that still own ranges.
 pub const BATCH: usize = 200;
@@ -125,9 +127,13 @@ pub const fn remedy(needs_force: bool) -> &'static str {
 
 /// Joins the first few items for a message, and counts the others.
 pub fn abridged(items: &[String]) -> String {
-    let (listed, rest) = items.split_at(items.len().min(LISTED_MAX));
-    match rest.len() {
-        0 => listed.join(", "),
-        more => format!("{} and {more} more", listed.join(", ")),
+    abridged_to(items, LISTED_MAX)
+}
+
+/// Like [`abridged`], but lists up to `max` items.
+pub fn abridged_to(items: &[impl fmt::Display], max: usize) -> String {
+    match items.len().saturating_sub(max) {
+        0 => listed(items),
+        more => format!("{} and {more} more", listed(&items[..max])),
     }
 }

@@ -53,6 +53,11 @@ pub fn bare(text: &str) -> &str {
     inner.map_or(text, str::trim)
 }
 
+/// Formats a comma-separated list.
+pub fn listed<T: ToString>(all: impl IntoIterator<Item = T>) -> String {
+    all.into_iter().map(|one| one.to_string()).collect::<Vec<_>>().join(", ")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

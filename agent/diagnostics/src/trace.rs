@@ -14,6 +14,7 @@ pub mod summary;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
+use weft_agent_client::text::listed;
 use weft_api::control::{HopState, TraceHop};
 
 /// One host's results for the traced path, from its local container to the path's other end.
@@ -104,11 +105,6 @@ impl Hops<'_> {
     fn fault(self, hop: &str, detail: impl Into<String>, hint: impl Into<String>) -> TraceHop {
         self.make(hop, HopState::Fault, detail.into(), Some(hint.into()))
     }
-}
-
-/// Formats a comma-separated list.
-fn listed<T: ToString>(all: impl IntoIterator<Item = T>) -> String {
-    all.into_iter().map(|one| one.to_string()).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]

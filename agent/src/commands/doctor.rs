@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use weft_agent_client::client::{Client, ClientError};
 use weft_agent_client::exit_reason::ExitReason;
+use weft_agent_client::failed_nodes::abridged_to;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::views::{DoctorQuery, Finding, Views};
 use weft_agent_daemon::diagnostics::kernel;
@@ -97,11 +98,10 @@ pub(super) async fn local(client: &Client) -> Result<DoctorReport, ClientError> 
 fn prefix_nodes(Finding { check, nodes }: &mut Finding) {
     let shown = match nodes.len() {
         0 => return,
-        count if count <= NODES_SHOWN_MAX => nodes.join(", "),
-        count if check.status == CheckStatus::Ok => format!("{count} nodes"),
-        count => {
-            format!("{} and {} more", nodes[..NODES_SHOWN_MAX].join(", "), count - NODES_SHOWN_MAX)
+        count if count > NODES_SHOWN_MAX && check.status == CheckStatus::Ok => {
+            format!("{count} nodes")
         }
+        _ => abridged_to(nodes.as_slice(), NODES_SHOWN_MAX),
     };
     check.detail = format!("on {shown}: {}", check.detail);
 }

@@ -14,7 +14,7 @@ use crate::cli::{
     EndpointLsArgs, EndpointRmArgs, Output, SandboxArgs,
 };
 use crate::commands::network;
-use crate::commands::output::{self, or_dash};
+use crate::commands::output::{self, list_or_dash, or_dash};
 use crate::commands::progress::with_progress;
 
 /// The table header for [`row`].
@@ -140,12 +140,7 @@ pub(crate) fn print_endpoint(endpoint: &EndpointResource, how: &Output) -> Resul
 }
 
 fn addresses(endpoint: &EndpointResource) -> String {
-    let each: Vec<String> = [endpoint.address, endpoint.address_ipv6]
-        .iter()
-        .flatten()
-        .map(ToString::to_string)
-        .collect();
-    if each.is_empty() { "-".to_owned() } else { each.join(", ") }
+    list_or_dash(endpoint.address.into_iter().chain(endpoint.address_ipv6))
 }
 
 const fn state(state: EndpointState) -> &'static str {
@@ -177,7 +172,7 @@ pub(crate) fn row(endpoint: &EndpointResource) -> Vec<String> {
 fn summary(endpoint: &EndpointResource) -> Vec<(&'static str, String)> {
     let mut rows = vec![
         ("name", endpoint.name.clone()),
-        ("hostnames", or_dash(Some(endpoint.hostnames.join(", ")).filter(|all| !all.is_empty()))),
+        ("hostnames", list_or_dash(&endpoint.hostnames)),
         ("id", endpoint.id.to_string()),
         ("network", format!("{} ({})", endpoint.network, endpoint.network_id)),
         ("state", state(endpoint.state).to_owned()),

@@ -2,6 +2,7 @@
 
 use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
+use weft_agent_client::text::listed;
 use weft_api::control::IpamPool;
 
 use crate::cli::{IpamCommand, IpamLsArgs};
@@ -22,14 +23,10 @@ async fn list(args: IpamLsArgs) -> Result<(), Failure> {
 }
 
 fn row(pool: &IpamPool) -> Vec<String> {
-    let shares: Vec<String> = pool
-        .shares
-        .iter()
-        .map(|share| {
-            let node = share.name.clone().unwrap_or_else(|| share.node.short());
-            format!("{node} {}", share.addresses)
-        })
-        .collect();
+    let shares = pool.shares.iter().map(|share| {
+        let node = share.name.clone().unwrap_or_else(|| share.node.short());
+        format!("{node} {}", share.addresses)
+    });
     vec![
         or_dash(pool.network_name.clone().or_else(|| pool.network.map(|network| network.short()))),
         pool.space.clone(),
@@ -38,6 +35,6 @@ fn row(pool: &IpamPool) -> Vec<String> {
         pool.used.to_string(),
         pool.resting.to_string(),
         pool.free.to_string(),
-        shares.join(", "),
+        listed(shares),
     ]
 }

@@ -10,6 +10,7 @@ use clap_complete::{ArgValueCandidates, CompleteEnv, CompletionCandidate};
 use tokio::runtime::Builder;
 use weft_agent_client::client::DEFAULT_SOCKET;
 use weft_agent_client::client::{Client, ClientError};
+use weft_agent_client::text::listed;
 use weft_api::control::ListFilter;
 
 use crate::cli;
@@ -49,12 +50,10 @@ impl Kind {
         let all = ListFilter::default();
         Ok(match self {
             Self::Network => {
-                let subnets = |subnets: Vec<String>| subnets.join(", ");
-                let networks = client.networks(&all).await?.into_iter().map(|network| {
-                    let pools = network.subnets.iter().map(|subnet| subnet.pool.to_string());
-                    (network.name, subnets(pools.collect()))
-                });
-                networks.collect()
+                let networks = client.networks(&all).await?.into_iter();
+                networks
+                    .map(|it| (it.name, listed(it.subnets.iter().map(|subnet| subnet.pool))))
+                    .collect()
             }
             Self::Endpoint => {
                 let endpoints = client.endpoints(None, &all).await?.into_iter();
@@ -76,9 +75,9 @@ impl Kind {
         let Ok(runtime) = Builder::new_current_thread().enable_all().build() else {
             return Vec::new();
         };
-        let listed =
+        let result =
             runtime.block_on(async { tokio::time::timeout(TIMEOUT, self.list(&client)).await });
-        let Ok(Ok(names)) = listed else { return Vec::new() };
+        let Ok(Ok(names)) = result else { return Vec::new() };
         // Offer only names without shell metacharacters. Other nodes choose the names, and bash
         // inserts completions without quoting them.
         let is_plain = |name: &str| {

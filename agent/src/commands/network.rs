@@ -22,7 +22,7 @@ use weft_api::control::{
 };
 use weft_datapath::routing::egress::stands_for_default;
 
-use super::output::{self, or_dash};
+use super::output::{self, list_or_dash, or_dash};
 use super::progress::with_progress;
 use super::{endpoint, plaintext, tunnel};
 use crate::cli::{
@@ -278,13 +278,8 @@ pub(crate) fn options(given: Vec<KeyValue>) -> Result<BTreeMap<String, String>, 
     Ok(options)
 }
 
-fn joined<T: ToString>(values: impl IntoIterator<Item = T>) -> String {
-    let texts: Vec<String> = values.into_iter().map(|value| value.to_string()).collect();
-    if texts.is_empty() { "-".to_owned() } else { texts.join(", ") }
-}
-
 fn pools(network: &NetworkResource) -> String {
-    joined(network.subnets.iter().map(|subnet| subnet.pool))
+    list_or_dash(network.subnets.iter().map(|subnet| subnet.pool))
 }
 
 /// Formats the network's VXLAN ids (VNIs). An IPv4 and an IPv6 subnet that form a dual stack share
@@ -292,7 +287,7 @@ fn pools(network: &NetworkResource) -> String {
 fn vnis(network: &NetworkResource) -> String {
     let mut vnis: Vec<_> = network.subnets.iter().map(|subnet| subnet.vni).collect();
     vnis.dedup();
-    joined(vnis)
+    list_or_dash(vnis)
 }
 
 fn row(network: &NetworkResource) -> Vec<String> {
@@ -312,7 +307,7 @@ fn row(network: &NetworkResource) -> Vec<String> {
         pools(network),
         vnis(network),
         network.endpoints.len().to_string(),
-        joined(notes.iter().filter(|(holds, _)| *holds).map(|(_, note)| note)),
+        list_or_dash(notes.iter().filter(|(holds, _)| *holds).map(|(_, note)| note)),
     ]
 }
 
@@ -361,7 +356,7 @@ fn show_detail(detail: &NetworkDetail) -> Result<(), Failure> {
     let peers = detail.peers.iter().map(|peer| {
         vec![
             peer.endpoint.short(),
-            joined(&peer.addresses),
+            list_or_dash(&peer.addresses),
             or_dash(peer.mac),
             or_dash(peer.vtep),
             peer.node.short(),

@@ -6,6 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use comfy_table::{ContentArrangement, ContentLineStyle, LineStyle, Table, TableStyle};
 use serde::Serialize;
 use weft_agent_client::failure::Failure;
+use weft_agent_client::text::listed;
 
 use crate::cli::Output;
 use crate::commands::paint;
@@ -130,6 +131,11 @@ pub(crate) fn printable(text: &str) -> String {
 /// Formats an optional value, with `-` for `None`.
 pub(crate) fn or_dash<T: ToString>(value: Option<T>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
+/// Formats a comma-separated list, or a dash if it is empty.
+pub(crate) fn list_or_dash<T: ToString>(values: impl IntoIterator<Item = T>) -> String {
+    or_dash(Some(listed(values)).filter(|text| !text.is_empty()))
 }
 
 /// Writes a message for the user to standard error.

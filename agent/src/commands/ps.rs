@@ -2,6 +2,7 @@
 
 use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
+use weft_agent_client::text::listed;
 use weft_agent_client::views::{ContainerView, Views};
 use weft_api::NodeId;
 use weft_api::control::{ContainerQuery, ContainerResource};
@@ -46,16 +47,14 @@ fn host_labels<'a>(
 }
 
 fn row(container: &ContainerResource, host: &str, now_s: u64) -> Vec<String> {
-    let addresses: Vec<String> = container.addresses.iter().map(ToString::to_string).collect();
     let since = container.since_s.map(|since_s| age(now_s.saturating_sub(since_s)));
-    let also = container.names.get(1..).unwrap_or_default().join(", ");
     vec![
         container.name.clone(),
         container.network.clone(),
         host.to_owned(),
-        addresses.join(", "),
+        listed(&container.addresses),
         output::or_dash(since),
-        output::or_dash(Some(also).filter(|also| !also.is_empty())),
+        output::list_or_dash(container.names.iter().skip(1)),
     ]
 }
 

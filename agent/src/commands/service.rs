@@ -7,6 +7,7 @@ use tokio::time::Instant;
 use weft_agent_client::access::{Access, Locality, ServiceSpec};
 use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
+use weft_agent_client::text::listed;
 use weft_agent_client::views::{ServiceView, Views};
 use weft_api::access::Publication;
 use weft_api::control::{ContainerResource, ServiceCreate, ServiceQuery, ServiceResource};
@@ -16,7 +17,7 @@ use crate::cli::{
     Extended, LocalScope, ServiceCreateArgs, ServiceInspectArgs, ServiceInvocation, ServiceLsArgs,
     ServiceOptions, ServiceRmArgs,
 };
-use crate::commands::output::{self, or_dash};
+use crate::commands::output::{self, list_or_dash, or_dash};
 use crate::commands::{listing, progress};
 
 /// How long to wait for the hosts to report their backends.
@@ -103,16 +104,15 @@ async fn list(args: ServiceLsArgs) -> Result<(), Failure> {
 fn row(view: &ServiceView) -> Vec<String> {
     let service = &view.service;
     let hosts: SortedSet<&str> = service.containers.iter().map(|one| one.host.as_str()).collect();
-    let hosts = hosts.into_iter().collect::<Vec<_>>().join(", ");
     vec![
         service.name.clone(),
         service.network.clone(),
-        joined(&service.addresses),
+        listed(&service.addresses),
         or_dash(service.port.map(|port| port.to_string())),
         view.health(),
-        or_dash(Some(hosts).filter(|hosts| !hosts.is_empty())),
-        or_dash(Some(view.down().join(", ")).filter(|down| !down.is_empty())),
-        or_dash(view.published.as_ref().map(|published| joined(&published.ports))),
+        list_or_dash(hosts),
+        list_or_dash(view.down()),
+        or_dash(view.published.as_ref().map(|published| listed(&published.ports))),
     ]
 }
 
@@ -147,13 +147,13 @@ async fn inspect(args: ServiceInspectArgs) -> Result<(), Failure> {
     output::fields(&[
         ("name", service.name.clone()),
         ("network", service.network.clone()),
-        ("address", joined(&service.addresses) + preference),
+        ("address", listed(&service.addresses) + preference),
         ("health check", or_dash(service.port.map(|port| format!("TCP port {port}")))),
         ("backends", view.health()),
         ("published", or_dash(view.published.as_ref().map(describe))),
     ])?;
     let row = |one: &ContainerResource, state: &str| {
-        vec![one.name.clone(), one.host.clone(), joined(&one.addresses), state.to_owned()]
+        vec![one.name.clone(), one.host.clone(), listed(&one.addresses), state.to_owned()]
     };
     let unhealthy = view.unhealthy.iter().flatten();
     let mut rows: Vec<_> = unhealthy
@@ -168,18 +168,14 @@ async fn inspect(args: ServiceInspectArgs) -> Result<(), Failure> {
 }
 
 fn describe(published: &Publication) -> String {
-    let from = (!published.from.is_empty()).then(|| format!("from {}", joined(&published.from)));
+    let from = (!published.from.is_empty()).then(|| format!("from {}", listed(&published.from)));
     let parts = [
-        Some(joined(&published.ports)),
+        Some(listed(&published.ports)),
         from,
         published.sticky.then(|| "sticky".to_owned()),
         published.prefer_local.then(|| "prefers local backends".to_owned()),
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
-}
-
-fn joined(items: &[impl ToString]) -> String {
-    items.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
 async fn remove(args: ServiceRmArgs) -> Result<(), Failure> {

@@ -1,6 +1,7 @@
 //! `weft traffic`.
 
 use weft_agent_client::client::Client;
+use weft_agent_client::failed_nodes::abridged_to;
 use weft_agent_client::failure::Failure;
 use weft_api::control::TrafficFlow;
 
@@ -24,12 +25,8 @@ pub(crate) async fn exec(args: TrafficArgs) -> Result<(), Failure> {
         output::table(&["FROM", "TO", "RATE"], report.flows.iter().map(row))?;
     }
     if !report.untold.is_empty() {
-        let names = report.untold.iter().take(NAMED_MAX).cloned().collect::<Vec<_>>().join(", ");
-        let rest = match report.untold.len().saturating_sub(NAMED_MAX) {
-            0 => String::new(),
-            more => format!(" and {more} more"),
-        };
-        output::say(&format!("no traffic counters from: {}{rest}", output::printable(&names)));
+        let names = abridged_to(&report.untold, NAMED_MAX);
+        output::say(&format!("no traffic counters from: {}", output::printable(&names)));
     }
     Ok(())
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::slice::from_ref;
 use std::time::Duration;
 
+use weft_agent_client::failed_nodes::abridged;
 use weft_agent_client::views::ServiceView;
 use weft_api::control::{
     AddedAddress, Check, EndpointResource, EndpointState, Reach, ServiceResource,
@@ -11,8 +12,6 @@ use weft_api::control::{
 use weft_datapath::executor::BalancerStatus;
 
 use crate::health::pools::PoolUsage;
-
-const BACKENDS_LISTED_MAX: usize = 5;
 
 /// Reports endpoints whose namespace no longer exists.
 pub fn endpoints(endpoints: &[EndpointResource]) -> Vec<Check> {
@@ -89,11 +88,7 @@ pub fn unserved(all: &[ServiceResource]) -> Option<Check> {
 /// Reports each service that has an unhealthy backend, or no backend.
 pub fn service_health(all: &[ServiceView]) -> Vec<Check> {
     let check = |view: &ServiceView| {
-        let (service, down) = (&view.service, view.down());
-        let listed = match down.len().saturating_sub(BACKENDS_LISTED_MAX) {
-            0 => down.join(", "),
-            more => format!("{} and {more} more", down[..BACKENDS_LISTED_MAX].join(", ")),
-        };
+        let (service, listed) = (&view.service, abridged(&view.down()));
         if view.unhealthy.as_ref()?.is_empty() {
             return service.containers.is_empty().then(|| unserved(from_ref(service)))?;
         }

@@ -7,11 +7,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use weft_agent_client::docker_names::{is_engine_local, is_swarm_network};
+use weft_agent_client::failed_nodes::abridged;
 use weft_api::control::Check;
 use weft_api::driver::Scope;
-
-/// Maximum number of names listed per check. The rest are counted.
-const NAMES_LISTED_MAX: usize = 5;
 
 /// The process that listens on the plugin socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -178,11 +176,7 @@ fn counted(networks: &EngineNetworks) -> String {
 }
 
 fn list_names(names: &[String]) -> String {
-    let shown: Vec<String> =
-        names.iter().take(NAMES_LISTED_MAX).map(|name| format!("`{name}`")).collect();
-    let more = names.len().saturating_sub(NAMES_LISTED_MAX);
-    let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-    format!("{}{more}", shown.join(", "))
+    abridged(&Vec::from_iter(names.iter().map(|name| format!("`{name}`"))))
 }
 
 #[cfg(test)]

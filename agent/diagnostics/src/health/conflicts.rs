@@ -1,5 +1,6 @@
 //! Finds the networks, services and published ports that both sides of a partition created.
 
+use weft_agent_client::text::listed;
 use weft_agent_client::views::Severity;
 use weft_api::control::Check;
 use weft_api::{Definition, NetworkId};
@@ -112,8 +113,7 @@ pub fn merged_services(node: &Node, network: &Definition) -> Vec<Conflict> {
         versions.retain(|version| version.name.name == name.name);
         let has_loser =
             versions.len() > 1 && declarations::settings(node, network.id, &name.name).is_none();
-        let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-        let mut kept = vec![format!("the virtual IPs {}", addresses.join(", "))];
+        let mut kept = vec![format!("the virtual IPs {}", listed(addresses))];
         kept.extend(name.port.map(|port| format!("the health check on port {port}")));
         let published = access::published(node).remove(&(network.id, name.name.clone()));
         let ports = published.into_iter().flat_map(|record| record.publication.ports);

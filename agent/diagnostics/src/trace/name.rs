@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
+use weft_agent_client::failed_nodes::abridged_to;
 use weft_api::control::TraceHop;
 
 use super::{Hops, listed};
@@ -33,10 +34,7 @@ impl Expected {
 }
 
 fn short_list(addresses: &[IpAddr]) -> String {
-    match addresses.len().saturating_sub(SHOWN_MAX) {
-        0 => listed(addresses),
-        more => format!("{} and {more} more", listed(&addresses[..SHOWN_MAX])),
-    }
+    abridged_to(addresses, SHOWN_MAX)
 }
 
 /// Returns whether the DNS result leads the client to the right destination, even if the lookup was

@@ -52,21 +52,18 @@ impl Listed {
 
     /// Returns the attachment's table row.
     pub(super) fn row(&self) -> Vec<String> {
-        let or_dash = |text: String| if text.is_empty() { "-".to_owned() } else { text };
         let notes = [
             (self.namespace == Presence::Gone, "namespace gone"),
             (self.namespace == Presence::Unknown, "namespace unknown"),
             (self.configured == Some(false), "not configured"),
         ];
-        let notes: Vec<&str> =
-            notes.iter().filter(|(holds, _)| *holds).map(|(_, note)| *note).collect();
         vec![
             self.network.clone(),
             self.container_id.clone(),
             self.ifname.clone(),
-            or_dash(self.addresses.join(", ")),
-            or_dash(self.netns.clone()),
-            or_dash(notes.join(", ")),
+            output::list_or_dash(&self.addresses),
+            output::or_dash(Some(&self.netns).filter(|netns| !netns.is_empty())),
+            output::list_or_dash(notes.iter().filter(|(holds, _)| *holds).map(|(_, note)| note)),
         ]
     }
 }

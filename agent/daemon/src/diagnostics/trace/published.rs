@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use futures_util::future::join_all;
+use weft_agent_client::text::listed;
 use weft_agent_client::views::{Destination, Outcome, Port, Protocol, Trace};
 use weft_agent_diagnostics::peer_messages::Observations;
 use weft_agent_diagnostics::probe::capture::Flows;
@@ -416,8 +417,7 @@ impl AccessRecords {
         let cause = if service.slots(address.is_ipv6()).is_empty() {
             "has no healthy backend".to_owned()
         } else if is_denied {
-            let from: Vec<_> = from.iter().map(ToString::to_string).collect();
-            format!("accepts only clients from {}", from.join(", "))
+            format!("accepts only clients from {}", listed(from))
         } else {
             return None;
         };
