@@ -35,9 +35,7 @@ use weft_planner::{PEER_TABLE, PeerRecord, names};
 
 use super::Tracer;
 use super::published::fault;
-use super::walk::{
-    self, Destination, EchoIds, HostContext, InterfaceId, QUICK, SLOW, Walk, device,
-};
+use super::walk::{self, Destination, EchoIds, HostContext, QUICK, SLOW, Walk, device};
 use crate::control::Answer;
 use crate::core::containers::containers;
 use crate::peer_calls::Timeouts;
@@ -225,14 +223,7 @@ impl Tracer {
         if let Some((detail, hint)) =
             lost.and_then(|check| Some((check.detail, check.hint?))).or(congested)
         {
-            let (host, hop) = (plan.walk.host.clone(), "uplink".to_owned());
-            side.hops.push(TraceHop {
-                host,
-                hop,
-                state: HopState::Fault,
-                detail,
-                hint: Some(hint),
-            });
+            side.hops.push(fault(&plan.walk.host, "uplink", detail, hint));
         }
         let received_nothing =
             decrypted_bytes.is_some() && decrypted_bytes == self.decrypted_bytes(&plan).await;
@@ -462,7 +453,7 @@ impl Tracer {
 fn is_update_pending(kernel: &Kernel, plan: &Plan) -> bool {
     let Location::Elsewhere(far) = &plan.far else { return false };
     let Some(record) = &far.record else { return true };
-    let device = plan.walk.device(plan.walk.to.first(), names::vxlan);
+    let device = device(&plan.walk.definition, plan.walk.to.first(), names::vxlan);
     let Some(there) = kernel.there.vxlans.get(&device) else { return false };
     let has = |ip: &IpAddr| there.neighbours.iter().any(|n| n.ip == *ip && n.mac == record.mac);
     let has_host = there.fdb.iter().any(|e| e.mac == record.mac && e.vtep == record.vtep);
@@ -539,7 +530,7 @@ const fn is_narrow(underlay: &Underlay) -> bool {
 async fn inside(endpoint: Option<&Endpoint>) -> ContainerState {
     let Some(endpoint) = endpoint else { return ContainerState::Nowhere };
     match walk::open(endpoint) {
-        Ok(namespace) => walk::inspect(&namespace, &InterfaceId::of(endpoint), &[]).await.0,
+        Ok(namespace) => walk::inspect(&namespace, endpoint, &[]).await.0,
         Err(state) => state,
     }
 }

@@ -209,7 +209,7 @@ impl OfflineTracer {
             }
             PeerLocation::Elsewhere(Box::new(Elsewhere {
                 host: other.host.clone(),
-                device: walk.device(to.first(), names::vxlan),
+                device: walk::device(definition, to.first(), names::vxlan),
                 peer,
                 underlay: Underlay::Untried("tunnel probes need a running agent".to_owned()),
             }))

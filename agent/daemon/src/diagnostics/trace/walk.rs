@@ -85,14 +85,6 @@ pub(super) struct HostContext<'a> {
     pub(super) pace: PingTiming,
 }
 
-/// The results of the probes.
-struct ProbeResults {
-    pings: Vec<Ping>,
-    loss: Option<Loss>,
-    answers_here: Option<bool>,
-    host_answers: Option<bool>,
-}
-
 impl Walk {
     /// Inspects the container and sends the probes. The futures `far`, which locates the other end,
     /// and `lookup`, which resolves its name, run concurrently with the probes.
@@ -102,9 +94,9 @@ impl Walk {
         far: impl Future<Output = PeerLocation>,
         lookup: impl Future<Output = Option<Lookup>>,
     ) -> Side {
-        let (placed, opened) = (InterfaceId::of(&self.endpoint), open(&self.endpoint));
+        let opened = open(&self.endpoint);
         let (before, mac) = match &opened {
-            Ok(namespace) => inspect(namespace, &placed, &self.to).await,
+            Ok(namespace) => inspect(namespace, &self.endpoint, &self.to).await,
             Err(inside) => (inside.clone(), None),
         };
         let drops = qdisc_drops(opened.as_ref().ok(), &before).await;
@@ -117,7 +109,7 @@ impl Walk {
             to: self.to.clone(),
             inside: before,
             port: names::port(self.endpoint.id),
-            bridge: self.device(self.own().first(), names::bridge),
+            bridge: device(&self.definition, self.own().first(), names::bridge),
             kernel: context.kernel,
             lookup,
             far,
@@ -125,7 +117,7 @@ impl Walk {
         };
         if let Ok(namespace) = &opened {
             // Inspect the container again, because the pings have filled its neighbour table.
-            seen.inside = inspect(namespace, &placed, &self.to).await.0;
+            seen.inside = inspect(namespace, &self.endpoint, &self.to).await.0;
         }
         if let PeerLocation::Elsewhere(far) = &mut seen.far
             && let Underlay::Encrypted { agreed, .. } = &mut far.underlay
@@ -139,15 +131,9 @@ impl Walk {
             .await;
         let is_silent =
             matches!(&seen.far, PeerLocation::Elsewhere(far) if far.underlay.is_silent());
-        let ProbeResults { pings, loss, answers_here, host_answers } = sent;
-        let mtu = match &seen.inside {
-            ContainerState::Interface(interface) => Some(interface.mtu),
-            ContainerState::Nowhere
-            | ContainerState::Gone
-            | ContainerState::Hidden(_)
-            | ContainerState::Bare => None,
-        };
-        Side { hops, pings, mtu, answers_here, host_answers, is_silent, deaf_at: None, loss }
+        let mtu =
+            if let ContainerState::Interface(it) = &seen.inside { Some(it.mtu) } else { None };
+        Side { hops, mtu, is_silent, ..sent }
     }
 
     /// Blames the container's qdisc if it dropped packets while some pings passed and others were
@@ -157,7 +143,7 @@ impl Walk {
         namespace: Option<&Namespace>,
         inside: &ContainerState,
         drops_before: Option<u32>,
-        sent: &ProbeResults,
+        sent: &Side,
     ) -> Option<TraceHop> {
         let loses_large = sent.pings.iter().any(|ping| ping.time_us.is_some() && !ping.is_well());
         let before = drops_before.filter(|_| loses_large || sent.loss.is_some())?;
@@ -226,16 +212,6 @@ impl Walk {
         })
     }
 
-    /// Returns the name of a bridge or VXLAN device of the subnet that contains `ip`. `name`
-    /// derives the device's name from the subnet's VNI.
-    pub(super) fn device(
-        &self,
-        ip: Option<&IpAddr>,
-        name: impl Fn(weft_api::Vni) -> String,
-    ) -> String {
-        device(&self.definition, ip, name)
-    }
-
     /// Returns the endpoint's addresses in the traced families.
     fn own(&self) -> Vec<IpAddr> {
         let is_tried = |ip: &IpAddr| self.to.iter().any(|to| to.is_ipv4() == ip.is_ipv4());
@@ -248,7 +224,7 @@ impl Walk {
         context: &HostContext<'_>,
         namespace: Option<&Namespace>,
         inside: &ContainerState,
-    ) -> ProbeResults {
+    ) -> Side {
         let (pace, id) = (context.pace, self.ids.single);
         let size = match (inside, self.destination) {
             (ContainerState::Interface(interface), Destination::Network(_)) => {
@@ -282,7 +258,7 @@ impl Walk {
         };
         let (pings, answers_here, host_answers) = tokio::join!(pings, here, host);
         let (pings, loss) = pings.unwrap_or_default();
-        ProbeResults { pings, loss, answers_here, host_answers }
+        Side { pings, loss, answers_here, host_answers, ..Side::default() }
     }
 
     /// Measures partial packet loss on a working path to another host.
@@ -299,7 +275,8 @@ impl Walk {
     }
 }
 
-/// Like [`Walk::device`], for any network.
+/// Returns the name of a bridge or VXLAN device of the subnet that contains `ip`. `name` derives
+/// the device's name from the subnet's VNI.
 pub(super) fn device(
     network: &Definition,
     ip: Option<&IpAddr>,
@@ -351,25 +328,6 @@ fn source((from, identifier): (&Namespace, u16), to: &[IpAddr]) -> Option<Source
     source.inspect_err(|error| tracing::debug!(%error, "cannot open the ping sockets")).ok()
 }
 
-/// Identifies an endpoint's interface in its namespace.
-pub(super) struct InterfaceId {
-    pub(super) mac: Option<Mac>,
-    /// The interface's name, if Weft assigned it.
-    pub(super) ifname: Option<String>,
-    pub(super) addresses: Vec<IpAddr>,
-}
-
-impl InterfaceId {
-    pub(super) fn of(endpoint: &Endpoint) -> Self {
-        let sandbox = endpoint.sandbox.as_ref();
-        Self {
-            mac: endpoint.mac,
-            ifname: sandbox.filter(|s| s.placed_by == PlacedBy::Driver).map(|s| s.ifname.clone()),
-            addresses: endpoint.addresses().map(|address| address.ip()).collect(),
-        }
-    }
-}
-
 /// Lists the addresses of all interfaces, except loopback and IPv6 link-local addresses.
 pub(super) async fn addresses(namespace: &Namespace) -> BTreeSet<IpAddr> {
     let all = async { address::list(&mut Connection::open(namespace).await?).await };
@@ -387,10 +345,10 @@ pub(super) async fn host_addresses() -> BTreeSet<IpAddr> {
 /// Inspects a namespace without changing it. Also returns the interface's MAC.
 pub(super) async fn inspect(
     namespace: &Namespace,
-    placed: &InterfaceId,
+    endpoint: &Endpoint,
     to: &[IpAddr],
 ) -> (ContainerState, Option<Mac>) {
-    match try_inspect(namespace, placed, to).await {
+    match try_inspect(namespace, endpoint, to).await {
         Ok(Some((interface, mac))) => (ContainerState::Interface(interface), mac),
         Ok(None) => (ContainerState::Bare, None),
         Err(error) => (ContainerState::Hidden(error.to_string()), None),
@@ -425,17 +383,19 @@ pub(super) fn open(endpoint: &Endpoint) -> Result<Namespace, ContainerState> {
 
 async fn try_inspect(
     namespace: &Namespace,
-    placed: &InterfaceId,
+    endpoint: &Endpoint,
     to: &[IpAddr],
 ) -> Result<Option<(Interface, Option<Mac>)>, NetlinkError> {
     let mut connection = Connection::open(namespace).await?;
     let links = link::list(&mut connection).await?;
-    let has_mac = |link: &&Link| placed.mac.is_some() && link.mac == placed.mac;
-    let has_name = |link: &&Link| Some(&link.name) == placed.ifname.as_ref();
+    let has_mac = |link: &&Link| endpoint.mac.is_some() && link.mac == endpoint.mac;
+    // The interface's name is known only if Weft assigned it.
+    let placed = endpoint.sandbox.as_ref().filter(|it| it.placed_by == PlacedBy::Driver);
+    let has_name = |link: &&Link| placed.is_some_and(|it| it.ifname == link.name);
     let addresses = address::list(&mut connection).await?;
-    let has_address = |link: &&Link| {
-        addresses.iter().any(|(of, one)| *of == link.index && placed.addresses.contains(&one.ip()))
-    };
+    let is_own = |ip: IpAddr| endpoint.addresses().any(|own| own.ip() == ip);
+    let has_address =
+        |link: &&Link| addresses.iter().any(|(of, one)| *of == link.index && is_own(one.ip()));
     let found = links.iter().find(has_mac).or_else(|| links.iter().find(has_name));
     let found = found.or_else(|| links.iter().find(has_address));
     let Some(Link { index, name, up, mtu, mac, .. }) = found.cloned() else { return Ok(None) };
