@@ -15,6 +15,7 @@ use weft_collections::{SharedSort, SortedMap};
 use weft_datapath::kernel::traffic::Traffic;
 use weft_networkdb::MemberState;
 use weft_node::Node;
+use weft_node::reachability::Tunnel;
 
 use crate::control::Answer;
 use crate::core::CoreHandle;
@@ -32,13 +33,6 @@ const TIMEOUTS: Timeouts = Timeouts::from_millis(1500, 2500);
 const PEERS_QUERIED_MAX: usize = 128;
 /// A node reports only this many of its busiest peers.
 const PEERS_REPORTED_MAX: usize = 16;
-
-/// The tunnel types, which have separate counters.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum TunnelKind {
-    Unencrypted,
-    Encrypted,
-}
 
 /// Maps underlay addresses to the peers that have not left.
 fn by_address(node: &Node) -> SortedMap<IpAddr, NodeId> {
@@ -75,14 +69,11 @@ impl TrafficMeter {
     }
 
     /// Reads the received bytes per peer, for both tunnel types.
-    async fn bytes_received(&self) -> Option<SortedMap<(NodeId, TunnelKind), u64>> {
+    async fn bytes_received(&self) -> Option<SortedMap<Tunnel, u64>> {
         let (plain, encrypted) = tokio::join!(self.traffic_by_member(), self.wireguard.tunnels());
-        let plain = plain?
-            .into_iter()
-            .map(|(from, all)| ((from, TunnelKind::Unencrypted), all.received.bytes));
-        let encrypted = encrypted.into_iter();
-        let encrypted =
-            encrypted.map(|(from, peer)| ((from, TunnelKind::Encrypted), peer.received_bytes));
+        let tunnel = |node, is_encrypted| Tunnel { node, is_encrypted };
+        let plain = plain?.into_iter().map(|(id, all)| (tunnel(id, false), all.received.bytes));
+        let encrypted = encrypted.into_iter().map(|(id, it)| (tunnel(id, true), it.received_bytes));
         Some(plain.chain(encrypted).collect())
     }
 
@@ -94,11 +85,11 @@ impl TrafficMeter {
         let after = self.bytes_received().await?;
         let passed_ms = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX).max(1);
         let mut rates: SortedMap<NodeId, u64> = SortedMap::new();
-        for ((from, kind), bytes) in after {
+        for (tunnel, bytes) in after {
             // Skip a counter that appeared during the measurement, because it has no start value.
-            let Some(before) = before.get(&(from, kind)) else { continue };
+            let Some(before) = before.get(&tunnel) else { continue };
             let more = bytes.saturating_sub(*before).saturating_mul(1000) / passed_ms;
-            *rates.entry(from).or_default() += more;
+            *rates.entry(tunnel.node).or_default() += more;
         }
         rates.retain(|_, rate| *rate > 0);
         let received =
