@@ -4,21 +4,17 @@ use std::fs;
 
 use cni::invoke::blocking::{Exec, delegate_add, delegate_del};
 use cni::skel::{CmdArgs, Reply};
-use cni::types::{Code, Dns, PluginError, v100};
+use cni::types::{Code, PluginError, v100};
 use ipnetwork::IpNetwork;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use weft_agent_client::ports::PortMapping;
-use weft_api::control::{
-    AttachmentAdd, AttachmentAddresses, AttachmentResource, NamedAttachmentAdd, NetworkCreate,
-    SubnetRequest,
-};
+use weft_api::control::{AttachmentAddresses, NetworkCreate, SubnetRequest};
 
 use super::configuration::Configuration;
 use super::field::{self, invalid, unsupported};
 use super::requested::Requested;
-use super::result::{self, AddResult};
-use super::{delegated, errors, log};
+use super::{delegated, errors, log, result};
 
 /// Attaches a container. Rolls back on failure.
 pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<Reply, PluginError> {
@@ -35,24 +31,17 @@ pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<Reply, PluginError
         .with_details(format!("`{}`: {error}", args.netns)));
     }
     let previous = result::previous(&configuration.standard)?;
-    let requested = Requested::read(&configuration, &args.args)?;
+    let requested = Requested::read(&configuration, args)?;
     let ports = read_ports(&configuration)?;
     let Some(plugin) = configuration.ipam() else {
-        let (request, dns) = request(args, requested, Dns::default());
-        let attached = attach(&configuration, args, &request, &ports)?;
-        return reply(&configuration, args, &AddResult { attached, dns }, previous);
+        return attach(&configuration, args, &requested, &ports, previous);
     };
     let given = delegate_add(plugin, &args.stdin, exec).map_err(|e| delegated(plugin, &e))?;
     let made = given
         .to_current()
         .map_err(|error| invalid("ipam", error))
         .and_then(|given| merge_ipam_result(requested, &given))
-        .and_then(|(requested, addresses, dns)| {
-            let (mut request, dns) = request(args, requested, dns);
-            request.attachment.addresses = AttachmentAddresses::Given { addresses };
-            let attached = attach(&configuration, args, &request, &ports)?;
-            reply(&configuration, args, &AddResult { attached, dns }, previous)
-        });
+        .and_then(|requested| attach(&configuration, args, &requested, &ports, previous));
     if made.is_err()
         && let Err(error) = delegate_del(plugin, &args.stdin, exec)
     {
@@ -61,41 +50,20 @@ pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<Reply, PluginError
     made
 }
 
-fn request(args: &CmdArgs, requested: Requested, given: Dns) -> (NamedAttachmentAdd, Dns) {
-    let Requested { configuration, network, ips, ranges, mac, bandwidth, names, dns } = requested;
-    let key = weft_api::control::AttachmentKey {
-        container_id: args.container_id.clone(),
-        ifname: args.if_name.clone(),
-    };
-    let addresses = AttachmentAddresses::Network { wanted: ips, ranges };
-    let netns = args.netns.clone();
-    let attachment =
-        AttachmentAdd { network, key, configuration, netns, addresses, mac, bandwidth };
-    let request = NamedAttachmentAdd { attachment, names };
-    (request, if dns.is_empty() { given } else { dns })
-}
-
+/// Creates the attachment, and builds the CNI result. If building it fails, deletes the attachment.
 fn attach(
     configuration: &Configuration,
     args: &CmdArgs,
-    request: &NamedAttachmentAdd,
+    Requested { request, dns }: &Requested,
     ports: &[PortMapping],
-) -> Result<AttachmentResource, PluginError> {
-    let attached = configuration.agent()?.add_published(request, ports).map_err(errors::of)?;
-    if attached.key.container_id == args.container_id && attached.key.ifname == args.if_name {
-        return Ok(attached);
-    }
-    Err(PluginError::new(Code::INTERNAL, "the agent returned another container's attachment"))
-}
-
-/// Builds the CNI result. If that fails, deletes the attachment that was just created.
-fn reply(
-    configuration: &Configuration,
-    args: &CmdArgs,
-    made: &AddResult,
     previous: result::Previous,
 ) -> Result<Reply, PluginError> {
-    result::reply(args, made, previous).inspect_err(|_| {
+    let attached = configuration.agent()?.add_published(request, ports).map_err(errors::of)?;
+    if attached.key != request.attachment.key {
+        let error = "the agent returned another container's attachment";
+        return Err(PluginError::new(Code::INTERNAL, error));
+    }
+    result::reply(args, &attached, dns, previous).inspect_err(|_| {
         let undone = configuration.agent().and_then(|agent| {
             let attachment = configuration.attachment(&args.container_id, &args.if_name)?;
             agent.delete(&attachment).map_err(errors::of)
@@ -108,15 +76,15 @@ fn reply(
 
 /// Merges the IPAM plugin's result into the request.
 fn merge_ipam_result(
-    requested: Requested,
+    Requested { mut request, dns }: Requested,
     given: &v100::Result,
-) -> Result<(Requested, Vec<IpNetwork>, Dns), PluginError> {
+) -> Result<Requested, PluginError> {
     if given.ips.is_empty() {
         return Err(invalid("ipam", "the IPAM plugin returned no address"));
     }
-    let mut network = requested.network;
+    let network = &mut request.attachment.network;
     for ip in &given.ips {
-        add_subnet(&mut network, ip)?;
+        add_subnet(network, ip)?;
     }
     let gateways: Vec<_> = given.ips.iter().filter_map(|ip| ip.gateway).collect();
     for route in &given.routes {
@@ -127,7 +95,8 @@ fn merge_ipam_result(
         }
     }
     let addresses = given.ips.iter().map(|ip| ip.address).collect();
-    Ok((Requested { network, ..requested }, addresses, given.dns.clone()))
+    request.attachment.addresses = AttachmentAddresses::Given { addresses };
+    Ok(Requested { request, dns: if dns.is_empty() { given.dns.clone() } else { dns } })
 }
 
 /// Adds the address's subnet and gateway to the network.

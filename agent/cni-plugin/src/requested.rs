@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use cni::skel::CmdArgs;
 use cni::types::{ArgFields, Code, Dns, PluginError, Recognised, load_args, parse_cidr};
 use ipnetwork::IpNetwork;
 use serde::Deserialize;
@@ -10,7 +11,10 @@ use serde_json::{Map, Value};
 use weft_agent_client::network_options::{self, EncryptionRequest};
 use weft_agent_client::text::{self, address};
 use weft_api::Definition;
-use weft_api::control::{Bandwidth, NetworkCreate, SubnetRequest};
+use weft_api::control::{
+    AttachmentAdd, AttachmentAddresses, AttachmentKey, Bandwidth, NamedAttachmentAdd,
+    NetworkCreate, SubnetRequest,
+};
 use weft_api::id::Mac;
 
 use super::configuration::Configuration;
@@ -20,20 +24,8 @@ use super::nomad::Allocation;
 /// The parameters of an ADD call.
 #[derive(Debug)]
 pub(super) struct Requested {
-    /// The name of the configuration.
-    pub(super) configuration: String,
-    /// The network.
-    pub(super) network: NetworkCreate,
-    /// Static addresses, at most one per family.
-    pub(super) ips: Vec<IpAddr>,
-    /// Ranges to allocate from if a family has no static address, at most one per family.
-    pub(super) ranges: Vec<IpNetwork>,
-    /// The MAC address.
-    pub(super) mac: Option<Mac>,
-    /// Bandwidth limits.
-    pub(super) bandwidth: Option<Bandwidth>,
-    /// The container's DNS names.
-    pub(super) names: Vec<String>,
+    /// The request to the agent.
+    pub(super) request: NamedAttachmentAdd,
     /// DNS settings to copy into the result.
     pub(super) dns: Dns,
 }
@@ -109,9 +101,9 @@ struct Range {
 
 impl Requested {
     /// Parses the request. `runtimeConfig` overrides CNI_ARGS, which overrides the configuration.
-    pub(super) fn read(conf: &Configuration, cni_args: &str) -> Result<Self, PluginError> {
+    pub(super) fn read(conf: &Configuration, args: &CmdArgs) -> Result<Self, PluginError> {
         let mut arguments = Arguments::default();
-        load_args(cni_args, &mut arguments).map_err(|error| {
+        load_args(&args.args, &mut arguments).map_err(|error| {
             PluginError::new(Code::INVALID_ENVIRONMENT, "CNI_ARGS").with_details(error.to_string())
         })?;
         let members = &conf.members;
@@ -129,19 +121,22 @@ impl Requested {
         one_of_each_family("ranges", ranges.iter().map(IpNetwork::ip))?;
         let mut names = names(arguments.pod, arguments.pod_namespace, &runtime)?;
         names.extend(arguments.allocation.names());
-        Ok(Self {
-            configuration: conf.standard.name.clone(),
+        let attachment = AttachmentAdd {
             network: network(conf)?,
-            ips,
-            ranges,
+            key: AttachmentKey {
+                container_id: args.container_id.clone(),
+                ifname: args.if_name.clone(),
+            },
+            configuration: conf.standard.name.clone(),
+            netns: args.netns.clone(),
+            addresses: AttachmentAddresses::Network { wanted: ips, ranges },
             mac: match mac(&runtime)?.or(arguments.mac) {
                 None => mac(members)?,
                 given => given,
             },
             bandwidth: bandwidth(&runtime)?,
-            names,
-            dns: dns(conf, &runtime)?,
-        })
+        };
+        Ok(Self { request: NamedAttachmentAdd { attachment, names }, dns: dns(conf, &runtime)? })
     }
 }
 

@@ -10,15 +10,6 @@ use weft_api::control::AttachmentResource;
 /// The first CNI version whose results include each interface's MTU.
 const WITH_MTU: &str = "1.1.0";
 
-/// The outcome of a successful ADD.
-#[derive(Debug)]
-pub(super) struct AddResult {
-    /// The attachment.
-    pub(super) attached: AttachmentResource,
-    /// DNS settings to copy into the result.
-    pub(super) dns: Dns,
-}
-
 /// The previous plugin's raw result, so that unknown fields are preserved.
 #[derive(Debug, Default)]
 pub(super) struct Previous(Option<Map<String, Value>>);
@@ -34,13 +25,14 @@ pub(super) fn previous(conf: &NetConf) -> Result<Previous, PluginError> {
 /// Builds the reply.
 pub(super) fn reply(
     args: &CmdArgs,
-    made: &AddResult,
+    attached: &AttachmentResource,
+    dns: &Dns,
     previous: Previous,
 ) -> Result<Reply, PluginError> {
     let encode_error = |error: &dyn std::fmt::Display| {
         PluginError::new(Code::INTERNAL, format!("cannot encode the result: {error}"))
     };
-    let own = CniResult::V100(own(args, made)?);
+    let own = CniResult::V100(own(args, attached, dns)?);
     let own = own.to_version(&args.version).map_err(|error| encode_error(&error))?;
     let Some(before) = previous.0 else { return Ok(Reply::Result(own)) };
     let own = serde_json::to_value(own).map_err(|error| encode_error(&error))?;
@@ -56,7 +48,8 @@ pub(super) fn reply(
 /// throttle such a shared interface if its index happened to equal the veth peer's index.
 fn own(
     args: &CmdArgs,
-    AddResult { attached, dns }: &AddResult,
+    attached: &AttachmentResource,
+    dns: &Dns,
 ) -> Result<v100::Result, PluginError> {
     let endpoint = &attached.endpoint;
     let sandbox = endpoint.sandbox.as_ref().ok_or_else(|| {
