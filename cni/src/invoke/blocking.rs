@@ -1,10 +1,9 @@
 //! Running plugins without an asynchronous runtime.
 
 use std::io::{self, Read, Write};
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Child, Output};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::task::{Context, Poll, Waker};
 use std::thread;
@@ -207,14 +206,7 @@ impl Exec for RawExec {
 }
 
 fn spawn(call: Call<'_>) -> io::Result<Child> {
-    let mut command = Command::new(call.path);
-    command
-        .process_group(0)
-        .env_clear()
-        .envs(call.env.iter().map(|(name, value)| (name, value)))
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
+    let mut command = call.command();
     let mut tries = 1;
     loop {
         match command.spawn() {

@@ -1,8 +1,10 @@
 //! The interface through which this library runs plugin processes.
 
 use std::ffi::OsString;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use super::{Args, CniArgs};
@@ -22,6 +24,16 @@ pub struct Call<'a> {
     pub stdin: &'a [u8],
     /// The plugin's complete environment.
     pub env: &'a [(OsString, OsString)],
+}
+
+impl Call<'_> {
+    /// Builds the command that runs the plugin in its own process group.
+    pub(super) fn command(self) -> Command {
+        let mut command = Command::new(self.path);
+        command.process_group(0).env_clear().envs(self.env.iter().cloned());
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+    }
 }
 
 /// Runs plugins. `RawExec` (feature `tokio`) is the usual implementation. Tests, and runtimes that

@@ -1,10 +1,10 @@
 //! Running a plugin as a process, asynchronously.
 
 use std::io;
-use std::process::{Output, Stdio};
+use std::process::Output;
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, Command};
 
 use super::outcome::{BUSY_TRIES, StderrSink, into_result, kill_group};
@@ -52,43 +52,28 @@ async fn run(call: Call<'_>) -> io::Result<Output> {
     let mut running = Running(spawn(call).await?);
     let child = &mut running.0;
     let stdin = child.stdin.take();
-    let (mut stdout, mut stderr) = (child.stdout.take(), child.stderr.take());
-    let (mut out, mut err) = (Vec::new(), Vec::new());
     let feed = async {
         if let Some(mut stdin) = stdin {
             // A plugin may close the pipe without reading, as for VERSION. That is not an error.
             let _closed = stdin.write_all(call.stdin).await;
         }
     };
-    let read_out = async {
-        match &mut stdout {
-            Some(pipe) => pipe.read_to_end(&mut out).await,
-            None => Ok(0),
-        }
-    };
-    let read_err = async {
-        match &mut stderr {
-            Some(pipe) => pipe.read_to_end(&mut err).await,
-            None => Ok(0),
-        }
-    };
-    let ((), read_out, read_err) = tokio::join!(feed, read_out, read_err);
-    read_out?;
-    read_err?;
-    let status = child.wait().await?;
-    Ok(Output { status, stdout: out, stderr: err })
+    let ((), stdout, stderr) =
+        tokio::join!(feed, drain(child.stdout.take()), drain(child.stderr.take()));
+    Ok(Output { stdout: stdout?, stderr: stderr?, status: child.wait().await? })
+}
+
+async fn drain(pipe: Option<impl AsyncRead + Unpin>) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if let Some(mut pipe) = pipe {
+        pipe.read_to_end(&mut bytes).await?;
+    }
+    Ok(bytes)
 }
 
 async fn spawn(call: Call<'_>) -> io::Result<Child> {
-    let mut command = Command::new(call.path);
-    command
-        .process_group(0)
-        .env_clear()
-        .envs(call.env.iter().map(|(name, value)| (name, value)))
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .kill_on_drop(true);
+    let mut command = Command::from(call.command());
+    command.kill_on_drop(true);
     let mut tries = 1;
     loop {
         match command.spawn() {
