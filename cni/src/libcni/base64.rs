@@ -1,30 +1,20 @@
-//! Base64 as used by Go's JSON encoder: the standard alphabet, with padding.
+//! A serde adapter for base64 as used by Go's JSON encoder: the standard alphabet, with padding.
 
 use base64::Engine;
 use base64::alphabet::STANDARD;
 use base64::engine::general_purpose::{GeneralPurpose, PAD};
+use serde::{Deserialize, Deserializer, Serializer, de::Error};
 
 /// Standard base64 that, like Go's decoder, accepts non-zero unused bits in the last character.
 const GO: GeneralPurpose =
     GeneralPurpose::new(&STANDARD, PAD.with_decode_allow_trailing_bits(true));
 
-/// A serde adapter that represents bytes as a base64 string.
-pub(super) mod text {
-    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+pub(super) fn serialize<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(&encode(bytes))
+}
 
-    pub(in crate::libcni) fn serialize<S: Serializer>(
-        bytes: &[u8],
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&super::encode(bytes))
-    }
-
-    pub(in crate::libcni) fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<Vec<u8>, D::Error> {
-        let text = String::deserialize(deserializer)?;
-        super::decode(&text).ok_or_else(|| D::Error::custom("illegal base64 data"))
-    }
+pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {
+    decode(&String::deserialize(from)?).ok_or_else(|| D::Error::custom("illegal base64 data"))
 }
 
 fn encode(bytes: &[u8]) -> String {

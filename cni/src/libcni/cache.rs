@@ -11,8 +11,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::{CNI_CACHE_V1, NetworkAttachment, RuntimeConf};
-use super::{base64, go_json};
+use super::{CNI_CACHE_V1, NetworkAttachment, RuntimeConf, go_json};
 use crate::error::Error;
 use crate::types::{CniResult, fold_keys};
 
@@ -23,7 +22,7 @@ use crate::types::{CniResult, fold_keys};
 struct Entry {
     kind: String,
     container_id: String,
-    #[serde(with = "base64::text")]
+    #[serde(with = "super::base64")]
     config: Vec<u8>,
     if_name: String,
     network_name: String,

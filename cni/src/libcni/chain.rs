@@ -271,7 +271,7 @@ impl Cni for CniConfig {
     ) -> ResultFuture<'a, ()> {
         Box::pin(async move {
             let NetConf { name, cni_version, .. } = &conf.network;
-            let prev = self.result_for_del(name, cni_version, rt, self.bad_cache())?;
+            let prev = self.result_for_del(name, cni_version, rt, self.bad_cache)?;
             self.run("DEL", ChainedPlugin::alone(conf), prev.as_ref(), rt).await?;
             self.remove_cached(name, rt);
             Ok(())

@@ -204,8 +204,8 @@ pub struct CniConfig {
     path: Vec<PathBuf>,
     exec: Arc<dyn Exec>,
     cache_dir: Option<PathBuf>,
-    bad_cache: BadCache,
-    stale_config: StaleConfig,
+    pub(super) bad_cache: BadCache,
+    pub(super) stale_config: StaleConfig,
 }
 
 impl fmt::Debug for CniConfig {
@@ -287,14 +287,6 @@ impl CniConfig {
 
     pub(super) fn exec(&self) -> &dyn Exec {
         &*self.exec
-    }
-
-    pub(super) fn bad_cache(&self) -> BadCache {
-        self.bad_cache
-    }
-
-    pub(super) fn stale_config(&self) -> StaleConfig {
-        self.stale_config
     }
 
     pub(super) fn find(&self, plugin: &str) -> Result<PathBuf, Error> {

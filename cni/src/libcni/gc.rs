@@ -54,7 +54,7 @@ impl CniConfig {
             if valid.contains(&key) {
                 continue;
             }
-            let cached_list = match self.stale_config() {
+            let cached_list = match self.stale_config {
                 StaleConfig::Given => None,
                 StaleConfig::Cached => cached_list(attachment),
             };

@@ -106,17 +106,7 @@ fn parse_groups(status: &str) -> Vec<u32> {
 
 /// Removes the socket file on drop, so an agent that fails to start leaves none behind.
 #[derive(Debug)]
-pub(crate) struct SocketFile(PathBuf);
-
-impl SocketFile {
-    pub(crate) fn new(path: &Path) -> Self {
-        Self(path.to_owned())
-    }
-
-    pub(crate) fn path(&self) -> &Path {
-        &self.0
-    }
-}
+pub(crate) struct SocketFile(pub(crate) PathBuf);
 
 impl Drop for SocketFile {
     fn drop(&mut self) {

@@ -43,12 +43,12 @@ impl Listening {
     /// Returns [`BindError`] without changing anything.
     pub(crate) fn bind(path: &Path) -> Result<Self, BindError> {
         let (listener, owner) = access::bind(path)?;
-        Ok(Self { listener, file: SocketFile::new(path), owner })
+        Ok(Self { listener, file: SocketFile(path.to_owned()), owner })
     }
 
     /// Returns the socket's path.
     pub(crate) fn path(&self) -> &Path {
-        self.file.path()
+        &self.file.0
     }
 
     /// Returns the socket's user and group.
@@ -66,7 +66,7 @@ impl Listening {
     ) where
         F: Future<Output = ()> + Send + 'static,
     {
-        let socket = self.file.path().display().to_string();
+        let socket = self.path().display().to_string();
         let accept = |context: &mut Context<'_>| self.listener.poll_accept(context);
         let each = |(stream, _)| serve(stream);
         let mut serving = serve_each(&socket, accept, bounds, &stop, each).await;
