@@ -57,17 +57,10 @@ struct Findings {
     silent: SortedSet<Pair>,
     leaked: SortedSet<Pair>,
     first_pings: Vec<Duration>,
-    first_pings_missed: usize,
     round_trips: Vec<Duration>,
     recovery: Option<Duration>,
     stream: Option<Stream>,
     failures: Vec<String>,
-}
-
-impl Findings {
-    fn fail(&mut self, text: String) {
-        self.failures.push(text);
-    }
 }
 
 impl TestRun {
@@ -87,7 +80,7 @@ impl TestRun {
         step.finish(Verdict::of(leaked.len()), found);
         for &(from, to) in &leaked {
             let (from, to) = (self.name(from), self.name(to));
-            self.found.fail(format!("{from} reaches {to} in another network"));
+            self.found.failures.push(format!("{from} reaches {to} in another network"));
         }
         self.found.leaked.extend(leaked);
     }
@@ -97,7 +90,7 @@ impl TestRun {
             let (from_name, to_name) = (self.name(from), self.name(to));
             let tried: Vec<_> = probes.iter().map(describe).collect();
             let text = format!("{from_name} does not reach {to_name}: {}", tried.join(", "));
-            self.found.fail(text);
+            self.found.failures.push(text);
             self.found.silent.insert((from, to));
         }
     }
@@ -119,15 +112,15 @@ impl TestRun {
             match self.first_answer(&plan, &resource).await {
                 Some(at) => self.found.first_pings.push(at - begin),
                 None => {
-                    self.found.first_pings_missed += 1;
-                    self.found.fail(format!("{} is unreachable after it was attached", plan.name));
+                    let text = format!("{} is unreachable after it was attached", plan.name);
+                    self.found.failures.push(text);
                 }
             }
             self.detach(&plan, &resource).await?;
             step.tick();
         }
         let times = Quantiles::of(self.found.first_pings.clone());
-        let verdict = Verdict::of(self.found.first_pings_missed);
+        let verdict = Verdict::of(FIRST_PINGS - self.found.first_pings.len());
         step.finish(verdict, format!("p50 {:.1} ms", times.p50));
         Ok(())
     }
@@ -184,7 +177,7 @@ impl TestRun {
         if seen.answered < seen.sent {
             let lost = seen.sent - seen.answered;
             let gap = milliseconds(seen.longest_gap);
-            self.found.fail(format!(
+            self.found.failures.push(format!(
                 "{lost} of {} pings to an endpoint of the killed agent were lost (gap {gap} ms)",
                 seen.sent
             ));
@@ -193,7 +186,9 @@ impl TestRun {
         self.found.recovery = recovered;
         match recovered {
             Some(time) => step.done(format!("{:.0} ms to a first ping", milliseconds(time))),
-            None => self.found.fail("no endpoint answers after the agent restart".to_owned()),
+            None => {
+                self.found.failures.push("no endpoint answers after the agent restart".to_owned())
+            }
         }
         self.expect_adopted(victim).await
     }
@@ -234,21 +229,11 @@ impl TestRun {
     async fn expect_adopted(&mut self, victim: usize) -> Result<(), Failure> {
         let client = &self.lab.host(victim).client;
         let found = client.endpoints(None, &ListFilter::default()).await?;
-        let joined: SortedSet<_> = found
-            .iter()
-            .filter(|endpoint| endpoint.state == EndpointState::Joined)
-            .map(|endpoint| endpoint.name.as_str())
-            .collect();
-        let forgotten: Vec<_> = self
-            .lab
-            .endpoints
-            .iter()
-            .filter(|endpoint| {
-                endpoint.plan.host == victim && !joined.contains(endpoint.plan.name.as_str())
-            })
-            .map(|endpoint| format!("{} is detached after the restart", endpoint.plan.name))
-            .collect();
-        forgotten.into_iter().for_each(|text| self.found.fail(text));
+        for Endpoint { plan, .. } in self.lab.endpoints.iter().filter(|it| it.plan.host == victim) {
+            if !found.iter().any(|it| it.name == plan.name && it.state == EndpointState::Joined) {
+                self.found.failures.push(format!("{} is detached after the restart", plan.name));
+            }
+        }
         Ok(())
     }
 
@@ -260,12 +245,10 @@ impl TestRun {
             self.found.failures.push(format!("{address} was allocated twice"));
         }
         let found = self.found;
-        let recovered = found.recovery.is_some() && found.first_pings_missed == 0;
         let mut failures = found.failures;
-        let ok = failures.is_empty() && recovered;
         failures.truncate(FAILURES_MAX);
         Report {
-            ok,
+            ok: failures.is_empty(),
             nodes: self.lab.hosts.len(),
             networks: self.lab.plan.networks.len(),
             endpoints: endpoints.len(),
