@@ -6,13 +6,12 @@ use crate::id::NodeId;
 
 /// `POST /members/{member}/ping`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(default, deny_unknown_fields)]
 pub struct PingRequest {
     /// Packet size in bytes, as a container would send it; defaults to the maximum.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub size: Option<u32>,
     /// If there is no reply, sends further probes to diagnose the cause. This takes a few seconds.
-    #[serde(default)]
     pub explain: bool,
 }
 
