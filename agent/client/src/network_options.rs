@@ -65,19 +65,17 @@ pub enum EncryptionRequest {
 
 /// Returns whether a network's containers get Weft's DNS resolver.
 pub fn has_resolver(network: &Definition) -> bool {
-    let value = network.options.get(RESOLVER).map(|value| value.trim().to_ascii_lowercase());
-    value.is_none_or(|value| !NO.contains(&value.as_str()))
+    network.options.get(RESOLVER).is_none_or(|value| !is_false(value))
 }
 
 /// Returns whether an option requests encryption, in Docker's spelling or a similar one.
 pub fn encryption(key: &str, value: &str) -> EncryptionRequest {
     let word = key.rsplit('.').next().unwrap_or(key).to_ascii_lowercase();
-    let value = value.trim().to_ascii_lowercase();
     if nearest(&word, ENCRYPTION).is_none() {
         EncryptionRequest::Unsaid
-    } else if NO.contains(&value.as_str()) {
+    } else if is_false(value) {
         EncryptionRequest::Unwanted
-    } else if ENCRYPTION.contains(&word.as_str()) && YES.contains(&value.as_str()) {
+    } else if ENCRYPTION.contains(&word.as_str()) && is_true(value) {
         EncryptionRequest::Wanted
     } else {
         EncryptionRequest::Unclear
@@ -143,10 +141,9 @@ pub fn wants(options: &BTreeMap<String, String>, switch: &str) -> bool {
 fn normalise_booleans(options: &mut BTreeMap<String, String>) -> Answer<()> {
     for switch in BOOLEAN_OPTIONS {
         let Some(value) = options.remove(switch) else { continue };
-        let parsed = value.trim().to_ascii_lowercase();
-        if YES.contains(&parsed.as_str()) {
+        if is_true(&value) {
             options.insert(switch.to_owned(), "true".to_owned());
-        } else if !NO.contains(&parsed.as_str()) {
+        } else if !is_false(&value) {
             return Err(ControlError::invalid(format!("option `{switch}` is `{value}`"))
                 .with_hint("set the option to `true`, or remove it"));
         }

@@ -7,7 +7,6 @@
 //! File names are digests, so container and network names cannot cause path traversal, and a
 //! repeated DEL rewrites the same file.
 
-use std::fmt::Write as _;
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
@@ -190,11 +189,7 @@ pub(crate) fn target(socket: &Path) -> PathBuf {
 fn digest(AttachmentRef { network, configuration, key }: &AttachmentRef) -> String {
     let of = if configuration.is_empty() { network.clone() } else { format!("\0{configuration}") };
     let spelled = [&of[..], &key.container_id, &key.ifname].join("\0");
-    Sha256::digest(spelled).iter().take(DIGEST_BYTES).fold(String::new(), |mut text, byte| {
-        // Writing to a String cannot fail.
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
+    format!("{:x}", Sha256::digest(spelled))[..2 * DIGEST_BYTES].to_owned()
 }
 
 /// Reads one queued deletion. Returns `None` if the path is not a regular file or its content is

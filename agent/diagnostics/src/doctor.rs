@@ -366,10 +366,7 @@ pub fn peer_checks(
 ) -> Vec<Check> {
     let others: Vec<&MemberResource> = members.iter().filter(|member| !member.this).collect();
     let alive = others.iter().filter(|member| member.state == MemberState::Alive).count();
-    let expected = others
-        .iter()
-        .filter(|member| !matches!(member.state, MemberState::Left | MemberState::Forgotten))
-        .count();
+    let expected = others.iter().filter(|member| !member.state.is_gone()).count();
     let detail = format!("{alive} of {expected} are reachable");
     let mut checks = vec![if alive == 0 && expected > 1 {
         let hint = "check this host's own network first; container traffic may still work";

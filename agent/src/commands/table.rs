@@ -6,7 +6,7 @@ use std::io::{self, Read};
 use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_api::control::{
-    EntryCreate, EntryResource, EntryUpdate, TableEvent, TableEventKind, TableValue, WatchQuery,
+    EntryCreate, EntryResource, EntryUpdate, TableEvent, TableValue, WatchQuery,
 };
 
 use crate::cli::{
@@ -137,11 +137,7 @@ fn show(value: Option<&TableValue>, decoded: &BTreeMap<String, String>) -> Strin
 }
 
 fn describe(event: &TableEvent) -> String {
-    let kind = match event.event {
-        TableEventKind::Create => "create",
-        TableEventKind::Update => "update",
-        TableEventKind::Delete => "delete",
-    };
+    let kind = event.event;
     let value = event.value.as_ref().or(event.prev.as_ref());
     printable(&format!(
         "{kind}  {}/{}  {}  by {}",
@@ -154,6 +150,7 @@ fn describe(event: &TableEvent) -> String {
 
 #[cfg(test)]
 mod tests {
+    use weft_api::control::TableEventKind;
     use weft_api::{NetworkId, NodeId};
 
     use super::*;

@@ -278,8 +278,7 @@ impl Doctor {
             return Ok(merge(vec![(self.settings.name.clone(), checks)]));
         }
         let mut members = self.cluster.members().await?;
-        members
-            .retain(|member| !matches!(member.state, MemberState::Left | MemberState::Forgotten));
+        members.retain(|member| !member.state.is_gone());
         let results = stream::iter(members).map(|member| async move {
             let checks = self.checks_of(&member, DoctorDepth::Quick).await;
             let checks = checks.unwrap_or_else(|error| vec![missing(&member.name, &error.error)]);

@@ -213,8 +213,7 @@ const fn is_suspect(member: &Member) -> bool {
 }
 
 fn is_live(node: &Node, id: NodeId) -> bool {
-    let state = node.db().member(id).map(|member| member.state);
-    matches!(state, Some(MemberState::Alive | MemberState::Suspect))
+    node.db().member(id).is_some_and(|member| member.state.is_live())
 }
 
 /// Returns this thread's CPU time. With wall time, one preemption would delay events by a minute.

@@ -344,8 +344,7 @@ impl Prober {
 pub(super) async fn find_member(cluster: &Cluster, member: &str) -> Answer<MemberResource> {
     let members = cluster.members().await?;
     let describe = |member: &MemberResource| (member.id.to_string(), member.name.clone());
-    let present =
-        members.iter().filter(|m| !matches!(m.state, MemberState::Left | MemberState::Forgotten));
+    let present = members.iter().filter(|member| !member.state.is_gone());
     // Prefer a live member, because a reinstalled host has the same name as its failed former
     // node.
     let live = crate::cluster::only_named(member, &members, MemberState::is_live);

@@ -1,7 +1,5 @@
 //! Identifies the attachment that a command refers to, and looks it up in the CNI cache.
 
-use std::fmt::Write as _;
-
 use cni::libcni::{Cni as _, CniConfig, NetworkAttachment, NetworkConfigList, RuntimeConf};
 use cni::types::v100;
 use serde::Serialize;
@@ -185,12 +183,8 @@ fn is_same_path(one: &str, other: &str) -> bool {
 
 /// Derives a container id from a namespace's path, as cnitool does.
 fn derived_id(netns: &str) -> String {
-    let digest = Sha512::digest(netns.as_bytes());
-    digest.iter().take(DIGEST_BYTES).fold("cnitool-".to_owned(), |mut id, byte| {
-        // Writing to a String cannot fail.
-        let _ = write!(id, "{byte:02x}");
-        id
-    })
+    let digest = format!("{:x}", Sha512::digest(netns));
+    format!("cnitool-{}", &digest[..2 * DIGEST_BYTES])
 }
 
 #[cfg(test)]
