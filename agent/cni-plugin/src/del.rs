@@ -28,19 +28,16 @@ pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<(), PluginError> {
 
 /// Deletes an attachment. If the agent cannot accept the request, queues the deletion on disk.
 pub(super) fn detach(agent: &Agent, attachment: &AttachmentRef) -> Result<(), PluginError> {
-    let error = match agent.delete(attachment) {
+    let reason = match agent.delete(attachment) {
         Ok(()) => return Ok(()),
-        Err(error) => error,
-    };
-    let later = match &error {
-        CallError::Absent(reason) | CallError::Lost(reason) => Some(reason.clone()),
-        CallError::Refused(refused) => {
-            let passes = matches!(refused.kind, ErrorKind::Unavailable | ErrorKind::Timeout);
-            passes.then(|| refused.error.clone())
+        Err(CallError::Absent(reason) | CallError::Lost(reason)) => reason,
+        Err(CallError::Refused(refused))
+            if matches!(refused.kind, ErrorKind::Unavailable | ErrorKind::Timeout) =>
+        {
+            refused.error
         }
-        CallError::Unusable(_) => None,
+        Err(error) => return Err(errors::of(error)),
     };
-    let Some(reason) = later else { return Err(errors::of(error)) };
     Spool::beside(agent.socket()).add(attachment).map_err(|error| {
         let msg = "the local agent does not respond, and the deletion cannot be queued";
         PluginError::new(Code::TRY_AGAIN_LATER, msg).with_details(format!("{reason}; {error}"))

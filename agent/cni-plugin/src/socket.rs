@@ -223,16 +223,11 @@ impl Agent {
 
 /// Adds an upgrade hint to a "not found" error. An agent of release 0.2.0 or earlier returns this
 /// error because it lacks the requested API route.
-fn if_outdated(error: CallError) -> CallError {
-    match error {
-        CallError::Refused(error) if error.kind == ErrorKind::NotFound && error.hint.is_none() => {
-            CallError::Refused(error.with_hint("upgrade the agent to the plugin's version"))
-        }
-        CallError::Absent(_)
-        | CallError::Lost(_)
-        | CallError::Unusable(_)
-        | CallError::Refused(_) => error,
+fn if_outdated(mut error: CallError) -> CallError {
+    if let CallError::Refused(ControlError { kind: ErrorKind::NotFound, hint, .. }) = &mut error {
+        hint.get_or_insert_with(|| "upgrade the agent to the plugin's version".to_owned());
     }
+    error
 }
 
 fn response_body(answer: &Response) -> CallResult<Vec<u8>> {

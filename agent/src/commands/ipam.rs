@@ -5,17 +5,12 @@ use weft_agent_client::failure::Failure;
 use weft_agent_client::text::listed;
 use weft_api::control::IpamPool;
 
-use crate::cli::{IpamCommand, IpamLsArgs};
+use crate::cli::IpamCommand;
 use crate::commands::output::{self, or_dash};
 
 /// Shows the pools.
 pub(crate) async fn exec(command: IpamCommand) -> Result<(), Failure> {
-    match command {
-        IpamCommand::Ls(args) => list(args).await,
-    }
-}
-
-async fn list(args: IpamLsArgs) -> Result<(), Failure> {
+    let IpamCommand::Ls(args) = command;
     let pools = Client::new(args.connection.socket).ipam().await?;
     let header =
         ["NETWORK", "SPACE", "POOL", "SIZE", "USED HERE", "IN REUSE DELAY", "FREE HERE", "SHARES"];

@@ -81,7 +81,8 @@ pub(crate) fn table(
     header: &[&str],
     rows: impl IntoIterator<Item = Vec<String>>,
 ) -> Result<(), Failure> {
-    let rows: Vec<Vec<String>> = rows.into_iter().map(printable_row).collect();
+    let escape = |cells: Vec<String>| cells.iter().map(|cell| printable(cell)).collect();
+    let rows: Vec<Vec<String>> = rows.into_iter().map(escape).collect();
     let text = render_table(header, &rows);
     let mut lines = text.lines();
     let head = lines.next().map(paint::header);
@@ -97,10 +98,6 @@ pub(crate) fn fields(rows: &[(&str, String)]) -> Result<(), Failure> {
     let text: String =
         rows.iter().map(|(name, value)| format!("{name:width$}  {}\n", printable(value))).collect();
     bytes(text.as_bytes())
-}
-
-fn printable_row(cells: Vec<String>) -> Vec<String> {
-    cells.iter().map(|cell| printable(cell)).collect()
 }
 
 fn render_table(header: &[&str], rows: &[Vec<String>]) -> String {

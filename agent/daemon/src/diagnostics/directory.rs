@@ -61,18 +61,12 @@ impl Directory {
         let local = attached.iter().map(|id| (*id, None));
         for (id, fetched) in local.chain(fetched.into_iter().map(|(id, all)| (id, Some(all)))) {
             let Some(network) = node.db().definition(id) else { continue };
-            let containers = match fetched {
-                None => {
-                    let all = containers_named(node, network, only).into_iter();
-                    Some(all.map(|one| with_reachability(node, one)).collect::<Vec<_>>())
-                }
-                Some(Ok(all)) => {
-                    Some(all.into_iter().map(|one| with_reachability(node, one)).collect())
-                }
-                Some(Err(reason)) => {
-                    directory
-                        .unknown
-                        .push(UnknownNetwork { network: network.name.clone(), reason });
+            let listed = fetched.unwrap_or_else(|| Ok(containers_named(node, network, only)));
+            let containers: Option<Vec<_>> = match listed {
+                Ok(all) => Some(all.into_iter().map(|one| with_reachability(node, one)).collect()),
+                Err(reason) => {
+                    let network = network.name.clone();
+                    directory.unknown.push(UnknownNetwork { network, reason });
                     None
                 }
             };

@@ -58,19 +58,9 @@ pub enum HostResult {
 
 impl HostResult {
     const fn side(&self) -> Option<&Side> {
-        match self {
-            Self::Observed(side) => Some(side),
-            Self::OlderRelease
-            | Self::GossipBlocked(_)
-            | Self::Failed(_)
-            | Self::NoResponse
-            | Self::NoLocalAgent
-            | Self::External => None,
-        }
+        if let Self::Observed(side) = self { Some(side) } else { None }
     }
-}
 
-impl HostResult {
     /// Ignores lost large pings that exceed `mtu`, the destination container's own MTU. Their loss
     /// is not a fault of the path.
     fn ignore_oversized_pings(&mut self, mtu: Option<u32>) {
