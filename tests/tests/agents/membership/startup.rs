@@ -182,4 +182,23 @@ mod tier_ci {
         let advertise = host.client.status().await.unwrap().advertise;
         assert_eq!(advertise.to_string(), "198.18.7.101:7951");
     }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_member_leaves_a_floating_address_when_its_own_returns() {
+        let mut testbed = cluster_with_detected_address().await;
+        let pair = Pair::attach(&testbed).await;
+        let host = &mut testbed.hosts[1];
+        host.stop();
+        ip(host, "-4 address flush dev eth0");
+        ip(host, "address add 198.18.7.102/24 dev eth0");
+        ip(host, "route add default dev eth0");
+        start(host, &[]).await;
+        ip(host, "address add 198.18.7.2/24 dev eth0");
+        eventually("the node advertises its own address", async || {
+            (host.client.status().await.ok()?.advertise.ip() == host.address()).then_some(())
+        })
+        .await;
+        testbed.settled().await;
+        pair.connects().await;
+    }
 }
