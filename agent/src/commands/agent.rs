@@ -35,6 +35,11 @@ use crate::cli::AgentInvocation;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of queued notifications to discard at once.
 const DRAIN_MAX: usize = 1024;
+/// For how long a member goes back to its replaced address, because the replacement may be a
+/// floating address. Later, the old address may itself have become one.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(3600);
+/// The environment variable that passes the returned address to the restarted agent.
+const RETURNED_ADDRESS: &str = "_WEFT_RETURNED_ADDRESS";
 
 /// Reads the configuration, starts logging, waits for the host, and serves until SIGTERM or SIGINT.
 /// If the agent fails, stores the exit reason for `weft doctor`. With `--check`, only checks the
@@ -63,16 +68,27 @@ where
         move |reason| ExitReason::record(&socket, reason)
     });
     startup::remember_command_line(args.config.clone(), invocation.flags());
-    let waited = startup::wait(&sources, &stop).await;
-    let Some(config) = waited.inspect_err(|failure| ExitReason::keep(&socket, failure))? else {
+    let preferred = std::env::var(RETURNED_ADDRESS).ok().and_then(|text| text.parse().ok());
+    let waited = startup::wait(&sources, preferred, &stop).await;
+    let Some((config, replaced)) =
+        waited.inspect_err(|failure| ExitReason::keep(&socket, failure))?
+    else {
         return Ok(());
     };
     let (old, stop_serving) = (config.local_address, stop.child_token());
     let reload = || read_sources().ok()?.config(&SystemHost).ok();
     let mut serving = std::pin::pin!(serve(config, sources.limits(), stop_serving.clone()));
+    let next_address = async {
+        tokio::select! {
+            new = changed(old, reload) => new,
+            Some(own) = returned(replaced) => own,
+        }
+    };
+    let mut own = None;
     let served = tokio::select! {
         served = &mut serving => served,
-        new = changed(old, reload) => {
+        new = next_address => {
+            own = replaced.filter(|replaced| *replaced == new);
             tracing::warn!(%old, %new, "the host's address changed; restarting the agent");
             stop_serving.cancel();
             serving.await
@@ -80,7 +96,7 @@ where
     };
     // The daemon also cancels its token itself, after a readmission.
     let is_restarting = stop_serving.is_cancelled() && !stop.is_cancelled();
-    let served = if is_restarting { Err(restart()) } else { served };
+    let served = if is_restarting { Err(restart(own)) } else { served };
     if let Err(failure) = &served {
         ExitReason::keep(&socket, failure);
     }
@@ -141,6 +157,18 @@ async fn changed(current: IpAddr, reload: impl Fn() -> Option<Config>) -> IpAddr
     }
 }
 
+/// Waits until the host has a replaced address again. Returns `None` after [`RETURN_TIMEOUT`].
+async fn returned(replaced: Option<IpAddr>) -> Option<IpAddr> {
+    let (address, notifications) = (replaced?, subscribe().ok()?);
+    let arrival = async {
+        while SystemHost::lacks_address(address) {
+            notified(&notifications, address).await;
+        }
+        address
+    };
+    tokio::time::timeout(RETURN_TIMEOUT, arrival).await.ok()
+}
+
 fn interface_of(address: IpAddr) -> Option<String> {
     let mut all = SystemHost::addresses().ok()?.into_iter();
     all.find_map(|(name, own)| (own == address).then_some(name))
@@ -178,7 +206,7 @@ async fn notified(socket: &UdpSocket, address: IpAddr) {
 }
 
 /// Executes the program again with the same arguments. Returns only if that fails.
-fn restart() -> Failure {
+fn restart(returned: Option<IpAddr>) -> Failure {
     // Reap child processes that have exited. Nothing else waits for a DNS resolver process that was
     // started before an earlier restart.
     while waitpid(None, Some(WaitPidFlag::WNOHANG)).is_ok_and(|is| is != WaitStatus::StillAlive) {}
@@ -189,6 +217,7 @@ fn restart() -> Failure {
     let error = Command::new(path.unwrap_or_else(|| "/proc/self/exe".into()))
         .arg0(arguments.next().unwrap_or_default())
         .args(arguments)
+        .env(RETURNED_ADDRESS, returned.map(|it| it.to_string()).unwrap_or_default())
         .exec();
     Failure::failed(format!("cannot restart the agent: {error}")).with_hint("start the agent again")
 }

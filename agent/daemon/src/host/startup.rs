@@ -144,23 +144,34 @@ enum Attempt {
     Wait(Failure),
 }
 
-/// Returns the configuration once the agent can start with it, or `None` after `stop`.
+/// Returns the configuration once the agent can start with it, or `None` after `stop`. Also returns
+/// the member's address if it is missing and a detected one replaces it. `returned` is such an
+/// address that has since come back.
 ///
 /// # Errors
 /// The configuration is invalid, or the state file is unreadable.
-pub async fn wait(sources: &Sources, stop: &CancellationToken) -> Result<Option<Config>, Failure> {
+pub async fn wait(
+    sources: &Sources,
+    returned: Option<IpAddr>,
+    stop: &CancellationToken,
+) -> Result<Option<(Config, Option<IpAddr>)>, Failure> {
     // Such starts do not need the state file yet. Without root, the next step reports that.
     let is_root = nix::unistd::geteuid().is_root();
-    if (!is_root || sources.merged().advertise.is_some())
+    let is_configured = sources.merged().advertise.is_some();
+    if (!is_root || is_configured)
         && let Ok(config) = sources.config(&SystemHost)
         && (!is_root || is_unobstructed(&config).await)
     {
-        return Ok(Some(config));
+        return Ok(Some((config, None)));
     }
     let Config { data_dir, socket, .. } = provisional(sources)?;
     // The run directory is empty after a boot.
     let is_boot = RuntimeInfo::read(&socket).is_none();
-    let membership = Membership::read(&data_dir, Store::open)?;
+    let mut membership = Membership::read(&data_dir, Store::open)?;
+    let own = membership.as_mut().filter(|_| !is_configured).map(|stored| {
+        stored.address.set_ip(returned.unwrap_or(stored.address.ip()));
+        stored.address.ip()
+    });
     let mut defaults = Defaults { membership, ..Defaults::default() };
     let (started, mut notice) = (Instant::now(), WaitNotice::new(&socket));
     let (mut reported, mut has_released_runtimes) = (None, false);
@@ -170,7 +181,9 @@ pub async fn wait(sources: &Sources, stop: &CancellationToken) -> Result<Option<
         let cause = match attempt(sources, &defaults, is_boot).await? {
             Attempt::Start(config) => {
                 notify(NotifyState::Status(""));
-                return Ok(Some(*config));
+                let replaced =
+                    own.filter(|own| *own != config.advertise && SystemHost::lacks_address(*own));
+                return Ok(Some((*config, replaced)));
             }
             Attempt::Wait(cause) => cause,
         };
