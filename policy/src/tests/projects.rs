@@ -105,3 +105,31 @@ fn learning_does_not_connect_equal_services_of_different_projects() {
     ];
     assert_eq!(Vec::from_iter(learned.allow.iter().map(ToString::to_string)), expected);
 }
+
+#[test]
+fn same_separates_values_whose_digests_collide() {
+    let mut seen = std::collections::BTreeMap::new();
+    let (one, other) = (0..u32::MAX)
+        .map(|number| number.to_string())
+        .find_map(|it| Some((seen.insert(crate::labels::digest("env", &it), it.clone())?, it)))
+        .unwrap();
+    let mut members = Vec::from_iter(
+        (2..).zip([&one, &one, &other]).map(|(at, it)| member(at, &["x"], &[("env", it.as_str())])),
+    );
+    // Release 0.4.0 has published this container's label.
+    members.push(member(5, &["old"], &[]));
+    let text = format!("{:016x}", crate::labels::digest("env", &one));
+    members[3].identity.as_mut().unwrap().labels = text.parse().unwrap();
+    let (topology, policy) = (Topology { members, ..topology() }, same_env());
+    let table = Table::compile(&[&policy], &topology).unwrap();
+    for (a, b, is_allowed) in [(0, 1, true), (0, 2, false), (0, 3, true)] {
+        for ends in [[a, b], [b, a]] {
+            let [from, to] = ends.map(|at: usize| &topology.members[at]);
+            let verdict = table.verdict(from.addresses[0], to.addresses[0], tcp(80));
+            assert_eq!(verdict == Verdict::Allowed, is_allowed, "{ends:?}");
+            let found =
+                crate::decide::matches(&policy.allow[0], (&from.party(), &to.party()), tcp(80));
+            assert_eq!(found == crate::topology::Match::Yes, is_allowed, "{ends:?}");
+        }
+    }
+}
