@@ -52,6 +52,9 @@ pub(crate) struct Value {
     pub(crate) host_boot: Option<u16>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) labels: Option<Labels>,
+    /// Apart from `labels`, so that earlier releases see no change when this node is upgraded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    extensions: Option<Labels>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) is_ready: Option<bool>,
 }
@@ -64,9 +67,15 @@ impl Value {
             sandbox: None,
             host_boot: None,
             labels: None,
+            extensions: None,
             is_ready: None,
         };
-        serde_json::from_slice(value).ok().or_else(|| Hostnames::decode(value).map(bare))
+        let mut value: Self =
+            serde_json::from_slice(value).ok().or_else(|| Hostnames::decode(value).map(bare))?;
+        if let Some(extensions) = value.extensions.take() {
+            value.labels = value.labels.and_then(|labels| labels.with(&extensions));
+        }
+        Some(value)
     }
 
     pub(crate) fn container_id(&self) -> Option<String> {
@@ -130,9 +139,17 @@ impl Node {
         serves.retain(|address| is_ready.is_none() || !addresses.contains(address));
         let hostnames = Hostnames { names, addresses, since_s: sandbox.since_s, serves };
         let labels = policies::labels_of(endpoint).filter(|_| self.can_enforce);
+        let (labels, extensions) = labels.as_ref().map(Labels::split).unzip();
+        let extensions = extensions.filter(|it| *it != Labels::default());
         let host_boot = sandbox.boot.as_deref().map(crate::release::host_boot_hash);
-        let value =
-            Value { hostnames, sandbox: Some(sandbox.id.clone()), host_boot, labels, is_ready };
+        let value = Value {
+            hostnames,
+            sandbox: Some(sandbox.id.clone()),
+            host_boot,
+            labels,
+            extensions,
+            is_ready,
+        };
         let value = serde_json::to_vec(&value).expect("names and numbers are JSON");
         Some(TableEntry { table: HOSTNAMES_TABLE.to_owned(), key: endpoint.id.to_string(), value })
     }

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::labels::extensions_match;
 use crate::perimeter::Perimeter;
 use crate::policy::{Policy, Rule};
 use crate::ports::Port;
@@ -132,7 +133,8 @@ fn evaluate(
 pub(crate) fn matches(rule: &Rule, (from, to): (&Party, &Party), port: Port) -> Match {
     let shared = rule.same_key().map_or(Match::Yes, |key| {
         let pairs = from.values(key).flat_map(|own| to.values(key).map(move |other| (own, other)));
-        let equal = pairs.filter(|(own, other)| own.0 == other.0);
+        let equal =
+            pairs.filter(|(own, other)| own.0 == other.0 && extensions_match(own.2, other.2));
         equal.map(|(own, other)| own.1.min(other.1)).max().unwrap_or(Match::No)
     });
     shared.min(matches_selectors(rule, (from, to), port))

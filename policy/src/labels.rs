@@ -22,7 +22,8 @@ const HOST_NAME: &str = "host name";
 const INCOMPLETE: &str = "unknown labels";
 
 /// A container's labels. Each digest has 32 bits for the key, then 32 bits for key and value. The
-/// digests are replicated, so the hash function must never change.
+/// digests are replicated, so the hash function must never change. A trusted label also has an
+/// extension for `same`: 32 bits for its digest, then 32 further bits for key and value.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Labels(SortedSet<u64>);
@@ -34,8 +35,28 @@ impl Labels {
     /// Computes the digests of `KEY=VALUE` pairs. Returns `None` for more than [`Self::MAX`],
     /// because a missing label could exempt a container from a deny rule.
     pub fn of<'a>(labels: impl IntoIterator<Item = (&'a str, &'a str)>) -> Option<Self> {
-        let digests: SortedSet<u64> = labels.into_iter().map(|(k, v)| digest(k, v)).collect();
-        (digests.len() <= Self::MAX).then_some(Self(digests))
+        let digests = labels.into_iter().flat_map(|(key, value)| {
+            let own = digest(key, value);
+            [own, extension_key(own) | (value_hash(key, value) & u64::from(u32::MAX))]
+        });
+        Self::default().with(&Self(digests.collect()))
+    }
+
+    /// Returns these labels without their extensions, and the extensions.
+    #[doc(hidden)]
+    pub fn split(&self) -> (Self, Self) {
+        // An image can choose a host name, and must not make a label look like its extension.
+        let host_names = digests_of(HOST_NAME);
+        let labels = self.0.iter().filter(|it| !host_names.contains(*it));
+        let extensions: SortedSet<u64> = labels.filter_map(|it| self.extension(*it)).collect();
+        (Self(&self.0 - &extensions), Self(extensions))
+    }
+
+    /// Returns `None` for an image's label, and for a label from release 0.4.0 or earlier.
+    pub(crate) fn extension(&self, digest: u64) -> Option<u64> {
+        let first = extension_key(digest);
+        let mut found = self.0.range(first..=first | u64::from(u32::MAX)).copied();
+        found.find(|it| [digest, *it].map(|it| self.match_digest(it)) == [Match::Yes; 2])
     }
 
     /// Returns the digest of the label with this key, by which two containers' values are compared.
@@ -80,12 +101,13 @@ impl Labels {
         self.has(INCOMPLETE, "")
     }
 
-    /// Adds trusted labels. Returns `None` for more than [`Self::MAX`] digests.
+    /// Adds trusted labels. Returns `None` for more than [`Self::MAX`] digests, not counting
+    /// extensions.
     #[doc(hidden)]
     pub fn with(mut self, trusted: &Self) -> Option<Self> {
         self.0.retain(|digest| !trusted.0.contains(&!digest));
         self.0.extend(trusted.0.iter().copied());
-        (self.0.len() <= Self::MAX).then_some(self)
+        (self.0.len() <= Self::MAX || self.split().0.0.len() <= Self::MAX).then_some(self)
     }
 
     /// Like [`Self::with`], for the labels that were unknown.
@@ -139,7 +161,21 @@ pub(crate) fn digests_of(key: &str) -> RangeInclusive<u64> {
 }
 
 pub(crate) fn digest(key: &str, value: &str) -> u64 {
-    key_digest(key) | xxh3_64_with_seed(value.as_bytes(), xxh3_64(key.as_bytes())) >> 32
+    key_digest(key) | value_hash(key, value) >> 32
+}
+
+fn value_hash(key: &str, value: &str) -> u64 {
+    xxh3_64_with_seed(value.as_bytes(), xxh3_64(key.as_bytes()))
+}
+
+fn extension_key(digest: u64) -> u64 {
+    xxh3_64(&digest.to_le_bytes()) >> 32 << 32
+}
+
+/// Whether two labels with one digest count as equal. A missing extension matches any, so that a
+/// container from before an upgrade still reaches its project.
+pub(crate) fn extensions_match(one: Option<u64>, other: Option<u64>) -> bool {
+    one.zip(other).is_none_or(|(one, other)| one == other)
 }
 
 impl FromStr for Labels {
@@ -169,7 +205,9 @@ mod tests {
         assert!(!labels.has("role", "web") && !labels.has("backup", "db"));
         let any_value = |key| labels.matches(key, &BTreeSet::new());
         assert_eq!(["role", "db"].map(any_value), [Match::Yes, Match::No]);
-        assert_eq!(labels.to_string(), "10d66c6819c853f09899248eaac5646f");
+        let (digests, extensions) = labels.split();
+        assert_eq!(digests.to_string(), "10d66c6819c853f09899248eaac5646f");
+        assert_eq!(digests.with(&extensions).as_ref(), Some(&labels));
         assert_eq!(labels.to_string().parse(), Ok(labels));
         assert!("abc".parse::<Labels>().is_err());
     }

@@ -139,9 +139,11 @@ impl Party {
         self.ranges.first().filter(|_| self.zone == Zone::Host).map(IpNetwork::ip)
     }
 
-    /// Lists the digests of the known labels with this key.
-    pub(crate) fn values(&self, key: &str) -> impl Iterator<Item = (u64, Match)> {
-        self.identity.iter().flat_map(move |identity| identity.labels.values(key))
+    /// Lists the digests of the known labels with this key, each with its extension.
+    pub(crate) fn values(&self, key: &str) -> impl Iterator<Item = (u64, Match, Option<u64>)> {
+        self.identity.iter().flat_map(move |Identity { labels, .. }| {
+            labels.values(key).map(move |(it, found)| (it, found, labels.extension(it)))
+        })
     }
 
     pub(crate) fn matches_client(&self, rule: &Rule) -> Match {

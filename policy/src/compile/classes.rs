@@ -94,8 +94,9 @@ pub(crate) struct Classes {
     classes: SortedMap<u64, Class>,
     /// By selector number, the classes that the selector certainly matches.
     certain: Vec<Vec<u64>>,
-    /// By the digest of a compared label, the classes that certainly have that label.
-    by_value: SortedMap<u64, Vec<u64>>,
+    /// By the digest of a compared label, the classes that certainly have that label, each with the
+    /// label's extension.
+    by_value: SortedMap<u64, Vec<(u64, Option<u64>)>>,
     /// The classes that some selectors match with `Maybe`, each with one of its parties.
     uncertain: Vec<(u64, Party)>,
     /// The classes of secondary host addresses, each with its party now and in release 0.3.0.
@@ -133,9 +134,10 @@ impl Classes {
     pub(crate) fn remove(&mut self, id: u64) {
         self.classes.remove(&id);
         self.uncertain.retain(|(other, _)| *other != id);
-        for ids in self.certain.iter_mut().chain(self.by_value.values_mut()) {
+        for ids in &mut self.certain {
             ids.retain(|other| *other != id);
         }
+        self.by_value.values_mut().for_each(|ids| ids.retain(|(other, _)| *other != id));
         self.by_value.retain(|_, ids| !ids.is_empty());
     }
 
@@ -169,7 +171,8 @@ impl Classes {
             hash.update(b"unknown labels");
         }
         let values = Vec::from_iter(self.index.compared.iter().flat_map(|key| party.values(key)));
-        for (digest, found) in &values {
+        for (digest, found, extension) in &values {
+            hash.update(&extension.unwrap_or_default().to_le_bytes());
             hash.update(&digest.to_le_bytes());
             hash.update(&[*found as u8]);
         }
@@ -179,8 +182,9 @@ impl Classes {
             new.insert(id);
             self.classes.insert(id, Class { id, zone: party.zone, isolation: 0 });
             numbers.iter().for_each(|number| self.certain[*number].push(id));
-            for (digest, _) in values.iter().filter(|(_, found)| *found == Match::Yes) {
-                self.by_value.entry(*digest).or_default().push(id);
+            for (digest, _, extension) in values.iter().filter(|(_, found, _)| *found == Match::Yes)
+            {
+                self.by_value.entry(*digest).or_default().push((id, *extension));
             }
             let is_uncertain =
                 party.is_unidentified() || has_unknown_labels || !untrusted.is_empty();
@@ -225,12 +229,23 @@ impl Classes {
         key: &str,
         ends: [&SortedSet<u64>; 2],
     ) -> Vec<[SortedSet<u64>; 2]> {
-        let among = |ids: &[u64], end: &SortedSet<u64>| {
-            let has_all = end.contains(&(Zone::Container as u64));
-            ids.iter().copied().filter(|id| has_all || end.contains(id)).collect::<SortedSet<_>>()
+        let among = |ids: SortedSet<u64>, end: &SortedSet<u64>| {
+            if end.contains(&(Zone::Container as u64)) {
+                ids
+            } else {
+                ids.into_iter().filter(|id| end.contains(id)).collect()
+            }
         };
-        let groups = self.by_value.range(labels::digests_of(key));
-        groups.map(|(_, ids)| ends.map(|end| among(ids, end))).collect()
+        let mut groups = Vec::new();
+        for (_, all) in self.by_value.range(labels::digests_of(key)) {
+            for own in all.iter().map(|it| it.1).collect::<SortedSet<_>>() {
+                let clients = all.iter().filter(|it| it.1 == own).map(|it| it.0);
+                let servers = all.iter().filter(|it| labels::extensions_match(it.1, own));
+                let servers = servers.map(|it| it.0).collect();
+                groups.push([among(clients.collect(), ends[0]), among(servers, ends[1])]);
+            }
+        }
+        groups
     }
 
     /// Returns the classes that one end of a rule matched in release 0.3.0, and no longer matches.

@@ -94,9 +94,12 @@ impl Compiled {
 
     /// Returns the table without the containers that have since left or changed.
     fn restricted_to(&self, topology: &Topology) -> Table {
-        let current: SortedMap<_, _> = topology.members.iter().map(|one| (one.mac, one)).collect();
+        let current: SortedMap<_, _> =
+            topology.members.iter().map(|one| (one.mac, without_extensions(one))).collect();
         let members = self.topology.members.iter();
-        self.table.without(members.filter(|member| current.get(&member.mac) != Some(member)))
+        self.table.without(
+            members.filter(|member| current.get(&member.mac) != Some(&without_extensions(member))),
+        )
     }
 }
 
@@ -139,9 +142,10 @@ impl Enforced {
 
     /// Returns the containers of `unchanged` that are still the same in a later topology.
     fn unchanged_in(&self, topology: &Topology) -> Option<SortedSet<Mac>> {
+        let identity = |one: &Member| without_extensions(one).identity;
         let known: SortedMap<_, _> =
-            self.topology.members.iter().map(|one| (one.endpoint, &one.identity)).collect();
-        let same = macs_of(topology, |one| known.get(&one.endpoint) == Some(&&one.identity));
+            self.topology.members.iter().map(|one| (one.endpoint, identity(one))).collect();
+        let same = macs_of(topology, |one| known.get(&one.endpoint) == Some(&identity(one)));
         Some(self.unchanged.as_ref()? & &same)
     }
 
@@ -152,6 +156,15 @@ impl Enforced {
     pub(crate) fn scoped(&self) -> impl Iterator<Item = &ScopedPolicy> {
         self.decoded.values().filter_map(|(_, policy)| policy.as_deref().ok())
     }
+}
+
+/// Labels gain their extensions when their node is upgraded, which does not change the container.
+fn without_extensions(member: &Member) -> Member {
+    let mut member = member.clone();
+    if let Some(identity) = &mut member.identity {
+        identity.labels = identity.labels.split().0;
+    }
+    member
 }
 
 /// Returns the MAC addresses that only selected containers have.
