@@ -275,14 +275,7 @@ impl Inputs {
         let mut table = match &last_good {
             Some(current) if error.is_none() => current.table.clone(),
             Some(earlier) => Arc::new(earlier.restricted_to(&topology)),
-            None => {
-                let is_audit =
-                    |(_, one): &Decoded| one.as_ref().is_ok_and(|it| it.mode == Mode::Audit);
-                let mode = if decoded.values().all(is_audit) { Mode::Audit } else { Mode::Enforce };
-                let readable = decoded.values().filter_map(|(_, policy)| policy.as_deref().ok());
-                let engine_mode = PolicySet::from_iter(readable).engine_mode();
-                Arc::new(Table::closed_on(&topology, mode, engine_mode))
-            }
+            None => Arc::new(fallback(&decoded, &topology, &perimeter)),
         };
         let unchanged = error.as_ref().and_then(|_| match before {
             Some(before) => before.unchanged_in(&topology),
@@ -307,6 +300,15 @@ impl Inputs {
     }
 }
 
+/// Returns the table for policies that do not compile, if there is no last good one.
+fn fallback(decoded: &SortedMap<String, Decoded>, topology: &Topology, _: &Perimeter) -> Table {
+    let is_audit = |(_, one): &Decoded| one.as_ref().is_ok_and(|it| it.mode == Mode::Audit);
+    let mode = if decoded.values().all(is_audit) { Mode::Audit } else { Mode::Enforce };
+    let readable = decoded.values().filter_map(|(_, policy)| policy.as_deref().ok());
+    let readable = PolicySet::from_iter(readable);
+    Table::closed_on(topology, mode, readable.engine_mode())
+}
+
 /// Runs the compiler, which can take a while, off the runtime's threads.
 pub(crate) async fn compiling<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, TooLarge> + Send + 'static,
@@ -320,6 +322,8 @@ pub(crate) async fn compiling<T: Send + 'static>(
 
 #[cfg(test)]
 mod tests {
+    use weft_policy::{Identity, Verdict};
+
     use super::*;
     use crate::core::tests::Fixture;
 
@@ -336,5 +340,42 @@ mod tests {
         let second = first.updated(&source).unwrap();
         drop(second.updated(&source).unwrap());
         assert!(second.updated(&source).is_none());
+    }
+
+    #[test]
+    fn policies_that_exceed_a_limit_still_allow_what_needs_no_identity() {
+        let clients = (0..1500).map(|n| format!("172.20.{}.{}/32", n / 250, n % 250));
+        let ports = (1..=1500).map(|number| (2 * number).to_string());
+        let allow = serde_json::json!([
+            {"from": Vec::from_iter(clients), "to": ["name:db"], "ports": Vec::from_iter(ports)},
+            {"from": ["all"], "to": ["all"], "ports": ["81"]},
+        ]);
+        let isolate = serde_json::json!({"ingress": ["name:db"]});
+        let json =
+            serde_json::json!({"name": "p", "network": "n", "isolate": isolate, "allow": allow});
+        let policy: ScopedPolicy = serde_json::from_value(json).unwrap();
+        let address = std::net::IpAddr::from([10, 1, 0, 2]);
+        let db = Member {
+            endpoint: EndpointId::from_bytes([2; 16]),
+            node: Default::default(),
+            name: "db".to_owned(),
+            mac: "02:00:00:00:00:02".parse().unwrap(),
+            addresses: vec![address],
+            identity: Some(Identity { names: vec!["db".to_owned()], labels: Default::default() }),
+        };
+        let pools = vec!["10.1.0.0/24".parse().unwrap()];
+        let topology = Topology { pools, members: vec![db], ..Topology::default() };
+        assert!(Table::compile(&[&policy.policy], &topology).is_err());
+        let allows = |decoded: &SortedMap<String, Decoded>| {
+            let table = fallback(decoded, &topology, &Perimeter::default());
+            let verdict =
+                |port: &str| table.verdict([192, 0, 2, 1].into(), address, port.parse().unwrap());
+            ["80/tcp", "81/tcp"].map(|port| verdict(port) == Verdict::Allowed)
+        };
+        let mut decoded = SortedMap::new();
+        decoded.insert("p".to_owned(), (0, Ok(Arc::new(policy))));
+        assert_eq!(allows(&decoded), [false, true]);
+        decoded.insert("q".to_owned(), (0, Err("unreadable".to_owned())));
+        assert_eq!(allows(&decoded), [false, false]);
     }
 }
