@@ -311,7 +311,7 @@ impl Enforcer {
             Some(error) => {
                 tracing::error!(network = name, error, "cannot compile the network's policies");
                 let otherwise =
-                    if last_good.is_some() { "" } else { ", or deny-all if it has none" };
+                    if last_good.is_some() { "" } else { ", or a stricter one if it has none" };
                 (Severity::Error, format!("uses its last good policy table{otherwise}: {error}"))
             }
             None => (Severity::Info, "uses its current policies again".to_owned()),

@@ -35,7 +35,7 @@ pub(crate) struct Enforced {
     pub(crate) name: String,
     pub(crate) topology: LazyTopology,
     pub(crate) perimeter: Arc<Perimeter>,
-    /// Why `table` is not the current policies' table. It is then the last good one, or closed.
+    /// Why `table` is not the current policies' table. It is then the last good one, or a fallback.
     pub(crate) error: Option<String>,
     pub(super) table: Arc<Table>,
     pub(super) last_good: Option<Arc<Compiled>>,
@@ -300,12 +300,26 @@ impl Inputs {
     }
 }
 
-/// Returns the table for policies that do not compile, if there is no last good one.
-fn fallback(decoded: &SortedMap<String, Decoded>, topology: &Topology, _: &Perimeter) -> Table {
+/// Returns the table for policies that do not compile, if there is no last good one. With all
+/// containers unidentified, the policies allow no more than otherwise, and need few classes.
+fn fallback(
+    decoded: &SortedMap<String, Decoded>,
+    topology: &Topology,
+    perimeter: &Perimeter,
+) -> Table {
     let is_audit = |(_, one): &Decoded| one.as_ref().is_ok_and(|it| it.mode == Mode::Audit);
     let mode = if decoded.values().all(is_audit) { Mode::Audit } else { Mode::Enforce };
     let readable = decoded.values().filter_map(|(_, policy)| policy.as_deref().ok());
     let readable = PolicySet::from_iter(readable);
+    let mut unidentified = topology.clone();
+    unidentified.members.iter_mut().for_each(|member| member.identity = None);
+    if decoded.values().all(|(_, policy)| policy.is_ok())
+        && let Ok(mut table) = Table::build(&readable, &unidentified, perimeter)
+    {
+        // The data path must tell this table from a complete one, which it prefers.
+        table.version = !table.version;
+        return table;
+    }
     Table::closed_on(topology, mode, readable.engine_mode())
 }
 
