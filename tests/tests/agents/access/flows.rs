@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use etherparse::TcpHeader;
 use socket2::{Domain, Protocol, Socket, Type};
+use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::reporter::{self, ATTEMPT};
 use weft_tests::testbed::{PATIENCE, Release, Testbed, connections, eventually, weft_binary};
@@ -29,6 +30,31 @@ async fn idle_connection(fixture: &Fixture) -> (TcpStream, TcpStream) {
 fn assert_server_can_speak_first((client, server): &mut (TcpStream, TcpStream)) {
     server.write_all(b"push").expect("the connection is open");
     client.read_exact(&mut [0; 4]).expect("the data arrives");
+}
+
+/// Sends a segment with a wrong checksum from the server's end. Only the return path acts on it.
+fn send_stray(
+    from: &Namespace,
+    (server, client): (SocketAddr, SocketAddr),
+    set: fn(&mut TcpHeader),
+) {
+    let mut header = TcpHeader::new(server.port(), client.port(), 1, 7);
+    set(&mut header);
+    let raw = run_in(from, || Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::TCP)));
+    let raw = raw.expect("the namespace").expect("a raw socket");
+    let [source, to] = [server, client].map(|it| SocketAddr::new(it.ip().to_canonical(), 0));
+    raw.bind(&source.into()).expect("the server's address");
+    raw.send_to(&header.to_bytes(), &to.into()).expect("the segment is sent");
+}
+
+/// Drops and counts the segments that match, in the table `wall`.
+fn block(namespace: &Namespace, hook: &str, segments: &str) {
+    let chain = format!("type filter hook {hook} priority 0; {segments} counter drop;");
+    sh(namespace, &format!("nft 'table ip wall {{ chain c {{ {chain} }}; }}'"));
+}
+
+fn has_blocked(namespace: &Namespace) -> bool {
+    !sh(namespace, "nft list table ip wall").contains("packets 0 ")
 }
 
 mod tier_ci {
@@ -189,5 +215,56 @@ mod tier_long {
         sh(server, "nft delete table ip wall");
 
         reporter::report_of(&open(second, PATIENCE).expect("the port is free")).unwrap();
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_connection_survives_a_stray_reset_and_a_syn_through_another_node() {
+        let fixture = Fixture::new().await;
+        let mut idle = idle_connection(&fixture).await;
+        let (outside, server) = (&fixture.outside().namespace, fixture.web.sandbox.namespace());
+        let ends = (idle.1.local_addr().unwrap(), idle.1.peer_addr().unwrap());
+        send_stray(server, ends, |header| header.rst = true);
+        block(server, "input", "tcp dport 82 tcp flags == syn");
+        let second = SocketAddr::new(fixture.nodes()[2].address(), 8082);
+        eventually("the SYN arrives", async || {
+            assert!(reporter::open(outside, ends.1.port(), second, ATTEMPT).is_err());
+            has_blocked(server).then_some(())
+        })
+        .await;
+        idle.0.write_all(b"ping").unwrap();
+        assert_server_can_speak_first(&mut idle);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_reused_client_port_does_not_inherit_a_late_fin() {
+        let fixture = Fixture::new().await;
+        let (mut client, closed) = idle_connection(&fixture).await;
+        let (outside, server) = (&fixture.outside().namespace, fixture.web.sandbox.namespace());
+        let ends = (closed.local_addr().unwrap(), closed.peer_addr().unwrap());
+        socket2::SockRef::from(&closed).set_linger(Some(std::time::Duration::ZERO)).unwrap();
+        drop(closed);
+        client.read_exact(&mut [0]).unwrap_err();
+        let listener = run_in(server, || TcpListener::bind((Ipv6Addr::UNSPECIFIED, 82)));
+        let listener = listener.unwrap().unwrap();
+        let through = |node: usize| SocketAddr::new(fixture.nodes()[node].address(), 8082);
+
+        // The FIN passes between the last SYN and the SYN-ACK.
+        block(server, "output", "tcp sport 82 tcp flags == syn|ack");
+        let (from, to, port) = (outside.try_clone().unwrap(), through(2), ends.1.port());
+        let opening = std::thread::spawn(move || reporter::open(&from, port, to, PATIENCE));
+        eventually("the SYN arrives", async || has_blocked(server).then_some(())).await;
+        block(outside, "output", "tcp dport 8082 tcp flags == syn");
+        send_stray(server, ends, |header| header.fin = true);
+        sh(server, "nft delete table ip wall");
+        let mut reopened = (opening.join().unwrap().unwrap(), listener.accept().unwrap().0);
+        sh(outside, "nft delete table ip wall");
+
+        // A half-closed connection keeps its client port.
+        reopened.0.shutdown(Shutdown::Write).unwrap();
+        reopened.1.read_to_end(&mut Vec::new()).unwrap();
+        block(server, "input", "tcp dport 82 tcp flags == syn");
+        assert!(reporter::open(outside, port, through(0), ATTEMPT).is_err());
+        assert!(!has_blocked(server), "the second SYN has reached the server");
+        assert_server_can_speak_first(&mut reopened);
     }
 }
