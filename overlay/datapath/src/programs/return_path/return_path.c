@@ -59,7 +59,8 @@ struct flow_key {
 
 // In addition to `enum connection_state`: the filter has seen the SYN.
 #define OPENED 1
-// The SYN reuses the ports of a closed connection, and the server has not accepted it yet.
+// The SYN reuses the ports of a closed connection, and the server has not accepted it yet. Until
+// then, other segments may belong to the old connection, so only an RST changes the state.
 #define REOPENING 32
 
 struct flow {
@@ -188,8 +189,12 @@ INLINE int track(struct packet *packet, const struct mac *host) {
     fresh.state = OPENED;
     if (flow && (is_closed(flow->state) || flow->state & REOPENING)) fresh.state |= REOPENING;
   } else if (flow) {
-    // A late segment of the closed connection must not claim the client port for its host again.
-    if (flow->state & REOPENING && !same_mac(&flow->host, &fresh.host)) return CONTINUE;
+    if (flow->state & REOPENING) {
+      // A late segment must not divert the handshake. If the handshake has stalled, the old
+      // connection may still be open, because its end can have ignored the RST.
+      if (flow->seen_ns + OPENING_GUARD < fresh.seen_ns) flow->host = fresh.host;
+      if (!(packet->tcp_flags & TCP_RST) || !same_mac(&flow->host, &fresh.host)) return CONTINUE;
+    }
     flow->seen_ns = fresh.seen_ns;
     flow->host = fresh.host;
     advance(&key, flow, is_established, fresh.state);
@@ -216,6 +221,7 @@ INLINE int return_host(struct flow_key *key, __u8 tcp_flags, struct mac *host) {
   }
   if (tcp_flags & TCP_SYN) flow->state &= ~REOPENING;
   *host = flow->host;
+  if (flow->state & REOPENING && !(tcp_flags & TCP_RST)) return 1;
   flow->seen_ns = now;
   advance(key, flow, is_established, state_bits(tcp_flags, OUTBOUND));
   return 1;
