@@ -53,7 +53,7 @@ function legend(graph) {
 function emptyText({ cluster }) {
   if (parameter("q")) return "No service matches the filter.";
   if (!cluster.members.length)
-    return "Create a cluster with `weft init`, or join one with `weft join`.";
+    return "Run `weft init`, or `weft invite | ssh THIS-HOST weft join` on a member.";
   if (!cluster.networks.length) return "Create a network with `weft network create NAME --docker`.";
   return "Containers appear here when they join a Weft network.";
 }
