@@ -1,6 +1,6 @@
 //! The registry of built-in and remote drivers.
 
-use std::sync::{Arc, RwLock};
+use std::sync::{Arc, Mutex};
 
 use weft_api::Kind;
 use weft_api::driver::{
@@ -14,6 +14,7 @@ use weft_api::ipam::{
 use weft_collections::SortedMap;
 
 use crate::drivers::plugins::{Plugins, RemoteDriver, RemoteIpam};
+use crate::runtime::locks::locked;
 
 /// A registered network driver.
 #[derive(Clone)]
@@ -42,8 +43,8 @@ pub struct IpamDriver {
 /// Network and IPAM drivers by name. Each lookup of an unregistered name searches the plugins.
 #[derive(Default)]
 pub struct Registry {
-    networks: RwLock<SortedMap<String, NetworkDriver>>,
-    ipams: RwLock<SortedMap<String, IpamDriver>>,
+    networks: Mutex<SortedMap<String, NetworkDriver>>,
+    ipams: Mutex<SortedMap<String, IpamDriver>>,
     plugins: Option<Plugins>,
 }
 
@@ -71,10 +72,8 @@ impl Registry {
         let (driver, capability) =
             RemoteDriver::connect(plugin).await.map_err(|error| Error::new(error.kind(), error))?;
         // A concurrent lookup may have registered the driver already. Either instance works.
-        drop(self.register_driver(name, Arc::new(driver), capability));
-        self.registered_network(name).ok_or_else(|| {
-            Error::internal("the plugin was activated, but its driver was not registered")
-        })
+        let found = NetworkDriver { driver: Arc::new(driver), capability };
+        Ok(locked(&self.networks).entry(name.to_owned()).or_insert(found).clone())
     }
 
     /// Returns an IPAM driver, activating its plugin on first use.
@@ -82,17 +81,14 @@ impl Registry {
     /// # Errors
     /// Not found if there is no such driver, or the plugin's error.
     pub async fn ipam(&self, name: &str) -> Result<IpamDriver, Error> {
-        if let Some(driver) = read(&self.ipams).get(name).cloned() {
+        if let Some(driver) = locked(&self.ipams).get(name).cloned() {
             return Ok(driver);
         }
         let plugin = self.plugin("IPAM", name, PLUGIN_ENDPOINT_TYPE).await?;
         let (driver, capability) = RemoteIpam::connect(plugin).await;
         // A concurrent lookup may have registered the driver already.
-        drop(self.register_ipam_driver_with_capabilities(name, Arc::new(driver), capability));
-        let registered = read(&self.ipams).get(name).cloned();
-        registered.ok_or_else(|| {
-            Error::internal("the plugin was activated, but its driver was not registered")
-        })
+        let found = IpamDriver { driver: Arc::new(driver), capability };
+        Ok(locked(&self.ipams).entry(name.to_owned()).or_insert(found).clone())
     }
 
     async fn plugin(
@@ -117,17 +113,17 @@ impl Registry {
 
     /// Returns the driver of a network type if it is already registered.
     pub fn registered_network(&self, name: &str) -> Option<NetworkDriver> {
-        read(&self.networks).get(name).cloned()
+        locked(&self.networks).get(name).cloned()
     }
 
     /// Lists the network types.
     pub fn network_types(&self) -> Vec<String> {
-        read(&self.networks).keys().cloned().collect()
+        locked(&self.networks).keys().cloned().collect()
     }
 
     /// Lists the IPAM drivers.
     pub fn ipam_names(&self) -> Vec<String> {
-        read(&self.ipams).keys().cloned().collect()
+        locked(&self.ipams).keys().cloned().collect()
     }
 }
 
@@ -142,7 +138,7 @@ impl DriverCallback for Registry {
         driver: Arc<dyn Driver>,
         capability: Capability,
     ) -> Result<(), DriverError> {
-        let mut networks = write(&self.networks);
+        let mut networks = locked(&self.networks);
         if networks.contains_key(name) {
             return Err(DriverError::ActiveRegistration(name.to_owned()));
         }
@@ -162,7 +158,7 @@ impl Registerer for Registry {
         driver: Arc<dyn Ipam>,
         capability: IpamCapability,
     ) -> Result<(), IpamError> {
-        let mut ipams = write(&self.ipams);
+        let mut ipams = locked(&self.ipams);
         if ipams.contains_key(name) {
             return Err(IpamError::Other(weft_api::error::Error::forbidden(format!(
                 "ipam driver already registered with name {name:?}"
@@ -171,12 +167,4 @@ impl Registerer for Registry {
         ipams.insert(name.to_owned(), IpamDriver { driver, capability });
         Ok(())
     }
-}
-
-fn read<T>(lock: &RwLock<T>) -> std::sync::RwLockReadGuard<'_, T> {
-    lock.read().unwrap_or_else(std::sync::PoisonError::into_inner)
-}
-
-fn write<T>(lock: &RwLock<T>) -> std::sync::RwLockWriteGuard<'_, T> {
-    lock.write().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
