@@ -269,17 +269,8 @@ impl ThirdParty {
             let gateways: BTreeSet<IpAddr> =
                 definition.subnets.iter().filter_map(|subnet| subnet.gateway).collect();
             for pool in &pools {
-                let request = PoolRequest {
-                    address_space: choice.space.clone(),
-                    pool: Some(pool.pool),
-                    sub_pool: definition
-                        .subnets
-                        .iter()
-                        .find(|subnet| subnet.pool == pool.pool)
-                        .and_then(|subnet| subnet.range),
-                    options: choice.options.clone(),
-                    v6: pool.pool.is_ipv6(),
-                };
+                let subnet = definition.subnets.iter().find(|subnet| subnet.pool == pool.pool);
+                let request = choice.request(Some(pool.pool), subnet.and_then(|it| it.range));
                 replay_pool(ipam, request, &pool.id).await?;
                 for address in &pool.addresses {
                     let kind = [(REQUEST_ADDRESS_TYPE.to_owned(), GATEWAY.to_owned())];
