@@ -18,7 +18,7 @@ use weft_api::control::ControlError;
 use weft_api::discovery::{Discovery, NodeDiscoveryData};
 use weft_api::driver::{Driver, NetworkRegistration};
 use weft_api::error::Error;
-use weft_api::ipam::{GATEWAY, Ipam, PoolRequest, REQUEST_ADDRESS_TYPE};
+use weft_api::ipam::{GATEWAY, Ipam, IpamError, PoolRequest, REQUEST_ADDRESS_TYPE};
 use weft_api::{Definition, EndpointId, Kind, Mac, NetworkId, Space};
 use weft_collections::SortedMap;
 use weft_networkdb::MemberState;
@@ -276,14 +276,16 @@ impl ThirdParty {
                     let kind = [(REQUEST_ADDRESS_TYPE.to_owned(), GATEWAY.to_owned())];
                     let is_gateway = gateways.contains(address);
                     let options = BTreeMap::from_iter(kind.into_iter().filter(|_| is_gateway));
-                    replay_address(ipam, &pool.id, *address, &options).await?;
+                    let replayed = ipam.request_address(&pool.id, Some(*address), &options).await;
+                    replayed.map(drop).or_else(|error| refused(error, &pool.id))?;
                 }
             }
             for (id, mac, held) in endpoints {
                 let mac = mac.map(|mac| (MAC_ADDRESS.to_owned(), mac.to_string()));
                 let options: BTreeMap<_, _> = mac.into_iter().collect();
                 for one in held.iter().filter(|one| self.holds(id, one)) {
-                    replay_address(ipam, &one.pool_id, one.address, &options).await?;
+                    let replayed = ipam.request_address(&one.pool_id, Some(one.address), &options);
+                    replayed.await.map(drop).or_else(|error| refused(error, &one.pool_id))?;
                     // If the endpoint was deleted while its address was being requested again, the
                     // plugin may now have an allocation that nothing uses. Release the address once
                     // more.
@@ -309,26 +311,18 @@ impl ThirdParty {
             .core
             .with_endpoints(|all| all.all().map(|e| (e.id, e.mac)).collect::<SortedMap<_, _>>());
         let macs = macs.await.map_err(|error| Error::unavailable(error.error))?;
-        Ok(definitions.into_iter().map(|definition| self.replay_of(definition, &macs)).collect())
-    }
-
-    fn replay_of(
-        &self,
-        definition: Definition,
-        macs: &SortedMap<EndpointId, Option<Mac>>,
-    ) -> Replay {
-        let id = definition.id;
-        let (pools, held): (Vec<_>, Vec<_>) = {
-            let ledger = self.ledger();
-            let of_network = ledger.endpoints().filter(|endpoint| endpoint.network == id);
-            let held = of_network.map(|endpoint| (endpoint.id, endpoint.held.clone())).collect();
-            let here = ledger.pools(id).map(|record| record.pools).unwrap_or_default();
-            let agreed = IpamSettings::of(&definition).pools;
-            (if agreed.is_empty() { here } else { agreed }, held)
+        let ledger = self.ledger();
+        let replay_of = |definition: Definition| {
+            let mut pools = IpamSettings::of(&definition).pools;
+            if pools.is_empty() {
+                pools = ledger.pools(definition.id).map(|record| record.pools).unwrap_or_default();
+            }
+            let endpoints = ledger.endpoints().filter(|endpoint| endpoint.network == definition.id);
+            let mac = |id: EndpointId| macs.get(&id).copied().flatten();
+            let endpoints = endpoints.map(|it| (it.id, mac(it.id), it.held.clone())).collect();
+            Replay { definition, pools, endpoints }
         };
-        let mac = |id| macs.get(&id).copied().flatten();
-        let endpoints = held.into_iter().map(|(id, held)| (id, mac(id), held)).collect();
-        Replay { definition, pools, endpoints }
+        Ok(definitions.into_iter().map(replay_of).collect())
     }
 }
 
@@ -343,25 +337,13 @@ async fn replay_pool(ipam: &dyn Ipam, request: PoolRequest, id: &str) -> Result<
             drop(ipam.release_pool(&other).await);
             Ok(())
         }
-        Err(error) => refused(Error::new(error.kind(), error), id),
+        Err(error) => refused(error, id),
     }
 }
 
-async fn replay_address(
-    ipam: &dyn Ipam,
-    pool_id: &str,
-    address: IpAddr,
-    options: &BTreeMap<String, String>,
-) -> Result<(), Error> {
-    match ipam.request_address(pool_id, Some(address), options).await {
-        Ok(_) => Ok(()),
-        Err(error) => refused(Error::new(error.kind(), error), pool_id),
-    }
-}
-
-fn refused(error: Error, pool_id: &str) -> Result<(), Error> {
-    if error.kind == Kind::Unavailable {
-        return Err(error);
+fn refused(error: IpamError, pool_id: &str) -> Result<(), Error> {
+    if error.kind() == Kind::Unavailable {
+        return Err(Error::unavailable(error));
     }
     tracing::debug!(%error, pool_id, "replayed request was refused");
     Ok(())
