@@ -134,13 +134,10 @@ impl PluginGetter for Plugins {
     async fn get(&self, name: &str, endpoint_type: &str) -> Result<Arc<dyn Plugin>, Error> {
         let (plugin, manifest) = self.activate(name).await?;
         if !manifest.implements.iter().any(|implemented| implemented == endpoint_type) {
+            let others = manifest.implements.join(", ");
+            let others = if manifest.implements.is_empty() { "nothing" } else { others.as_str() };
             return Err(Error::not_found(format!(
-                "plugin `{name}` does not implement {endpoint_type}: it implements {}",
-                if manifest.implements.is_empty() {
-                    "nothing".to_owned()
-                } else {
-                    manifest.implements.join(", ")
-                }
+                "plugin `{name}` does not implement {endpoint_type}: it implements {others}"
             )));
         }
         self.announce(name, &plugin, &manifest);

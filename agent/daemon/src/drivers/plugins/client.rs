@@ -60,22 +60,16 @@ impl Call<'_> {
                 Err(error) if error.kind == Kind::NotFound => Err(AttemptError::Unreachable(error)),
                 Err(error) => Err(AttemptError::Permanent(error)),
             };
-            match tried {
+            let error = match tried {
                 Ok(answer) => return Ok(answer),
                 Err(AttemptError::Permanent(error)) => return Err(error),
-                Err(AttemptError::Unreachable(error))
-                    if Instant::now() + backoff.delay() > deadline =>
-                {
-                    return Err(error);
-                }
-                Err(AttemptError::Unreachable(error)) => {
-                    tracing::debug!(
-                        plugin = self.plugin, path = self.path, %error,
-                        "retrying plugin call"
-                    );
-                    backoff.wait().await;
-                }
+                Err(AttemptError::Unreachable(error)) => error,
+            };
+            if Instant::now() + backoff.delay() > deadline {
+                return Err(error);
             }
+            tracing::debug!(plugin = self.plugin, path = self.path, %error, "retrying plugin call");
+            backoff.wait().await;
         }
     }
 
@@ -113,7 +107,7 @@ impl Call<'_> {
         };
         let (mut sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
-        let request = self.request(host)?;
+        let request = self.request(host).map_err(AttemptError::Permanent)?;
         let answered = async {
             let response = sender.send_request(request).await.map_err(broken)?;
             let status = response.status();
@@ -134,23 +128,15 @@ impl Call<'_> {
         }
     }
 
-    fn request(&self, host: &str) -> Result<Request<Full<Bytes>>, AttemptError> {
-        let unsendable = |error: String| {
-            AttemptError::Permanent(Error::internal(format!(
-                "cannot build plugin request: {error}"
-            )))
-        };
-        let body = if self.arguments.is_null() {
-            Bytes::new()
-        } else {
-            serde_json::to_vec(self.arguments).map_err(|e| unsendable(e.to_string()))?.into()
-        };
+    fn request(&self, host: &str) -> Result<Request<Full<Bytes>>, Error> {
+        let body =
+            if self.arguments.is_null() { String::new() } else { self.arguments.to_string() };
         Request::post(self.path)
             .header(header::HOST, host)
             .header(header::ACCEPT, MEDIA_TYPE)
             .header(header::CONTENT_TYPE, MEDIA_TYPE)
-            .body(Full::new(body))
-            .map_err(|error| unsendable(error.to_string()))
+            .body(Full::new(Bytes::from(body)))
+            .map_err(|error| Error::internal(format!("cannot build plugin request: {error}")))
     }
 
     /// Parses a response. The plugin's error is in a JSON field, or is the whole body.
