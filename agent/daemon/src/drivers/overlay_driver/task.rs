@@ -71,16 +71,6 @@ pub(super) struct Joined {
     pub(super) is_leaving: bool,
 }
 
-/// The progress of restoring the previous run's endpoints.
-#[derive(Debug)]
-enum RestoreState {
-    /// The agent has restarted, and endpoints are rejoining their sandboxes. The value is the
-    /// kernel state that was read at startup.
-    Restoring(Box<Observed>),
-    /// All endpoints are restored, so reconciliation may run.
-    Restored,
-}
-
 /// The task that owns the data path.
 #[derive(Debug)]
 pub struct OverlayTask {
@@ -93,8 +83,8 @@ pub struct OverlayTask {
     pub(super) sync_state: SyncState,
     pub(super) unreachable: repair::UnreachableHosts,
     /// After an agent restart, keeps the kernel state that was read at startup until all endpoints
-    /// have rejoined their sandboxes.
-    restore_state: RestoreState,
+    /// have rejoined their sandboxes. Reconciliation may run once this is `None`.
+    restoring: Option<Box<Observed>>,
     pub(super) joined: SortedMap<EndpointId, Joined>,
     /// The endpoints that shared a sandbox at the gateways' last update; `None` if one is due.
     multihomed: Option<Vec<EndpointId>>,
@@ -199,7 +189,7 @@ impl OverlayTask {
             vanished,
             sync_state: SyncState::Partial,
             unreachable: repair::UnreachableHosts::default(),
-            restore_state: RestoreState::Restoring(Box::default()),
+            restoring: Some(Box::default()),
             joined: SortedMap::new(),
             multihomed: None,
             unreported: VecDeque::new(),
@@ -232,7 +222,7 @@ impl OverlayTask {
             tracing::warn!(%error, "cannot watch for kernel changes; retrying");
         }
         match self.executor.observe().await {
-            Ok(observed) => self.restore_state = RestoreState::Restoring(Box::new(observed)),
+            Ok(observed) => self.restoring = Some(Box::new(observed)),
             Err(error) => {
                 tracing::warn!(%error, "cannot read the kernel state of the previous run")
             }
@@ -243,7 +233,7 @@ impl OverlayTask {
         let mut sync_state = self.sync_state;
         loop {
             let announce_at = self.announcements.due();
-            let restored = matches!(self.restore_state, RestoreState::Restored);
+            let restored = self.restoring.is_none();
             let is_idle = subscribed.is_ok()
                 && sync_state == self.sync_state
                 && self.planner.built_networks().next().is_none();
@@ -303,8 +293,7 @@ impl OverlayTask {
         let mut planned = Vec::new();
         let mut next = Some(first);
         let mut taken = 0;
-        let joined_before =
-            matches!(self.restore_state, RestoreState::Restored).then_some(self.joined.len());
+        let joined_before = self.restoring.is_none().then_some(self.joined.len());
         while let Some(request) = next.take() {
             taken += 1;
             let start = operations.len();
@@ -327,10 +316,10 @@ impl OverlayTask {
         // A network's gateway also accepts the source addresses that its containers have in other
         // networks. Do not update those firewall rules while endpoints are being restored after a
         // restart: the existing rules must stay until all endpoints are known again.
-        if endpoints_changed && matches!(self.restore_state, RestoreState::Restored) {
+        if endpoints_changed && self.restoring.is_none() {
             self.update_multihoming().await;
         }
-        if may_change_backends && matches!(self.restore_state, RestoreState::Restored) {
+        if may_change_backends && self.restoring.is_none() {
             self.executor.sync_forwarded_backends(&self.planner).await;
             if std::mem::take(&mut self.is_access_outdated) {
                 self.executor.sync_access(&self.planner, false).await;
@@ -429,7 +418,7 @@ impl OverlayTask {
         // A deleted network's devices stay while it has endpoints.
         let built = self.planner.built_networks().flat_map(|network| network.devices());
         let mut devices: Vec<_> = built.map(|(_, vxlan)| vxlan).collect();
-        if let RestoreState::Restoring(before) = &self.restore_state {
+        if let Some(before) = &self.restoring {
             let found = before.namespaces.values().flat_map(|there| there.vxlans.values());
             devices.extend(found.map(|device| &device.shape));
         }
@@ -445,9 +434,8 @@ impl OverlayTask {
     }
 
     pub(super) fn end_restoring(&mut self) {
-        match std::mem::replace(&mut self.restore_state, RestoreState::Restored) {
-            RestoreState::Restoring(before) => self.planner.restore_neighbours(&before),
-            RestoreState::Restored => {}
+        if let Some(before) = self.restoring.take() {
+            self.planner.restore_neighbours(&before);
         }
     }
 

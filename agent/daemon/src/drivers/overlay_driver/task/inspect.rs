@@ -13,7 +13,7 @@ use weft_datapath::kernel::traffic::Traffic;
 use weft_planner::names;
 use weft_planner::op::KernelOp;
 
-use super::{DataPathStatus, OverlayTask, RestoreState, netlink_error};
+use super::{DataPathStatus, OverlayTask, netlink_error};
 
 /// How long per-peer counting continues after the counters were read. It is twice the five minutes
 /// after which Prometheus treats a series as stale.
@@ -27,7 +27,7 @@ impl OverlayTask {
     /// Reads a network's kernel state without changing it. All earlier requests have been applied,
     /// so any difference from the desired state was caused by another program.
     pub(super) async fn inspect(&mut self, network: NetworkId) -> Result<Kernel, DriverError> {
-        if matches!(self.restore_state, RestoreState::Restoring(_)) {
+        if self.restoring.is_some() {
             return Err(Error::unavailable("the agent is starting").into());
         }
         let mut observed = self.executor.observe().await.map_err(|e| netlink_error(&e))?;

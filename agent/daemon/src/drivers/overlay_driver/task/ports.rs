@@ -7,8 +7,8 @@ use weft_planner::PlanError;
 use weft_planner::publish::PUBLISHED_MAX;
 
 use super::{
-    Completion, DriverError, GracePeriod, OverlayTask, PortBinding, Reply, RestoreState,
-    netlink_error, plan_error, refuse,
+    Completion, DriverError, GracePeriod, OverlayTask, PortBinding, Reply, netlink_error,
+    plan_error, refuse,
 };
 
 /// Why publishing failed.
@@ -35,7 +35,7 @@ impl OverlayTask {
     ) -> Option<Completion> {
         match self.publish(network, endpoint, &bindings) {
             Ok(()) => Some(Completion::Publish { network, endpoint, answer }),
-            Err(Refusal::Taken(_)) if matches!(self.restore_state, RestoreState::Restored) => {
+            Err(Refusal::Taken(_)) if self.restoring.is_none() => {
                 Some(Completion::PublishAgain { network, endpoint, bindings, answer })
             }
             Err(Refusal::Taken(error) | Refusal::Other(error)) => refuse(error, answer),

@@ -13,7 +13,7 @@ use weft_datapath::watch::{Changes, Notification};
 use weft_planner::{Drift, SyncState, names};
 
 use super::schedule::Scan;
-use super::{GracePeriod, OverlayTask, RestoreState, Sandbox, inode};
+use super::{GracePeriod, OverlayTask, Sandbox, inode};
 use crate::drivers::overlay_driver::status::kind_names;
 
 /// A closed veth opens again after this time, if the engine never deletes the endpoint.
@@ -113,7 +113,7 @@ impl OverlayTask {
     }
 
     pub(super) async fn filter_engine_links(&mut self, trigger: Trigger) {
-        if !matches!(self.restore_state, RestoreState::Restored) {
+        if self.restoring.is_some() {
             return;
         }
         let joined = self.joined.iter().filter(|it| matches!(it.1.sandbox, Sandbox::Engine { .. }));
