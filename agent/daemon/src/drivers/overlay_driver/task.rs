@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::views::{Severity, Topic};
+use weft_agent_diagnostics::trace::side::Kernel;
 use weft_api::driver::{DriverError, EventType};
 use weft_api::error::Error;
 use weft_api::{EndpointId, NetworkId, Vni};
@@ -34,7 +35,6 @@ use crate::engine::EngineState;
 use crate::runtime::clock::sleep_until;
 use crate::runtime::journal::Journal;
 
-pub(super) use inspect::InspectReply;
 pub(super) use repair::Departure;
 use sandboxes::{GracePeriod, Sandbox, inode};
 use schedule::{Schedule, Throttle};
@@ -142,7 +142,7 @@ pub(super) enum Completion {
         answer: Reply<()>,
     },
     /// Inspects a network after all other requests are complete.
-    Inspect(NetworkId, InspectReply),
+    Inspect(NetworkId, Reply<Kernel>),
     /// A join that is rolled back if one of its operations fails.
     Join {
         network: NetworkId,
@@ -161,15 +161,6 @@ pub(super) enum Undo {
     /// restart. An immediate rollback could tear down the network, which would disconnect other
     /// containers that are not restored yet.
     Later,
-}
-
-impl Undo {
-    fn of(far: &ContainerEnd) -> Self {
-        match far {
-            ContainerEnd::Placed(_) | ContainerEnd::Handed(HandOver::First) => Self::AtOnce,
-            ContainerEnd::Handed(HandOver::Adopted) => Self::Later,
-        }
-    }
 }
 
 impl OverlayTask {
@@ -338,35 +329,31 @@ impl OverlayTask {
     }
 
     async fn answer(&mut self, then: Completion, failure: Option<&NetlinkError>) {
-        let refused = |error: &NetlinkError| DriverError::from(netlink_error(error));
-        match (then, failure) {
-            (Completion::Reply(answer), None) => drop(answer.send(Ok(()))),
-            (Completion::Reply(answer), Some(error)) => drop(answer.send(Err(refused(error)))),
-            (Completion::PublishAgain { network, endpoint, bindings, answer }, _) => {
-                let outcome = self.publish_again(network, endpoint, &bindings).await;
+        let outcome = failure.map_or(Ok(()), |error| Err(DriverError::from(netlink_error(error))));
+        match then {
+            Completion::Reply(answer) => drop(answer.send(outcome)),
+            Completion::PublishAgain { network, endpoint, bindings, answer } => {
+                drop(answer.send(self.publish_again(network, endpoint, &bindings).await));
+            }
+            Completion::Inspect(network, reply) => drop(reply.send(self.inspect(network).await)),
+            Completion::Publish { network, endpoint, answer } => {
+                if outcome.is_err() {
+                    self.unpublish(network, endpoint).await;
+                }
                 drop(answer.send(outcome));
             }
-            (Completion::Inspect(network, reply), _) => {
-                drop(reply.send(self.inspect(network).await))
-            }
-            (Completion::Publish { answer, .. }, None) => drop(answer.send(Ok(()))),
-            (Completion::Publish { network, endpoint, answer }, Some(error)) => {
-                let error = refused(error);
-                self.unpublish(network, endpoint).await;
-                drop(answer.send(Err(error)));
-            }
-            (Completion::Join { record, answer, .. }, None) => drop(answer.send(Ok(record))),
-            (Completion::Join { network, endpoint, undo, answer, .. }, Some(error)) => {
-                let error = refused(error);
-                self.joined.remove(&endpoint);
-                if self.planner.leave(network, endpoint).is_ok() {
-                    let operations = self.take_operations();
-                    match undo {
-                        Undo::AtOnce => drop(self.apply(operations).await),
-                        Undo::Later => {}
+            Completion::Join { network, endpoint, record, undo, answer } => {
+                if outcome.is_err() {
+                    self.joined.remove(&endpoint);
+                    if self.planner.leave(network, endpoint).is_ok() {
+                        let operations = self.take_operations();
+                        match undo {
+                            Undo::AtOnce => drop(self.apply(operations).await),
+                            Undo::Later => {}
+                        }
                     }
                 }
-                drop(answer.send(Err(error)));
+                drop(answer.send(outcome.map(|()| record)));
             }
         }
     }
@@ -446,8 +433,9 @@ impl OverlayTask {
         far: ContainerEnd,
         answer: Reply<Vec<u8>>,
     ) -> Option<Completion> {
-        let is_retry = self.unrestored.contains(&(network, endpoint));
-        let undo = if is_retry { Undo::Later } else { Undo::of(&far) };
+        let is_restore = self.unrestored.contains(&(network, endpoint))
+            || matches!(far, ContainerEnd::Handed(HandOver::Adopted));
+        let undo = if is_restore { Undo::Later } else { Undo::AtOnce };
         let sandbox = Sandbox::of(&far, &self.engine.snapshot());
         match self.planner.join(network, endpoint, far) {
             Ok(record) => {

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use tokio::sync::oneshot;
 use weft_agent_diagnostics::trace::side::Kernel;
 use weft_api::NetworkId;
 use weft_api::driver::DriverError;
@@ -18,10 +17,6 @@ use super::{DataPathStatus, OverlayTask, netlink_error};
 /// How long per-peer counting continues after the counters were read. It is twice the five minutes
 /// after which Prometheus treats a series as stale.
 const COUNTED_FOR: Duration = Duration::from_secs(600);
-
-/// The reply channel of an inspection.
-pub(in crate::drivers::overlay_driver) type InspectReply =
-    oneshot::Sender<Result<Kernel, DriverError>>;
 
 impl OverlayTask {
     /// Reads a network's kernel state without changing it. All earlier requests have been applied,
