@@ -36,7 +36,7 @@ mod status;
 pub mod task;
 
 use portmap::PortBinding;
-use task::{Completion, complete_or_refuse, netlink_error};
+use task::{Completion, netlink_error, refuse};
 pub use task::{DataPathStatus, OverlayTask, Vanished};
 use weft_agent_diagnostics::trace::side::Kernel;
 
@@ -358,12 +358,16 @@ impl OverlayDriver {
     }
 
     /// Changes the desired state, and returns when the resulting kernel operations are applied.
+    /// A rejected change fails at once.
     async fn plan(
         &self,
         change: impl FnOnce(&mut OverlayTask) -> Result<(), PlanError> + Send + 'static,
     ) -> Result<(), DriverError> {
         self.ask(|answer| {
-            Request::Plan(Box::new(move |task| complete_or_refuse(change(task), answer)))
+            Request::Plan(Box::new(move |task| match change(task) {
+                Ok(()) => Some(Completion::Reply(answer)),
+                Err(error) => refuse(plan_error(error), answer),
+            }))
         })
         .await
     }

@@ -161,7 +161,12 @@ impl Driver for OverlayDriver {
             return;
         }
         let (key, value) = (key.to_owned(), value.to_vec());
-        self.submit(move |task| task.on_peer_event(event, nid, &key, &value)).await;
+        self.submit(move |task| {
+            if let Err(refusal) = task.planner.event_notify(event, nid, PEER_TABLE, &key, &value) {
+                tracing::debug!(%refusal, network = %nid, key, "peer record refused");
+            }
+        })
+        .await;
         self.peer_changes.notify_waiters();
     }
 

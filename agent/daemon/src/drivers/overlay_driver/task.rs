@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::views::{Severity, Topic};
 use weft_agent_diagnostics::trace::side::Kernel;
-use weft_api::driver::{DriverError, EventType};
+use weft_api::driver::DriverError;
 use weft_api::error::Error;
 use weft_api::{EndpointId, NetworkId, Vni};
 use weft_collections::{SharedSort, SortedMap, SortedSet};
@@ -24,9 +24,7 @@ use weft_datapath::kernel::error::NetlinkError;
 use weft_datapath::watch::Changes;
 use weft_planner::observed::Observed;
 use weft_planner::op::{KernelOp, Origin};
-use weft_planner::{
-    ContainerEnd, HandOver, PEER_TABLE, PlanError, Planner, Subject, SyncState, names,
-};
+use weft_planner::{ContainerEnd, HandOver, Planner, Subject, SyncState, names};
 
 use super::announcements::Announcements;
 use super::portmap::PortBinding;
@@ -450,18 +448,6 @@ impl OverlayTask {
         }
     }
 
-    pub(super) fn on_peer_event(
-        &mut self,
-        event: EventType,
-        network: NetworkId,
-        key: &str,
-        value: &[u8],
-    ) {
-        if let Err(refusal) = self.planner.event_notify(event, network, PEER_TABLE, key, value) {
-            tracing::debug!(%refusal, %network, key, "peer record refused");
-        }
-    }
-
     /// Takes the planned kernel operations from the planner. Address announcements go to a separate
     /// queue, so that they cannot fail a request and are sent after the operations that they depend
     /// on.
@@ -532,19 +518,7 @@ fn changes_links(operation: &KernelOp) -> bool {
     )
 }
 
-/// Sends the error to the requester at once if the change was rejected. Otherwise returns a
-/// `Completion` that replies after the kernel operations are applied.
-pub(super) fn complete_or_refuse(
-    planned: Result<(), PlanError>,
-    answer: Reply<()>,
-) -> Option<Completion> {
-    match planned {
-        Ok(()) => Some(Completion::Reply(answer)),
-        Err(error) => refuse(plan_error(error), answer),
-    }
-}
-
-fn refuse<T>(error: DriverError, answer: Reply<T>) -> Option<Completion> {
+pub(super) fn refuse<T>(error: DriverError, answer: Reply<T>) -> Option<Completion> {
     drop(answer.send(Err(error)));
     None
 }
