@@ -100,7 +100,6 @@ pub struct App {
     vanished: mpsc::Receiver<Vanished>,
     operations: mpsc::UnboundedReceiver<Task>,
     overlay: OverlayTask,
-    journal: Journal,
     journal_writer: JournalWriter,
     docker: Option<(PluginServer, Arc<Plugin>)>,
     metrics: Option<MetricsServer>,
@@ -190,8 +189,8 @@ impl App {
         if let Err(error) = executor.start_fast_path(shortcut).await {
             tracing::info!(%error, "eBPF fast path unavailable; using the bridge path");
         }
-        let (vanished, vanishing) = mpsc::channel(VANISHED_QUEUED_MAX);
-        let (driver, overlay) = OverlayDriver::new(planner, executor, RECONCILE_EVERY, vanished);
+        let (report, vanished) = mpsc::channel(VANISHED_QUEUED_MAX);
+        let (driver, overlay) = OverlayDriver::new(planner, executor, RECONCILE_EVERY, report);
         let (journal, journal_writer) = Journal::new(&config.data_dir, &config.name);
         let mut overlay = overlay.with_journal(journal.clone());
         let declared = quorum::Declared {
@@ -227,7 +226,7 @@ impl App {
                 socket: config.socket.clone(),
                 names: config.names.clone(),
                 docker: config.docker.clone(),
-                journal: journal.clone(),
+                journal,
             },
             handle,
             registry,
@@ -261,10 +260,9 @@ impl App {
             server,
             controller,
             events,
-            vanished: vanishing,
+            vanished,
             operations,
             overlay,
-            journal,
             journal_writer,
             docker,
             metrics,
@@ -331,8 +329,9 @@ impl App {
         tasks.background.once("start-up", |stop| start_up(cluster.clone(), found, stop));
         self.readiness.ready();
         tracing::info!(name = config.name, "agent ready");
-        let note =
-            |text| self.journal.record((Severity::Info, Topic::Agent), None, "the agent", text);
+        let note = |text| {
+            controller.journal.record((Severity::Info, Topic::Agent), None, "the agent", text)
+        };
         note("started");
         let needs_restart = tokio::select! {
             () = tasks.wait(&stop) => false,
@@ -403,7 +402,6 @@ async fn start_access(access: &Arc<HostAccess>, catalog: CatalogHandle, tasks: &
 }
 
 async fn start_maintenance(controller: &Controller, catalog: CatalogHandle, tasks: &mut TaskGroup) {
-    let changes = &controller.access_changes;
     let Controller { third_party, routing, uplink, wireguard, enforcer, attachments, .. } =
         controller;
     tasks.supervise("plugins", third_party, |this, _| this.release_unused());
@@ -411,7 +409,7 @@ async fn start_maintenance(controller: &Controller, catalog: CatalogHandle, task
     tasks.supervise("firewalld", &(), |(), _| crate::host::firewalld::maintain_zone());
     tasks.supervise("uplink", uplink, |this, _| this.monitor());
     tasks.supervise("WireGuard", wireguard, |this, _| this.maintain());
-    let parts = (enforcer.clone(), changes.clone(), catalog);
+    let parts = (enforcer.clone(), controller.access_changes.clone(), catalog);
     tasks.supervise("policies", &parts, |(this, changes, catalog), _| async move {
         this.run(changes.subscribe(), catalog).await
     });

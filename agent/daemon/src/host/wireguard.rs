@@ -48,10 +48,8 @@ fn peers_in_encrypted_networks(node: &Node) -> SortedMap<NodeId, EncryptedPeer> 
     let other = |id: NodeId| {
         let member = node.db().member(id).filter(|member| member.state == MemberState::Alive)?;
         let EncryptedEnd { key, port, .. } = *ends.get(&id)?;
-        Some((
-            id,
-            EncryptedPeer { name: member.name.clone(), key: PublicKey::from_bytes(key), port },
-        ))
+        let key = PublicKey::from_bytes(key);
+        Some((id, EncryptedPeer { name: member.name.clone(), key, port }))
     };
     attached.filter(|id| *id != node.id()).filter_map(other).collect()
 }
@@ -88,10 +86,6 @@ impl WireGuard {
                 tracing::debug!(%error, "not in a cluster; no WireGuard peers to set");
             }
         }
-    }
-
-    async fn peers(&self) -> SortedMap<NodeId, EncryptedPeer> {
-        self.core.with_node(|node, _| peers_in_encrypted_networks(node)).await.unwrap_or_default()
     }
 
     /// Passes this node's WireGuard key and its peers to the data path.
@@ -223,7 +217,8 @@ impl WireGuard {
         };
         let mut checks = vec![rules::host_support(tried, &kernel_release(), networks)];
         checks.extend(rules::ignored_encryption(networks));
-        let peers = self.peers().await;
+        let peers = self.core.with_node(|node, _| peers_in_encrypted_networks(node));
+        let peers = peers.await.unwrap_or_default();
         let keys = peers.iter().map(|(id, peer)| (*id, peer.key)).collect();
         let silent = self.await_sessions(keys, HANDSHAKE_TIMEOUT).await;
         checks.extend(silent.keys().map(|id| rules::no_keys(&peers[id].name, peers[id].port)));
