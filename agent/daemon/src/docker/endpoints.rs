@@ -13,7 +13,7 @@ use weft_api::control::ControlError;
 use weft_api::driver::Options;
 use weft_api::plugin::network::{
     CreateEndpointRequest, CreateEndpointResponse, EndpointInterface, EndpointOperInfoResponse,
-    EndpointRequest, InterfaceName, JoinRequest, JoinResponse, StaticRoute,
+    EndpointRequest, JoinRequest, JoinResponse,
 };
 use weft_api::{Definition, Mac, NetworkId};
 use weft_datapath::firewall::forget_translated_flows;
@@ -29,14 +29,10 @@ use crate::control::Answer;
 use crate::core::definitions::Definitions;
 use crate::drivers::overlay_driver::portmap;
 use crate::endpoints::dns_state::DnsState;
-use crate::endpoints::docker::{
-    EngineEndpointRequest, EngineEndpoints, EngineInterface, Holds, PORT_MAP,
-};
+use crate::endpoints::docker::{EngineEndpointRequest, EngineEndpoints, Holds, PORT_MAP};
 use crate::engine::{EngineApi, EngineState};
 use crate::runtime::supervisor::RequestTasks;
 
-/// Name prefix of container interfaces.
-const DST_PREFIX: &str = "eth";
 /// Prefix of libnetwork's labels. All other keys are the user's endpoint options.
 const LABELS: &str = "com.docker.network.";
 
@@ -141,7 +137,7 @@ impl EndpointDriver {
         self.endpoint_called(&request.endpoint_id).await;
         let (id, key) = (endpoint.id, &request.sandbox_key);
         let gateway = (hold.way_out, fixed_ports(&request.options));
-        let handed = self.engine_endpoints.join(id, &definition, key, gateway).await?;
+        let response = self.engine_endpoints.join(id, &definition, key, gateway).await?;
         self.state.orphans().handle_join(endpoint.id);
         self.engine.note_activity();
         if self.engine_endpoints.policies(definition.id).is_some() {
@@ -156,7 +152,7 @@ impl EndpointDriver {
         if !matches!(open_namespace(key), Ok(None)) {
             self.dns.wait_until_served(key).await;
         }
-        Ok(join_response(handed))
+        Ok(response)
     }
 
     pub(super) async fn leave(&self, request: EndpointRequest) -> Answer<()> {
@@ -292,25 +288,6 @@ fn user_options(options: &Options) -> BTreeMap<String, String> {
     own.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect()
 }
 
-fn join_response(handed: EngineInterface) -> JoinResponse {
-    let text = |gateway: Option<IpAddr>| gateway.map_or_else(String::new, |g| g.to_string());
-    let routes = handed.routes.into_iter().map(|(destination, next_hop)| StaticRoute {
-        destination: destination.to_string(),
-        route_type: 0,
-        next_hop: next_hop.to_string(),
-    });
-    JoinResponse {
-        interface_name: Some(InterfaceName {
-            src_name: handed.src_name,
-            dst_prefix: DST_PREFIX.to_owned(),
-        }),
-        gateway: text(handed.gateway),
-        gateway_ipv6: text(handed.gateway_ipv6),
-        static_routes: routes.collect(),
-        disable_gateway_service: false,
-    }
-}
-
 /// Returns the part of the engine's port bindings that this endpoint must publish.
 ///
 /// If a container's IPv4 and IPv6 gateways are in different networks, the engine sends all ports to
@@ -371,19 +348,5 @@ mod tests {
         }))
         .unwrap();
         assert_eq!(user_options(&options), BTreeMap::from([("color".into(), "red".into())]));
-    }
-
-    #[test]
-    fn join_response_omits_empty_fields() {
-        let handed = EngineInterface {
-            src_name: "wh0".into(),
-            gateway: None,
-            gateway_ipv6: None,
-            routes: vec![("10.2.0.0/24".parse().unwrap(), "10.1.0.1".parse().unwrap())],
-        };
-        let json = serde_json::to_string(&join_response(handed)).unwrap();
-        let interface = r#"{"InterfaceName":{"SrcName":"wh0","DstPrefix":"eth"},"#;
-        let route = r#"{"Destination":"10.2.0.0/24","RouteType":0,"NextHop":"10.1.0.1"}"#;
-        assert_eq!(json, format!("{interface}\"StaticRoutes\":[{route}]}}"));
     }
 }

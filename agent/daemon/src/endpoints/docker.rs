@@ -13,11 +13,12 @@ use ipnetwork::IpNetwork;
 use serde_json::Value;
 use weft_agent_docker::coordinator::deleted_swarm_networks;
 use weft_api::control::ControlError;
-use weft_api::{Definition, EndpointId, Mac, NetworkId};
+use weft_api::plugin::network::{InterfaceName, JoinResponse, StaticRoute};
+use weft_api::{Definition, EndpointId, Mac, NetworkId, Subnet};
 use weft_collections::SortedSet;
 use weft_node::endpoints::{
     AddressPlan, CreateEndpoint, EgressProvider, End, Endpoint, EndpointCommand, EngineEndpoint,
-    FamilyPolicy, Hold, Leave, Place, PlacedBy, Sandbox,
+    FamilyPolicy, Hold, Leave, Place, PlacedBy,
 };
 use weft_policy::Binding;
 
@@ -33,6 +34,8 @@ use crate::runtime::journal::Journal;
 
 /// The label for published ports, in endpoint options and in a driver's endpoint information.
 pub(crate) const PORT_MAP: &str = "com.docker.network.portmap";
+/// Name prefix of container interfaces.
+const DST_PREFIX: &str = "eth";
 
 /// The parameters of a new engine endpoint.
 #[derive(Debug, Clone)]
@@ -47,19 +50,6 @@ pub(crate) struct EngineEndpointRequest {
     pub(crate) mac: Option<Mac>,
     /// Driver options.
     pub(crate) options: BTreeMap<String, String>,
-}
-
-/// The information that an engine needs to move and configure an interface.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct EngineInterface {
-    /// The interface's name in the host's namespace.
-    pub(crate) src_name: String,
-    /// The IPv4 default gateway, if Weft provides egress.
-    pub(crate) gateway: Option<IpAddr>,
-    /// The IPv6 default gateway, if Weft provides egress.
-    pub(crate) gateway_ipv6: Option<IpAddr>,
-    /// Routes to the network's other subnets: destination and next hop.
-    pub(crate) routes: Vec<(IpNetwork, IpAddr)>,
 }
 
 /// The endpoints of this host's Docker Engine.
@@ -139,7 +129,7 @@ impl EngineEndpoints {
         definition: &Definition,
         sandbox_key: &str,
         (egress, ports): (EgressProvider, Vec<Binding>),
-    ) -> Answer<EngineInterface> {
+    ) -> Answer<JoinResponse> {
         let place = Place {
             key: sandbox_key.to_owned(),
             ifname: String::new(),
@@ -164,7 +154,9 @@ impl EngineEndpoints {
         }
         // The address may have belonged to another container, whose identity must end first.
         self.enforcer.admit(definition.id).await;
-        Ok(engine_interface(definition, &joined, sandbox, egress))
+        // Weft provides no egress from an internal network.
+        let egress = if definition.internal { EgressProvider::Engine } else { egress };
+        Ok(join_response(&definition.subnets, joined.addresses(), &sandbox.ifname, egress))
     }
 
     /// Waits until policies apply to the interfaces that the engine has added to its containers.
@@ -255,41 +247,34 @@ impl EngineEndpoints {
     }
 }
 
-fn engine_interface(
-    definition: &Definition,
-    endpoint: &Endpoint,
-    sandbox: &Sandbox,
+/// Tells the engine which interface to move. The interface gets the default routes if Weft provides
+/// egress, and otherwise routes to the network's other subnets.
+fn join_response(
+    subnets: &[Subnet],
+    addresses: impl Iterator<Item = IpNetwork>,
+    ifname: &str,
     egress: EgressProvider,
-) -> EngineInterface {
-    let mut interface = EngineInterface {
-        src_name: sandbox.ifname.clone(),
-        gateway: None,
-        gateway_ipv6: None,
-        routes: Vec::new(),
-    };
-    for address in endpoint.address.into_iter().chain(endpoint.address_ipv6) {
-        let own = definition.subnets.iter().find(|s| s.pool.contains(address.ip()));
-        let Some((pool, gateway)) = own.and_then(|own| Some((own.pool, own.gateway?))) else {
-            continue;
-        };
+) -> JoinResponse {
+    let name = InterfaceName { src_name: ifname.to_owned(), dst_prefix: DST_PREFIX.to_owned() };
+    let mut response = JoinResponse { interface_name: Some(name), ..JoinResponse::default() };
+    for address in addresses {
+        let own = subnets.iter().find(|subnet| subnet.pool.contains(address.ip()));
+        let Some(&Subnet { pool, gateway: Some(gateway), .. }) = own else { continue };
         match egress {
-            EgressProvider::Weft if !definition.internal => {
-                let slot = if gateway.is_ipv4() {
-                    &mut interface.gateway
-                } else {
-                    &mut interface.gateway_ipv6
-                };
-                *slot = Some(gateway);
-            }
-            EgressProvider::Weft | EgressProvider::Engine => {
-                let others = definition.subnets.iter().map(|other| other.pool);
-                let others =
-                    others.filter(|other| *other != pool && other.is_ipv4() == pool.is_ipv4());
-                interface.routes.extend(others.map(|other| (other, gateway)));
+            EgressProvider::Weft if gateway.is_ipv4() => response.gateway = gateway.to_string(),
+            EgressProvider::Weft => response.gateway_ipv6 = gateway.to_string(),
+            EgressProvider::Engine => {
+                let others = subnets.iter().map(|other| other.pool);
+                let others = others.filter(|it| *it != pool && it.is_ipv4() == pool.is_ipv4());
+                response.static_routes.extend(others.map(|other| StaticRoute {
+                    destination: other.to_string(),
+                    route_type: 0,
+                    next_hop: gateway.to_string(),
+                }));
             }
         }
     }
-    interface
+    response
 }
 
 /// Returns whether the Docker Engine has yet to report the name of an endpoint's container.
@@ -414,5 +399,31 @@ pub(crate) fn only_built_in(definition: &Definition) -> Answer<()> {
             definition.name
         ))
         .with_hint("attach containers with `weft attach`, or use another network")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn join_response_omits_empty_fields() {
+        let subnets = [1, 2].map(|number| Subnet {
+            pool: format!("10.{number}.0.0/24").parse().unwrap(),
+            gateway: Some(IpAddr::from([10, number, 0, 1])),
+            range: None,
+            auxiliary: BTreeMap::new(),
+            vni: weft_api::Vni::new(7).unwrap(),
+        });
+        let address: IpNetwork = "10.1.0.2/24".parse().unwrap();
+        let json = |egress| {
+            let response = join_response(&subnets, [address].into_iter(), "wh0", egress);
+            serde_json::to_string(&response).unwrap()
+        };
+        let interface = r#"{"InterfaceName":{"SrcName":"wh0","DstPrefix":"eth"},"#;
+        let route = r#"{"Destination":"10.2.0.0/24","RouteType":0,"NextHop":"10.1.0.1"}"#;
+        let routed = format!("{interface}\"StaticRoutes\":[{route}]}}");
+        assert_eq!(json(EgressProvider::Engine), routed);
+        assert_eq!(json(EgressProvider::Weft), format!("{interface}\"Gateway\":\"10.1.0.1\"}}"));
     }
 }
