@@ -20,7 +20,7 @@ use weft_datapath::firewall::forget_translated_flows;
 use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::error::NetlinkError;
 use weft_datapath::kernel::route;
-use weft_node::endpoints::{EgressProvider, Endpoint, Hold};
+use weft_node::endpoints::{EgressProvider, Endpoint, EngineEndpoint, Hold};
 use weft_node::swarm::has_swarm_ipam;
 use weft_policy::{Binding, Port, Protocol, Publisher};
 
@@ -29,7 +29,7 @@ use crate::control::Answer;
 use crate::core::definitions::Definitions;
 use crate::drivers::overlay_driver::portmap;
 use crate::endpoints::dns_state::DnsState;
-use crate::endpoints::docker::{EngineEndpointRequest, EngineEndpoints, Holds, PORT_MAP};
+use crate::endpoints::docker::{EngineEndpoints, Holds, PORT_MAP};
 use crate::engine::{EngineApi, EngineState};
 use crate::runtime::supervisor::RequestTasks;
 
@@ -90,14 +90,16 @@ impl EndpointDriver {
                 self.delete_orphan_at(definition.id, *address).await?;
             }
         }
-        let wanted = EngineEndpointRequest {
+        let engine = EngineEndpoint {
             engine_network: hold.engine_network,
             engine_endpoint,
-            addresses,
-            mac,
-            options: user_options(&request.options),
+            borrowed: Vec::new(),
+            named: Vec::new(),
+            published: None,
         };
-        let made = self.engine_endpoints.create(&definition, wanted).await?;
+        let options = user_options(&request.options);
+        let made =
+            self.engine_endpoints.create(&definition, engine, &addresses, mac, options).await?;
         // Replies to the addresses' previous container would pass the host's NAT.
         if hold.way_out == EgressProvider::Weft && made.sandbox.is_none() {
             forget_translated_flows(&Vec::from_iter(made.addresses().map(|it| it.ip()))).await;

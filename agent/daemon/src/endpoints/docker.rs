@@ -37,21 +37,6 @@ pub(crate) const PORT_MAP: &str = "com.docker.network.portmap";
 /// Name prefix of container interfaces.
 const DST_PREFIX: &str = "eth";
 
-/// The parameters of a new engine endpoint.
-#[derive(Debug, Clone)]
-pub(crate) struct EngineEndpointRequest {
-    /// The engine's id of the network.
-    pub(crate) engine_network: String,
-    /// The engine's id of the endpoint.
-    pub(crate) engine_endpoint: String,
-    /// At most one address per family. If empty, this node allocates them.
-    pub(crate) addresses: Vec<IpAddr>,
-    /// The MAC address. If `None`, the driver chooses one.
-    pub(crate) mac: Option<Mac>,
-    /// Driver options.
-    pub(crate) options: BTreeMap<String, String>,
-}
-
 /// The endpoints of this host's Docker Engine.
 #[derive(Debug)]
 pub(crate) struct EngineEndpoints {
@@ -86,31 +71,27 @@ impl EngineEndpoints {
         self.core.with_endpoints(move |all| all.all().filter(of).cloned().collect()).await
     }
 
-    /// Creates an endpoint, or returns the existing one if it has the same addresses.
+    /// Creates an endpoint, or returns the existing one if it has the same addresses. If
+    /// `addresses` is empty, this node allocates them. Without `mac`, the driver chooses one.
     pub(crate) async fn create(
         &self,
         definition: &Definition,
-        wanted: EngineEndpointRequest,
+        engine: EngineEndpoint,
+        addresses: &[IpAddr],
+        mac: Option<Mac>,
+        options: BTreeMap<String, String>,
     ) -> Answer<Endpoint> {
-        let EngineEndpointRequest { engine_network, engine_endpoint, addresses, mac, options } =
-            wanted;
         let unasked =
             if addresses.is_empty() { FamilyPolicy::LastResort } else { FamilyPolicy::LeftOut };
         let make = CreateEndpoint {
             id: random_endpoint_id()?,
             network: definition.id,
             // The short form of the id, truncated as Docker does.
-            name: Some(engine_endpoint.chars().take(12).collect()),
-            addresses: AddressPlan::of(definition, &addresses, &[], unasked)?,
+            name: Some(engine.engine_endpoint.chars().take(12).collect()),
+            addresses: AddressPlan::of(definition, addresses, &[], unasked)?,
             mac,
             options,
-            engine: Some(EngineEndpoint {
-                engine_network,
-                engine_endpoint,
-                borrowed: Vec::new(),
-                named: Vec::new(),
-                published: None,
-            }),
+            engine: Some(engine),
             container: None,
             place: None,
         };
