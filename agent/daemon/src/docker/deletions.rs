@@ -99,10 +99,8 @@ impl Deletions {
             || is_anothers
             || (swarm.is_none() && is_provisioned(&definition.options))
             || self.holds.is_held(definition.id).await?
+            || !self.definitions.attached_members(definition.id).await?.is_empty()
         {
-            return Ok(false);
-        }
-        if !self.definitions.attached_members(definition.id).await?.is_empty() {
             return Ok(false);
         }
         self.networks.delete_if_unused(definition.id).await

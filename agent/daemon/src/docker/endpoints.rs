@@ -171,11 +171,8 @@ impl EndpointDriver {
         let (hold, definition) = self.held(&request.network_id).await?;
         let endpoint = self.endpoint(&request.network_id, &request.endpoint_id).await?;
         let ports = request.options.get(PORT_MAP).cloned().unwrap_or(Value::Null);
-        let none = ports.as_array().is_none_or(Vec::is_empty);
-        if none {
-            return Ok(());
-        }
-        if hold.way_out == EgressProvider::Engine || definition.internal {
+        let is_empty = ports.as_array().is_none_or(Vec::is_empty);
+        if is_empty || hold.way_out == EgressProvider::Engine || definition.internal {
             return Ok(());
         }
         let ports = own_ports(&endpoint, &definition, ports).await?;

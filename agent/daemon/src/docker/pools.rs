@@ -229,12 +229,9 @@ impl Pools {
             // One `docker network create` may request several subnets. Keep those, and drop the
             // subnets that earlier commands requested.
             request.subnets.retain(|subnet| self.is_from_current_command(subnet.pool));
-            let first = definition.subnets.first().map(|subnet| subnet.pool);
-            let is_ours = match first {
-                Some(first) => self.is_new_and_unused(definition, first).await?,
-                None => false,
-            };
-            if !is_ours {
+            if let Some(first) = definition.subnets.first()
+                && !self.is_new_and_unused(definition, first.pool).await?
+            {
                 return Err(no_such_subnet(definition, wanted));
             }
         } else if !is_created_by_docker(definition) {
@@ -298,18 +295,13 @@ impl Pools {
     /// Classifies a pool that was specified with `--subnet`.
     async fn origin_of(&self, pool: IpNetwork) -> Answer<Origin> {
         let definitions = self.definitions.all().await?;
-        for definition in &definitions {
-            for subnet in &definition.subnets {
-                if subnet.pool == pool {
-                    return Ok(Origin::Found(definition.name.clone()));
-                }
-            }
+        let mut subnets = definitions
+            .iter()
+            .flat_map(|one| one.subnets.iter().map(move |it| (&one.name, it.pool)));
+        if let Some((name, _)) = subnets.clone().find(|(_, theirs)| *theirs == pool) {
+            return Ok(Origin::Found(name.clone()));
         }
-        let overlapping = definitions.iter().find_map(|definition| {
-            let subnet = definition.subnets.iter().find(|s| overlap(s.pool, pool))?;
-            Some((definition.name.clone(), subnet.pool))
-        });
-        match overlapping {
+        match subnets.find(|(_, theirs)| overlap(*theirs, pool)) {
             None => Ok(Origin::Asked),
             Some((name, theirs)) => Err(ControlError::forbidden(format!(
                 "Pool overlaps with other one on this address space: `{pool}` and `{theirs}` of \

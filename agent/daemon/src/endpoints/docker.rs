@@ -187,25 +187,20 @@ impl EngineEndpoints {
         names: Vec<String>,
         labels: weft_node::policies::EngineLabels,
     ) -> Answer<()> {
-        match self.find(engine_endpoint).await? {
-            Some(endpoint) => {
-                let is_unrecorded =
-                    awaits_name(&self.engine, &endpoint) && endpoint.sandbox.is_some();
-                let (id, rename) = (endpoint.id, EndpointCommand::Rename(names.clone()));
-                requests::submit(&self.core, move |node, call, now| {
-                    node.set_labels(id, labels);
-                    node.order(id, rename, Some(call), now);
-                })
-                .await?;
-                // The container's DNS queries are answered only after this function returns.
-                self.enforcer.admit(endpoint.network).await;
-                if is_unrecorded && !names.is_empty() {
-                    self.journal.note_join(&Endpoint { hostnames: names, ..endpoint });
-                }
-                Ok(())
-            }
-            None => Ok(()),
+        let Some(endpoint) = self.find(engine_endpoint).await? else { return Ok(()) };
+        let is_unrecorded = awaits_name(&self.engine, &endpoint) && endpoint.sandbox.is_some();
+        let (id, rename) = (endpoint.id, EndpointCommand::Rename(names.clone()));
+        requests::submit(&self.core, move |node, call, now| {
+            node.set_labels(id, labels);
+            node.order(id, rename, Some(call), now);
+        })
+        .await?;
+        // The container's DNS queries are answered only after this function returns.
+        self.enforcer.admit(endpoint.network).await;
+        if is_unrecorded && !names.is_empty() {
+            self.journal.note_join(&Endpoint { hostnames: names, ..endpoint });
         }
+        Ok(())
     }
 
     /// Publishes ports of an endpoint on this host.
