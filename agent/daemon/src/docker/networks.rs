@@ -36,10 +36,8 @@ const ATTEMPTS: u32 = 5;
 enum PoolsFrom {
     /// This plugin.
     Weft,
-    /// Another IPAM plugin.
+    /// Another IPAM plugin, or the Swarm's own IPAM driver.
     Another,
-    /// The Swarm's own IPAM driver.
-    Swarm,
 }
 
 impl Plugin {
@@ -205,9 +203,12 @@ impl Plugin {
                 ))
                 .with_hint("check this node with `weft doctor`, and retry when it is ready")
             })?;
-            let from = match has_swarm_ipam(&definition) {
-                true if swarm_network_id(&definition) == Some(id) => PoolsFrom::Swarm,
-                true | false => pools_from(spec, &self.name, self.scope)?,
+            let is_swarms =
+                has_swarm_ipam(&definition) && swarm_network_id(&definition) == Some(id);
+            let from = if is_swarms {
+                PoolsFrom::Another
+            } else {
+                pools_from(spec, &self.name, self.scope)?
             };
             return Ok((require_match(definition, &spec.for_existing())?, from));
         }
@@ -239,13 +240,13 @@ impl Plugin {
                     match (theirs, &asked) {
                         (Some(theirs), Some(asked)) if theirs.name == *asked => {}
                         (Some(theirs), None) if theirs.name == own => {}
-                        (Some(theirs), _) if from == PoolsFrom::Weft => {
-                            return Err(subnet_in_use(&theirs, pool));
+                        (Some(theirs), None)
+                            if from == PoolsFrom::Another && !is_engine_local(&theirs.name) =>
+                        {
+                            let hint = format!("use -o {NETWORK}={} to join it", theirs.name);
+                            return Err(subnet_in_use(&theirs, pool).with_hint(hint));
                         }
-                        (Some(theirs), Some(_)) => return Err(subnet_in_use(&theirs, pool)),
-                        (Some(theirs), None) => {
-                            return Err(third_party_subnet_in_use(&theirs, pool));
-                        }
+                        (Some(theirs), _) => return Err(subnet_in_use(&theirs, pool)),
                         (None, Some(asked)) => self.check_network_option(asked, pool).await?,
                         (None, None) => {}
                     }
@@ -442,37 +443,19 @@ fn conflicting_names(reserved: &str, asked: Option<&str>) -> ControlError {
 
 fn subnet_in_use(theirs: &Definition, pool: ipnetwork::IpNetwork) -> ControlError {
     let name = &theirs.name;
-    ControlError::conflict(format!("subnet `{pool}` belongs to network `{name}`")).with_hint(
-        if is_engine_local(name) {
-            engine_local_hint()
-        } else {
-            format!(
-                "use -o {NETWORK}={name} (in a compose file `driver_opts: {{{NETWORK}: \
-                 {name}}}`) to join it, or choose another subnet"
-            )
-        },
-    )
-}
-
-/// Returns the hint that tells the user how to share, between hosts, a network that is local to one
-/// Docker Engine.
-fn engine_local_hint() -> String {
-    format!(
-        "that network is local to one engine: choose another subnet, or recreate it on both \
-         engines with the same name in `-o {NETWORK}=NAME` (in a compose file `driver_opts: \
-         {{{NETWORK}: NAME}}`)"
-    )
-}
-
-fn third_party_subnet_in_use(theirs: &Definition, pool: ipnetwork::IpNetwork) -> ControlError {
-    let name = &theirs.name;
-    ControlError::conflict(format!("subnet `{pool}` belongs to network `{name}`")).with_hint(
-        if is_engine_local(name) {
-            engine_local_hint()
-        } else {
-            format!("use -o {NETWORK}={name} to join it")
-        },
-    )
+    let hint = if is_engine_local(name) {
+        format!(
+            "that network is local to one engine: choose another subnet, or recreate it on both \
+             engines with the same name in `-o {NETWORK}=NAME` (in a compose file `driver_opts: \
+             {{{NETWORK}: NAME}}`)"
+        )
+    } else {
+        format!(
+            "use -o {NETWORK}={name} (in a compose file `driver_opts: {{{NETWORK}: {name}}}`) to \
+             join it, or choose another subnet"
+        )
+    };
+    ControlError::conflict(format!("subnet `{pool}` belongs to network `{name}`")).with_hint(hint)
 }
 
 #[cfg(test)]
