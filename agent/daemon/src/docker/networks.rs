@@ -71,7 +71,7 @@ impl Plugin {
         if spec.settings.cluster_network.is_none() {
             spec.settings.check()?;
         }
-        if spec.data.is_empty() && is_off(&options, ENABLE_IPV4) {
+        if spec.data.is_empty() && options[ENABLE_IPV4] == Value::Bool(false) {
             return Err(ControlError::invalid("a network needs IPv4 or IPv6, and both are off")
                 .with_hint("omit --ipv4=false, or add --ipv6"));
         }
@@ -230,8 +230,12 @@ impl Plugin {
             let reserved = self.state.records().reservation(pool).map(|known| known.origin.clone());
             match reserved {
                 Some(Origin::Named(name)) => {
-                    if asked.as_ref().is_some_and(|asked| *asked != name) {
-                        return Err(conflicting_names(&name, asked.as_deref()));
+                    if let Some(asked) = asked.as_ref().filter(|asked| **asked != name) {
+                        return Err(ControlError::invalid(format!(
+                            "--ipam-opt {NETWORK}={name} and -o {NETWORK}={asked} name different \
+                             networks"
+                        ))
+                        .with_hint("omit the -o option"));
                     }
                     names.push(name);
                 }
@@ -370,35 +374,28 @@ pub(super) fn check_swarm_owner(definition: &Definition, swarm: Option<&str>) ->
     }
 }
 
-fn is_off(options: &Value, label: &str) -> bool {
-    options[label] == Value::Bool(false)
-}
-
 fn pools_from(spec: &NetworkSpec, plugin: &str, scope: Scope) -> Answer<PoolsFrom> {
-    let mut from = None;
     if spec.data.is_empty() {
         return Err(ControlError::invalid("a Weft network needs a subnet")
             .with_hint(format!("replace --ipam-driver null with --ipam-driver {plugin}")));
     }
+    let mut from = PoolsFrom::Weft;
     for data in &spec.data {
         let space = data.address_space.as_str();
-        if ENGINE_SPACES.contains(&space) {
+        if ENGINE_SPACES.contains(&space) || data.pool.is_some_and(|pool| pool.prefix() == 0) {
             return Err(builtin_ipam_error(spec, data, plugin, scope));
         }
-        let Some(pool) = data.pool else {
+        if data.pool.is_none() {
             return Err(ControlError::invalid(
                 "a subnet of the network has no address range (CIDR)",
             ));
-        };
-        if pool.prefix() == 0 {
-            return Err(builtin_ipam_error(spec, data, plugin, scope));
         }
-        from = Some(match space {
+        from = match space {
             LOCAL_SPACE | GLOBAL_SPACE | "" => PoolsFrom::Weft,
             _ => PoolsFrom::Another,
-        });
+        };
     }
-    Ok(from.unwrap_or(PoolsFrom::Weft))
+    Ok(from)
 }
 
 /// Builds the error for a network that uses Docker's built-in IPAM driver.
@@ -431,14 +428,6 @@ pub(super) fn create_hint(plugin: &str, network: Option<&str>) -> String {
         "docker network create -d {plugin} --ipam-driver {plugin} --ipam-opt {NETWORK}={name} \
          {name}"
     )
-}
-
-fn conflicting_names(reserved: &str, asked: Option<&str>) -> ControlError {
-    ControlError::invalid(format!(
-        "--ipam-opt {NETWORK}={reserved} and -o {NETWORK}={} name different networks",
-        asked.unwrap_or_default()
-    ))
-    .with_hint("omit the -o option")
 }
 
 fn subnet_in_use(theirs: &Definition, pool: ipnetwork::IpNetwork) -> ControlError {
