@@ -1,6 +1,7 @@
 //! Infers the purpose of an address request, which the engine does not state.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use weft_api::Mac;
 use weft_api::control::ControlError;
@@ -23,19 +24,12 @@ pub(super) enum Purpose {
     Auxiliary,
 }
 
-/// Whether a request specifies the address.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Named {
-    Yes,
-    No,
-}
-
 /// Infers what an address is requested for (a gateway, an endpoint, an auxiliary address or the
 /// Swarm) from the address space, the options, and whether the request specifies an address.
 pub(super) fn infer(
     space: AddressSpace,
     options: &BTreeMap<String, String>,
-    named: Named,
+    address: Option<IpAddr>,
 ) -> Answer<Purpose> {
     if options.get(REQUEST_ADDRESS_TYPE).is_some_and(|kind| kind == GATEWAY) {
         return Ok(Purpose::Gateway);
@@ -46,12 +40,12 @@ pub(super) fn infer(
             .map_err(|_| ControlError::invalid(format!("`{text}` is not a valid MAC address")))?;
         return Ok(Purpose::Endpoint(Some(mac)));
     }
-    Ok(match (space, named) {
-        (AddressSpace::Global, Named::Yes | Named::No) => Purpose::Swarm,
-        (AddressSpace::Local, Named::Yes) => Purpose::Auxiliary,
+    Ok(match (space, address) {
+        (AddressSpace::Global, _) => Purpose::Swarm,
+        (AddressSpace::Local, Some(_)) => Purpose::Auxiliary,
         // Docker includes the MAC address in an endpoint's request, because this driver asks for
         // it. Other clients may omit it, so treat this request as an endpoint's too.
-        (AddressSpace::Local, Named::No) => Purpose::Endpoint(None),
+        (AddressSpace::Local, None) => Purpose::Endpoint(None),
     })
 }
 
@@ -72,25 +66,26 @@ mod tests {
         let gateway = (REQUEST_ADDRESS_TYPE, GATEWAY);
         let serial = (ALLOC_SERIAL_PREFIX, "true");
         let with_mac = (MAC_ADDRESS, "02:42:1c:32:34:28");
+        let named = Some(IpAddr::from([10, 1, 0, 2]));
         let table = [
-            (Local, vec![gateway], Named::No, Purpose::Gateway),
-            (Global, vec![gateway, serial, ("io", "1")], Named::Yes, Purpose::Gateway),
-            (Local, vec![with_mac], Named::Yes, Purpose::Endpoint(Some(mac))),
-            (Local, vec![with_mac], Named::No, Purpose::Endpoint(Some(mac))),
-            (Local, vec![], Named::Yes, Purpose::Auxiliary),
-            (Local, vec![], Named::No, Purpose::Endpoint(None)),
-            (Global, vec![serial, ("io", "1")], Named::No, Purpose::Swarm),
-            (Global, vec![serial], Named::Yes, Purpose::Swarm),
+            (Local, vec![gateway], None, Purpose::Gateway),
+            (Global, vec![gateway, serial, ("io", "1")], named, Purpose::Gateway),
+            (Local, vec![with_mac], named, Purpose::Endpoint(Some(mac))),
+            (Local, vec![with_mac], None, Purpose::Endpoint(Some(mac))),
+            (Local, vec![], named, Purpose::Auxiliary),
+            (Local, vec![], None, Purpose::Endpoint(None)),
+            (Global, vec![serial, ("io", "1")], None, Purpose::Swarm),
+            (Global, vec![serial], named, Purpose::Swarm),
         ];
-        for (space, options, named, purpose) in table {
+        for (space, options, address, purpose) in table {
             let options = options.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect();
-            assert_eq!(infer(space, &options, named).unwrap(), purpose, "{options:?}");
+            assert_eq!(infer(space, &options, address).unwrap(), purpose, "{options:?}");
         }
     }
 
     #[test]
     fn a_malformed_mac_is_refused() {
         let options = BTreeMap::from([(MAC_ADDRESS.to_owned(), "02:42".to_owned())]);
-        assert!(infer(AddressSpace::Local, &options, Named::No).is_err());
+        assert!(infer(AddressSpace::Local, &options, None).is_err());
     }
 }

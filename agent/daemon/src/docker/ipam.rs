@@ -19,7 +19,7 @@ use weft_ipam::{Purpose as Held, Want};
 use weft_node::endpoints::AllocatedBy;
 use weft_node::first_host;
 
-use super::address_purpose::{Named, Purpose, infer, is_serial};
+use super::address_purpose::{Purpose, infer, is_serial};
 use super::deletions::Deletions;
 use super::endpoints::EndpointDriver;
 use super::leader_addresses::address_write;
@@ -179,9 +179,7 @@ impl IpamDriver {
         let id = PoolId::from_str(&request.pool_id)?;
         self.state.pool_retries().end(&id);
         let address = address_in(&id, &request.address)?;
-        let named = if address.is_some() { Named::Yes } else { Named::No };
-        let serial = is_serial(&request.options);
-        let granted = match infer(id.space, &request.options, named)? {
+        let granted = match infer(id.space, &request.options, address)? {
             Purpose::Gateway => self.gateway(&id, address).await?,
             Purpose::Endpoint(mac) => {
                 let definition = self.network_of(&id).await?;
@@ -204,7 +202,7 @@ impl IpamDriver {
             Purpose::Swarm => {
                 let want = match address {
                     Some(address) => Want::Replay(address),
-                    None if serial => Want::Serial,
+                    None if is_serial(&request.options) => Want::Serial,
                     None => Want::First,
                 };
                 self.grant(&id, want).await?
