@@ -135,8 +135,8 @@ impl IpamDriver {
         {
             return Err(ControlError::invalid(format!("range `{sub}` needs a --subnet")));
         }
-        let node = self.core.node_id().await?;
-        let id = PoolId::new(space, node, network, pool, asked.sub_pool);
+        let node = self.core.node_id().await?.short();
+        let id = PoolId { space, node, network, pool, sub_pool: asked.sub_pool };
         Ok(RequestPoolResponse {
             pool_id: id.to_string(),
             pool: pool.to_string(),

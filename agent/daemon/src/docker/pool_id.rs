@@ -5,7 +5,6 @@ use std::fmt;
 use std::str::FromStr;
 
 use ipnetwork::IpNetwork;
-use weft_api::NodeId;
 use weft_api::control::ControlError;
 
 use crate::drivers::ipam_driver::{GLOBAL_SPACE, LOCAL_SPACE};
@@ -51,18 +50,6 @@ pub(super) struct PoolId {
     pub(super) network: Option<String>,
     pub(super) pool: IpNetwork,
     pub(super) sub_pool: Option<IpNetwork>,
-}
-
-impl PoolId {
-    pub(super) fn new(
-        space: AddressSpace,
-        node: NodeId,
-        network: Option<String>,
-        pool: IpNetwork,
-        sub_pool: Option<IpNetwork>,
-    ) -> Self {
-        Self { space, node: node.short(), network, pool, sub_pool }
-    }
 }
 
 impl fmt::Display for PoolId {
@@ -111,7 +98,7 @@ mod tests {
 
     #[test]
     fn pool_id_round_trips() {
-        let node = NodeId::from_bytes([7; 16]);
+        let node = weft_api::NodeId::from_bytes([7; 16]);
         for (network, pool, sub_pool) in [
             (Some("blue"), "10.1.0.0/16", Some("10.1.3.0/24")),
             (None, "10.1.0.0/16", None),
@@ -119,13 +106,13 @@ mod tests {
             (None, "fd00:1::/64", None),
         ] {
             for space in [AddressSpace::Local, AddressSpace::Global] {
-                let id = PoolId::new(
+                let id = PoolId {
                     space,
-                    node,
-                    network.map(ToOwned::to_owned),
-                    pool.parse().unwrap(),
-                    sub_pool.map(|sub_pool| sub_pool.parse().unwrap()),
-                );
+                    node: node.short(),
+                    network: network.map(ToOwned::to_owned),
+                    pool: pool.parse().unwrap(),
+                    sub_pool: sub_pool.map(|sub_pool| sub_pool.parse().unwrap()),
+                };
                 assert_eq!(id.to_string().parse::<PoolId>().unwrap(), id);
             }
         }
