@@ -263,16 +263,12 @@ impl Plugin {
     /// Returns a second driver instance that shares this one's state and serves Swarm networks. The
     /// engine reaches it through the managed plugin `weft:latest`, which relays calls to the agent.
     pub(crate) fn for_swarm(&self) -> Arc<Self> {
-        let Self { core, journal, tasks, calls, definitions, networks, engine_endpoints, .. } =
-            self;
-        let Self {
-            holds, state, endpoints, pools, deletions, engine, provisioner, background, ..
-        } = self;
         let (scope, name) = (Scope::Global, SWARM_PLUGIN.to_owned());
-        Arc::new(cloned!(Self {
-            name, core, journal, tasks, calls, definitions, networks, engine_endpoints, holds,
-            state, endpoints, pools, deletions, engine, provisioner, background;
-            scope, ipam: IpamDriver { scope, name: name.clone(), ..self.ipam.clone() }
+        let ipam = IpamDriver { scope, name: name.clone(), ..self.ipam.clone() };
+        Arc::new(cloned!(self => Self {
+            core, journal, tasks, calls, definitions, networks, engine_endpoints, holds, state,
+            endpoints, pools, deletions, engine, provisioner, background;
+            scope, name, ipam
         }))
     }
 
