@@ -334,24 +334,6 @@ async fn is_routed(namespace: &Namespace) -> Answer<bool> {
     })
 }
 
-/// Checks that the namespace exists and that the interface name is free in it.
-pub(crate) async fn check_join(request: &EndpointJoin) -> Answer<()> {
-    let namespace = open(&request.netns)?;
-    match &request.ifname {
-        Some(name) => checked_ifname(&namespace, name.clone()).await.map(drop),
-        None => Ok(()),
-    }
-}
-
-/// Checks that a namespace path is absolute.
-fn check_path(path: &str) -> Answer<()> {
-    if !path.starts_with('/') {
-        return Err(ControlError::invalid(format!("namespace path `{path}` is not absolute"))
-            .with_hint("give a path such as /run/netns/web or /proc/42/ns/net"));
-    }
-    Ok(())
-}
-
 /// Resolves symlinks in the directory part, so that `/var/run` and `/run` name the same sandbox.
 /// The last component is kept, because a namespace link in `/proc` does not resolve to a path.
 fn resolve_parent(path: &str) -> String {
@@ -376,7 +358,10 @@ pub(crate) fn find(path: &str) -> Answer<Result<Namespace, NetlinkError>> {
 }
 
 pub(crate) fn open(path: &str) -> Answer<Namespace> {
-    check_path(path)?;
+    if !path.starts_with('/') {
+        return Err(ControlError::invalid(format!("namespace path `{path}` is not absolute"))
+            .with_hint("give a path such as /run/netns/web or /proc/42/ns/net"));
+    }
     let namespace = find(path)?.map_err(|error| {
         ControlError::not_found(error.to_string()).with_hint(
             "`ip netns add NAME` creates one under /run/netns; --pid uses a process's namespace",

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
 use weft_agent_client::network_options::{self, EncryptionRequest};
-use weft_agent_client::ports::{PortMapping, PublishedAttachmentAdd};
+use weft_agent_client::ports::PublishedAttachmentAdd;
 use weft_agent_client::quorum::PAUSED;
 use weft_api::control::{
     AttachmentAdd, AttachmentAddresses, AttachmentGc, AttachmentKey, AttachmentRef,
@@ -26,7 +26,7 @@ use weft_datapath::kernel::{address, link, route};
 use weft_ipam::{Holding, Space};
 use weft_node::endpoints::{Container, End, Endpoint, EndpointCommand, FamilyPolicy, Sandbox};
 
-use super::{EndpointSpec, Endpoints, check_join, find, interfaces, open};
+use super::{EndpointSpec, Endpoints, checked_ifname, find, interfaces, open};
 use crate::cluster::state_of;
 use crate::control::{Answer, ErrorKind};
 use crate::core::cluster::is_isolated;
@@ -80,24 +80,15 @@ impl Attachments {
         let PublishedAttachmentAdd { attachment: request, names, ports, .. } = request;
         check_key(&request.key)?;
         let _lock = self.lock(&request.key).await;
-        self.delete_if_spooled(&reference_for(&request)).await?;
-        self.add_locked(request, names, &ports).await
-    }
-
-    /// Creates the attachment for a CNI ADD. The caller holds the attachment's lock.
-    async fn add_locked(
-        &self,
-        request: AttachmentAdd,
-        names: Vec<String>,
-        ports: &[PortMapping],
-    ) -> Answer<AttachmentResource> {
         let own = reference_for(&request);
+        self.delete_if_spooled(&own).await?;
         let AttachmentAdd { network, key, configuration, netns, addresses, mac, bandwidth } =
             request;
         let namespace = open(&netns).map_err(as_invalid_request)?;
         self.remove_stale(&own, &namespace).await?;
+        // Create no network if the container has gone meanwhile, or its interface name is taken.
+        checked_ifname(&open(&netns).map_err(as_invalid_request)?, key.ifname.clone()).await?;
         let join = EndpointJoin { netns, ifname: Some(key.ifname.clone()) };
-        check_join(&join).await.map_err(as_invalid_request)?;
         let definition = self.network_for(network).await?;
         let (asked, ranges, unasked) = match addresses {
             AttachmentAddresses::Network { wanted, ranges } => {
@@ -109,9 +100,11 @@ impl Attachments {
             }
         };
         self.remove_stale_at(definition.id, asked.clone()).await?;
-        let named = explicit_addresses(&definition, &asked);
+        // A third-party IPAM plugin manages its addresses itself.
+        let is_ours = definition.ipam == crate::drivers::ipam_driver::NAME;
+        let named = if is_ours { asked.clone() } else { Vec::new() };
         let container = Container { key, configuration, named, names };
-        let mut options = ports::options(&definition, ports)?;
+        let mut options = ports::options(&definition, &ports)?;
         options.extend(bandwidth.map(limits).unwrap_or_default());
         let request = EndpointCreate { name: None, addresses: asked, mac, options };
         let spec = EndpointSpec { request, ranges, unasked, container: Some(container) };
@@ -348,12 +341,6 @@ fn reference_for(request: &AttachmentAdd) -> AttachmentRef {
         configuration: request.configuration.clone(),
         key: request.key.clone(),
     }
-}
-
-/// Returns the explicitly requested addresses, or none if an IPAM plugin manages them.
-fn explicit_addresses(definition: &Definition, asked: &[IpAddr]) -> Vec<IpAddr> {
-    let is_ours = definition.ipam == crate::drivers::ipam_driver::NAME;
-    if is_ours { asked.to_vec() } else { Vec::new() }
 }
 
 /// Converts bandwidth limits into driver options.
