@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 
-use weft_api::EndpointId;
 use weft_api::control::{AttachmentKey, EndpointResource};
 use weft_collections::SortedMap;
 
@@ -19,39 +18,33 @@ impl Endpoints {
     /// processes and their cgroup path contains the container id.
     pub(crate) async fn with_container_ids(
         &self,
-        endpoints: Vec<EndpointResource>,
+        mut endpoints: Vec<EndpointResource>,
     ) -> Vec<EndpointResource> {
         let of_engines = self.core.with_endpoints(|all| {
             let of_engines = all.all().filter(|endpoint| endpoint.engine.is_some());
-            of_engines.map(|endpoint| endpoint.id).collect()
+            of_engines.map(|endpoint| endpoint.id).collect::<BTreeSet<_>>()
         });
         // While the agent stops, the endpoints are returned without container ids.
-        name(endpoints, &of_engines.await.unwrap_or_default()).await
-    }
-}
-
-async fn name(
-    mut endpoints: Vec<EndpointResource>,
-    of_engines: &BTreeSet<EndpointId>,
-) -> Vec<EndpointResource> {
-    let unknown = |endpoint: &EndpointResource| {
-        let sandbox = endpoint.sandbox.as_ref().filter(|_| of_engines.contains(&endpoint.id));
-        sandbox.and_then(|sandbox| inode(&sandbox.key))
-    };
-    let wanted: SortedMap<u64, Option<String>> =
-        endpoints.iter().filter_map(unknown).map(|inode| (inode, None)).collect();
-    if wanted.is_empty() {
-        return endpoints;
-    }
-    let found = tokio::task::spawn_blocking(move || find(wanted)).await.unwrap_or_default();
-    for endpoint in &mut endpoints {
-        let id = unknown(endpoint).and_then(|inode| found.get(&inode).cloned().flatten());
-        if let Some(container_id) = id {
-            // Leave the interface name empty: the engine chooses it inside the container.
-            endpoint.container = Some(AttachmentKey { container_id, ifname: String::new() });
+        let of_engines = of_engines.await.unwrap_or_default();
+        let unknown = |endpoint: &EndpointResource| {
+            let sandbox = endpoint.sandbox.as_ref().filter(|_| of_engines.contains(&endpoint.id));
+            sandbox.and_then(|sandbox| inode(&sandbox.key))
+        };
+        let wanted: SortedMap<u64, Option<String>> =
+            endpoints.iter().filter_map(unknown).map(|inode| (inode, None)).collect();
+        if wanted.is_empty() {
+            return endpoints;
         }
+        let found = tokio::task::spawn_blocking(move || find(wanted)).await.unwrap_or_default();
+        for endpoint in &mut endpoints {
+            let id = unknown(endpoint).and_then(|inode| found.get(&inode).cloned().flatten());
+            if let Some(container_id) = id {
+                // Leave the interface name empty: the engine chooses it inside the container.
+                endpoint.container = Some(AttachmentKey { container_id, ifname: String::new() });
+            }
+        }
+        endpoints
     }
-    endpoints
 }
 
 fn inode(path: &str) -> Option<u64> {
