@@ -53,6 +53,17 @@ pub struct Goal {
 }
 
 impl Goal {
+    /// Creates a goal that is not met yet.
+    fn new(
+        service: ServiceKey,
+        endpoint: EndpointId,
+        label: &'static str,
+        setting: Setting,
+    ) -> Self {
+        let (moves_from, deployment, refusal) = (None, None, None);
+        Self { service, endpoint, label, setting, is_met: false, moves_from, deployment, refusal }
+    }
+
     pub(super) fn is_same(&self, other: &Self) -> bool {
         self.endpoint == other.endpoint && self.setting == other.setting
     }
@@ -194,16 +205,8 @@ impl Plan {
                 self.deadlines.extend((!is_current).then_some(now));
                 let is_met = self.declared.contains_key(&service) || !is_current;
                 let setting = Setting::Service(None, Vec::new());
-                self.goals.push(Goal {
-                    service,
-                    endpoint: endpoint.id,
-                    label: SERVICE,
-                    setting,
-                    is_met,
-                    moves_from: None,
-                    deployment: None,
-                    refusal: None,
-                });
+                let goal = Goal::new(service, endpoint.id, SERVICE, setting);
+                self.goals.push(Goal { is_met, ..goal });
             }
         }
     }
@@ -258,16 +261,11 @@ impl Group<'_> {
         }
         if fixed.is_local {
             let label = if fixed.declaration.is_implied { PUBLISH } else { SERVICE };
-            plan.goals.push(Goal {
-                service: self.key.clone(),
-                endpoint: fixed.endpoint,
-                label: if addresses.is_empty() { label } else { ADDRESS },
-                is_met: has_port(port) && has_all(&addresses),
-                moves_from: None,
-                deployment: None,
-                refusal: None,
-                setting: Setting::Service(port, addresses),
-            });
+            let label = if addresses.is_empty() { label } else { ADDRESS };
+            let is_met = has_port(port) && has_all(&addresses);
+            let setting = Setting::Service(port, addresses);
+            let goal = Goal::new(self.key.clone(), fixed.endpoint, label, setting);
+            plan.goals.push(Goal { is_met, ..goal });
         }
         exists
     }
@@ -286,18 +284,15 @@ impl Group<'_> {
             plan.problems.push((one.endpoint, problem));
         }
         if first.is_local && commanded.is_none() {
+            let setting = Setting::Ports(wanted.clone());
             let same = record.filter(|record| record.publication == *wanted);
             let deployment =
                 same.is_none().then(|| Deployment::of(self.key.0, first, self.declarers));
             plan.goals.push(Goal {
-                service: self.key.clone(),
-                endpoint: first.endpoint,
-                label: PUBLISH,
-                setting: Setting::Ports(wanted.clone()),
                 is_met: same.is_some_and(|record| record.labels_of == Some(first.endpoint)),
-                moves_from: None,
                 refusal: deployment.as_ref().and_then(|it| it.refusal(self.node)),
                 deployment,
+                ..Goal::new(self.key.clone(), first.endpoint, PUBLISH, setting)
             });
         }
     }
