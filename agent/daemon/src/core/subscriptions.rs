@@ -39,53 +39,18 @@ impl Subscriptions {
         Self { core, all: Mutex::default(), delivery: tokio::sync::Mutex::default() }
     }
 
-    fn with<T>(
-        &self,
-        work: impl FnOnce(&mut SortedMap<(NetworkId, String), Subscription>) -> T,
-    ) -> T {
-        work(&mut locked(&self.all))
-    }
-
     /// Lists the tables of a network that a driver registered.
     pub(crate) fn tables(&self, network: NetworkId) -> Vec<String> {
-        self.with(|all| {
-            all.keys().filter(|(id, _)| *id == network).map(|(_, table)| table.clone()).collect()
-        })
+        let all = locked(&self.all);
+        all.keys().filter(|(id, _)| *id == network).map(|(_, table)| table.clone()).collect()
     }
 
     pub(crate) fn remove(&self, network: NetworkId) {
-        self.with(|all| all.retain(|(id, _), _| *id != network));
+        locked(&self.all).retain(|(id, _), _| *id != network);
     }
 
     pub(crate) fn clear(&self) {
-        self.with(SortedMap::clear);
-    }
-
-    fn all(&self) -> Vec<(NetworkId, String)> {
-        self.with(|all| all.keys().cloned().collect())
-    }
-
-    /// Records that a key was delivered to, or deleted from, the driver that subscribed to a table.
-    /// Returns that driver, or `None` if no driver has subscribed.
-    fn note(
-        &self,
-        network: NetworkId,
-        table: &str,
-        key: &str,
-        event: EventType,
-    ) -> Option<Arc<dyn Driver>> {
-        self.with(|all| {
-            let subscription = all.get_mut(&(network, table.to_owned()))?;
-            match event {
-                EventType::Create | EventType::Update => {
-                    subscription.keys.insert(key.to_owned());
-                }
-                EventType::Delete => {
-                    subscription.keys.remove(key);
-                }
-            }
-            Some(subscription.driver.clone())
-        })
+        locked(&self.all).clear();
     }
 
     /// Subscribes a driver to a table. The driver receives the existing entries, then each change.
@@ -95,15 +60,15 @@ impl Subscriptions {
         table: &str,
         driver: Arc<dyn Driver>,
     ) -> Answer<()> {
-        self.with(|all| {
-            all.insert((network, table.to_owned()), Subscription { driver, keys: BTreeSet::new() })
-        });
+        let subscription = Subscription { driver, keys: BTreeSet::new() };
+        locked(&self.all).insert((network, table.to_owned()), subscription);
         self.replay(network, table).await
     }
 
     /// Resynchronises all drivers, after events were dropped.
     pub(crate) async fn replay_all(&self) {
-        for (network, table) in self.all() {
+        let tables: Vec<_> = locked(&self.all).keys().cloned().collect();
+        for (network, table) in tables {
             if let Err(error) = self.replay(network, &table).await {
                 tracing::warn!(%network, table, %error, "cannot replay table");
             }
@@ -125,11 +90,10 @@ impl Subscriptions {
         });
         let entries = entries.await?;
         let current: BTreeSet<String> = entries.iter().map(|entry| entry.key.to_string()).collect();
-        let gone: Vec<String> = self.with(|all| {
-            all.get(&(network, table.to_owned()))
-                .map(|subscription| subscription.keys.difference(&current).cloned().collect())
-                .unwrap_or_default()
-        });
+        let gone: Vec<String> = locked(&self.all)
+            .get(&(network, table.to_owned()))
+            .map(|subscription| subscription.keys.difference(&current).cloned().collect())
+            .unwrap_or_default();
         for key in gone {
             self.deliver(EventType::Delete, network, table, &key, &[]).await;
         }
@@ -151,8 +115,8 @@ impl Subscriptions {
         self.deliver(event, network, table, key, value).await;
     }
 
-    /// Sends one table change to the driver that subscribed to the table. The caller holds the
-    /// `delivery` lock.
+    /// Sends one table change to the driver that subscribed to the table, and records which keys
+    /// that driver has. The caller holds the `delivery` lock.
     async fn deliver(
         &self,
         event: EventType,
@@ -161,9 +125,16 @@ impl Subscriptions {
         key: &str,
         value: &[u8],
     ) {
-        if let Some(driver) = self.note(network, table, key, event) {
-            driver.event_notify(event, network, table, key, value).await;
-        }
+        let driver = {
+            let mut all = locked(&self.all);
+            let Some(subscription) = all.get_mut(&(network, table.to_owned())) else { return };
+            match event {
+                EventType::Create | EventType::Update => subscription.keys.insert(key.to_owned()),
+                EventType::Delete => subscription.keys.remove(key),
+            };
+            subscription.driver.clone()
+        };
+        driver.event_notify(event, network, table, key, value).await;
     }
 }
 
