@@ -61,35 +61,27 @@ impl<K: Ord + Clone + Debug> KeyedLocks<K> {
     /// A task must take its locks in ascending order of their keys. Debug builds check this.
     pub(crate) async fn lock(&self, key: K) -> LockGuard<K> {
         let task = tokio::task::try_id();
-        let lock = self.with(|state| {
+        let lock = {
+            let mut state = locked(&self.0);
             let its_own = state.taken.iter().filter(|(of, _)| Some(*of) == task);
             for (_, other) in its_own {
                 debug_assert!(*other < key, "{key:?} is taken after {other:?}");
             }
             state.locks.retain(|_, lock| lock.strong_count() > 0);
-            if let Some(lock) = state.locks.get(&key).and_then(Weak::upgrade) {
-                return lock;
-            }
-            let lock = Arc::default();
+            let lock = state.locks.get(&key).and_then(Weak::upgrade).unwrap_or_default();
             state.locks.insert(key.clone(), Arc::downgrade(&lock));
             lock
-        });
+        };
         let _lock = lock.lock_owned().await;
-        self.with(|state| state.taken.extend(task.map(|task| (task, key.clone()))));
+        locked(&self.0).taken.extend(task.map(|task| (task, key.clone())));
         LockGuard { key, task, locks: self.clone(), _lock }
-    }
-}
-
-impl<K> KeyedLocks<K> {
-    fn with<T>(&self, work: impl FnOnce(&mut State<K>) -> T) -> T {
-        work(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
 impl<K: PartialEq> Drop for LockGuard<K> {
     fn drop(&mut self) {
-        let Self { key, task, locks, .. } = self;
-        locks.with(|state| state.taken.retain(|(of, its)| (Some(*of), its) != (*task, key)));
+        let own = (self.task, &self.key);
+        locked(&self.locks.0).taken.retain(|(task, key)| (Some(*task), key) != own);
     }
 }
 
