@@ -34,41 +34,37 @@ pub struct Journal(Option<Arc<Shared>>);
 struct Shared {
     host: String,
     queue: mpsc::Sender<Event>,
-    written: broadcast::Sender<Event>,
-    all_hosts: broadcast::Sender<Event>,
-    files: Files,
+    sinks: Sinks,
 }
 
 /// Writes recorded events to disk until the agent stops.
 #[derive(Debug)]
 pub struct JournalWriter {
     queue: mpsc::Receiver<Event>,
-    written: broadcast::Sender<Event>,
-    all_hosts: broadcast::Sender<Event>,
-    files: Files,
+    sinks: Sinks,
 }
 
+/// The files and the subscribers that receive the events.
 #[derive(Debug, Clone)]
-struct Files {
+struct Sinks {
     newer: PathBuf,
     older: PathBuf,
+    written: broadcast::Sender<Event>,
+    all_hosts: broadcast::Sender<Event>,
 }
 
 impl Journal {
     /// Creates a journal that stores the events of `host` in `directory`.
     pub fn new(directory: &Path, host: &str) -> (Self, JournalWriter) {
         let (sender, queue) = mpsc::channel(QUEUED_MAX);
-        let (written, all_hosts) =
-            (broadcast::Sender::new(LAG_MAX), broadcast::Sender::new(LAG_MAX));
-        let files = Files { newer: directory.join(NEWER), older: directory.join(OLDER) };
-        let shared = Shared {
-            host: host.to_owned(),
-            queue: sender,
-            written: written.clone(),
-            all_hosts: all_hosts.clone(),
-            files: files.clone(),
+        let sinks = Sinks {
+            newer: directory.join(NEWER),
+            older: directory.join(OLDER),
+            written: broadcast::Sender::new(LAG_MAX),
+            all_hosts: broadcast::Sender::new(LAG_MAX),
         };
-        (Self(Some(Arc::new(shared))), JournalWriter { queue, written, all_hosts, files })
+        let shared = Shared { host: host.to_owned(), queue: sender, sinks: sinks.clone() };
+        (Self(Some(Arc::new(shared))), JournalWriter { queue, sinks })
     }
 
     /// Records an event with the current time. `Journal::default()` has no storage and discards the
@@ -98,25 +94,25 @@ impl Journal {
     /// Reads the stored events that match the query, in chronological order.
     pub(crate) async fn events(&self, query: EventQuery) -> Vec<Event> {
         let Some(shared) = self.0.clone() else { return Vec::new() };
-        let read = tokio::task::spawn_blocking(move || shared.files.read(&query));
+        let read = tokio::task::spawn_blocking(move || shared.sinks.read(&query));
         read.await.unwrap_or_default()
     }
 
     /// Forwards another host's event to subscribers. Only that host stores it.
     pub(crate) fn forward(&self, event: Event) {
         // There may be no subscribers.
-        let _ = self.0.as_ref().map(|shared| shared.all_hosts.send(event));
+        let _ = self.0.as_ref().map(|shared| shared.sinks.all_hosts.send(event));
     }
 
     /// Subscribes to this host's events as they are stored. Returns `None` for
     /// `Journal::default()`, which has no storage.
     pub(crate) fn subscribe_own(&self) -> Option<broadcast::Receiver<Event>> {
-        self.0.as_ref().map(|shared| shared.written.subscribe())
+        self.0.as_ref().map(|shared| shared.sinks.written.subscribe())
     }
 
     /// Subscribes to this host's events and to those forwarded from other hosts.
     pub(crate) fn subscribe(&self) -> Option<broadcast::Receiver<Event>> {
-        self.0.as_ref().map(|shared| shared.all_hosts.subscribe())
+        self.0.as_ref().map(|shared| shared.sinks.all_hosts.subscribe())
     }
 
     pub(crate) fn note_endpoint(&self, severity: Severity, endpoint: &Endpoint, text: &str) {
@@ -157,24 +153,24 @@ impl JournalWriter {
     }
 
     async fn write(&self, events: Vec<Event>) {
-        let files = self.files.clone();
+        let sinks = self.sinks.clone();
         let written = tokio::task::spawn_blocking(move || {
-            let kept = files.append(&events);
+            let kept = sinks.append(&events);
             (events, kept)
         });
         let Ok((events, kept)) = written.await else { return };
         if let Err(error) = kept {
-            tracing::warn!(%error, file = %self.files.newer.display(), "cannot write events");
+            tracing::warn!(%error, file = %self.sinks.newer.display(), "cannot write events");
         }
         for event in events {
             // There may be no subscribers.
-            let _ = self.written.send(event.clone());
-            let _ = self.all_hosts.send(event);
+            let _ = self.sinks.written.send(event.clone());
+            let _ = self.sinks.all_hosts.send(event);
         }
     }
 }
 
-impl Files {
+impl Sinks {
     fn append(&self, events: &[Event]) -> io::Result<()> {
         // Start with a newline, because a host crash may have left the file's last line unfinished.
         let mut lines = vec![b'\n'];
@@ -207,9 +203,7 @@ pub(crate) fn now_ms() -> u64 {
 }
 
 fn truncate(text: &str) -> String {
-    let longest = text.len().min(TEXT_MAX);
-    let end = (0..=longest).rev().find(|at| text.is_char_boundary(*at)).unwrap_or_default();
-    text[..end].to_owned()
+    text[..text.floor_char_boundary(TEXT_MAX)].to_owned()
 }
 
 #[cfg(test)]
