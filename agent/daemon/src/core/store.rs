@@ -160,33 +160,21 @@ impl Store {
             damaged(error.to_string())
         };
         let write = self.db.begin_write().map_err(|e| failed(e.into()))?;
-        let fresh = {
-            let mut table = write.open_table(STATE).map_err(|e| failed(e.into()))?;
-            let found = table.get(FORMAT_KEY).map_err(|e| failed(e.into()))?;
-            let found = found.map(|value| value.value().to_vec());
-            match found {
-                None => {
-                    table
-                        .insert(FORMAT_KEY, &FIRST_FORMAT.to_le_bytes()[..])
-                        .map_err(|e| StoreError::Commit(e.to_string()))?;
-                    true
-                }
-                Some(bytes) => {
-                    let bytes: [u8; 4] = bytes.as_slice().try_into().map_err(|_| {
-                        damaged("the format version record is malformed".to_owned())
-                    })?;
-                    let found = u32::from_le_bytes(bytes);
-                    if found > FORMAT {
-                        return Err(StoreError::Newer { path: path.to_owned(), found });
-                    }
-                    false
-                }
+        let mut table = write.open_table(STATE).map_err(|e| failed(e.into()))?;
+        let found = table
+            .get(FORMAT_KEY)
+            .map_err(|e| failed(e.into()))?
+            .map(|value| <[u8; 4]>::try_from(value.value()).map(u32::from_le_bytes));
+        match found {
+            Some(Ok(..=FORMAT)) => Ok(()),
+            Some(Ok(found)) => Err(StoreError::Newer { path: path.to_owned(), found }),
+            Some(Err(_)) => Err(damaged("the format version record is malformed".to_owned())),
+            None => {
+                table.insert(FORMAT_KEY, &FIRST_FORMAT.to_le_bytes()[..]).map_err(commit_error)?;
+                drop(table);
+                write.commit().map_err(commit_error)
             }
-        };
-        if fresh {
-            write.commit().map_err(|e| StoreError::Commit(e.to_string()))?;
         }
-        Ok(())
     }
 
     /// Reads all records of a space, in the order of their keys.
@@ -194,13 +182,12 @@ impl Store {
     /// # Errors
     /// [`StoreError::Commit`] when the file cannot be read any more.
     pub fn load(&self, space: Space) -> Result<Vec<Record>, StoreError> {
-        let fail = |error: String| StoreError::Commit(error);
-        let read = self.db.begin_read().map_err(|e| fail(e.to_string()))?;
-        let table = read.open_table(STATE).map_err(|e| fail(e.to_string()))?;
+        let read = self.db.begin_read().map_err(commit_error)?;
+        let table = read.open_table(STATE).map_err(commit_error)?;
         let (first, after) = ([space as u8], [space as u8 + 1]);
         let mut records = Vec::new();
-        for record in table.range(&first[..]..&after[..]).map_err(|e| fail(e.to_string()))? {
-            let (key, value) = record.map_err(|e| fail(e.to_string()))?;
+        for record in table.range(&first[..]..&after[..]).map_err(commit_error)? {
+            let (key, value) = record.map_err(commit_error)?;
             records.push((key.value()[1..].to_vec(), value.value().to_vec()));
         }
         Ok(records)
@@ -211,29 +198,28 @@ impl Store {
     /// # Errors
     /// [`StoreError::Commit`]; none of the writes is applied.
     pub fn commit(&self, writes: &[Write]) -> Result<(), StoreError> {
-        let fail = |error: String| StoreError::Commit(error);
-        let transaction = self.db.begin_write().map_err(|e| fail(e.to_string()))?;
+        let transaction = self.db.begin_write().map_err(commit_error)?;
         {
-            let mut table = transaction.open_table(STATE).map_err(|e| fail(e.to_string()))?;
-            let mut key = Vec::with_capacity(64);
+            let mut table = transaction.open_table(STATE).map_err(commit_error)?;
             for write in writes {
-                key.clear();
-                key.push(write.space as u8);
-                key.extend_from_slice(&write.key);
+                let key = [&[write.space as u8][..], &write.key].concat();
                 match &write.value {
                     Some(value) => table.insert(&key[..], &value[..]),
                     None => table.remove(&key[..]),
                 }
-                .map_err(|e| fail(e.to_string()))?;
+                .map_err(commit_error)?;
                 if key == [Space::Facts as u8, FactKind::ARCHIVING.0] {
                     let format = if write.value.is_some() { FORMAT } else { FIRST_FORMAT };
-                    let stored = table.insert(FORMAT_KEY, &format.to_le_bytes()[..]);
-                    stored.map_err(|e| fail(e.to_string()))?;
+                    table.insert(FORMAT_KEY, &format.to_le_bytes()[..]).map_err(commit_error)?;
                 }
             }
         }
-        transaction.commit().map_err(|e| fail(e.to_string()))
+        transaction.commit().map_err(commit_error)
     }
+}
+
+fn commit_error(error: impl std::fmt::Display) -> StoreError {
+    StoreError::Commit(error.to_string())
 }
 
 #[expect(clippy::wildcard_enum_match_arm, reason = "redb may add variants; all mean damage")]
