@@ -187,6 +187,7 @@ pub(crate) struct Channels {
 }
 
 /// The receiving ends of the channels that bring calls and streams to the core task.
+#[derive(Debug)]
 pub struct Inputs {
     calls: mpsc::Receiver<Job>,
     streams: mpsc::Receiver<(Generation, StreamInput)>,
@@ -196,12 +197,6 @@ pub struct Inputs {
 impl std::fmt::Debug for Core {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Core").field("identity", &self.identity).finish_non_exhaustive()
-    }
-}
-
-impl std::fmt::Debug for Inputs {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Inputs")
     }
 }
 
