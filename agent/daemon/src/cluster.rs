@@ -21,7 +21,7 @@ use weft_networkdb::Key;
 use weft_node::endpoints::{End, EndpointCommand};
 
 use crate::control::{Answer, ErrorKind};
-use crate::core::cluster::{MembershipError, is_connected, is_unknown_address, misses_peers};
+use crate::core::cluster::{MembershipError, is_connected};
 use crate::core::definitions::Definitions;
 use crate::core::{Core, CoreHandle, failed_nodes, quorum};
 use crate::drivers::ipam_driver::GLOBAL_SPACE;
@@ -317,20 +317,6 @@ impl Cluster {
     /// whether the node moved or was cloned. The probe's timeout bounds the wait.
     pub(crate) async fn move_verified(&self) {
         drop(self.core.wait_until(Duration::MAX, |node, _| !node.db().is_verifying_move()).await);
-    }
-
-    pub(crate) async fn misses_peers(&self) -> bool {
-        self.core.with_node(|node, _| misses_peers(node)).await.unwrap_or(false)
-    }
-
-    /// Connects to those join addresses (seeds) that are not the address of a known member.
-    pub(crate) async fn dial_seeds(&self, mut seeds: Vec<SocketAddr>) {
-        let dialled = self.core.with_node(move |node, now| {
-            seeds.retain(|seed| is_unknown_address(node, *seed));
-            node.with_db(now, |db| db.dial_seeds(&seeds, now));
-        });
-        // Ignore the error: this node is then not in a cluster, so it has no peers to find.
-        drop(dialled.await);
     }
 
     pub(crate) async fn quorum_status(&self) -> Answer<QuorumStatus> {

@@ -13,9 +13,10 @@ use weft_agent_client::config::StartUp;
 use weft_agent_client::token::{TokenSource, read_credential};
 use weft_api::control::{ControlError, InitRequest, JoinRequest, Secret};
 
-use super::{Cluster, invalid_credential, misses_peers};
+use super::{Cluster, invalid_credential};
 use crate::control::ErrorKind;
 use crate::core::Core;
+use crate::core::cluster::{is_unknown_address, misses_peers};
 
 /// The delays between join attempts at start-up.
 const JOIN_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
@@ -60,10 +61,14 @@ pub(crate) async fn redial_seeds(cluster: Arc<Cluster>, bootstrap: Bootstrap) {
     let has_lost_peer = |core: &Core| core.node().is_some_and(misses_peers);
     while cluster.core.wait_until_core(Duration::MAX, has_lost_peer).await.is_ok() {
         let mut backoff = REDIAL_BACKOFF;
-        while cluster.misses_peers().await {
-            let (addresses, errors) = bootstrap.resolve(seeds).await;
+        while cluster.core.with_node(|node, _| misses_peers(node)).await.unwrap_or(false) {
+            let (mut addresses, errors) = bootstrap.resolve(seeds).await;
             tracing::debug!(seeds = addresses.len(), errors = errors.join("; "), "dialling seeds");
-            cluster.dial_seeds(addresses).await;
+            let dialled = cluster.core.notify_node(move |node, now| {
+                addresses.retain(|seed| is_unknown_address(node, *seed));
+                node.with_db(now, |db| db.dial_seeds(&addresses, now));
+            });
+            dialled.await;
             backoff.wait().await;
         }
     }
