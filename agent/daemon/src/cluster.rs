@@ -14,10 +14,11 @@ use weft_api::control::{
     ClusterResource, ClusterState, ControlError, InitRequest, IpamPool, IpamShare, JoinRequest,
     LeaveRequest, MemberCounts, MemberResource, MemberState, Secret, StatusResource, TokenResponse,
 };
-use weft_api::{ClusterId, Definition, EndpointId, NodeId};
+use weft_api::{ClusterId, EndpointId};
 use weft_collections::{SharedSort, SortedMap};
 use weft_ipam::{BlockPool, ClusterPools, Holding, Space};
 use weft_networkdb::Key;
+use weft_node::Node;
 use weft_node::endpoints::{End, EndpointCommand};
 
 use crate::control::{Answer, ErrorKind};
@@ -28,7 +29,7 @@ use crate::drivers::ipam_driver::GLOBAL_SPACE;
 use crate::drivers::overlay_driver::{DataPathStatus, OverlayDriver};
 use crate::host::WireGuard;
 use crate::networks::requests;
-use crate::runtime::errors::{Names, container_names, no_cluster, stopping};
+use crate::runtime::errors::{container_names, no_cluster, stopping};
 use crate::runtime::settings::Settings;
 
 pub(crate) mod bootstrap;
@@ -296,21 +297,16 @@ impl Cluster {
     }
 
     pub(crate) async fn list_ipam(&self) -> Answer<Vec<IpamPool>> {
-        let names = self.core.node_names().await;
-        let (holdings, networks, me) = self
-            .core
-            .with_node(|node, _| {
-                let networks: Vec<Definition> = node.db().definitions().cloned().collect();
-                (node.ipam().holdings(), networks, node.id())
-            })
-            .await?;
-        let mut pools: SortedMap<Space, IpamPool> = SortedMap::new();
-        for holding in holdings {
-            let pool =
-                pools.entry(holding.space).or_insert_with(|| empty_pool(&holding.space, &networks));
-            add_holding(pool, &holding, &names, me);
-        }
-        Ok(pools.into_values().collect())
+        let pools = self.core.with_node(|node, _| {
+            let mut pools: SortedMap<Space, IpamPool> = SortedMap::new();
+            for holding in node.ipam().holdings() {
+                let space = holding.space;
+                let pool = pools.entry(space).or_insert_with(|| empty_pool(node, &space));
+                add_holding(node, pool, &holding);
+            }
+            pools.into_values().collect()
+        });
+        pools.await
     }
 
     /// If this node started at a new address, waits until a probe of its previous address shows
@@ -336,9 +332,9 @@ impl Cluster {
     }
 }
 
-fn add_holding(pool: &mut IpamPool, holding: &Holding, names: &Names, me: NodeId) {
+fn add_holding(node: &Node, pool: &mut IpamPool, holding: &Holding) {
     let count = |number: u128| u64::try_from(number).unwrap_or(u64::MAX);
-    if holding.owner == me {
+    if holding.owner == node.id() {
         let local = holding.local;
         pool.used = count(local.map_or(0, |local| local.used));
         pool.free = count(local.map_or(0, |local| local.free));
@@ -347,12 +343,12 @@ fn add_holding(pool: &mut IpamPool, holding: &Holding, names: &Names, me: NodeId
     pool.size = pool.size.saturating_add(count(holding.owned));
     pool.shares.push(IpamShare {
         node: holding.owner,
-        name: names.get(&holding.owner).cloned(),
+        name: node.db().member(holding.owner).map(|member| member.name.clone()),
         addresses: count(holding.owned),
     });
 }
 
-fn empty_pool(space: &Space, networks: &[Definition]) -> IpamPool {
+fn empty_pool(node: &Node, space: &Space) -> IpamPool {
     let (name, network, pool) = match space {
         Space::Subnet { network, pool } => (GLOBAL_SPACE, Some(*network), pool.to_string()),
         Space::Vni => ("vni", None, "VNIs".to_owned()),
@@ -363,9 +359,7 @@ fn empty_pool(space: &Space, networks: &[Definition]) -> IpamPool {
     IpamPool {
         space: name.to_owned(),
         network,
-        network_name: network.and_then(|id| {
-            networks.iter().find(|definition| definition.id == id).map(|d| d.name.clone())
-        }),
+        network_name: network.and_then(|id| Some(node.db().definition(id)?.name.clone())),
         pool,
         size: 0,
         used: 0,
@@ -483,7 +477,7 @@ fn membership_error(error: MembershipError) -> ControlError {
     }
 }
 
-fn propose(node: &mut weft_node::Node, now: std::time::Instant) -> Answer<()> {
+fn propose(node: &mut Node, now: Instant) -> Answer<()> {
     let status = quorum::status(node);
     let refusal = |cause: String| format!("cannot enable the quorum: {cause}");
     if status.enabled {
