@@ -212,11 +212,8 @@ pub(crate) fn only_named<'a>(
 /// Finds a member by name or id. Members that left or were removed with `weft forget` are searched
 /// only if no current member matches.
 pub(super) fn find_member(text: &str, members: &[MemberResource]) -> Answer<NodeId> {
-    let gone = |member: &&MemberResource| {
-        matches!(member.state, MemberState::Left | MemberState::Forgotten)
-    };
     let describe = |member: &&MemberResource| (member.id.to_string(), member.name.clone());
-    let present = members.iter().filter(|member| !gone(member));
+    let present = members.iter().filter(|member| !member.state.is_gone());
     let found = match resolve("member", text, present, describe) {
         Err(error) if error.kind == ErrorKind::NotFound => {
             resolve("member", text, members, describe)
@@ -276,13 +273,10 @@ fn refused(error: &ClaimError, names: &Names) -> ControlError {
             ControlError::conflict(format!("member {} is still reachable", listed(nodes, names)))
                 .with_hint("run `weft leave` there, or stop its agent and wait a few seconds")
         }
-        ClaimError::Unanswered { members } => ControlError::new(
-            ErrorKind::Unavailable,
-            format!(
-                "cannot forget: no answer from {}; all remaining members must confirm the removal",
-                listed(members, names)
-            ),
-        )
+        ClaimError::Unanswered { members } => ControlError::unavailable(format!(
+            "cannot forget: no answer from {}; all remaining members must confirm the removal",
+            listed(members, names)
+        ))
         .with_hint(format!(
             "start the unreachable node and try again; if it is permanently gone, remove it too \
              (`weft forget --failed --dry-run` shows how); {FORCE}"
