@@ -66,14 +66,13 @@ impl Tables {
         let definition = self.definitions.resolve_attached(network).await?;
         let id = definition.id;
         let entries = self.core.with_node(move |node, _| {
-            let called = |entry: Entry| (node.container_name(id, &entry.key), entry);
-            node.db().walk(id, &table).map(called).collect::<Vec<_>>()
+            let row = |entry: Entry| {
+                (entry_resource(node, &entry), node.container_name(id, &entry.key), entry)
+            };
+            node.db().walk(id, &table).map(row).collect::<Vec<_>>()
         });
-        let entries = entries.await?;
-        let names = self.core.node_names().await;
-        let resources = entries.into_iter().map(|(container, entry)| {
-            let owner = names.get(&entry.owner).cloned();
-            let mut resource = self.entry_resource(&definition, &entry, owner);
+        let resources = entries.await?.into_iter().map(|(mut resource, container, entry)| {
+            resource.decoded = self.decoded(&definition, &entry.table, &entry.key, &entry.value);
             if !resource.decoded.is_empty() {
                 resource.decoded.extend(container.map(|name| ("container".to_owned(), name)));
             }
@@ -90,9 +89,10 @@ impl Tables {
     ) -> Answer<EntryResource> {
         let definition = self.definitions.resolve_attached(network).await?;
         let id = definition.id;
-        let Written { entry, owner } =
-            self.core.with_node(move |node, _| written(node, id, &table, &key)).await??;
-        Ok(self.entry_resource(&definition, &entry, owner))
+        let (resource, entry) =
+            self.core.with_node(move |node, _| read(node, id, &table, &key)).await??;
+        let decoded = self.decoded(&definition, &entry.table, &entry.key, &entry.value);
+        Ok(EntryResource { decoded, ..resource })
     }
 
     pub(crate) async fn create_entry(
@@ -114,10 +114,9 @@ impl Tables {
                 node.spare_network(id, now);
             }
             created.map_err(table_error)?;
-            written(node, id, table, &key)
+            read(node, id, table, &key).map(|(resource, _)| resource)
         };
-        let (definition, Written { entry, owner }) = self.write(network, table, write).await?;
-        Ok(self.entry_resource(&definition, &entry, owner))
+        self.write(network, table, write).await
     }
 
     pub(crate) async fn update_entry(
@@ -131,10 +130,9 @@ impl Tables {
             let value = bytes_of(&request.value)?;
             node.with_db(now, |db| db.update_entry(id, table, &key, value, now))
                 .map_err(table_error)?;
-            written(node, id, table, &key)
+            read(node, id, table, &key).map(|(resource, _)| resource)
         };
-        let (definition, Written { entry, owner }) = self.write(network, table, write).await?;
-        Ok(self.entry_resource(&definition, &entry, owner))
+        self.write(network, table, write).await
     }
 
     pub(crate) async fn delete_entry(
@@ -148,7 +146,7 @@ impl Tables {
             node.spare_network(id, now);
             Ok(())
         };
-        self.write(network, table, write).await.map(drop)
+        self.write(network, table, write).await
     }
 
     /// Resolves the network, writes to its table and reads the result, all in one call to the core
@@ -158,16 +156,14 @@ impl Tables {
         network: &NetworkRef,
         table: String,
         write: impl Fn(&mut Node, NetworkId, &str, Instant) -> Answer<T> + Clone + Send + 'static,
-    ) -> Answer<(Definition, T)> {
+    ) -> Answer<T> {
         let attempt = || {
             let this = self.clone();
             let (network, table, write) = (network.clone(), table.clone(), write.clone());
             self.core.with_node(move |node, now| -> Answer<Answer<_>> {
                 let definition = resolve_in(node, &network)?;
-                let written = this
-                    .check_writable(&definition, &table)
-                    .and_then(|()| write(node, definition.id, &table, now));
-                Ok(written.map(|written| (definition, written)))
+                let writable = this.check_writable(&definition, &table);
+                Ok(writable.and_then(|()| write(node, definition.id, &table, now)))
             })
         };
         match attempt().await? {
@@ -254,9 +250,7 @@ impl Tables {
             return Err(ControlError::forbidden(format!("table `{table}` belongs to Weft"))
                 .with_hint("use another table name"));
         }
-        if table == weft_planner::PEER_TABLE
-            || self.subscriptions.tables(definition.id).iter().any(|name| name == table)
-        {
+        if self.is_driver_table(definition.id, table) {
             return Err(ControlError::forbidden(format!(
                 "table `{table}` belongs to network driver `{}`",
                 definition.driver
@@ -266,20 +260,9 @@ impl Tables {
         Ok(())
     }
 
-    fn entry_resource(
-        &self,
-        definition: &Definition,
-        entry: &Entry,
-        owner: Option<String>,
-    ) -> EntryResource {
-        EntryResource {
-            table: entry.table.to_string(),
-            key: entry.key.to_string(),
-            value: TableValue::from_bytes(&entry.value),
-            owner: entry.owner,
-            owner_name: owner,
-            decoded: self.decoded(definition, &entry.table, &entry.key, &entry.value),
-        }
+    fn is_driver_table(&self, network: NetworkId, table: &str) -> bool {
+        table == weft_planner::PEER_TABLE
+            || self.subscriptions.tables(network).iter().any(|name| name == table)
     }
 
     fn present_resource(&self, definition: &Definition, entry: &Entry) -> TableEvent {
@@ -324,9 +307,7 @@ impl Tables {
         key: &str,
         value: &[u8],
     ) -> BTreeMap<String, String> {
-        if !self.subscriptions.tables(definition.id).iter().any(|name| name == table)
-            && table != weft_planner::PEER_TABLE
-        {
+        if !self.is_driver_table(definition.id, table) {
             return BTreeMap::new();
         }
         // Do not search for a plugin to decode the entry. Plugins have no tables, so only a driver
@@ -338,20 +319,24 @@ impl Tables {
     }
 }
 
-/// An entry and its owner's name.
-struct Written {
-    entry: Entry,
-    owner: Option<String>,
+/// Leaves `decoded` empty. That is final for a written entry, because only drivers' tables are
+/// decoded and users cannot write to them.
+fn entry_resource(node: &Node, entry: &Entry) -> EntryResource {
+    EntryResource {
+        table: entry.table.to_string(),
+        key: entry.key.to_string(),
+        value: TableValue::from_bytes(&entry.value),
+        owner: entry.owner,
+        owner_name: node.db().member(entry.owner).map(|member| member.name.clone()),
+        decoded: BTreeMap::new(),
+    }
 }
 
-fn written(node: &Node, network: NetworkId, table: &str, key: &str) -> Answer<Written> {
-    let entry = node.db().entry(network, table, key).ok_or_else(|| missing(table, key))?;
-    let owner = node.db().member(entry.owner).map(|member| member.name.clone());
-    Ok(Written { entry, owner })
-}
-
-fn missing(table: &str, key: &str) -> ControlError {
-    ControlError::not_found(format!("entry `{key}` in table `{table}` does not exist"))
+fn read(node: &Node, id: NetworkId, table: &str, key: &str) -> Answer<(EntryResource, Entry)> {
+    let entry = node.db().entry(id, table, key).ok_or_else(|| {
+        ControlError::not_found(format!("entry `{key}` in table `{table}` does not exist"))
+    })?;
+    Ok((entry_resource(node, &entry), entry))
 }
 
 fn bytes_of(value: &TableValue) -> Answer<Vec<u8>> {
