@@ -325,7 +325,7 @@ impl IpamDriver {
         pool: IpNetwork,
         asked: Option<IpAddr>,
     ) -> Answer<IpNetwork> {
-        let there = self.addresses.held_for(definition.id, pool, &Held::Gateway).await?;
+        let there = self.addresses.held_for(definition.id, pool, |_| Held::Gateway).await?;
         if let (Some(there), None) = (there.first(), asked) {
             return with_prefix(*there, pool);
         }
@@ -418,12 +418,13 @@ impl IpamDriver {
             return Ok(());
         }
         let subnet = definition.subnets.iter().find(|subnet| subnet.pool == pool);
-        for address in self.addresses.auxiliary(definition.id, pool).await? {
+        // An engine's reservation is recognised by its name, which is the address itself.
+        let of_engine = |address: IpAddr| Held::Auxiliary(address.to_string());
+        for address in self.addresses.held_for(definition.id, pool, of_engine).await? {
             if subnet.is_some_and(|s| s.auxiliary.values().any(|one| *one == address)) {
                 continue;
             }
-            let held = Held::Auxiliary(address.to_string());
-            self.addresses.release_held(definition.id, pool, address, held).await?;
+            self.addresses.release_held(definition.id, pool, address, of_engine(address)).await?;
         }
         Ok(())
     }

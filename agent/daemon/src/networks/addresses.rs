@@ -184,39 +184,16 @@ impl Addresses {
         }
     }
 
-    /// Lists the addresses of a pool that are allocated for `purpose`.
+    /// Lists the addresses of a pool that are allocated for the purpose that `purpose` gives them.
     pub(crate) async fn held_for(
         &self,
         network: NetworkId,
         pool: IpNetwork,
-        purpose: &Purpose,
-    ) -> Answer<Vec<std::net::IpAddr>> {
-        let held = self.allocations(network, pool).await?;
-        Ok(held.into_iter().filter(|(_, one)| one == purpose).map(|(address, _)| address).collect())
-    }
-
-    /// Lists the auxiliary addresses that Docker Engines have reserved in a pool. Such a
-    /// reservation is recognised by its name, which is the address itself.
-    pub(crate) async fn auxiliary(
-        &self,
-        network: NetworkId,
-        pool: IpNetwork,
-    ) -> Answer<Vec<std::net::IpAddr>> {
-        let held = self.allocations(network, pool).await?;
-        let under_own_text = held.into_iter().filter_map(|(address, purpose)| match purpose {
-            Purpose::Auxiliary(text) => (text == address.to_string()).then_some(address),
-            Purpose::Endpoint(_) | Purpose::Gateway | Purpose::Swarm => None,
-        });
-        Ok(under_own_text.collect())
-    }
-
-    async fn allocations(
-        &self,
-        network: NetworkId,
-        pool: IpNetwork,
-    ) -> Answer<Vec<(std::net::IpAddr, Purpose)>> {
+        purpose: fn(IpAddr) -> Purpose,
+    ) -> Answer<Vec<IpAddr>> {
         let space = Space::Subnet { network, pool };
-        self.core.with_node(move |node, _| node.ipam().allocations(space)).await
+        let held = self.core.with_node(move |node, _| node.ipam().allocations(space)).await?;
+        Ok(held.into_iter().filter(|(ip, one)| *one == purpose(*ip)).map(|(ip, _)| ip).collect())
     }
 
     /// Releases an address that does not belong to an endpoint, if it is allocated for `purpose`.
