@@ -196,27 +196,14 @@ pub(crate) async fn allocation_error(
     asked: Option<IpAddr>,
     error: IpamError,
 ) -> ControlError {
-    match asked {
-        Some(address) => address_refused(core, network, address, error).await,
-        None => no_address(core, network, error).await,
+    if let Some(address) = asked {
+        return address_refused(core, network, address, error).await;
     }
-}
-
-/// Explains why automatic allocation in a network failed.
-async fn no_address(core: &CoreHandle, network: NetworkId, error: IpamError) -> ControlError {
-    let is_full = matches!(error, IpamError::NoAvailableIps);
     let is_transient = error.kind() == weft_api::Kind::Unavailable;
     let refused = ipam_error(error);
     let name = core.with_node(move |node, _| node.network_name(network)).await.unwrap_or_default();
     let refused = ControlError { error: format!("network `{name}`: {}", refused.error), ..refused };
-    match refused.hint {
-        Some(_) => refused,
-        None if is_full => {
-            refused.with_hint("detach endpoints, or use a network with a larger pool")
-        }
-        None if is_transient => transient(refused.error),
-        None => refused,
-    }
+    if is_transient && refused.hint.is_none() { transient(refused.error) } else { refused }
 }
 
 /// Explains why a specific address was refused.
