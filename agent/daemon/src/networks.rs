@@ -42,8 +42,6 @@ mod version_check;
 /// Maximum length of a network name, in bytes.
 const NAME_BYTES_MAX: usize = 128;
 
-/// Number of retries when a peer creates the same network concurrently.
-const CONFLICT_RETRIES: usize = 1;
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Creates, inspects and deletes the cluster's networks.
@@ -110,16 +108,14 @@ impl Networks {
         let request = self.checked(request).await?;
         let scope = self.third_party.network_driver(&request.driver).await?.capability.data_scope;
         let ipam = self.third_party.ipam_driver(&request.ipam).await?;
-        for _ in 0..CONFLICT_RETRIES {
-            let defined = self.define_with_pools(request.clone(), &ipam, scope).await;
-            match defined {
-                // A peer created the same network concurrently. Retry, so that this node uses the
-                // pools that the IPAM plugin allocated to the peer.
-                Err(error) if error.kind == ErrorKind::Conflict && !ipam.driver.is_built_in() => {}
-                settled => return settled,
+        match self.define_with_pools(request.clone(), &ipam, scope).await {
+            // A peer created the same network concurrently. Retry once, so that this node uses the
+            // pools that the IPAM plugin allocated to the peer.
+            Err(error) if error.kind == ErrorKind::Conflict && !ipam.driver.is_built_in() => {
+                self.define_with_pools(request, &ipam, scope).await
             }
+            settled => settled,
         }
-        self.define_with_pools(request, &ipam, scope).await
     }
 
     /// Completes a request, and runs the checks that do not depend on other networks.
@@ -283,7 +279,9 @@ impl Networks {
     /// Deletes an unused network. Returns `false` if any node still uses the network. For a Swarm
     /// network, only live nodes count.
     pub(crate) async fn delete_if_unused(&self, network: NetworkId) -> Answer<bool> {
-        self.await_exposing_hosts(network).await?;
+        // Give the hosts that expose the network time to detach, once no engine uses it.
+        let is_done = move |node: &Node, _| !access::waiting::is_being_released(node, network);
+        self.core.wait_until(RELEASE_TIMEOUT, is_done).await?;
         if self.core.with_endpoints(move |all| all.in_use(network)).await? {
             return Ok(false);
         }
@@ -365,12 +363,6 @@ impl Networks {
             ))
         })
     }
-
-    /// Gives the hosts that expose a network time to detach, once no engine uses it.
-    async fn await_exposing_hosts(&self, network: NetworkId) -> Answer<()> {
-        let is_done = move |node: &Node, _| !access::waiting::is_being_released(node, network);
-        self.core.wait_until(RELEASE_TIMEOUT, is_done).await.map(drop)
-    }
 }
 
 /// Validates the syntax of a network's name.
@@ -420,18 +412,13 @@ fn validate(request: &NetworkCreate) -> Answer<()> {
 
 fn explicit_vnis(options: &BTreeMap<String, String>) -> Answer<Vec<Vni>> {
     let Some(list) = options.get(VXLAN_IDS) else { return Ok(Vec::new()) };
-    list.split(',')
-        .map(|part| {
-            part.trim().parse::<u32>().ok().and_then(|number| Vni::new(number).ok()).ok_or_else(
-                || {
-                    ControlError::invalid(format!(
-                        "option `{VXLAN_IDS}` has an invalid VNI `{part}`"
-                    ))
-                    .with_hint("use numbers from 1 to 16777215, separated by commas")
-                },
-            )
+    let parse = |part: &str| {
+        part.trim().parse::<u32>().ok().and_then(|number| Vni::new(number).ok()).ok_or_else(|| {
+            ControlError::invalid(format!("option `{VXLAN_IDS}` has an invalid VNI `{part}`"))
+                .with_hint("use numbers from 1 to 16777215, separated by commas")
         })
-        .collect()
+    };
+    list.split(',').map(parse).collect()
 }
 
 /// Builds the API resource for a network, with its local endpoints.
