@@ -265,7 +265,7 @@ impl<S: HandlerSource> ControlApi for S {
     }
 
     async fn create_service(&self, request: ServiceCreate) -> Answer<ServiceResource> {
-        self.run(|api| async move { api.services.create_service(request).await }).await
+        self.run(|api| async move { api.services.create_service_at(request, &[]).await }).await
     }
 
     async fn delete_service(&self, network: NetworkRef, service: String) -> Answer<()> {

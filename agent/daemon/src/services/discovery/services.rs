@@ -16,7 +16,7 @@ use weft_node::access::declarations::{self, Settings};
 use weft_node::access::{self, Published, locality, stopping};
 use weft_node::services::{Service, ServiceName, of_network, reservations};
 
-use crate::control::{Answer, ErrorKind, NetworkRef};
+use crate::control::{Answer, NetworkRef};
 use crate::core::CoreHandle;
 use crate::core::containers::container_views;
 use crate::core::definitions::Definitions;
@@ -37,10 +37,6 @@ pub(crate) struct Services {
 }
 
 impl Services {
-    pub(crate) async fn create_service(&self, request: ServiceCreate) -> Answer<ServiceResource> {
-        self.create_service_at(request, &[]).await
-    }
-
     /// Creates a service by allocating one virtual address per address family. A family without
     /// an address in `fixed` gets the first free one. Labels no longer change the service.
     pub(crate) async fn create_service_at(
@@ -62,22 +58,19 @@ impl Services {
         }
         check_service_support(&definition)?;
         let existing = self.services_named(&definition, &name.name).await?;
-        if let Some(other) = existing.iter().find(|service| service.name.port != name.port) {
+        let conflict = |difference: String| {
             let (name, network) = (&name.name, &definition.name);
-            let port = other.name.port.map_or("no port".to_owned(), |port| format!("port {port}"));
-            let text = format!("service `{name}` already exists in `{network}`, with {port}");
+            let text = format!("service `{name}` already exists in `{network}`, with {difference}");
             let hint = format!("run `weft service rm {name} --network {network}` first");
-            return Err(ControlError::new(ErrorKind::Conflict, text).with_hint(hint));
+            ControlError::conflict(text).with_hint(hint)
+        };
+        if let Some(other) = existing.iter().find(|service| service.name.port != name.port) {
+            let port = other.name.port.map_or("no port".to_owned(), |port| format!("port {port}"));
+            return Err(conflict(port));
         }
         let has = |address: &&IpAddr| existing.iter().any(|one| one.addresses.contains(address));
         if let Some(address) = fixed.iter().find(|ip| !existing.is_empty() && !has(ip)) {
-            let (name, network) = (&name.name, &definition.name);
-            let text = format!(
-                "service `{name}` already exists in `{network}`, with an address other than \
-                 {address}"
-            );
-            let hint = format!("run `weft service rm {name} --network {network}` first");
-            return Err(ControlError::new(ErrorKind::Conflict, text).with_hint(hint));
+            return Err(conflict(format!("an address other than {address}")));
         }
         let is_new = existing.is_empty();
         let take_over = move |old: Option<Settings>| {
