@@ -130,13 +130,6 @@ pub(crate) trait Handler: Send + Sync {
     async fn receive(self: Arc<Self>, from: NodeId, message: PeerMessage);
 }
 
-/// The requests of peers.
-#[derive(Debug, Default)]
-struct Incoming {
-    in_progress: Mutex<SortedSet<RequestKey>>,
-    responses: Mutex<VecDeque<(RequestKey, Instant, Vec<PeerMessage>)>>,
-}
-
 /// Sends requests to peers, and passes their requests to a [`Handler`].
 #[derive(Debug)]
 pub(crate) struct PeerCalls {
@@ -145,7 +138,9 @@ pub(crate) struct PeerCalls {
     /// Weak, because the handler's components make calls too.
     handler: Weak<dyn Handler>,
     outgoing: Mutex<SortedMap<RequestKey, mpsc::Sender<Reply>>>,
-    incoming: Incoming,
+    /// The requests of peers that are running.
+    in_progress: Mutex<SortedSet<RequestKey>>,
+    responses: Mutex<VecDeque<(RequestKey, Instant, Vec<PeerMessage>)>>,
 }
 
 /// Unregisters a request, also if its caller is cancelled.
@@ -159,7 +154,8 @@ impl Drop for Registration<'_> {
 
 impl PeerCalls {
     pub(crate) fn new(core: CoreHandle, tasks: RequestTasks, handler: Weak<dyn Handler>) -> Self {
-        Self { core, tasks, handler, outgoing: Mutex::default(), incoming: Default::default() }
+        let (outgoing, in_progress, responses) = Default::default();
+        Self { core, tasks, handler, outgoing, in_progress, responses }
     }
 
     /// Returns the peers that are alive.
@@ -303,7 +299,7 @@ impl PeerCalls {
 
     /// Drops the responses that are too old, or that exceed the cache's size.
     pub(crate) fn expire(&self) {
-        let mut responses = locked(&self.incoming.responses);
+        let mut responses = locked(&self.responses);
         responses.retain(|(_, at, _)| at.elapsed() < CACHED_FOR);
         let mut size: usize = responses.iter().map(|(.., chunks)| chunks.len()).sum();
         while size > CACHED_CHUNKS_MAX {
@@ -312,7 +308,7 @@ impl PeerCalls {
     }
 
     fn cached(&self, key: RequestKey, indexes: &[usize]) -> Option<Vec<PeerMessage>> {
-        let responses = locked(&self.incoming.responses);
+        let responses = locked(&self.responses);
         let (.., chunks) = responses.iter().rfind(|(other, ..)| *other == key)?;
         Some(indexes.iter().take(WINDOW).filter_map(|index| chunks.get(*index)).cloned().collect())
     }
@@ -322,14 +318,14 @@ impl PeerCalls {
     pub(crate) async fn accept(&self, key: RequestKey) -> bool {
         // Check `in_progress` before the response cache. A response is cached before its request
         // leaves `in_progress`, so this order cannot miss a request that is just finishing.
-        if locked(&self.incoming.in_progress).contains(&key) {
+        if locked(&self.in_progress).contains(&key) {
             self.send_to_peer(key.0, PeerMessage::Ack { request_id: key.1 }).await;
             return false;
         }
         if self.resend(key, &(0..WINDOW).collect::<Vec<_>>()).await {
             return false;
         }
-        let mut in_progress = locked(&self.incoming.in_progress);
+        let mut in_progress = locked(&self.in_progress);
         in_progress.len() < CONCURRENT_REQUESTS_MAX && in_progress.insert(key)
     }
 
@@ -359,8 +355,8 @@ impl PeerCalls {
     /// Caches a response, and sends its first `WINDOW` chunks.
     pub(crate) async fn respond(&self, key: RequestKey, messages: Vec<PeerMessage>) {
         let (count, copies) = (messages.len(), 1 + usize::from(messages.len() <= SENT_TWICE_MAX));
-        locked(&self.incoming.responses).push_back((key, Instant::now(), messages));
-        locked(&self.incoming.in_progress).remove(&key);
+        locked(&self.responses).push_back((key, Instant::now(), messages));
+        locked(&self.in_progress).remove(&key);
         self.expire();
         self.resend(key, &(0..count).collect::<Vec<_>>().repeat(copies)).await;
     }
