@@ -1,9 +1,8 @@
 //! Request extractors that reject malformed requests with a descriptive error.
 
-use axum::body::Bytes;
 use axum::extract::{FromRequest, FromRequestParts, Path, Query, Request};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use serde::de::DeserializeOwned;
 use weft_api::control::{ControlError, ErrorKind};
@@ -43,13 +42,15 @@ impl<T: DeserializeOwned> FromRequest<Context> for Body<T> {
                 ));
             }
         };
-        if bytes.is_empty() && !is_typed {
-            return parse(&parts.method, &parts.uri, &Bytes::from_static(b"{}"));
-        }
-        if !is_typed {
+        if !is_typed && !bytes.is_empty() {
             return Err(wrong_type("missing"));
         }
-        parse(&parts.method, &parts.uri, &bytes)
+        let json: &[u8] = if is_typed { &bytes } else { b"{}" };
+        serde_json::from_slice(json).map(Self).map_err(|error| {
+            let (method, path) = (&parts.method, parts.uri.path());
+            let text = format!("invalid request body for `{method} {path}`: {error}");
+            ControlError::invalid(text).into()
+        })
     }
 }
 
@@ -83,20 +84,6 @@ fn unreadable(error: &(dyn std::error::Error + 'static), limit: usize) -> Refusa
         );
     }
     ControlError::invalid("the request body is truncated").into()
-}
-
-fn parse<T: DeserializeOwned>(
-    method: &Method,
-    uri: &Uri,
-    bytes: &Bytes,
-) -> Result<Body<T>, Refusal> {
-    serde_json::from_slice(bytes).map(Body).map_err(|error| {
-        ControlError::invalid(format!(
-            "invalid request body for `{method} {}`: {error}",
-            uri.path()
-        ))
-        .into()
-    })
 }
 
 /// The path parameters.
