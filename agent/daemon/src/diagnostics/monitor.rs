@@ -25,6 +25,7 @@ use weft_ipam::Space;
 use weft_networkdb::{Member, MemberState};
 use weft_node::Node;
 use weft_node::access::swarm_services::{self, SwarmServices};
+use weft_node::reachability::Tunnel;
 use weft_node::swarm::has_swarm_ipam;
 
 use super::Prober;
@@ -48,7 +49,7 @@ const CONCURRENT_PROBES_MAX: usize = 64;
 /// The latest results of the background checks.
 #[derive(Debug, Default)]
 pub(crate) struct Results {
-    tunnels: Mutex<SortedMap<(NodeId, tunnels::Kind), tunnels::Status>>,
+    tunnels: Mutex<SortedMap<Tunnel, tunnels::Status>>,
     networks: Mutex<Gauges>,
 }
 
@@ -116,8 +117,8 @@ impl Monitor {
     /// Returns the check of each unencrypted tunnel that failed its last probe.
     pub(super) fn failing_tunnels(&self) -> SortedMap<NodeId, Check> {
         let all = locked(&self.results.tunnels);
-        let vxlan = all.iter().filter(|((_, kind), _)| *kind == tunnels::Kind::Vxlan);
-        vxlan.filter_map(|((peer, _), status)| Some((*peer, status.problem.clone()?))).collect()
+        let vxlan = all.iter().filter(|(tunnel, _)| !tunnel.is_encrypted);
+        vxlan.filter_map(|(it, status)| Some((it.node, status.problem.clone()?))).collect()
     }
 
     /// Returns the samples of `weft_pool_addresses` for the subnets that the Swarm allocates.
@@ -129,8 +130,9 @@ impl Monitor {
     /// `peer` label.
     pub(super) fn write_metrics(&self, page: &mut Page, peers: &SortedMap<NodeId, String>) {
         let tunnels = locked(&self.results.tunnels);
-        let up = tunnels.iter().filter_map(|((peer, kind), status)| {
-            let labels = [peers.get(peer)?.clone(), kind.name().to_owned()];
+        let up = tunnels.iter().filter_map(|(tunnel, status)| {
+            let kind = if tunnel.is_encrypted { "wireguard" } else { "vxlan" };
+            let labels = [peers.get(&tunnel.node)?.clone(), kind.to_owned()];
             Some((labels, f64::from(status.problem.is_none())))
         });
         page.each(&f::TUNNEL_UP, ["peer", "kind"], up);

@@ -9,9 +9,8 @@ use weft_agent_client::views::{Severity, Topic};
 use weft_agent_diagnostics::doctor::encryption::no_keys;
 use weft_agent_diagnostics::doctor::tunnels::{self, Outcome, PeerProbe};
 use weft_agent_diagnostics::tunnels::{Path, Peer, ends};
-use weft_api::NodeId;
 use weft_api::control::{Check, CheckStatus};
-use weft_collections::SortedMap;
+use weft_collections::{SharedSort, SortedMap};
 use weft_networkdb::MemberState;
 use weft_node::Node;
 use weft_node::reachability::{Tunnel, Verdict};
@@ -29,22 +28,6 @@ const EXPLORE_TIMEOUT: Duration = Duration::from_secs(4);
 /// WireGuard starts a new handshake after 15 s without a reply, and repeats it after 5 s.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The kinds of tunnel.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
-    Vxlan,
-    Wireguard,
-}
-
-impl Kind {
-    pub(super) const fn name(self) -> &'static str {
-        match self {
-            Self::Vxlan => "vxlan",
-            Self::Wireguard => "wireguard",
-        }
-    }
-}
-
 /// The result of a tunnel's last check.
 #[derive(Debug, Default)]
 pub(super) struct Status {
@@ -59,7 +42,7 @@ pub(super) struct Status {
 }
 
 struct Target {
-    id: NodeId,
+    tunnel: Tunnel,
     name: String,
     peer: Peer,
     port: u16,
@@ -79,9 +62,10 @@ impl Monitor {
             }
             let all = verdicts.borrow_and_update().tunnels.clone();
             down_since.retain(|tunnel, _| all.get(tunnel) == Some(&Verdict::Down));
-            let (encrypted, _) = self.targets(&all, Kind::Wireguard).await.unwrap_or_default();
-            for Target { id, name, port, verdict, .. } in encrypted {
-                let tunnel = Tunnel { node: id, is_encrypted: true };
+            let (targets, size) = self.targets(all).await.unwrap_or_default();
+            let (encrypted, plain): (Vec<_>, Vec<_>) =
+                targets.into_iter().partition(|it| it.tunnel.is_encrypted);
+            for Target { tunnel, name, port, verdict, .. } in encrypted {
                 let problem = match verdict {
                     Verdict::Down => {
                         let since = *down_since.entry(tunnel).or_insert_with(Instant::now);
@@ -93,74 +77,54 @@ impl Monitor {
                     Verdict::Silent | Verdict::Flapping => continue,
                     Verdict::Up | Verdict::Agentless => None,
                 };
-                self.set_tunnel(
-                    (id, Kind::Wireguard),
-                    &name,
-                    Status { problem, ..Status::default() },
-                );
+                self.set_tunnel(tunnel, &name, Status { problem, ..Status::default() });
             }
-            let (targets, size) = self.targets(&all, Kind::Vxlan).await.unwrap_or_default();
             let mut full_size = None;
             if full_size_at <= Instant::now() {
                 // Each node begins after its own id, so that no peer is probed by all at once.
-                let next = |it: &&Target| it.id > last_full_size.unwrap_or(it.peer.asker);
-                full_size = targets.iter().find(next).or(targets.first()).map(|it| it.id);
+                let next = |it: &&Target| it.tunnel.node > last_full_size.unwrap_or(it.peer.asker);
+                full_size = plain.iter().find(next).or(plain.first()).map(|it| it.tunnel.node);
                 (full_size_at, last_full_size) = (Instant::now() + FULL_SIZE_INTERVAL, full_size);
             }
-            for target in &targets {
-                self.check_tunnel(target, size, full_size == Some(target.id)).await;
+            for target in &plain {
+                self.check_tunnel(target, size, full_size == Some(target.tunnel.node)).await;
             }
         }
     }
 
     /// Returns the live peers with a verdict, and the size of a container's largest packet.
     ///
-    /// Drops the status of all other tunnels of this kind. No event is recorded, because a node's
-    /// failure is already reported as a membership event.
-    async fn targets(
-        &self,
-        verdicts: &SortedMap<Tunnel, Verdict>,
-        kind: Kind,
-    ) -> Answer<(Vec<Target>, u32)> {
-        let mut verdicts = verdicts.clone();
-        verdicts.retain(|tunnel, _| tunnel.is_encrypted == (kind == Kind::Wireguard));
+    /// Drops the status of all other tunnels. No event is recorded, because a node's failure is
+    /// already reported as a membership event.
+    async fn targets(&self, verdicts: SortedMap<Tunnel, Verdict>) -> Answer<(Vec<Target>, u32)> {
         let read = self.core.with_node(move |node, _| {
-            let ports = match kind {
-                Kind::Vxlan => ends::ports(node),
-                Kind::Wireguard => {
-                    ends::encrypted_ends(node).into_iter().map(|(id, end)| (id, end.port)).collect()
-                }
-            };
-            let targets = verdicts.into_iter().filter_map(|(Tunnel { node: id, .. }, verdict)| {
+            let (ports, encrypted) = (ends::ports(node), ends::encrypted_ends(node));
+            let targets = verdicts.into_iter().filter_map(|(tunnel, verdict)| {
+                let id = tunnel.node;
                 let member = node.db().member(id).filter(|one| one.state == MemberState::Alive)?;
                 let peer = Peer { asker: node.id(), address: member.addr.ip() };
-                Some(Target {
-                    id,
-                    name: member.name.clone(),
-                    peer,
-                    port: *ports.get(&id)?,
-                    verdict,
-                })
+                let port =
+                    if tunnel.is_encrypted { encrypted.get(&id)?.port } else { *ports.get(&id)? };
+                Some(Target { tunnel, name: member.name.clone(), peer, port, verdict })
             });
             let mtus: Vec<_> = node.db().definitions().map(|one| one.mtu).collect();
             (targets.collect::<Vec<_>>(), mtus)
         });
         let (targets, mtus) = read.await?;
-        let peers: BTreeSet<_> = targets.iter().map(|target| target.id).collect();
-        locked(&self.results.tunnels).retain(|key, _| key.1 != kind || peers.contains(&key.0));
+        let tunnels: BTreeSet<_> = targets.iter().map(|target| target.tunnel).collect();
+        locked(&self.results.tunnels).retain(|tunnel, _| tunnels.contains(tunnel));
         Ok((targets, self.prober.full_size(mtus.into_iter())))
     }
 
     async fn check_tunnel(&self, target: &Target, size: u32, is_full_size: bool) {
-        let key = (target.id, Kind::Vxlan);
-        let known = locked(&self.results.tunnels).get(&key).and_then(|status| {
+        let known = locked(&self.results.tunnels).get(&target.tunnel).and_then(|status| {
             status.problem.as_ref().map(|_| (status.is_narrow, status.is_lossy))
         });
         let passes = match (target.verdict, known) {
             (Verdict::Silent | Verdict::Flapping, _) => return,
             (Verdict::Down, _) => {
                 // NAT may have given the peer a new source address, which the VXLAN filter rejects.
-                let id = target.id;
+                let id = target.tunnel.node;
                 let ask = move |node: &mut Node, now| {
                     node.with_db(now, |db| db.request_stream(id, now));
                 };
@@ -177,7 +141,7 @@ impl Monitor {
         let status =
             if passes { Some(Status::default()) } else { self.confirm_failure(target, size).await };
         if let Some(status) = status {
-            self.set_tunnel(key, &target.name, status);
+            self.set_tunnel(target.tunnel, &target.name, status);
         }
     }
 
@@ -187,10 +151,11 @@ impl Monitor {
     /// its restart. A live peer that ignores status requests for two rounds is probed anyway: it is
     /// unreachable from this node only, or runs release 0.2.0.
     async fn confirm_failure(&self, target: &Target, size: u32) -> Option<Status> {
-        let before = self.prober.probe_status(target.id).await.ok();
+        let id = target.tunnel.node;
+        let before = self.prober.probe_status(id).await.ok();
         let was_silent = {
             let mut all = locked(&self.results.tunnels);
-            let status = all.entry((target.id, Kind::Vxlan)).or_default();
+            let status = all.entry(target.tunnel).or_default();
             std::mem::replace(&mut status.was_silent, before.is_none())
         };
         if !before.map_or(was_silent, |since| since.is_some()) {
@@ -199,13 +164,13 @@ impl Monitor {
         let (queue, deadline) =
             (self.prober.uplink_queue().await, Instant::now() + EXPLORE_TIMEOUT);
         let (outcome, loss) =
-            self.prober.try_flows(target.id, target.peer, Some(target.port), size, deadline).await;
-        if outcome == Outcome::Late || self.prober.probe_status(target.id).await.ok() != before {
+            self.prober.try_flows(id, target.peer, Some(target.port), size, deadline).await;
+        if outcome == Outcome::Late || self.prober.probe_status(id).await.ok() != before {
             return None;
         }
         let (settings, queue) =
             (self.prober.probe_settings(size).await, [queue, self.prober.uplink_queue().await]);
-        let probe = PeerProbe { id: target.id, name: target.name.clone(), outcome };
+        let probe = PeerProbe { id, name: target.name.clone(), outcome };
         let lossy = loss.map(|percent| tunnels::lossy(&target.name, percent));
         let mut problem = lossy.or_else(|| tunnels::peer_check(&settings, &probe));
         if let Some((check, (detail, hint))) =
@@ -219,22 +184,23 @@ impl Monitor {
 
     /// Returns the checks of the tunnels that new connections avoid although they look healthy.
     pub(in crate::diagnostics) async fn avoided_tunnels(&self) -> Vec<Check> {
-        let (all, mut checks) = (self.prober.tunnels.verdicts().borrow().clone(), Vec::new());
-        for kind in [Kind::Vxlan, Kind::Wireguard] {
-            for target in self.targets(&all.tunnels, kind).await.unwrap_or_default().0 {
-                if target.verdict == Verdict::Flapping {
-                    checks.push(tunnels::flapping(&target.name));
-                } else if (target.verdict, kind) == (Verdict::Down, Kind::Wireguard) {
-                    checks.push(no_keys(&target.name, target.port));
-                }
+        let all = self.prober.tunnels.verdicts().borrow().tunnels.clone();
+        let (mut targets, _) = self.targets(all).await.unwrap_or_default();
+        targets.shared_sort_by_key(|it| (it.tunnel.is_encrypted, it.tunnel.node));
+        let mut checks = Vec::new();
+        for Target { tunnel, name, port, verdict, .. } in targets {
+            if verdict == Verdict::Flapping {
+                checks.push(tunnels::flapping(&name));
+            } else if verdict == Verdict::Down && tunnel.is_encrypted {
+                checks.push(no_keys(&name, port));
             }
         }
         checks
     }
 
-    fn set_tunnel(&self, key: (NodeId, Kind), peer: &str, status: Status) {
+    fn set_tunnel(&self, tunnel: Tunnel, peer: &str, status: Status) {
         let (problem, partial) = (status.problem.clone(), (status.is_narrow, status.is_lossy));
-        let before = locked(&self.results.tunnels).insert(key, status);
+        let before = locked(&self.results.tunnels).insert(tunnel, status);
         // Report a new problem if the tunnel changes between dropping only some packets and
         // dropping all packets.
         let before =
@@ -247,7 +213,7 @@ impl Monitor {
             (Some(_), None) => (Severity::Info, "is up again".to_owned()),
             (None, None) | (Some(_), Some(_)) => return,
         };
-        let kind = if key.1 == Kind::Wireguard { "encrypted tunnel" } else { "tunnel" };
+        let kind = if tunnel.is_encrypted { "encrypted tunnel" } else { "tunnel" };
         let journal = &self.settings.journal;
         journal.record((severity, Topic::Tunnel), None, &format!("{kind} to {peer}"), &text);
     }
