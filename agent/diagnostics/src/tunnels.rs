@@ -18,7 +18,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use tokio::net::UdpSocket;
-use tokio::sync::{Notify, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 use weft_api::NodeId;
 use weft_collections::SortedMap;
 use weft_datapath::kernel::probe;
@@ -46,8 +46,7 @@ pub struct Tunnels {
     port: u16,
     pending: Mutex<SortedMap<u64, oneshot::Sender<Instant>>>,
     /// Why probes cannot be received. `None` while the device is up.
-    broken: Mutex<Option<String>>,
-    changed: Notify,
+    broken: watch::Sender<Option<String>>,
     /// The directory of the networks' namespaces.
     pins: Option<PathBuf>,
     peers: watch::Sender<Peers>,
@@ -58,11 +57,11 @@ pub struct Tunnels {
 impl Tunnels {
     /// Creates the prober for this address and UDP port, without opening anything.
     pub fn new(local: IpAddr, port: u16) -> Self {
-        let broken = Mutex::new(Some("the agent is starting".to_owned()));
+        let broken = watch::Sender::new(Some("the agent is starting".to_owned()));
         let seed = getrandom::u64().unwrap_or_default();
         let reachability = Mutex::new(Reachability::new(seed, Instant::now()));
-        let (pending, changed, peers, verdicts) = Default::default();
-        Self { local, port, pending, broken, changed, pins: None, peers, reachability, verdicts }
+        let (pending, peers, verdicts) = Default::default();
+        Self { local, port, pending, broken, pins: None, peers, reachability, verdicts }
     }
 
     /// Lets the kernel answer probes, while this directory has a network's namespace.
@@ -110,19 +109,14 @@ impl Tunnels {
 
     /// Returns the reason if this host cannot receive probes.
     pub fn broken(&self) -> Option<String> {
-        self.broken.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.broken.borrow().clone()
     }
 
     /// Waits until this host can receive probes.
     #[doc(hidden)]
     pub async fn ready(&self) {
-        loop {
-            let changed = self.changed.notified();
-            if self.broken().is_none() {
-                return;
-            }
-            changed.await;
-        }
+        let mut broken = self.broken.subscribe();
+        drop(broken.wait_for(Option::is_none).await);
     }
 
     /// Sends and answers probes until cancelled. Call [`Self::set_peers`] first.
@@ -136,7 +130,7 @@ impl Tunnels {
                     if !std::mem::replace(&mut logged, true) {
                         tracing::debug!(%error, "cannot receive tunnel probes yet");
                     }
-                    self.note(Some(format!("{error:#}")));
+                    self.broken.send_replace(Some(format!("{error:#}")));
                     // Without replies, only gossip can judge the peers.
                     let peers = Peers { tunnels: SortedMap::new(), ..self.peers.borrow().clone() };
                     self.reachability().set_peers(peers, Instant::now());
@@ -145,7 +139,7 @@ impl Tunnels {
                     continue;
                 }
             };
-            self.note(None);
+            self.broken.send_replace(None);
             logged = false;
             tokio::select! {
                 // Replies that have arrived must be read before a tunnel is judged.
@@ -194,11 +188,6 @@ impl Tunnels {
         }
     }
 
-    fn note(&self, why: Option<String>) {
-        *self.broken.lock().unwrap_or_else(PoisonError::into_inner) = why;
-        self.changed.notify_waiters();
-    }
-
     /// Reads probes until cancelled.
     async fn receive(&self, frames: &UdpSocket) {
         let mut buffer = vec![0; FRAME_MAX];
@@ -219,7 +208,11 @@ impl Tunnels {
                 Kind::Request => self.answer(&frame),
                 Kind::Reply => {
                     self.reachability().handle_reply(frame.number, is_kernel, now);
-                    self.answered(frame.number, now);
+                    if let Some(pending) = self.pending().remove(&frame.number) {
+                        // The send fails if the probe's task has stopped waiting, which is
+                        // harmless.
+                        let _ = pending.send(now);
+                    }
                 }
             }
         }
@@ -235,19 +228,14 @@ impl Tunnels {
         }
     }
 
-    fn answered(&self, number: u64, at: Instant) {
-        let pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner).remove(&number);
-        if let Some(pending) = pending {
-            // The send fails if the task that sent the probe has stopped waiting, which is
-            // harmless.
-            let _ = pending.send(at);
-        }
+    fn pending(&self) -> MutexGuard<'_, SortedMap<u64, oneshot::Sender<Instant>>> {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Registers a probe as waiting for its reply, until the returned guard is dropped.
     fn expect(&self, number: u64) -> (oneshot::Receiver<Instant>, PendingGuard<'_>) {
         let (sender, receiver) = oneshot::channel();
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner).insert(number, sender);
+        self.pending().insert(number, sender);
         (receiver, PendingGuard { tunnels: self, number })
     }
 }
@@ -260,7 +248,6 @@ struct PendingGuard<'t> {
 
 impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
-        let mut pending = self.tunnels.pending.lock().unwrap_or_else(PoisonError::into_inner);
-        pending.remove(&self.number);
+        self.tunnels.pending().remove(&self.number);
     }
 }
