@@ -124,25 +124,23 @@ pub fn pools(all: &[PoolUsage]) -> Vec<Check> {
 
 /// Reports IP addresses that a container added to its own interface, which Weft did not allocate.
 pub fn added_addresses(endpoint: &str, added: &[AddedAddress]) -> Vec<Check> {
-    let name = || format!("endpoint {endpoint}");
     let check = |reach: Reach| {
+        let name = format!("endpoint {endpoint}");
         let such = added.iter().filter(|one| one.reach == reach);
         let such: Vec<String> = such.map(|one| one.address.to_string()).collect();
         let said =
             format!("{} was added inside the container: {}", such.join(", "), reached_by(reach));
-        (!such.is_empty()).then_some(match reach {
-            Reach::AllHosts => Check::ok(name(), said),
-            Reach::ThisHost => Check::warn(
-                name(),
-                said,
-                "assign the address with `--ip`, or use a network created with `--floating`",
-            ),
-            Reach::Nobody => Check::warn(
-                name(),
-                said,
-                "remove the address, or use one outside the network's `--ip-range`",
-            ),
-        })
+        if such.is_empty() {
+            return None;
+        }
+        let hint = match reach {
+            Reach::AllHosts => return Some(Check::ok(name, said)),
+            Reach::ThisHost => {
+                "assign the address with `--ip`, or use a network created with `--floating`"
+            }
+            Reach::Nobody => "remove the address, or use one outside the network's `--ip-range`",
+        };
+        Some(Check::warn(name, said, hint))
     };
     [Reach::Nobody, Reach::ThisHost, Reach::AllHosts].into_iter().filter_map(check).collect()
 }

@@ -25,29 +25,23 @@ pub fn of_node(node: &Node) -> Vec<Check> {
 /// `older` names the members whose release keeps the cluster from archiving its old records.
 fn checks(usage: &[Usage], older: &[String]) -> Vec<Check> {
     let high = usage.iter().filter(|it| it.max > 0 && it.used * 100 >= it.max * WARNING_PERCENT);
+    let records = if older.is_empty() {
+        "remove unused networks and services, and the waiting policies in `weft policy ls`"
+            .to_owned()
+    } else {
+        format!(
+            "upgrade `{}`, or remove dead nodes with `weft forget`; deleted networks and policies \
+             then stop counting",
+            older.join("`, `")
+        )
+    };
     let check = |&Usage { resource, used, max }: &Usage| {
         let (what, hint) = match resource {
-            Resource::Records if !older.is_empty() => (
-                "cluster-wide records",
-                format!(
-                    "upgrade `{}`, or remove dead nodes with `weft forget`; deleted networks and \
-                     policies then stop counting",
-                    older.join("`, `")
-                ),
-            ),
-            Resource::Records => (
-                "cluster-wide records",
-                "remove unused networks and services, and the waiting policies in `weft policy ls`"
-                    .to_owned(),
-            ),
-            Resource::Nodes => {
-                ("nodes", "remove dead nodes with `weft forget --failed`".to_owned())
-            }
-            Resource::FormerNodes => ("former nodes", NEW_CLUSTER.to_owned()),
-            Resource::Vnis => ("VXLAN network identifiers (VNIs)", NEW_CLUSTER.to_owned()),
-            Resource::OwnershipRecord => {
-                ("bytes in a record of range owners", NEW_CLUSTER.to_owned())
-            }
+            Resource::Records => ("cluster-wide records", records.as_str()),
+            Resource::Nodes => ("nodes", "remove dead nodes with `weft forget --failed`"),
+            Resource::FormerNodes => ("former nodes", NEW_CLUSTER),
+            Resource::Vnis => ("VXLAN network identifiers (VNIs)", NEW_CLUSTER),
+            Resource::OwnershipRecord => ("bytes in a record of range owners", NEW_CLUSTER),
         };
         let detail = format!("the cluster has {used} of at most {max} {what}");
         if used < max { Check::warn(CHECK, detail, hint) } else { Check::fail(CHECK, detail, hint) }

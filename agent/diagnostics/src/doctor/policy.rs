@@ -179,20 +179,13 @@ fn of_network(status: &PolicyStatus, network: &NetworkObservation) -> Vec<Check>
     let NetworkObservation { name, containers, unidentified, .. } = network;
     if let Some(cause) = &status.unavailable {
         let hint = "run the containers on a host with eBPF; other hosts treat them as unidentified";
+        if containers.is_empty() {
+            let detail = format!("this host cannot enforce the policies of `{name}`: {cause}");
+            return vec![Check::warn("policy", detail, hint)];
+        }
         let listed = short_list(containers.iter().map(|name| format!("`{name}`")));
-        return vec![if containers.is_empty() {
-            Check::warn(
-                "policy",
-                format!("this host cannot enforce the policies of `{name}`: {cause}"),
-                hint,
-            )
-        } else {
-            Check::fail(
-                "policy",
-                format!("these containers of `{name}` are unprotected: {listed}: {cause}"),
-                hint,
-            )
-        }];
+        let detail = format!("these containers of `{name}` are unprotected: {listed}: {cause}");
+        return vec![Check::fail("policy", detail, hint)];
     }
     let mut checks = Vec::new();
     checks.extend(network.error.iter().map(|error| {

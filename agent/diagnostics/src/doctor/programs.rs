@@ -71,20 +71,18 @@ pub fn shortcut(status: Option<&Status>, failure: Option<&str>) -> Check {
         };
         return Check::ok(name, detail);
     };
-    let taken =
-        format!("eBPF fast path: on ({} local, {} remote containers)", status.ports, status.peers);
-    let within =
-        format!("eBPF fast path: on for {} local containers, but not to other hosts", status.ports);
-    let detail = match status.obstacle {
-        None => taken,
-        Some(Obstacle::NoUplink) => format!("{within}: the uplink is not an Ethernet interface"),
-        Some(Obstacle::Kernel) => format!("{within}: that needs Linux 6.1"),
-        Some(Obstacle::Firewall) => {
-            format!("{within}: the firewall has a rule for outgoing VXLAN packets")
-        }
-        Some(Obstacle::Ipsec) => {
-            format!("{within}: the host has IPsec policies")
-        }
+    let obstacle = status.obstacle.as_ref().map(|obstacle| match obstacle {
+        Obstacle::NoUplink => "the uplink is not an Ethernet interface",
+        Obstacle::Kernel => "that needs Linux 6.1",
+        Obstacle::Firewall => "the firewall has a rule for outgoing VXLAN packets",
+        Obstacle::Ipsec => "the host has IPsec policies",
+    });
+    let Status { ports, peers, .. } = status;
+    let detail = match obstacle {
+        None => format!("eBPF fast path: on ({ports} local, {peers} remote containers)"),
+        Some(why) => format!(
+            "eBPF fast path: on for {ports} local containers, but not to other hosts: {why}"
+        ),
     };
     // Another program's eBPF hook (tcx) runs before Weft's tc filters, and can consume incoming
     // packets first. The only symptom is that the fast path sends packets but receives none.

@@ -138,35 +138,29 @@ pub fn explain(settings: &ProbeSettings, tried: &PeerProbe) -> (Option<String>, 
 pub fn peer_check(settings: &ProbeSettings, tried: &PeerProbe) -> Option<Check> {
     let check = format!("tunnel {}", tried.name);
     let port = settings.port;
-    let (status, detail, hint) = match tried.outcome {
+    Some(match tried.outcome {
         Outcome::Path(Path::Whole(_)) => return None,
-        Outcome::Older => {
-            return Some(Check::ok(check, "older version, not probed"));
-        }
-        Outcome::Late => (
-            CheckStatus::Warn,
-            "not probed in time: too many tunnels fail, or the peer cannot receive probes"
-                .to_owned(),
+        Outcome::Older => Check::ok(check, "older version, not probed"),
+        Outcome::Late => Check::warn(
+            check,
+            "not probed in time: too many tunnels fail, or the peer cannot receive probes",
             format!("run `weft doctor` on the peer, and then `weft ping {}` here", tried.name),
         ),
-        Outcome::OtherPort(theirs) => (
-            CheckStatus::Fail,
+        Outcome::OtherPort(theirs) => Check::fail(
+            check,
             format!("the path is blocked: the peer uses VXLAN port {theirs}, and this node {port}"),
             format!("start all agents with the same port: `weft agent --vxlan-port {port}`"),
         ),
-        Outcome::Path(Path::Narrow { passes, in_pieces }) => narrow(settings, passes, in_pieces),
-        Outcome::Path(Path::Blocked(fault)) => {
-            (CheckStatus::Fail, blocked(port, fault), open(port, fault))
+        Outcome::Path(Path::Narrow { passes, in_pieces }) => {
+            narrow(check, settings, passes, in_pieces)
         }
-    };
-    Some(Check { check, status, detail, hint: Some(hint) })
+        Outcome::Path(Path::Blocked(fault)) => {
+            Check::fail(check, blocked(port, fault), open(port, fault))
+        }
+    })
 }
 
-fn narrow(
-    settings: &ProbeSettings,
-    passes: usize,
-    in_pieces: bool,
-) -> (CheckStatus, String, String) {
+fn narrow(check: String, settings: &ProbeSettings, passes: usize, in_pieces: bool) -> Check {
     let ProbeSettings { size, uplink, .. } = settings;
     let passing = format!("packets of up to {passes} bytes pass, but containers send {size}");
     let (status, rest) = if in_pieces {
@@ -182,7 +176,7 @@ fn narrow(
         "raise the path's MTU, or lower the MTU of `{uplink}` on both hosts by {less}; new \
          networks can use `--mtu {passes}`"
     );
-    (status, format!("{passing}: {rest}"), hint)
+    Check { check, status, detail: format!("{passing}: {rest}"), hint: Some(hint) }
 }
 
 fn blocked(port: u16, fault: Fault) -> String {
