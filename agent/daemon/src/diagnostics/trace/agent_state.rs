@@ -303,26 +303,21 @@ impl Tracer {
     }
 
     /// Probes the tunnel to another host, for the subnet of `address`.
-    pub(super) async fn tunnel_to(
+    async fn tunnel_to(
         &self,
         network: &Definition,
         far: &RemoteEndpoint,
         address: Option<&IpAddr>,
     ) -> Elsewhere {
-        Elsewhere {
-            host: far.host.clone(),
-            device: super::walk::device(network, address, names::vxlan),
-            peer: far.record.as_ref().map(|record| (record.mac, Some(record.vtep))),
-            underlay: self.underlay(network, far).await,
-        }
-    }
-
-    async fn underlay(&self, network: &Definition, far: &RemoteEndpoint) -> Underlay {
-        if network.is_encrypted() {
+        let underlay = if network.is_encrypted() {
             let (agreed, port) = self.wireguard.wait_for_session(far.node, HANDSHAKE_TIMEOUT).await;
-            return Underlay::Encrypted { agreed, port };
-        }
-        self.probe_tunnel(far, self.size_of(network)).await
+            Underlay::Encrypted { agreed, port }
+        } else {
+            self.probe_tunnel(far, self.size_of(network)).await
+        };
+        let peer = far.record.as_ref().map(|record| (record.mac, Some(record.vtep)));
+        let device = device(network, address, names::vxlan);
+        Elsewhere { host: far.host.clone(), device, peer, underlay }
     }
 
     /// Probes the unencrypted tunnel with packets of `size` bytes.

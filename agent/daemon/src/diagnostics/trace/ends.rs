@@ -67,7 +67,15 @@ impl Pair {
     /// Pairs a trace's source and destination, with their addresses in the IP versions that both
     /// have. If `only` is not empty, only the IP versions of its addresses are used.
     pub(super) fn new(from: End, to: End, only: &BTreeSet<IpAddr>) -> Self {
-        let (from_addresses, to_addresses) = common(&from, &to, only);
+        let all = |end: &End| match end {
+            End::Container(one) => one.addresses.clone(),
+            End::Outside(ip) => vec![*ip],
+        };
+        let (mut from_addresses, mut to_addresses) = (all(&from), all(&to));
+        let like = |ip: IpAddr| move |other: &IpAddr| other.is_ipv4() == ip.is_ipv4();
+        from_addresses.retain(|ip| only.is_empty() || only.iter().any(like(*ip)));
+        from_addresses.retain(|ip| to_addresses.iter().any(like(*ip)));
+        to_addresses.retain(|ip| from_addresses.iter().any(like(*ip)));
         Self { from, to, from_addresses, to_addresses }
     }
 }
@@ -244,24 +252,6 @@ pub(super) fn single<'c>(
     };
     let error = format!("`{text}` is ambiguous: {}, {}", shown(first), shown(other));
     Err(ControlError::conflict(error).with_hint("specify the container by IP address"))
-}
-
-/// Returns the source's and the destination's addresses in the IP versions that both have. If the
-/// user gave an address as an argument (`only`), only that address's IP version is used.
-fn common(from: &End, to: &End, only: &BTreeSet<IpAddr>) -> (Vec<IpAddr>, Vec<IpAddr>) {
-    let all = |end: &End| match end {
-        End::Container(one) => one.addresses.clone(),
-        End::Outside(ip) => vec![*ip],
-    };
-    let (from, to) = (all(from), all(to));
-    let wanted = |ip: &IpAddr, others: &[IpAddr]| {
-        let of_both = others.iter().any(|other| other.is_ipv4() == ip.is_ipv4());
-        of_both && (only.is_empty() || only.iter().any(|one| one.is_ipv4() == ip.is_ipv4()))
-    };
-    let kept = |its: &[IpAddr], others: &[IpAddr]| {
-        its.iter().filter(|ip| wanted(ip, others)).copied().collect()
-    };
-    (kept(&from, &to), kept(&to, &from))
 }
 
 pub(super) fn describe(of: &End, addresses: &[IpAddr]) -> TraceEnd {

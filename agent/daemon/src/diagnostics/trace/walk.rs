@@ -195,21 +195,15 @@ impl Walk {
 
     /// Inspects the host's own egress.
     pub(super) async fn outside(&self) -> PeerLocation {
-        let host = Namespace::current().ok();
-        let obstacles = match &host {
-            Some(host) => uplink::obstacles(host).await.unwrap_or_default(),
-            None => Default::default(),
-        };
-        let theirs = obstacles.into_iter().filter(|one| one.handled != Handled::ByUs);
-        let host_reaches = match &host {
-            Some(host) => ping((host, self.ids.egress), &self.to, None, QUICK).await,
-            None => None,
-        };
-        PeerLocation::Outside(Outside {
-            is_internal: self.definition.internal,
-            host_reaches: host_reaches.map(|pings| pings.iter().all(Ping::is_well)),
-            obstacles: theirs.map(|one| one.chain).collect(),
-        })
+        let mut outside = Outside { is_internal: self.definition.internal, ..Outside::default() };
+        if let Ok(host) = Namespace::current() {
+            let obstacles = uplink::obstacles(&host).await.unwrap_or_default();
+            let theirs = obstacles.into_iter().filter(|one| one.handled != Handled::ByUs);
+            outside.obstacles = theirs.map(|one| one.chain).collect();
+            let pings = ping((&host, self.ids.egress), &self.to, None, QUICK).await;
+            outside.host_reaches = pings.map(|pings| pings.iter().all(Ping::is_well));
+        }
+        PeerLocation::Outside(outside)
     }
 
     /// Returns the endpoint's addresses in the traced families.
