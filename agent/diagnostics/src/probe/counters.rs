@@ -52,6 +52,13 @@ pub(super) fn since(namespace: &Namespace, protocol: Protocol, before: &Counters
     risen.collect()
 }
 
+/// Counts the datagrams that processes in the namespace have read.
+pub(super) fn datagrams_read(namespace: &Namespace) -> u64 {
+    let [tables, pairs] = read(namespace, ["snmp", "snmp6"]);
+    let all = parse(&tables, &pairs);
+    ["UdpInDatagrams", "Udp6InDatagrams"].into_iter().filter_map(|name| all.get(name)).sum()
+}
+
 /// `tables` has alternating rows of names and values. `pairs` has one name and value per row.
 fn parse(tables: &str, pairs: &str) -> Counters {
     let (mut all, mut rows) =

@@ -112,7 +112,7 @@ impl Observer {
         vxlan_port: u16,
     ) -> io::Result<Self> {
         let capture = Capture::start(&namespace, &flows, vxlan_port)?;
-        let datagrams_read = sockets::datagrams_read(&namespace);
+        let datagrams_read = counters::datagrams_read(&namespace);
         let errors = counters::since(&namespace, flows.port.protocol, &Counters::new());
         Ok(Self { namespace, flows, role, capture, datagrams_read, errors })
     }
@@ -138,7 +138,7 @@ impl Observer {
                 // The kernel counts the datagrams that were read per namespace, not per socket.
                 // Unrelated UDP traffic can therefore make a dropped probe look as if it had been
                 // read.
-                let read = sockets::datagrams_read(&namespace).saturating_sub(datagrams_read);
+                let read = counters::datagrams_read(&namespace).saturating_sub(datagrams_read);
                 let is_unanswered =
                     |one: &&Sighting| one.request_in && !one.reply_out && !one.rejection_out;
                 let sent =

@@ -59,16 +59,6 @@ pub fn tcp_connections(namespace: &Namespace) -> Vec<(SocketAddr, SocketAddr)> {
     all.iter().filter(|entry| entry.state == ESTABLISHED).map(ends).collect()
 }
 
-/// Counts the datagrams that processes in the namespace have read.
-pub(super) fn datagrams_read(namespace: &Namespace) -> u64 {
-    let [v4, v6] = read(namespace, ["snmp", "snmp6"]);
-    let first_value = |text: &str, prefix| {
-        let mut rows = text.lines().filter_map(|line| line.strip_prefix(prefix));
-        rows.find_map(|row: &str| row.split_whitespace().next()?.parse::<u64>().ok())
-    };
-    first_value(&v4, "Udp:").into_iter().chain(first_value(&v6, "Udp6InDatagrams")).sum()
-}
-
 fn parse(line: &str) -> Option<Entry> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     Some(Entry {
