@@ -155,10 +155,9 @@ impl Doctor {
             return Ok(Vec::new());
         };
         let read = async { docker.engine.client().await?.read("/containers/json?all=1").await };
-        let all: Vec<ContainerSummary> = read.await.map_err(|error| {
+        read.await.map_err(|error| {
             ControlError::unavailable(format!("cannot read Docker's containers: {error}"))
-        })?;
-        Ok(all)
+        })
     }
 
     pub(super) async fn read_engine<T: DeserializeOwned>(&self, path: &str) -> Option<T> {

@@ -105,20 +105,14 @@ impl Doctor {
 
     async fn engine_networks(&self) -> Answer<EngineNetworks> {
         let (mut networks, ids) = self.core.with_endpoints(held_by_engines).await?;
-        let names = self
-            .core
-            .with_core(move |core, _| {
-                let name = |id| {
-                    let definition = core.node()?.db().definition(id)?;
-                    Some(definition.name.clone())
-                };
-                ids.into_iter().map(|(engine, id)| (engine, name(id))).collect::<Vec<_>>()
-            })
-            .await?;
-        for (engine, name) in names {
-            networks.entry(engine).or_default().name = name;
-        }
-        Ok(networks)
+        let named = self.core.with_core(move |core, _| {
+            for (engine, id) in ids {
+                let definition = core.node().and_then(|node| node.db().definition(id));
+                networks.entry(engine).or_default().name = definition.map(|it| it.name.clone());
+            }
+            networks
+        });
+        named.await
     }
 
     pub(super) async fn swarm_checks(&self) -> Answer<Vec<Check>> {
@@ -237,9 +231,6 @@ fn held_by_engines(all: &Endpoints) -> (EngineNetworks, Vec<(String, NetworkId)>
     let mut networks = EngineNetworks::new();
     let held = all.holds().map(|hold| (hold.engine_network.clone(), hold.network));
     let mut ids: Vec<_> = held.collect();
-    for (engine, _) in &ids {
-        networks.entry(engine.clone()).or_default();
-    }
     for endpoint in all.all() {
         let Some(of) = &endpoint.engine else { continue };
         ids.push((of.engine_network.clone(), endpoint.network));

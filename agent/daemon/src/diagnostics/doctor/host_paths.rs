@@ -111,8 +111,7 @@ impl HostPaths {
             Some(Ok(bridge)) => bridge,
         };
         let _exclusive = self.last.lock().await;
-        let probes =
-            excuse_routed_bridge(&self.engine, probe_gateway(&host, bridge, to).await?).await;
+        let probes = self.excuse_routed_bridge(probe_gateway(&host, bridge, to).await?).await;
         // If Docker's rules masquerade the other probe, the administrator has exempted `to`.
         let has_rules = probes.iter().any(|probe| probe.outcome == Outcome::Forwarded);
         Ok(probes.first().filter(|_| !has_rules).and_then(host_paths::missing_rules))
@@ -158,9 +157,28 @@ impl HostPaths {
         {
             return Ok(probes.clone());
         }
-        let probes = excuse_routed_bridge(&self.engine, probe_firewall(host, used).await?).await;
+        let probes = self.excuse_routed_bridge(probe_firewall(host, used).await?).await;
         *last = Some((Instant::now(), probes.clone()));
         Ok(probes)
+    }
+
+    /// Accepts probes without masquerading if the administrator set up the gateway bridge that way.
+    async fn excuse_routed_bridge(&self, mut probes: Vec<Probe>) -> Vec<Probe> {
+        let unmasqueraded =
+            probes.iter_mut().find(|probe| probe.outcome == Outcome::NotMasqueraded);
+        if let Some((probe, engine)) = unmasqueraded.zip(self.engine.as_ref())
+            && let read =
+                async { engine.client().await?.read::<Network>("/networks/docker_gwbridge").await }
+            && let Ok(Ok(bridge)) = timeout(ENGINE_TIMEOUT, read).await
+        {
+            let option = |name| bridge.option(&format!("com.docker.network.bridge.{name}"));
+            if option("enable_ip_masquerade") == Some("false")
+                || option("gateway_mode_ipv4") == Some("routed")
+            {
+                probe.outcome = Outcome::Forwarded;
+            }
+        }
+        probes
     }
 }
 
@@ -181,25 +199,4 @@ async fn bridge_checks(
         }
     }
     Ok(faults.iter().map(|(fault, names)| host_paths::broken(*fault, names)).collect())
-}
-
-/// Accepts probes without masquerading if the administrator created the gateway bridge that way.
-async fn excuse_routed_bridge(
-    engine: &Option<Arc<EngineApi>>,
-    mut probes: Vec<Probe>,
-) -> Vec<Probe> {
-    let unmasqueraded = probes.iter_mut().find(|probe| probe.outcome == Outcome::NotMasqueraded);
-    if let Some((probe, engine)) = unmasqueraded.zip(engine.as_ref())
-        && let read =
-            async { engine.client().await?.read::<Network>("/networks/docker_gwbridge").await }
-        && let Ok(Ok(bridge)) = timeout(ENGINE_TIMEOUT, read).await
-    {
-        let option = |name| bridge.option(&format!("com.docker.network.bridge.{name}"));
-        if option("enable_ip_masquerade") == Some("false")
-            || option("gateway_mode_ipv4") == Some("routed")
-        {
-            probe.outcome = Outcome::Forwarded;
-        }
-    }
-    probes
 }
