@@ -6,8 +6,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use tokio::task::JoinHandle;
-
 const FRAMES: [&str; 10] = ["⠋", "⠙", "⠹", "⠸", "⠼", "⠴", "⠦", "⠧", "⠇", "⠏"];
 const FRAME: Duration = Duration::from_millis(80);
 
@@ -39,21 +37,18 @@ impl Progress {
             begin: Instant::now(),
             ended: Mutex::new(false),
         });
-        let spinner = match self {
-            Self::Live => {
-                let shown = shown.clone();
-                Some(tokio::spawn(async move {
-                    for frame in FRAMES.iter().cycle() {
-                        if !shown.spin(frame) {
-                            break;
-                        }
-                        tokio::time::sleep(FRAME).await;
+        if self == Self::Live {
+            let shown = shown.clone();
+            tokio::spawn(async move {
+                for frame in FRAMES.iter().cycle() {
+                    if !shown.spin(frame) {
+                        break;
                     }
-                }))
-            }
-            Self::Plain | Self::Quiet => None,
-        };
-        Step { progress: self, shown, spinner, verdict: Verdict::Failed, found: String::new() }
+                    tokio::time::sleep(FRAME).await;
+                }
+            });
+        }
+        Step { progress: self, shown, verdict: Verdict::Failed, found: String::new() }
     }
 
     /// Prints a separate line.
@@ -85,11 +80,9 @@ impl StepState {
     }
 
     fn line(&self) -> String {
-        let (reached, total) =
-            (self.reached.load(Ordering::Relaxed), self.total.load(Ordering::Relaxed));
-        match total {
+        match self.total.load(Ordering::Relaxed) {
             0 => self.what.clone(),
-            total => format!("{} {reached}/{total}", self.what),
+            total => format!("{} {}/{total}", self.what, self.reached.load(Ordering::Relaxed)),
         }
     }
 }
@@ -98,7 +91,6 @@ impl StepState {
 pub(super) struct Step {
     progress: Progress,
     shown: Arc<StepState>,
-    spinner: Option<JoinHandle<()>>,
     verdict: Verdict,
     found: String,
 }
@@ -146,9 +138,6 @@ impl Verdict {
 impl Drop for Step {
     fn drop(&mut self) {
         *self.shown.ended.lock().unwrap_or_else(PoisonError::into_inner) = true;
-        if let Some(spinner) = self.spinner.take() {
-            spinner.abort();
-        }
         let took = self.shown.begin.elapsed().as_millis();
         let (mark, colour) = match self.verdict {
             Verdict::Passed => ("✓", 32),
