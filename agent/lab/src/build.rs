@@ -7,12 +7,16 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 use weft_agent_client::failure::Failure;
-use weft_api::control::{ClusterState, InitRequest, JoinRequest, NetworkCreate};
+use weft_api::control::{
+    AttachRequest, ClusterState, EndpointResource, InitRequest, JoinRequest, NetworkCreate,
+};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::link;
 
-use super::endpoint::Endpoint;
+use super::endpoint::{self, Endpoint, IFNAME, PINGS};
 use super::host::Host;
 use super::plan::{EndpointPlan, Inside, Plan};
-use super::topology;
+use super::topology::{self, explain};
 use super::{Options, Progress};
 
 const GOSSIP_PORT: u16 = 7950;
@@ -133,11 +137,29 @@ impl Lab {
         Ok(())
     }
 
-    /// Attaches one endpoint.
-    pub(super) async fn attach(&self, plan: EndpointPlan) -> Result<Endpoint, Failure> {
-        let network = &self.plan.networks[plan.network];
-        let client = &self.host(plan.host).client;
-        Endpoint::attach(client, plan, network, self.plan.size.inside).await
+    /// Attaches an endpoint and opens its ping sockets.
+    async fn attach(&self, plan: EndpointPlan) -> Result<Endpoint, Failure> {
+        let namespace = endpoint::make_namespace(&plan)?;
+        let resource = self.request(&plan).await?;
+        let mut connection = Connection::open(&namespace).await.map_err(explain)?;
+        let mtu = link::get(&mut connection, IFNAME).await.map_err(explain)?.mtu;
+        let source = endpoint::source(&namespace, self.plan.size.inside, PINGS)?;
+        let (id, addresses) = (resource.id.to_string(), endpoint::addresses(&resource));
+        Ok(Endpoint { plan, id, namespace, source, addresses, mac: resource.mac, mtu })
+    }
+
+    /// Asks an endpoint's agent to attach its namespace.
+    pub(super) async fn request(&self, plan: &EndpointPlan) -> Result<EndpointResource, Failure> {
+        let request = AttachRequest {
+            network: self.plan.networks[plan.network].clone(),
+            name: Some(plan.name.clone()),
+            addresses: Vec::new(),
+            mac: None,
+            netns: plan.namespace.display().to_string(),
+            ifname: Some(IFNAME.to_owned()),
+            options: Default::default(),
+        };
+        Ok(self.host(plan.host).client.attach(&request).await?)
     }
 
     /// Returns a host by its index.

@@ -108,7 +108,7 @@ impl TestRun {
             let plan = self.lab.plan.extra(number, host, network);
             endpoint::make_namespace(&plan)?;
             let begin = Instant::now();
-            let resource = self.request(&plan).await?;
+            let resource = self.lab.request(&plan).await?;
             match self.first_answer(&plan, &resource).await {
                 Some(at) => self.found.first_pings.push(at - begin),
                 None => {
@@ -123,11 +123,6 @@ impl TestRun {
         let verdict = Verdict::of(FIRST_PINGS - self.found.first_pings.len());
         step.finish(verdict, format!("p50 {:.1} ms", times.p50));
         Ok(())
-    }
-
-    async fn request(&self, plan: &EndpointPlan) -> Result<EndpointResource, Failure> {
-        let network = &self.lab.plan.networks[plan.network];
-        endpoint::request(&self.lab.host(plan.host).client, plan, network).await
     }
 
     async fn detach(&self, plan: &EndpointPlan, made: &EndpointResource) -> Result<(), Failure> {
@@ -199,9 +194,7 @@ impl TestRun {
         let pair = to.and_then(|to| Some((self.peer_of(&to.plan)?, *to.addresses.first()?)));
         let (from, address) =
             pair.ok_or_else(|| Failure::failed("no two hosts share a network"))?;
-        let families = endpoint::families(self.lab.plan.size.inside);
-        let source = Source::open(&from.namespace, families, STREAM).map_err(endpoint::refused)?;
-        Ok((source, address))
+        Ok((endpoint::source(&from.namespace, self.lab.plan.size.inside, STREAM)?, address))
     }
 
     async fn recover(&mut self, victim: usize) -> Result<Option<Duration>, Failure> {
@@ -211,7 +204,7 @@ impl TestRun {
         let weft = self.lab.weft.clone();
         self.lab.hosts[victim].kill_and_restart(&weft).await?;
         let resource = loop {
-            match self.request(&plan).await {
+            match self.lab.request(&plan).await {
                 Ok(resource) => break resource,
                 // Retry, because a restarted agent serves its API at once, but allocates addresses
                 // only after it has synced with its peers.
