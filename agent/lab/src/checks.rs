@@ -6,9 +6,10 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 use weft_agent_client::failure::Failure;
+use weft_agent_client::text::listed;
 use weft_agent_diagnostics::ping::{PingTiming, Probe, Source, Stream};
 use weft_api::control::{DetachRequest, EndpointResource, EndpointState, ListFilter};
-use weft_collections::{SortedMap, SortedSet};
+use weft_collections::SortedSet;
 use weft_datapath::kernel::namespace::unpin;
 
 use super::Options;
@@ -71,7 +72,12 @@ impl TestRun {
         let silent = measure::unreachable(&self.lab.endpoints, &inside).await;
         let answering = inside.len() - silent.len();
         step.finish(Verdict::of(silent.len()), format!("{answering} of {} answer", inside.len()));
-        self.note_silent(&silent);
+        for (&(from, to), probes) in &silent {
+            self.found.silent.insert((from, to));
+            let (from, to) = (self.name(from), self.name(to));
+            let tried = listed(probes.iter().map(describe));
+            self.found.failures.push(format!("{from} does not reach {to}: {tried}"));
+        }
 
         let step = self.lab.progress.step("Ping across networks");
         let across = measure::pairs_across(&self.lab.endpoints);
@@ -83,16 +89,6 @@ impl TestRun {
             self.found.failures.push(format!("{from} reaches {to} in another network"));
         }
         self.found.leaked.extend(leaked);
-    }
-
-    fn note_silent(&mut self, silent: &SortedMap<Pair, Vec<Probe>>) {
-        for (&(from, to), probes) in silent {
-            let (from_name, to_name) = (self.name(from), self.name(to));
-            let tried: Vec<_> = probes.iter().map(describe).collect();
-            let text = format!("{from_name} does not reach {to_name}: {}", tried.join(", "));
-            self.found.failures.push(text);
-            self.found.silent.insert((from, to));
-        }
     }
 
     fn name(&self, endpoint: usize) -> String {

@@ -70,14 +70,10 @@ pub async fn run(name: &Name, options: Options) -> Result<Report, Failure> {
     }
     // If both the run and the teardown failed, return the run's error and only print the teardown's
     // error.
-    match (outcome, cleared) {
-        (Ok(report), cleared) => cleared.map(|()| report),
-        (Err(failure), Ok(())) => Err(failure),
-        (Err(failure), Err(more)) => {
-            progress.note(&more.report());
-            Err(failure)
-        }
+    if let (Err(_), Err(more)) = (&outcome, &cleared) {
+        progress.note(&more.report());
     }
+    outcome.and_then(|report| cleared.map(|()| report))
 }
 
 /// Creates a test cluster and leaves it running.
@@ -128,29 +124,20 @@ fn begin(name: &Name, size: &Size) -> Result<Plan, Failure> {
     size.check()?;
     expect_root()?;
     let directory = name.directory();
-    match DirBuilder::new().mode(0o700).create(&directory) {
-        Ok(()) => {}
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-            let name = name.as_str();
-            if !plan::is_lab(&directory) {
-                return Err(Failure::failed(format!(
-                    "`{}` exists and is not a lab",
-                    directory.display()
-                ))
-                .with_hint("use another --name, or remove it if it is not needed"));
-            }
-            return Err(Failure::failed(format!("lab `{name}` already exists")).with_hint(
-                format!("remove it with `weft lab down --name {name}`, or use another --name"),
-            ));
-        }
-        Err(error) => {
-            return Err(Failure::failed(format!(
-                "cannot create `{}`: {error}",
-                directory.display()
+    DirBuilder::new().mode(0o700).create(&directory).map_err(|error| {
+        let (name, path) = (name.as_str(), directory.display());
+        if error.kind() != io::ErrorKind::AlreadyExists {
+            Failure::failed(format!("cannot create `{path}`: {error}"))
+                .with_hint("set TMPDIR to create the lab in another directory")
+        } else if plan::is_lab(&directory) {
+            Failure::failed(format!("lab `{name}` already exists")).with_hint(format!(
+                "remove it with `weft lab down --name {name}`, or use another --name"
             ))
-            .with_hint("set TMPDIR to create the lab in another directory"));
+        } else {
+            Failure::failed(format!("`{path}` exists and is not a lab"))
+                .with_hint("use another --name, or remove it if it is not needed")
         }
-    }
+    })?;
     // Use the canonical path, because teardown compares it with the mount table, which lists
     // canonical paths.
     let directory = directory.canonicalize().unwrap_or(directory);

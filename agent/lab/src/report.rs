@@ -97,16 +97,9 @@ impl fmt::Display for Report {
         row(f, twice == 0, "addresses given twice", twice.to_string())?;
         row(f, self.first_ping_ms.samples > 0, "attach to first ping", spread(self.first_ping_ms))?;
         row(f, true, "round trip between hosts", spread(self.round_trip_ms))?;
-        let recovery = match self.recovery_ms {
-            Some(time) => format!("{time:.1} ms"),
-            None => "never".to_owned(),
-        };
-        row(
-            f,
-            self.recovery_ms.is_some(),
-            "time from agent kill to new endpoint's reply",
-            recovery,
-        )?;
+        let recovery = self.recovery_ms.map_or("never".to_owned(), |time| format!("{time:.1} ms"));
+        let recovered = self.recovery_ms.is_some();
+        row(f, recovered, "time from agent kill to new endpoint's reply", recovery)?;
         if let Some(gap) = self.kill_gap_ms {
             let lost = format!("{} lost, longest gap {gap:.1} ms", self.kill_lost);
             row(f, self.kill_lost == 0, "pings sent while the agent was down", lost)?;

@@ -116,23 +116,16 @@ impl fmt::Display for RunningLab {
                 writeln!(f, "  weft table ls {network} overlay_peer_table --socket {socket}")?;
             }
         }
-        if let (Some(from), Some(to)) = (self.endpoints.first(), self.far_from_first()) {
+        // Suggest a ping to another host in the first endpoint's network.
+        if let Some((from, others)) = self.endpoints.split_first()
+            && let Some(far) =
+                others.iter().find(|it| it.network == from.network && it.host != from.host)
+            && let Some(to) = far.addresses.first()
+        {
             let netns = from.netns.display();
             writeln!(f, "  nsenter --net={netns} ping -c 3 {to}")?;
         }
         writeln!(f, "Remove it:\n  weft lab down --name {name}")
-    }
-}
-
-impl RunningLab {
-    /// Returns an address in the first endpoint's network, on another host.
-    fn far_from_first(&self) -> Option<IpAddr> {
-        let first = self.endpoints.first()?;
-        let far = self
-            .endpoints
-            .iter()
-            .find(|other| other.network == first.network && other.host != first.host)?;
-        far.addresses.first().copied()
     }
 }
 
