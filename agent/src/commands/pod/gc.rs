@@ -8,7 +8,6 @@ use cni::libcni::{Cni as _, CniConfig, GcArgs, NetworkAttachment, NetworkConfigL
 use cni::types::GcAttachment;
 use serde::Serialize;
 use weft_agent_client::failure::Failure;
-use weft_collections::SortedSet;
 
 use crate::cli::{PodGcArgs, PodNetworkArgs};
 use crate::commands::output;
@@ -38,21 +37,16 @@ pub(super) async fn exec(args: PodGcArgs) -> Result<(), Failure> {
     let of_network = cached.into_iter().filter(|attachment| attachment.network == list.name);
     let (stale, kept): (Vec<_>, Vec<_>) =
         of_network.partition(|attachment| Presence::of(&attachment.netns) == Presence::Gone);
-    let mut removed: Vec<Listed> = stale.iter().map(|a| Listed::of(a, &cni)).collect();
-    let mut done = Ok(());
-    if !args.dry_run {
-        let failed;
-        (failed, done) =
-            with_progress(&waiting(&list.name), collect(&cni, &list, &stale, &kept)).await;
-        let mut index = 0..;
-        removed.retain(|_| index.next().is_some_and(|index| !failed.contains(&index)));
-    }
-    let kept = kept.iter().map(|attachment| Listed::of(attachment, &cni)).collect();
-    print(
-        &Collection { network: &list.name, dry_run: args.dry_run, removed, kept },
-        args.output.json,
-    )?;
-    done
+    let listed = |attachment: &NetworkAttachment| Listed::of(attachment, &cni);
+    let (removed, done) = if args.dry_run {
+        (stale.iter().map(listed).collect(), Ok(()))
+    } else {
+        with_progress(&waiting(&list.name), collect(&cni, &list, &stale, &kept)).await
+    };
+    let kept = kept.iter().map(listed).collect();
+    let collection = Collection { network: &list.name, dry_run: args.dry_run, removed, kept };
+    let printed = if args.output.json { output::json(&collection) } else { print(&collection) };
+    printed.and(done)
 }
 
 /// Finds the network's configuration, falling back to the cache if it is no longer configured.
@@ -67,21 +61,22 @@ fn wanted(
 }
 
 /// Runs DEL for each stale attachment with its cached configuration, then runs GC unless the list
-/// sets `disableGC`. Returns the indices of the attachments whose DEL failed, and the errors.
+/// sets `disableGC`. Returns the removed attachments, and the errors.
 async fn collect(
     cni: &CniConfig,
     list: &NetworkConfigList,
     stale: &[NetworkAttachment],
     kept: &[NetworkAttachment],
-) -> (SortedSet<usize>, Result<(), Failure>) {
+) -> (Vec<Listed>, Result<(), Failure>) {
     let key = |attachment: &NetworkAttachment| GcAttachment {
         container_id: attachment.container_id.clone(),
         if_name: attachment.if_name.clone(),
     };
     let mut args = GcArgs { valid_attachments: kept.iter().map(key).collect() };
-    let mut failed = SortedSet::new();
-    let mut causes = Vec::new();
-    for (index, attachment) in stale.iter().enumerate() {
+    let (mut removed, mut causes) = (Vec::new(), Vec::new());
+    for attachment in stale {
+        // Read the addresses first, because DEL removes them from the cache.
+        let listed = Listed::of(attachment, cni);
         let from_cache = configuration::from_cache(attachment).ok();
         let mut rt = attachment.runtime_conf();
         // In CNI, an empty path means that the namespace is gone. Plugins would try to enter any
@@ -90,29 +85,27 @@ async fn collect(
         let made_with = from_cache.as_ref().unwrap_or(list);
         if let Err(error) = cni.del_network_list(made_with, &rt).await {
             causes.push(format!("`{}`: {}", attachment.container_id, refusal::message(&error)));
-            failed.insert(index);
             // DEL failed, so list the attachment as still in use. GC then leaves its state in the
             // plugins, and DEL can be retried.
             args.valid_attachments.push(key(attachment));
+        } else {
+            removed.push(listed);
         }
     }
     if let Err(error) = cni.gc_network_list(list, Some(&args)).await {
         causes.push(refusal::message(&error));
     }
     if causes.is_empty() {
-        return (failed, Ok(()));
+        return (removed, Ok(()));
     }
     let sentence =
         format!("garbage collection of `{}` is incomplete: {}", list.name, causes.join("; "));
     let failure = Failure::failed(sentence)
         .with_hint("the remaining attachments stay in the cache; try again");
-    (failed, Err(failure))
+    (removed, Err(failure))
 }
 
-fn print(collection: &Collection<'_>, as_json: bool) -> Result<(), Failure> {
-    if as_json {
-        return output::json(collection);
-    }
+fn print(collection: &Collection<'_>) -> Result<(), Failure> {
     if !collection.removed.is_empty() {
         output::table(&HEADER, collection.removed.iter().map(Listed::row))?;
     }
@@ -151,15 +144,11 @@ fn check_cache_complete(
         }
         // Ignore an entry that was removed concurrently.
         let path = results.join(&name);
-        match std::fs::symlink_metadata(&path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => continue,
-            Ok(_) | Err(_) => {}
+        if std::fs::symlink_metadata(&path).is_err_and(|it| it.kind() == ErrorKind::NotFound) {
+            continue;
         }
-        return Err(Failure::failed(format!(
-            "the cache entry `{}` cannot be read",
-            path.display()
-        ))
-        .with_hint(
+        let error = format!("the cache entry `{}` cannot be read", path.display());
+        return Err(Failure::failed(error).with_hint(
             "the attachment may be in use; inspect the file, and remove it if it is obsolete",
         ));
     }
