@@ -94,8 +94,7 @@ where
                 "an invitation or a join token is a secret, and must not be an argument",
             )
             .with_hint("use `weft join --token-file FILE`, or standard input");
-            output::print_failure(&failure);
-            return ExitCode::from(failure.code());
+            return output::report(&failure);
         }
         Err(error) => {
             // A failure to print the error cannot be reported.
@@ -110,13 +109,7 @@ where
         runtime.shutdown_background();
         done
     });
-    match done {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            output::print_failure(&failure);
-            ExitCode::from(failure.code())
-        }
-    }
+    done.map_or_else(|failure| output::report(&failure), |()| ExitCode::SUCCESS)
 }
 
 fn runtime(invocation: &Invocation) -> Result<Runtime, Failure> {

@@ -50,13 +50,12 @@ async fn remove(args: KeyRmArgs) -> Result<(), Failure> {
 }
 
 fn row(key: &KeyResource) -> Vec<String> {
-    let missing = (!key.missing.is_empty()).then(|| key.missing.join(", "));
     vec![
         key.id.clone(),
         role(key.role).to_owned(),
         key.rotation.to_string(),
         or_dash(key.claimant.clone()),
-        or_dash(missing),
+        output::list_or_dash(&key.missing),
     ]
 }
 

@@ -1,15 +1,12 @@
 //! Dynamic shell completion. Commands and flags come from `cli`; the names of networks, endpoints
 //! and nodes come from this host's agent.
 
-use std::ffi::OsString;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Arg;
 use clap_complete::{ArgValueCandidates, CompleteEnv, CompletionCandidate};
 use tokio::runtime::Builder;
-use weft_agent_client::client::DEFAULT_SOCKET;
-use weft_agent_client::client::{Client, ClientError};
+use weft_agent_client::client::{Client, ClientError, DEFAULT_SOCKET};
 use weft_agent_client::text::listed;
 use weft_api::control::ListFilter;
 
@@ -69,9 +66,7 @@ impl Kind {
 
     /// Returns the completion candidates, or none if the agent does not respond in time.
     fn candidates(self) -> Vec<CompletionCandidate> {
-        let socket =
-            std::env::var_os("WEFT_SOCKET").unwrap_or_else(|| OsString::from(DEFAULT_SOCKET));
-        let client = Client::new(PathBuf::from(socket));
+        let client = Client::new(std::env::var_os("WEFT_SOCKET").unwrap_or(DEFAULT_SOCKET.into()));
         let Ok(runtime) = Builder::new_current_thread().enable_all().build() else {
             return Vec::new();
         };

@@ -1,6 +1,7 @@
 //! Output helpers for commands.
 
 use std::io::{self, IsTerminal, Write};
+use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use comfy_table::{ContentArrangement, ContentLineStyle, LineStyle, Table, TableStyle};
@@ -141,12 +142,13 @@ pub(crate) fn say(text: &str) {
     let _ = writeln!(io::stderr(), "{text}");
 }
 
-/// Writes a failure to standard error, unless its exit code is 0.
-pub(crate) fn print_failure(failure: &Failure) {
+/// Writes a failure to standard error, unless its exit code is 0, and returns that code.
+pub(crate) fn report(failure: &Failure) -> ExitCode {
     if failure.code() != 0 {
         // A failed write to standard error cannot be reported.
         let _ = writeln!(anstream::stderr(), "{}", paint::failure_report(&failure.report()));
     }
+    ExitCode::from(failure.code())
 }
 
 #[cfg(test)]

@@ -111,9 +111,10 @@ impl Resolved {
     pub(super) fn find(
         cni: &CniConfig,
         network: &PodNetworkArgs,
-        target: &Target,
+        target: &PodTargetArgs,
         values: &PodValueArgs,
     ) -> Result<Self, Failure> {
+        let target = Target::of(target)?;
         let given = configuration::given(network)?;
         let name = configuration::name(network, given.as_ref())?;
         let cached = all(cni)?;
@@ -126,13 +127,8 @@ impl Resolved {
             rt.netns.clone_from(netns);
         }
         apply_values(&mut rt, values);
-        let list = match given {
-            Some(list) => list,
-            None => match configuration::from_cache(attachment) {
-                Ok(list) => list,
-                Err(_) => configuration::wanted(network)?,
-            },
-        };
+        let list = given.or_else(|| configuration::from_cache(attachment).ok());
+        let list = list.map_or_else(|| configuration::wanted(network), Ok)?;
         Ok(Self { list, rt, is_cached: true })
     }
 }

@@ -5,7 +5,7 @@ use weft_agent_client::failure::Failure;
 
 use crate::cli::PodCheckArgs;
 use crate::commands::output;
-use crate::commands::pod::attachment::{Resolved, Target};
+use crate::commands::pod::attachment::Resolved;
 use crate::commands::pod::verdict::{self, PluginCall};
 use crate::commands::pod::{runtime, waiting};
 use crate::commands::progress::with_progress;
@@ -13,9 +13,8 @@ use crate::commands::progress::with_progress;
 /// Runs CHECK to verify that an attachment is intact.
 pub(super) async fn exec(args: PodCheckArgs) -> Result<(), Failure> {
     let cni = runtime(&args.plugins, &args.cache);
-    let target = Target::of(&args.target)?;
     let Resolved { list, rt, is_cached } =
-        Resolved::find(&cni, &args.network, &target, &args.values)?;
+        Resolved::find(&cni, &args.network, &args.target, &args.values)?;
     let (network, if_name, id) = (&list.name, &rt.if_name, &rt.container_id);
     if !is_cached {
         return Err(Failure::failed(format!(

@@ -49,10 +49,9 @@ impl Directory {
     }
 
     /// Returns the first network with this name.
-    fn take(self, name: &str, dir: &Path) -> Result<NetworkConfigList, Failure> {
+    fn take(mut self, name: &str, dir: &Path) -> Result<NetworkConfigList, Failure> {
         if let Some(found) = self.lists.iter().position(|list| list.name == name) {
-            let mut lists = self.lists;
-            return Ok(lists.swap_remove(found));
+            return Ok(self.lists.swap_remove(found));
         }
         Err(Failure::failed(format!("network `{name}` is not configured in `{}`", dir.display()))
             .with_hint(self.not_found_hint()))

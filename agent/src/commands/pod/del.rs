@@ -5,16 +5,15 @@ use weft_agent_client::failure::Failure;
 
 use crate::cli::PodDelArgs;
 use crate::commands::output;
-use crate::commands::pod::attachment::{Presence, Resolved, Target};
+use crate::commands::pod::attachment::{Presence, Resolved};
 use crate::commands::pod::{refusal, runtime, waiting};
 use crate::commands::progress::with_progress;
 
 /// Detaches a namespace from a network.
 pub(super) async fn exec(args: PodDelArgs) -> Result<(), Failure> {
     let cni = runtime(&args.plugins, &args.cache);
-    let target = Target::of(&args.target)?;
     let Resolved { list, mut rt, is_cached } =
-        Resolved::find(&cni, &args.network, &target, &args.values)?;
+        Resolved::find(&cni, &args.network, &args.target, &args.values)?;
     if Presence::of(&rt.netns) == Presence::Gone {
         // In CNI, an empty path means that the namespace is gone. Plugins would try to enter any
         // other path.

@@ -89,10 +89,7 @@ pub(super) fn json(
 
 /// Converts the plugins' error from CHECK or STATUS, if any, to the command's failure.
 pub(super) fn outcome(list: &NetworkConfigList, answer: &Result<(), Error>) -> Result<(), Failure> {
-    match answer {
-        Ok(()) => Ok(()),
-        Err(error) => Err(refusal::of_plugins(&list.name, error)),
-    }
+    answer.as_ref().copied().map_err(|error| refusal::of_plugins(&list.name, error))
 }
 
 /// Returns the types of a network's plugins, in order.
