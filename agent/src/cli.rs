@@ -34,6 +34,7 @@ use std::path::PathBuf;
 use clap::error::{ContextKind, ContextValue};
 use clap::{Args, FromArgMatches, Subcommand};
 use clap_complete::Shell;
+use weft_agent_client::client::Client;
 
 pub use agent::AgentArgs;
 pub(crate) use agent::AgentInvocation;
@@ -265,6 +266,12 @@ pub struct Connection {
     #[arg(long, env = "WEFT_SOCKET", default_value = DEFAULT_SOCKET, value_name = "PATH")]
     #[arg(value_parser = value::path())]
     pub socket: PathBuf,
+}
+
+impl Connection {
+    pub(crate) fn client(&self) -> Client {
+        Client::new(&self.socket)
+    }
 }
 
 /// How to format the output.

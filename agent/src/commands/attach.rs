@@ -1,6 +1,5 @@
 //! `weft attach`.
 
-use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_api::control::AttachRequest;
 
@@ -19,7 +18,7 @@ pub(crate) async fn exec(args: AttachArgs) -> Result<(), Failure> {
         ifname: args.sandbox.ifname,
         options: network::options(args.address.options)?,
     };
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let made = with_progress("attaching", client.attach(&request)).await?;
     endpoint::print_endpoint(&made, &args.output)
 }

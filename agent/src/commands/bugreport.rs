@@ -56,7 +56,7 @@ pub(crate) async fn exec(args: BugreportArgs) -> Result<(), Failure> {
     };
     let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
     let file = file.map_err(cannot_write)?;
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let read = async |(name, text): Part<'_>| {
         (name, timeout(PART_TIMEOUT, text).await.unwrap_or(Err("timed out".to_owned())))
     };

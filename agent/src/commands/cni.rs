@@ -4,7 +4,6 @@ mod install;
 
 use ipnetwork::IpNetwork;
 use weft_agent_client::access::{Access, ExposeRequest};
-use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::network_options::RESOLVER;
 use weft_api::control::{NetworkCreate, SubnetRequest};
@@ -35,7 +34,7 @@ async fn install_for_kubernetes(
     network.subnets = subnets.iter().copied().map(SubnetRequest::of).collect();
     network.options.insert(RESOLVER.to_owned(), "false".to_owned());
     network.options.extend(args.encrypted.then(|| ("encrypted".to_owned(), "true".to_owned())));
-    let client = Client::new(args.connection.socket.clone());
+    let client = args.connection.client();
     let set_up = async {
         Access(&client).ensure_network(&network).await?;
         Access(&client).expose(&args.network, ExposeRequest { kubernetes: true }).await

@@ -1,6 +1,5 @@
 //! `weft detach`.
 
-use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_api::control::DetachRequest;
 
@@ -10,7 +9,7 @@ use crate::commands::progress::with_progress;
 
 /// Detaches endpoints from their networks.
 pub(crate) async fn exec(args: DetachArgs) -> Result<(), Failure> {
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     for endpoint in args.endpoints {
         let request = DetachRequest { endpoint };
         with_progress("detaching", client.detach(&request)).await?;

@@ -28,7 +28,7 @@ const NODES_SHOWN_MAX: usize = 4;
 
 /// Runs the `weft doctor` checks, and returns an error if any check fails.
 pub(crate) async fn exec(args: DoctorArgs, scope: DoctorScope) -> Result<(), Failure> {
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let findings = if scope.cluster || scope.node.is_some() {
         let query = DoctorQuery { node: scope.node };
         let findings = with_progress("running checks", Views(&client).doctor(&query)).await?;

@@ -36,13 +36,13 @@ pub(crate) async fn exec(command: EndpointCommand) -> Result<(), Failure> {
 }
 
 async fn list(args: EndpointLsArgs) -> Result<(), Failure> {
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let endpoints = client.endpoints(args.network.as_deref(), &ListFilter::default()).await?;
     output::list(&args.output, &endpoints, &HEADER, row)
 }
 
 async fn inspect(args: EndpointInspectArgs) -> Result<(), Failure> {
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let endpoint = client.endpoint(None, &args.endpoint).await?;
     if args.output.json { output::json(&endpoint) } else { output::fields(&summary(&endpoint)) }
 }
@@ -54,14 +54,14 @@ async fn create(args: EndpointCreateArgs) -> Result<(), Failure> {
         mac: args.address.mac,
         options: network::options(args.address.options)?,
     };
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let made = with_progress("allocating", client.create_endpoint(&args.network, &request)).await?;
     print_endpoint(&made, &args.output)
 }
 
 async fn join(args: EndpointJoinArgs) -> Result<(), Failure> {
     let request = EndpointJoin { netns: namespace(&args.sandbox)?, ifname: args.sandbox.ifname };
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let (network, endpoint) = locate(&client, &args.endpoint).await?;
     let joined =
         with_progress("joining", client.join_sandbox(&network, &endpoint, &request)).await?;
@@ -69,7 +69,7 @@ async fn join(args: EndpointJoinArgs) -> Result<(), Failure> {
 }
 
 async fn leave(args: EndpointLeaveArgs) -> Result<(), Failure> {
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let (network, endpoint) = locate(&client, &args.endpoint).await?;
     with_progress("leaving", client.leave_sandbox(&network, &endpoint, None)).await?;
     output::say(&format!("`{}` has left its namespace and keeps its addresses", args.endpoint));
@@ -77,7 +77,7 @@ async fn leave(args: EndpointLeaveArgs) -> Result<(), Failure> {
 }
 
 async fn remove(args: EndpointRmArgs) -> Result<(), Failure> {
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let (network, endpoint) = locate(&client, &args.endpoint).await?;
     with_progress("releasing", client.delete_endpoint(&network, &endpoint)).await?;
     output::say(&format!("removed `{}`", args.endpoint));

@@ -2,7 +2,6 @@
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::views::{Event, Views};
 use weft_api::control::EventQuery;
@@ -23,7 +22,7 @@ pub(crate) async fn exec(args: EventsArgs) -> Result<(), Failure> {
             .with_hint("use an earlier `--since`; the default is one hour ago"));
     }
     let mut query = EventQuery { since_ms: args.since, until_ms, network: args.network };
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     // An unknown network name is not an error: a removed network has past events, and a network
     // that is created later will have new events.
     if let Some(name) = &query.network

@@ -1,6 +1,5 @@
 //! `weft evict`.
 
-use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_api::control::{ForgetRequest, MemberState};
 
@@ -9,7 +8,7 @@ use crate::commands::output;
 use crate::commands::progress::with_progress;
 
 pub(crate) async fn exec(args: EvictArgs) -> Result<(), Failure> {
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let request = ForgetRequest { nodes: args.nodes, force: args.force };
     let excluded = with_progress("waiting for the other nodes", client.evict(&request)).await?;
     if args.output.json {

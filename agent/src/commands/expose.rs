@@ -1,7 +1,6 @@
 //! `weft expose` and `weft unexpose`.
 
 use weft_agent_client::access::{Access, ExposeRequest, ExposureResource};
-use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 
 use crate::cli::{ExposeArgs, UnexposeArgs};
@@ -10,7 +9,7 @@ use crate::commands::{output, progress};
 /// Makes a network reachable from this host's programs, or lists the networks that are exposed in
 /// this way.
 pub(crate) async fn exec(args: ExposeArgs) -> Result<(), Failure> {
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let Some(network) = args.network else {
         let all = Access(&client).exposures().await?;
         return output::list(&args.output, &all, &["NETWORK", "NODE", "KUBERNETES", "STATE"], row);
@@ -37,7 +36,7 @@ fn row(exposure: &ExposureResource) -> Vec<String> {
 
 /// Makes an exposed network unreachable from this host's programs again.
 pub(crate) async fn undo(args: UnexposeArgs) -> Result<(), Failure> {
-    Access(&Client::new(args.connection.socket)).unexpose(&args.network).await?;
+    Access(&args.connection.client()).unexpose(&args.network).await?;
     output::say(&format!("`{}` is no longer exposed to this host", args.network));
     Ok(())
 }

@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::policy::{Flow, FlowQuery, MissingNode, Policies};
 use weft_collections::{SharedSort, SortedMap};
@@ -18,7 +17,7 @@ const OVERLAP_S: u64 = 2;
 
 /// Lists the flows and, with `--follow`, prints new ones.
 pub(crate) async fn exec(args: FlowsArgs) -> Result<(), Failure> {
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let mut query = FlowQuery { network: args.network, denied: args.denied, within_s: None };
     let mut polled = Instant::now();
     let mut flows = with_progress("querying all nodes", Policies(&client).flows(&query)).await?;

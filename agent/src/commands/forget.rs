@@ -19,7 +19,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Removes permanently stopped nodes from the cluster.
 pub(crate) async fn exec(args: ForgetArgs) -> Result<(), Failure> {
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let request = ForgetRequest { nodes: args.nodes, force: args.force };
     let forgotten = with_progress("waiting for the other members", client.forget(&request)).await?;
     if args.output.json {
@@ -32,7 +32,7 @@ pub(crate) async fn exec(args: ForgetArgs) -> Result<(), Failure> {
 
 /// Lists and removes all failed nodes. It names them by id, so a node that fails later stays.
 pub(crate) async fn failed(args: ForgetArgs, flags: ForgetFailed) -> Result<(), Failure> {
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let failed = Views(&client).failed_nodes().await?;
     let count = failed.nodes.len();
     if count > 0 && !args.output.json {

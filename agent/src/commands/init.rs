@@ -1,6 +1,5 @@
 //! `weft init`.
 
-use weft_agent_client::client::Client;
 use weft_agent_client::docker_networks::serves_docker;
 use weft_agent_client::encryption::Encryption;
 use weft_agent_client::failure::Failure;
@@ -20,7 +19,7 @@ pub(crate) async fn exec(args: InitArgs, flags: InitEncryption) -> Result<(), Fa
         vni_first: args.vni_first,
         vni_last: args.vni_last,
     };
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let created = Encryption(&client).init(&request, flags.encrypted);
     let cluster = with_progress("creating a cluster", created).await?;
     plaintext::warn_after_init(&client).await;

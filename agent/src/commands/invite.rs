@@ -3,7 +3,6 @@
 use std::io::{self, IsTerminal};
 
 use serde_json::json;
-use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::invitations::{
     InvitationResource, InvitationState, Invitations, InviteRequest,
@@ -19,12 +18,12 @@ pub(crate) async fn exec(args: InviteArgs) -> Result<(), Failure> {
     match &args.command {
         None => create(&args).await,
         Some(InviteCommand::Ls(args)) => {
-            let mut all = Invitations(&Client::new(&args.connection.socket)).list().await?;
+            let mut all = Invitations(&args.connection.client()).list().await?;
             all.retain(|invitation| args.all || invitation.state == InvitationState::Active);
             output::list(&args.output, &all, &["ID", "STATE", "USED", "EXPIRES IN"], row)
         }
         Some(InviteCommand::Rm(args)) => {
-            Invitations(&Client::new(&args.connection.socket)).revoke(&args.id).await?;
+            Invitations(&args.connection.client()).revoke(&args.id).await?;
             if args.output.json {
                 return output::json(&json!({"revoked": args.id}));
             }
@@ -35,7 +34,7 @@ pub(crate) async fn exec(args: InviteArgs) -> Result<(), Failure> {
 }
 
 async fn create(args: &InviteArgs) -> Result<(), Failure> {
-    let client = Client::new(&args.connection.socket);
+    let client = args.connection.client();
     let request = InviteRequest { ttl_seconds: args.ttl, uses: args.uses };
     let created = Invitations(&client).create(request).await?;
     if args.output.json {

@@ -1,6 +1,5 @@
 //! `weft ipam`.
 
-use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::text::listed;
 use weft_api::control::IpamPool;
@@ -11,7 +10,7 @@ use crate::commands::output::{self, or_dash};
 /// Shows the pools.
 pub(crate) async fn exec(command: IpamCommand) -> Result<(), Failure> {
     let IpamCommand::Ls(args) = command;
-    let pools = Client::new(args.connection.socket).ipam().await?;
+    let pools = args.connection.client().ipam().await?;
     let header =
         ["NETWORK", "SPACE", "POOL", "SIZE", "USED HERE", "IN REUSE DELAY", "FREE HERE", "SHARES"];
     output::list(&args.output, &pools, &header, row)

@@ -44,7 +44,7 @@ pub(crate) async fn exec(args: JoinArgs) -> Result<(), Failure> {
         seeds.extend(with_progress(&format!("resolving {seed}"), seed.resolve()).await?);
     }
     let request = JoinRequest { token: Secret::new(token.to_text()), seeds };
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let was_member = client.status().await.is_ok_and(|it| it.cluster == Some(token.cluster()));
     let cluster = with_progress("joining the cluster", client.join(&request)).await?;
     // A node that was locked out restarts its agent. The marker expires, which bounds the wait.

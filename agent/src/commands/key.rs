@@ -1,6 +1,5 @@
 //! `weft key`.
 
-use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_api::control::{KeyQuery, KeyResource, KeyRole, RotateRequest};
 
@@ -18,12 +17,12 @@ pub(crate) async fn exec(command: KeyCommand) -> Result<(), Failure> {
 }
 
 async fn list(args: KeyLsArgs) -> Result<(), Failure> {
-    let keys = Client::new(args.connection.socket).keys().await?;
+    let keys = args.connection.client().keys().await?;
     output::list(&args.output, &keys, &["KEY", "ROLE", "ROTATION", "BY", "WAITS FOR"], row)
 }
 
 async fn rotate(args: KeyRotateArgs) -> Result<(), Failure> {
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let request = RotateRequest { force: args.force };
     let keys = with_progress("waiting for the other members", client.rotate_key(&request)).await?;
     if args.output.json {
@@ -43,7 +42,7 @@ async fn rotate(args: KeyRotateArgs) -> Result<(), Failure> {
 }
 
 async fn remove(args: KeyRmArgs) -> Result<(), Failure> {
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     client.retire_key(&args.key, &KeyQuery { force: args.force }).await?;
     output::say("removed the key; nodes no longer accept it or tokens that contain it");
     Ok(())

@@ -1,6 +1,5 @@
 //! `weft leave`.
 
-use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_api::control::LeaveRequest;
 
@@ -10,7 +9,7 @@ use crate::commands::progress::with_progress;
 
 /// Leaves the cluster.
 pub(crate) async fn exec(args: LeaveArgs) -> Result<(), Failure> {
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let request = LeaveRequest { force: args.force };
     with_progress("transferring address ranges", client.leave(&request)).await?;
     output::say("this node has left the cluster");

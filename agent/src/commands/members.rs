@@ -1,6 +1,5 @@
 //! `weft members`.
 
-use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_api::control::{MemberResource, MemberState};
 
@@ -10,7 +9,7 @@ use crate::commands::tunnel;
 
 /// Lists the nodes. The table omits departed nodes unless `--all` is set; JSON includes them.
 pub(crate) async fn exec(args: MembersArgs, flags: MemberAddresses) -> Result<(), Failure> {
-    let members = Client::new(args.connection.socket).members().await?;
+    let members = args.connection.client().members().await?;
     if args.output.json {
         return output::json(&members);
     }

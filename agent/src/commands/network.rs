@@ -71,7 +71,7 @@ async fn create(args: NetworkCreateArgs) -> Result<(), Failure> {
     // Select the encrypted driver here in the client too. An agent without encryption support then
     // refuses the unknown driver instead of creating an unencrypted network.
     network_options::settle_encryption(&mut request).map_err(usage_error)?;
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let waiting = "waiting for the other members to accept the change";
     let network = if args.force {
         with_progress(waiting, client.create_overlapping_network(&request)).await?
@@ -171,14 +171,14 @@ fn warning(overlap: &NetworkOverlap) -> String {
 
 async fn list(args: NetworkLsArgs) -> Result<(), Failure> {
     let filter = ListFilter { name: args.name, partial_id: None };
-    let networks = Client::new(args.connection.socket).networks(&filter).await?;
+    let networks = args.connection.client().networks(&filter).await?;
     let header = ["NAME", "ID", "DRIVER", "SUBNETS", "VNI", "ENDPOINTS HERE", "NOTES"];
     output::list(&args.output, &networks, &header, row)
 }
 
 async fn inspect(args: NetworkInspectArgs) -> Result<(), Failure> {
     let detail = if args.verbose { Detail::Verbose } else { Detail::Plain };
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let network = client.network(&args.network, detail).await?;
     if args.output.json {
         return output::json(&network);
@@ -195,7 +195,7 @@ async fn inspect(args: NetworkInspectArgs) -> Result<(), Failure> {
 }
 
 async fn remove(args: NetworkRmArgs) -> Result<(), Failure> {
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let held = if args.force { HeldByEngine::Forget } else { HeldByEngine::Refuse };
     for network in &args.networks {
         let waiting = "waiting for the other members to accept the change";

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use serde::Serialize;
-use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::views::Destination;
 use weft_api::control::{PingRequest, PingResource};
@@ -56,7 +55,7 @@ pub(crate) async fn exec(args: PingArgs) -> Result<(), Failure> {
     if port.is_some() {
         output::say("the port is ignored; `weft trace FROM NODE:PORT` tests a port");
     }
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let mut request = PingRequest { size: args.size, explain: false };
     let mut times = Vec::new();
     let mut last = None;

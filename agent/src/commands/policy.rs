@@ -50,7 +50,7 @@ async fn apply(args: PolicyApplyArgs) -> Result<(), Failure> {
     if args.audit {
         policy.mode = Mode::Audit;
     }
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let request =
         ApplyRequest { policy, dry_run: args.dry_run, before_network: args.before_network };
     let applied = with_progress("waiting for all nodes", Policies(&client).apply(&request)).await?;
@@ -83,7 +83,7 @@ fn report(applied: &Applied) {
 }
 
 async fn list(args: PolicyLsArgs) -> Result<(), Failure> {
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let mut all = Policies(&client).list().await?;
     if let Some(network) = &args.network {
         let is_listed = all.iter().any(|policy| policy.network == *network);
@@ -141,7 +141,7 @@ async fn locate(client: &Client, name: PolicyName) -> Result<(String, String), F
 }
 
 async fn inspect(args: PolicyInspectArgs) -> Result<(), Failure> {
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let (network, name) = locate(&client, args.name).await?;
     let policy = Policies(&client).inspect(&network, &name).await?;
     if args.output.json {
@@ -152,7 +152,7 @@ async fn inspect(args: PolicyInspectArgs) -> Result<(), Failure> {
 }
 
 async fn remove(args: PolicyRmArgs) -> Result<(), Failure> {
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let (network, name) = locate(&client, args.name).await?;
     report(
         &with_progress("waiting for all nodes", Policies(&client).remove(&network, &name)).await?,
@@ -163,7 +163,7 @@ async fn remove(args: PolicyRmArgs) -> Result<(), Failure> {
 
 async fn check(args: PolicyCheckArgs) -> Result<(), Failure> {
     let (to, port) = args.server()?;
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let search = (|one: &PolicySummary| !one.waiting, "no network has a policy".to_owned());
     let network = network_of(&client, args.network, search).await?;
     let request = CheckRequest { from: args.from, to, port };
@@ -187,7 +187,7 @@ async fn check(args: PolicyCheckArgs) -> Result<(), Failure> {
 }
 
 async fn audit(args: PolicyAuditArgs) -> Result<(), Failure> {
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let network = client.network(&args.network, Detail::Plain).await?.name;
     for policy in Policies(&client).list().await?.iter().filter(|it| it.network == network) {
         output::say(&format!("policy `{}` stays in {} mode", policy.name, policy.mode.name()));
@@ -202,9 +202,8 @@ async fn audit(args: PolicyAuditArgs) -> Result<(), Failure> {
 }
 
 async fn learn(args: PolicyLearnArgs) -> Result<(), Failure> {
-    let (client, request) =
-        (Client::new(args.connection.socket), LearnRequest { egress: args.egress });
-    let learning = Policies(&client).learn(&args.network, request);
+    let client = args.connection.client();
+    let learning = Policies(&client).learn(&args.network, LearnRequest { egress: args.egress });
     let learned = with_progress("querying all nodes", learning).await?;
     warn(&learned.warnings);
     flows::warn_of(&learned.missing, "reported no flows, so rules may be missing");

@@ -1,6 +1,5 @@
 //! `weft ps`.
 
-use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::text::listed;
 use weft_agent_client::views::{ContainerView, Views};
@@ -14,7 +13,7 @@ use crate::commands::{listing, output};
 /// Lists the containers of all hosts.
 pub(crate) async fn exec(args: PsArgs) -> Result<(), Failure> {
     let query = ContainerQuery { network: args.network, name: None };
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let listing = listing::gather(Views(&client).containers(&query)).await?;
     if query.network.is_some() && !listing.unknown.is_empty() {
         return Err(Failure::failed("no node of the network responds")

@@ -1,6 +1,5 @@
 //! `weft quorum`.
 
-use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::quorum::{PAUSED, Quorum, QuorumNode};
 
@@ -14,7 +13,7 @@ const HEADER: [&str; 6] = ["NAME", "ID", "STATE", "VOTER", "FORGET AFTER", "SWAR
 pub(crate) async fn exec(command: QuorumCommand) -> Result<(), Failure> {
     match command {
         QuorumCommand::Status(args) => {
-            let status = Quorum(&Client::new(args.connection.socket)).status().await?;
+            let status = Quorum(&args.connection.client()).status().await?;
             if args.output.json {
                 return output::json(&status);
             }
@@ -25,7 +24,7 @@ pub(crate) async fn exec(command: QuorumCommand) -> Result<(), Failure> {
             }
         }
         QuorumCommand::Enable(args) => {
-            let client = Client::new(args.connection.socket);
+            let client = args.connection.client();
             let enabling = Quorum(&client).enable();
             let status = with_progress("waiting for the other members", enabling).await?;
             if args.output.json {

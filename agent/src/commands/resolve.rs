@@ -1,6 +1,5 @@
 //! `weft resolve`.
 
-use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::views::Views;
 use weft_api::control::ContainerQuery;
@@ -11,7 +10,7 @@ use crate::commands::{listing, output};
 /// Prints the addresses that a name resolves to.
 pub(crate) async fn exec(args: ResolveArgs) -> Result<(), Failure> {
     let query = ContainerQuery { network: None, name: Some(args.name.clone()) };
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let listing = listing::gather(Views(&client).containers(&query)).await?;
     let found = listing.items;
     if found.is_empty() {

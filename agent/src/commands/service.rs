@@ -45,7 +45,7 @@ pub(crate) async fn exec(command: ServiceInvocation) -> Result<(), Failure> {
 
 async fn create(args: ServiceCreateArgs, options: ServiceOptions) -> Result<(), Failure> {
     let service = ServiceCreate { name: args.name, network: args.network, port: args.port };
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let mut publication = Publication::default();
     (publication.ports, publication.from) = (options.publish, options.from);
     let implied = if publication.ports.is_empty() { LocalScope::Vip } else { LocalScope::Ports };
@@ -94,8 +94,7 @@ async fn wait_for_backends(
 }
 
 async fn list(args: ServiceLsArgs) -> Result<(), Failure> {
-    let (client, query) =
-        (Client::new(args.connection.socket), ServiceQuery { network: args.network });
+    let (client, query) = (args.connection.client(), ServiceQuery { network: args.network });
     let services = listing::gather(Views(&client).services(&query)).await?.items;
     let header = ["NAME", "NETWORK", "ADDRESS", "PORT", "CONTAINERS", "HOSTS", "DOWN", "PUBLISHED"];
     output::list(&args.output, &services, &header, row)
@@ -118,7 +117,7 @@ fn row(view: &ServiceView) -> Vec<String> {
 
 /// Shows one service and its backends.
 async fn inspect(args: ServiceInspectArgs) -> Result<(), Failure> {
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let query = ServiceQuery { network: args.network.clone() };
     let found = listing::gather(Views(&client).service(&args.name, &query)).await?.items;
     let view = match &found[..] {
@@ -179,7 +178,7 @@ fn describe(published: &Publication) -> String {
 }
 
 async fn remove(args: ServiceRmArgs) -> Result<(), Failure> {
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     for name in &args.names {
         client.delete_service(&args.network, name).await?;
         output::say(&format!("removed `{name}`"));

@@ -1,7 +1,6 @@
 //! `weft status`.
 
 use serde::Serialize;
-use weft_agent_client::client::Client;
 use weft_agent_client::encryption::{Encryption, EncryptionStatus};
 use weft_agent_client::failed_nodes::FailedNodes;
 use weft_agent_client::failure::Failure;
@@ -29,7 +28,7 @@ struct Report {
 
 /// Prints this node's status.
 pub(crate) async fn exec(args: StatusArgs) -> Result<(), Failure> {
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let status = client.status().await?;
     // An agent of an earlier release lacks the route.
     let failed_nodes =

@@ -1,7 +1,6 @@
 //! `weft swarm`.
 
 use serde_json::json;
-use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::token::{TokenSource, read_credential};
 use weft_agent_swarm::adoption::{Adoption, Driver};
@@ -32,7 +31,7 @@ pub(crate) async fn exec(command: SwarmCommand) -> Result<(), Failure> {
                 setup::run(node, &args.config, entry).await
             };
             on_node(&args.node, next, set_up).await?;
-            plaintext::warn_after_join(&Client::new(&args.node.connection.socket)).await;
+            plaintext::warn_after_join(&args.node.connection.client()).await;
             join::check_tunnel(&args.node.connection.socket).await;
             Ok(())
         }
@@ -47,7 +46,7 @@ pub(crate) async fn exec(command: SwarmCommand) -> Result<(), Failure> {
         SwarmCommand::Deploy(args) => {
             on_node(&args.node, READY, async |node| deployment::deploy(node, &args.image).await)
                 .await?;
-            plaintext::warn_after_join(&Client::new(&args.node.connection.socket)).await;
+            plaintext::warn_after_join(&args.node.connection.client()).await;
             Ok(())
         }
         SwarmCommand::Remove(args) => {

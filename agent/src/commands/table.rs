@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 
-use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_api::control::{
     EntryCreate, EntryResource, EntryUpdate, TableEvent, TableValue, WatchQuery,
@@ -30,7 +29,7 @@ pub(crate) async fn exec(command: TableCommand) -> Result<(), Failure> {
 }
 
 async fn list(args: TableLsArgs) -> Result<(), Failure> {
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let Some(table) = &args.table else {
         let tables = client.tables(&args.network).await?;
         return output::list(&args.output, &tables, &["TABLE", "ENTRIES", "DRIVER"], |table| {
@@ -55,7 +54,7 @@ async fn list(args: TableLsArgs) -> Result<(), Failure> {
 }
 
 async fn watch(args: TableWatchArgs) -> Result<(), Failure> {
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let mut events = client.watch(&args.network, &WatchQuery { table: args.table }).await?;
     while let Some(event) = events.next().await? {
         if args.output.json {
@@ -69,26 +68,26 @@ async fn watch(args: TableWatchArgs) -> Result<(), Failure> {
 
 async fn create(args: TableWriteArgs) -> Result<(), Failure> {
     let request = EntryCreate { key: args.key, value: read_value(&args.value)? };
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     client.create_entry(&args.network, &args.table, &request).await?;
     Ok(())
 }
 
 async fn update(args: TableWriteArgs) -> Result<(), Failure> {
     let request = EntryUpdate { value: read_value(&args.value)? };
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     client.update_entry(&args.network, &args.table, &args.key, &request).await?;
     Ok(())
 }
 
 async fn delete(args: TableDeleteArgs) -> Result<(), Failure> {
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     client.delete_entry(&args.network, &args.table, &args.key).await?;
     Ok(())
 }
 
 async fn get(args: TableGetArgs) -> Result<(), Failure> {
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let entry = client.entry(&args.network, &args.table, &args.key).await?;
     if args.output.json {
         return output::json(&entry);

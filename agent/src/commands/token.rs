@@ -2,7 +2,6 @@
 
 use std::io::{self, IsTerminal};
 
-use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::token::write_token;
 
@@ -11,7 +10,7 @@ use crate::commands::output;
 
 /// Prints the join token, or writes it into a file.
 pub(crate) async fn exec(args: TokenArgs) -> Result<(), Failure> {
-    let answer = Client::new(args.connection.socket).token().await?;
+    let answer = args.connection.client().token().await?;
     if args.output.json {
         return output::json(&answer);
     }

@@ -30,7 +30,7 @@ const NO_AGENT_HINT: &str = "\
 /// Runs `weft trace` and prints the result. If the trace finds a fault, the command fails with a
 /// hint.
 pub(crate) async fn exec(args: TraceArgs, flags: TraceDetail) -> Result<(), Failure> {
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let request = TraceRequest { from: args.from, to: args.to };
     let trace = with_progress("tracing packets", request_trace(&client, &request)).await?;
     if args.output.json {

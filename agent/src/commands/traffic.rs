@@ -1,6 +1,5 @@
 //! `weft traffic`.
 
-use weft_agent_client::client::Client;
 use weft_agent_client::failed_nodes::abridged_to;
 use weft_agent_client::failure::Failure;
 use weft_api::control::TrafficFlow;
@@ -14,7 +13,7 @@ const NAMED_MAX: usize = 12;
 
 /// Shows the rate of container traffic between each pair of hosts.
 pub(crate) async fn exec(args: TrafficArgs) -> Result<(), Failure> {
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     let report = with_progress("counting", client.traffic()).await?;
     if args.output.json {
         return output::json(&report);

@@ -8,7 +8,6 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
-use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_agent_daemon::control::{Bounds, drive, serve_each};
 use weft_agent_daemon::core::identity;
@@ -26,7 +25,7 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves the web UI until interrupted.
 pub(crate) async fn exec(args: UiArgs) -> Result<(), Failure> {
-    let client = Client::new(args.connection.socket);
+    let client = args.connection.client();
     // Fail now if the agent is unreachable or access is denied, instead of serving an empty page.
     client.status().await?;
     let failed = |error: std::io::Error| {
