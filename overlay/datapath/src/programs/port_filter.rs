@@ -4,7 +4,6 @@
 //! The tc filters stay attached when the agent exits. The next agent fills its own eBPF map and
 //! then replaces each filter atomically, so no port is ever unfiltered.
 
-mod maps;
 mod sources;
 
 use std::collections::BTreeSet;
@@ -14,11 +13,11 @@ use weft_api::Mac;
 use weft_collections::SortedMap;
 use weft_planner::op::KernelOp;
 
-use self::maps::SourceMaps;
-use self::sources::{Owner, Sources};
+use self::sources::{ALLOCATED, Owner, SourceKey, Sources};
 use crate::bpf::Maps;
 use crate::bpf::attachments::{LinkRole, Placement, Target};
 use crate::bpf::desired::Desired;
+use crate::bpf::map::Map;
 use crate::bpf::program::{Change, Context, Hook, Need, Opened, Program, Spec};
 use crate::kernel::announce::Announcement;
 use crate::kernel::error::NetlinkError;
@@ -47,15 +46,17 @@ enum Source {
 
 #[derive(Debug)]
 pub(crate) struct PortFilter {
-    maps: SourceMaps,
+    map: Map<SourceKey, u8>,
+    /// The addresses that an endpoint has tried to resolve while they were unallocated.
+    unresolved: Map<SourceKey, u8>,
     networks: SortedMap<u16, Sources>,
     awaited: Vec<Announcement>,
 }
 
 impl PortFilter {
     fn open(maps: &mut Maps, _: &Desired, _: &BTreeSet<u16>) -> Opened {
-        let maps = SourceMaps::take(maps)?;
-        Ok(Box::new(Self { maps, networks: SortedMap::new(), awaited: Vec::new() }))
+        let (map, unresolved) = (maps.take("sources")?, maps.take("unresolved")?);
+        Ok(Box::new(Self { map, unresolved, networks: SortedMap::new(), awaited: Vec::new() }))
     }
 
     /// Returns the new neighbours that local endpoints are waiting for.
@@ -64,25 +65,26 @@ impl PortFilter {
     }
 
     fn mirror(&mut self, network: Context<'_>, op: &KernelOp) -> Result<(), NetlinkError> {
-        let Self { maps, networks, awaited } = self;
+        let Self { map, unresolved, networks, awaited } = self;
         let Some(sources) = networks.get_mut(&network.number) else { return Ok(()) };
         match op {
             KernelOp::ReplaceFdb { device, entry, .. } => {
-                sources.add(maps, &Owner::Fdb(device.clone()), Source::Mac(entry.mac))
+                sources.add(map, &Owner::Fdb(device.clone()), Source::Mac(entry.mac))
             }
             KernelOp::RemoveFdb { device, entry, .. } => {
-                sources.remove(maps, &Owner::Fdb(device.clone()), Source::Mac(entry.mac))
+                sources.remove(map, &Owner::Fdb(device.clone()), Source::Mac(entry.mac))
             }
             KernelOp::ReplaceNeighbour { device, entry, .. } => {
-                sources.add(maps, &Owner::Neighbours(device.clone()), Source::Ip(entry.ip))?;
-                if maps.take_unresolved(network.number, entry.ip) {
+                sources.add(map, &Owner::Neighbours(device.clone()), Source::Ip(entry.ip))?;
+                let key = sources::key(network.number, ALLOCATED, Source::Ip(entry.ip));
+                if unresolved.remove(&key).unwrap_or(false) {
                     let ports = network.devices.ports.keys().cloned().collect();
                     awaited.push(Announcement { ports, entry: entry.clone() });
                 }
                 Ok(())
             }
             KernelOp::RemoveNeighbour { device, entry, .. } => {
-                sources.remove(maps, &Owner::Neighbours(device.clone()), Source::Ip(entry.ip))
+                sources.remove(map, &Owner::Neighbours(device.clone()), Source::Ip(entry.ip))
             }
             _ => Ok(()),
         }
@@ -91,20 +93,20 @@ impl PortFilter {
 
 impl Program for PortFilter {
     fn apply(&mut self, network: Context<'_>, change: Change<'_>) -> Result<(), NetlinkError> {
-        let Self { maps, networks, .. } = self;
+        let Self { map, networks, .. } = self;
         let sources =
             networks.entry(network.number).or_insert_with(|| Sources::new(network.number));
         match change {
             Change::Bridge(bridge) => {
                 let ips = bridge.addresses.iter().map(|address| Source::Ip(address.ip()));
                 let owner = Owner::Gateway(bridge.name.clone());
-                sources.set(maps, &owner, ips.chain([Source::Mac(bridge.mac)]))
+                sources.set(map, &owner, ips.chain([Source::Mac(bridge.mac)]))
             }
             Change::Tunnel(vxlan, fdb, neighbours) => {
                 let macs = fdb.iter().map(|entry| Source::Mac(entry.mac));
-                sources.set(maps, &Owner::Fdb(vxlan.name.clone()), macs)?;
+                sources.set(map, &Owner::Fdb(vxlan.name.clone()), macs)?;
                 let ips = neighbours.iter().map(|entry| Source::Ip(entry.ip));
-                sources.set(maps, &Owner::Neighbours(vxlan.neighbours_on().to_owned()), ips)
+                sources.set(map, &Owner::Neighbours(vxlan.neighbours_on().to_owned()), ips)
             }
             Change::Port(port) => {
                 if port.is_inherited && port.qdisc.is_none() {
@@ -113,9 +115,9 @@ impl Program for PortFilter {
                 }
                 let ips = port.container.addresses.iter().flatten().copied().map(Source::Ip);
                 let own = ips.chain([Source::Mac(port.container.mac)]);
-                sources.set(maps, &Owner::Port(port.index), own)
+                sources.set(map, &Owner::Port(port.index), own)
             }
-            Change::PortRemoved(port) => sources.set(maps, &Owner::Port(port.index), []),
+            Change::PortRemoved(port) => sources.set(map, &Owner::Port(port.index), []),
             Change::Entries(ops) => {
                 ops.iter().map(|op| self.mirror(network, op)).fold(Ok(()), Result::and)
             }
@@ -124,7 +126,7 @@ impl Program for PortFilter {
     }
 
     fn remove(&mut self, number: u16) -> Result<(), NetlinkError> {
-        self.networks.remove(&number).map_or(Ok(()), |sources| sources.clear(&mut self.maps))
+        self.networks.remove(&number).map_or(Ok(()), |sources| sources.clear(&mut self.map))
     }
 
     /// A port keeps the previous agent's filter until the map has the addresses of all ports.

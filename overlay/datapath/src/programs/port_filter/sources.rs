@@ -1,10 +1,20 @@
 //! The allocated addresses of one network, mirrored into the port filter's map.
 
+use std::net::IpAddr;
+
 use weft_collections::{SortedMap, SortedSet};
 
 use super::Source;
-use super::maps::{ALLOCATED, SourceMaps};
+use crate::bpf::map::{Map, c_struct};
 use crate::kernel::error::NetlinkError;
+
+/// Used in a key instead of a port index, to mark the address as allocated. Only a port that has
+/// its own entry for that address may then send from it.
+pub(super) const ALLOCATED: u32 = 0;
+
+c_struct! {
+    pub(super) struct SourceKey { port: u32, network: u16, length: u16, address: [u8; 16] }
+}
 
 /// The source from which the port filter knows that an address is allocated. An address can have
 /// several such owners at once, for example while its endpoint moves between hosts.
@@ -34,28 +44,28 @@ impl Sources {
 
     pub(super) fn add(
         &mut self,
-        maps: &mut SourceMaps,
+        map: &mut Map<SourceKey, u8>,
         owner: &Owner,
         source: Source,
     ) -> Result<(), NetlinkError> {
         // Allow the owner's port before marking the address as allocated, so that the filter never
         // drops the owner's packets.
         if let Owner::Port(port) = owner {
-            maps.insert((self.network, *port, source))?;
+            map.insert(&key(self.network, *port, source), &0)?;
         }
         if self.by_owner.entry(owner.clone()).or_default().insert(source) {
             *self.owner_counts.entry(source).or_default() += 1;
         }
-        let inserted = maps.insert((self.network, ALLOCATED, source));
+        let inserted = map.insert(&key(self.network, ALLOCATED, source), &0);
         if inserted.is_err() {
-            self.remove(maps, owner, source)?;
+            self.remove(map, owner, source)?;
         }
         inserted
     }
 
     pub(super) fn remove(
         &mut self,
-        maps: &mut SourceMaps,
+        map: &mut Map<SourceKey, u8>,
         owner: &Owner,
         source: Source,
     ) -> Result<(), NetlinkError> {
@@ -68,10 +78,10 @@ impl Sources {
         }
         match self.owner_counts.remove(&source) {
             Some(count @ 2..) => _ = self.owner_counts.insert(source, count - 1),
-            _ => maps.remove((self.network, ALLOCATED, source))?,
+            _ => map.set(&key(self.network, ALLOCATED, source), None)?,
         }
         if let Owner::Port(port) = owner {
-            maps.remove((self.network, *port, source))?;
+            map.remove(&key(self.network, *port, source))?;
         }
         Ok(())
     }
@@ -80,18 +90,29 @@ impl Sources {
     /// gateway, or a device's FDB or neighbour entries.
     pub(super) fn set(
         &mut self,
-        maps: &mut SourceMaps,
+        map: &mut Map<SourceKey, u8>,
         owner: &Owner,
         sources: impl IntoIterator<Item = Source>,
     ) -> Result<(), NetlinkError> {
         let new: SortedSet<_> = sources.into_iter().collect();
         let old = self.by_owner.get(owner).cloned().unwrap_or_default();
-        old.difference(&new).try_for_each(|source| self.remove(maps, owner, *source))?;
-        new.difference(&old).try_for_each(|source| self.add(maps, owner, *source))
+        old.difference(&new).try_for_each(|source| self.remove(map, owner, *source))?;
+        new.difference(&old).try_for_each(|source| self.add(map, owner, *source))
     }
 
-    pub(super) fn clear(mut self, maps: &mut SourceMaps) -> Result<(), NetlinkError> {
+    pub(super) fn clear(mut self, map: &mut Map<SourceKey, u8>) -> Result<(), NetlinkError> {
         let owners: Vec<_> = self.by_owner.keys().cloned().collect();
-        owners.iter().try_for_each(|owner| self.set(maps, owner, []))
+        owners.iter().try_for_each(|owner| self.set(map, owner, []))
     }
+}
+
+pub(super) fn key(network: u16, port: u32, source: Source) -> SourceKey {
+    let (length, address): (u16, &[u8]) = match source {
+        Source::Mac(mac) => (6, &mac.octets()),
+        Source::Ip(IpAddr::V4(ip)) => (4, &ip.octets()),
+        Source::Ip(IpAddr::V6(ip)) => (16, &ip.octets()),
+    };
+    let mut key = SourceKey { port, network, length, address: [0; 16] };
+    key.address[..address.len()].copy_from_slice(address);
+    key
 }
