@@ -6,7 +6,6 @@
 //! each filter atomically.
 
 mod flows;
-mod maps;
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -17,14 +16,40 @@ use weft_collections::{SortedMap, SortedSet};
 use weft_planner::access::{NetworkAccess, host_mac};
 use weft_planner::{Network, Planner};
 
-use self::maps::{AddressInfo, RoutingMaps, Settings};
 use super::connection_table::{ConnectionTable, Eviction, User};
 use crate::bpf::Maps;
 use crate::bpf::attachments::{LinkRole, Placement, Target};
 use crate::bpf::desired::Desired;
+use crate::bpf::map::{Address, MacAddress, Map, c_struct};
 use crate::bpf::program::{Change, Context, Hook, Need, Opened, Program, Spec};
 use crate::kernel::error::NetlinkError;
 use crate::kernel::tc;
+
+/// The network is exposed on this host (`enum network_flags` in `return_path.c`).
+const EXPOSED: u32 = 1;
+/// kube-proxy on this host applies NAT to the connections of the network's pods.
+const KUBERNETES: u32 = 2;
+/// The address is in a pool of a Kubernetes network (`enum address_flags` in `return_path.c`).
+const IN_POOL: u16 = 1;
+/// The address belongs to an endpoint on this host.
+const LOCAL: u16 = 2;
+/// The address belongs to a container of a published service.
+const BACKEND: u16 = 4;
+/// The address belongs to a Kubernetes node that pods reach without NAT.
+const NODE: u16 = 8;
+
+c_struct! {
+    /// `struct network`.
+    struct Settings {
+        egress: u32,
+        flags: u32,
+        gateway: MacAddress,
+        own: MacAddress,
+    }
+    struct AddressInfo { flags: u16, node: MacAddress }
+    struct HostKey { network: u16, mac: MacAddress }
+    struct Prefix { length: u32, network: u32, address: Address }
+}
 
 pub(crate) static SPEC: Spec = Spec {
     name: "return_path",
@@ -52,7 +77,10 @@ pub(crate) static SPEC: Spec = Spec {
 
 #[derive(Debug)]
 pub(crate) struct ReturnPath {
-    maps: RoutingMaps,
+    settings: Map<u32, Settings>,
+    hosts: Map<HostKey, u8>,
+    addresses: Map<Prefix, AddressInfo>,
+    port_conflicts: Map<u32, u64>,
     networks: SortedMap<u16, Installed>,
     connections: ConnectionTable<flows::Established>,
 }
@@ -60,7 +88,6 @@ pub(crate) struct ReturnPath {
 /// The map entries of one network.
 #[derive(Debug, Default)]
 struct Installed {
-    number: u16,
     settings: Option<Settings>,
     hosts: SortedSet<Mac>,
     prefixes: SortedMap<IpNetwork, AddressInfo>,
@@ -68,8 +95,14 @@ struct Installed {
 
 impl ReturnPath {
     fn open(maps: &mut Maps, _: &Desired, _: &BTreeSet<u16>) -> Opened {
-        let (connections, maps) = (flows::open(maps)?, RoutingMaps::take(maps)?);
-        Ok(Box::new(Self { maps, networks: SortedMap::new(), connections }))
+        Ok(Box::new(Self {
+            connections: flows::open(maps)?,
+            settings: maps.take("networks")?,
+            hosts: maps.take("hosts")?,
+            addresses: maps.take("addresses")?,
+            port_conflicts: maps.take("counters")?,
+            networks: SortedMap::new(),
+        }))
     }
 
     pub(crate) const fn last_eviction(&self) -> Option<Eviction> {
@@ -79,7 +112,32 @@ impl ReturnPath {
     /// Returns two counts: flows that were evicted from the full flow table, and SYNs that were
     /// dropped because a connection through another host already uses the same addresses and ports.
     pub(crate) fn counters(&self) -> [u64; 2] {
-        [self.connections.evicted, self.maps.port_conflicts()]
+        [self.connections.evicted, self.port_conflicts.get(&0).unwrap_or_default()]
+    }
+
+    /// Replaces the entries of a network's hosts and prefixes.
+    fn write(
+        &mut self,
+        network: u16,
+        hosts: SortedSet<Mac>,
+        prefixes: SortedMap<IpNetwork, AddressInfo>,
+    ) -> Result<(), NetlinkError> {
+        let installed = self.networks.entry(network).or_default();
+        for mac in installed.hosts.difference(&hosts).chain(hosts.difference(&installed.hosts)) {
+            let key = HostKey { network, mac: (*mac).into() };
+            self.hosts.set(&key, hosts.contains(mac).then_some(0))?;
+        }
+        installed.hosts = hosts;
+        for prefix in prefixes.keys().chain(installed.prefixes.keys()) {
+            if prefixes.get(prefix) != installed.prefixes.get(prefix) {
+                let length = u32::from(prefix.prefix()) + if prefix.is_ipv4() { 128 } else { 32 };
+                let address = prefix.network().into();
+                let key = Prefix { length, network: network.into(), address };
+                self.addresses.set(&key, prefixes.get(prefix).copied())?;
+            }
+        }
+        installed.prefixes = prefixes;
+        Ok(())
     }
 }
 
@@ -88,31 +146,31 @@ impl Program for ReturnPath {
         let Change::Planned(planner, network) = change else { return Ok(()) };
         let Some(access) = planner.access().networks.get(&network.id) else { return Ok(()) };
         let number = context.number;
-        let installed = self
-            .networks
-            .entry(number)
-            .or_insert_with(|| Installed { number, ..Installed::default() });
         let hosts = access.hosts.keys().copied().map(host_mac).collect();
-        installed.write(&mut self.maps, hosts, prefixes(network, access))?;
+        self.write(number, hosts, prefixes(network, access))?;
         let flag = |is_set, flag| if is_set { flag } else { 0 };
         let settings = Some(Settings {
             egress: context.devices.gateway.unwrap_or(u32::MAX),
-            flags: flag(access.is_exposed, maps::EXPOSED)
-                | flag(access.is_kubernetes, maps::KUBERNETES),
+            flags: flag(access.is_exposed, EXPOSED) | flag(access.is_kubernetes, KUBERNETES),
             gateway: network.mac.into(),
             own: host_mac(planner.access().node).into(),
         });
+        let installed = self.networks.entry(number).or_default();
         if installed.settings != settings {
-            self.maps.set_network(number, settings)?;
+            self.settings.set(&number.into(), settings)?;
             installed.settings = settings;
         }
         Ok(())
     }
 
     fn remove(&mut self, number: u16) -> Result<(), NetlinkError> {
-        let Some(mut installed) = self.networks.remove(&number) else { return Ok(()) };
-        self.maps.set_network(number, None)?;
-        installed.write(&mut self.maps, SortedSet::new(), SortedMap::new())
+        if !self.networks.contains_key(&number) {
+            return Ok(());
+        }
+        let removed = self.settings.set(&number.into(), None);
+        let removed = removed.and_then(|()| self.write(number, SortedSet::new(), SortedMap::new()));
+        self.networks.remove(&number);
+        removed
     }
 
     fn placement(&self, network: Context<'_>, _: &Target) -> Placement<u16> {
@@ -133,42 +191,21 @@ impl Program for ReturnPath {
     }
 }
 
-impl Installed {
-    fn write(
-        &mut self,
-        maps: &mut RoutingMaps,
-        hosts: SortedSet<Mac>,
-        prefixes: SortedMap<IpNetwork, AddressInfo>,
-    ) -> Result<(), NetlinkError> {
-        for mac in self.hosts.difference(&hosts).chain(hosts.difference(&self.hosts)) {
-            maps.set_host(self.number, *mac, hosts.contains(mac))?;
-        }
-        self.hosts = hosts;
-        for prefix in prefixes.keys().chain(self.prefixes.keys()) {
-            if prefixes.get(prefix) != self.prefixes.get(prefix) {
-                maps.set_prefix(self.number, *prefix, prefixes.get(prefix).copied())?;
-            }
-        }
-        self.prefixes = prefixes;
-        Ok(())
-    }
-}
-
 /// Computes the flags of each prefix that the eBPF programs look up. A lookup returns only the
 /// longest matching prefix, so each entry carries all flags that apply to it.
 fn prefixes(network: &Network, access: &NetworkAccess) -> SortedMap<IpNetwork, AddressInfo> {
     let mut prefixes: SortedMap<IpNetwork, AddressInfo> = SortedMap::new();
-    let in_pool = if access.is_kubernetes { maps::IN_POOL } else { 0 };
+    let in_pool = if access.is_kubernetes { IN_POOL } else { 0 };
     let pools = network.egress.iter().flat_map(|egress| &egress.pools).map(|pool| (*pool, 0));
     let local = network.local_endpoints().flat_map(|endpoint| endpoint.addresses);
     let backends = access.published.values().flat_map(|service| &service.containers);
-    let local = local.map(|ip| (ip.into(), maps::LOCAL));
-    let backends = backends.map(|ip| ((*ip).into(), maps::BACKEND));
+    let local = local.map(|ip| (ip.into(), LOCAL));
+    let backends = backends.map(|ip| ((*ip).into(), BACKEND));
     for (prefix, flag) in pools.chain(local).chain(backends) {
         prefixes.entry(prefix).or_default().flags |= flag | in_pool;
     }
     for (node, ip) in access.hosts.iter().filter(|(id, _)| access.kubernetes_nodes.contains(id)) {
-        let info = AddressInfo { flags: maps::NODE, node: host_mac(*node).into() };
+        let info = AddressInfo { flags: NODE, node: host_mac(*node).into() };
         prefixes.entry((*ip).into()).or_insert(info);
     }
     prefixes
