@@ -187,8 +187,9 @@ impl FastPath {
     /// a downgrade safe: a release without the fast path would delete objects that the eBPF
     /// programs need.
     pub(crate) fn disable(&mut self) -> Result<(), NetlinkError> {
-        let (own, port) = (self.own.address, self.own.port);
-        self.maps.set_host(&Settings { own, uplink: 0, port, used: Use::Nothing, has_rules: false })
+        let (own, port) = (maps::address(self.own.address), self.own.port.into());
+        let settings = Settings { own, uplink: 0, port, used: Use::Nothing as u8, has_rules: 0 };
+        self.maps.host.insert(&0, &settings)
     }
 
     /// Adds a VXLAN segment with its remote endpoints.

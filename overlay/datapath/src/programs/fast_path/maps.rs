@@ -31,7 +31,16 @@ c_struct! {
     struct Location { port: u32, host: HostAddress }
     struct Counters { packets: u64, bytes: u64, dropped: u64 }
     struct TrafficCounters { received: Counters, sent: Counters }
-    struct HostValue { own: HostAddress, uplink: u32, port: Port, used: u8, has_rules: u8 }
+
+    /// The host settings that the programs read.
+    pub(super) struct Settings {
+        pub(super) own: HostAddress,
+        pub(super) uplink: u32,
+        pub(super) port: Port,
+        /// A value of [`Use`].
+        pub(super) used: u8,
+        pub(super) has_rules: u8,
+    }
 
     /// A VXLAN segment's MTU and transit veth. Without a transit veth, all but the VNI is zero.
     pub(super) struct Segment {
@@ -67,16 +76,6 @@ pub(super) enum Use {
     All = 3,
 }
 
-/// The host settings that the programs read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Settings {
-    pub(super) own: IpAddr,
-    pub(super) uplink: u32,
-    pub(super) port: u16,
-    pub(super) used: Use,
-    pub(super) has_rules: bool,
-}
-
 /// Packets that took the fast path since the agent started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Packets {
@@ -95,7 +94,7 @@ pub(super) struct Maps {
     numbers: Map<u32, u32>,
     members: PerCpuMap<HostAddress, TrafficCounters>,
     segment_traffic: PerCpuMap<u32, TrafficCounters>,
-    host: Map<u32, HostValue>,
+    pub(super) host: Map<u32, Settings>,
     counters: PerCpuMap<u32, u64>,
 }
 
@@ -137,17 +136,6 @@ impl Maps {
             host: maps.take("host")?,
             counters: maps.take_per_cpu("counters")?,
         })
-    }
-
-    pub(super) fn set_host(&mut self, settings: &Settings) -> Result<(), NetlinkError> {
-        let value = HostValue {
-            own: address(settings.own),
-            uplink: settings.uplink,
-            port: settings.port.into(),
-            used: settings.used as u8,
-            has_rules: settings.has_rules.into(),
-        };
-        self.host.insert(&0, &value)
     }
 
     pub(super) fn set_segment(&mut self, number: u16, to: &Segment) -> Result<(), NetlinkError> {

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use weft_planner::mtu;
 
 use super::host::{self, Uplink};
-use super::maps::Settings;
+use super::maps::{Settings, address};
 use super::{FastPath, HostConditions, route_check};
 use crate::kernel::connection::{Connection, Side};
 use crate::kernel::error::NetlinkError;
@@ -31,13 +31,13 @@ impl FastPath {
         }
         self.obstacle = found.obstacle(watched);
         let settings = Settings {
-            own: self.own.address,
+            own: address(self.own.address),
             uplink: uplink.unwrap_or_default(),
-            port: self.own.port,
-            used: host::used(self.obstacle),
-            has_rules: found.has_rules,
+            port: self.own.port.into(),
+            used: host::used(self.obstacle) as u8,
+            has_rules: found.has_rules.into(),
         };
-        self.maps.set_host(&settings)?;
+        self.maps.host.insert(&0, &settings)?;
         let fits = found.uplink.map_or(u32::MAX, |uplink| uplink.mtu);
         self.mtu = fits.saturating_sub(mtu::overhead(self.own.address, false));
         self.uplink = uplink;
