@@ -43,25 +43,8 @@ pub(super) struct HostState {
     pub(super) uplink: Option<Uplink>,
     /// The host has routing rules other than the kernel's and Weft's.
     pub(super) has_rules: bool,
-    has_ipsec: bool,
-    /// The kernel lets the programs add tunnel headers.
-    sends: bool,
-}
-
-impl HostState {
-    /// Returns why packets to other hosts cannot take the fast path, if there is a reason.
-    /// `watched` means that the host's firewall has a rule for outgoing VXLAN packets.
-    pub(super) fn obstacle(&self, watched: bool) -> Option<Obstacle> {
-        if self.uplink.is_none() {
-            Some(Obstacle::NoUplink)
-        } else if self.has_ipsec {
-            Some(Obstacle::Ipsec)
-        } else if !self.sends {
-            Some(Obstacle::Kernel)
-        } else {
-            watched.then_some(Obstacle::Firewall)
-        }
-    }
+    /// Why packets to other hosts cannot take the fast path, apart from the firewall.
+    pub(super) obstacle: Option<Obstacle>,
 }
 
 /// Returns which packets can still take the fast path, given the reason (if any) why packets to
@@ -90,12 +73,15 @@ pub(super) async fn inspect(host: &mut Side<'_>, own: IpAddr) -> Result<HostStat
     }
     let uplink = uplink.map(|link| Uplink { index: link.index, mtu: link.mtu, bridged });
     let has_rules = rule::has_others(host.connection).await?;
-    Ok(HostState {
-        uplink,
-        has_rules,
-        has_ipsec: has_policies(host.namespace)?,
-        sends: maps::sends_to_hosts()?,
-    })
+    let (has_ipsec, adds_headers) = (has_policies(host.namespace)?, maps::sends_to_hosts()?);
+    let obstacle = if uplink.is_none() {
+        Some(Obstacle::NoUplink)
+    } else if has_ipsec {
+        Some(Obstacle::Ipsec)
+    } else {
+        (!adds_headers).then_some(Obstacle::Kernel)
+    };
+    Ok(HostState { uplink, has_rules, obstacle })
 }
 
 /// Whether the host has IPsec policies: `ip xfrm policy count`. Returns false on a kernel without

@@ -7,7 +7,7 @@ use weft_planner::mtu;
 
 use super::host::{self, Uplink};
 use super::maps::{Settings, address};
-use super::{FastPath, HostConditions, route_check};
+use super::{FastPath, HostConditions, Obstacle, route_check};
 use crate::kernel::connection::{Connection, Side};
 use crate::kernel::error::NetlinkError;
 use crate::kernel::peer_hosts::EndpointKey;
@@ -29,7 +29,7 @@ impl FastPath {
         if self.uplink.is_some_and(|before| Some(before) != uplink) {
             (self.receiver, self.uplink_changed) = (None, true);
         }
-        self.obstacle = found.obstacle(watched);
+        self.obstacle = found.obstacle.or(watched.then_some(Obstacle::Firewall));
         let settings = Settings {
             own: address(self.own.address),
             uplink: uplink.unwrap_or_default(),
