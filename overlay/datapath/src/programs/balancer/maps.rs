@@ -15,15 +15,6 @@ use crate::kernel::error::NetlinkError;
 /// A network's number and a virtual IP.
 pub(super) type ServiceKey = (u16, IpAddr);
 
-/// `struct service` in `maps.h`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Header {
-    pub(super) backends: usize,
-    pub(super) gateway: Mac,
-    /// The container that received the address after the service was removed.
-    pub(super) owner: Option<Mac>,
-}
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Backend {
     pub(super) address: IpAddr,
@@ -31,18 +22,20 @@ pub(super) struct Backend {
 }
 
 c_struct! {
-    struct HeaderValue {
-        first_rejected_ns: u64,
-        backends: u32,
-        gateway: MacAddress,
-        owner: MacAddress,
+    /// `struct service` in `maps.h`.
+    pub(super) struct Header {
+        pub(super) first_rejected_ns: u64,
+        pub(super) backends: u32,
+        pub(super) gateway: MacAddress,
+        /// The container that received the address after the service was removed.
+        pub(super) owner: MacAddress,
     }
     struct SlotKey { service: HeaderKey, index: u32 }
     struct BackendValue { address: Address, next_hop: MacAddress, padding: u16 }
 }
 
 pub(super) const TABLES: &[Resizable] = &[
-    Resizable::new::<HeaderKey, HeaderValue>("services_v1", Content::Services, 65_536),
+    Resizable::new::<HeaderKey, Header>("services_v1", Content::Services, 65_536),
     Resizable::new::<SlotKey, BackendValue>("slots_v1", Content::Services, 131_072),
     Resizable::new::<BackendKey, BackendValue>("backends_v1", Content::Services, 131_072),
     Resizable::new::<BackendKey, MacAddress>("former_backends", Content::Services, 65_536),
@@ -50,7 +43,7 @@ pub(super) const TABLES: &[Resizable] = &[
 
 #[derive(Debug)]
 pub(super) struct ServiceMaps {
-    services: Map<HeaderKey, HeaderValue>,
+    pub(super) services: Map<HeaderKey, Header>,
     /// Each service's backends, numbered from 0 for the random choice.
     slots: Map<SlotKey, BackendValue>,
     /// The same backends by address.
@@ -86,24 +79,6 @@ impl ServiceMaps {
             }
         }
         Ok(all)
-    }
-
-    pub(super) fn set_header(
-        &mut self,
-        service: ServiceKey,
-        header: Header,
-    ) -> Result<(), NetlinkError> {
-        let value = HeaderValue {
-            first_rejected_ns: 0,
-            backends: header.backends.try_into().unwrap_or(u32::MAX),
-            gateway: header.gateway.into(),
-            owner: header.owner.into(),
-        };
-        self.services.insert(&encode_key(service), &value)
-    }
-
-    pub(super) fn remove_header(&mut self, service: ServiceKey) -> Result<(), NetlinkError> {
-        self.services.remove(&encode_key(service)).map(drop)
     }
 
     /// Writes a backend into a slot, and into the map by address.
@@ -160,7 +135,7 @@ const fn target((network, service): ServiceKey, backend: IpAddr) -> Target {
     Target { network, service, backend }
 }
 
-fn encode_key((network, address): ServiceKey) -> HeaderKey {
+pub(super) fn encode_key((network, address): ServiceKey) -> HeaderKey {
     HeaderKey { network: network.into(), address: address.into() }
 }
 

@@ -7,7 +7,7 @@ use weft_api::Mac;
 use weft_collections::SortedMap;
 use weft_planner::{Network, Planner, Presence};
 
-use super::maps::{Backend, Header, ServiceKey, ServiceMaps};
+use super::maps::{Backend, Header, ServiceKey, ServiceMaps, encode_key};
 use crate::firewall::services::BEHIND_MAX;
 use crate::kernel::error::NetlinkError;
 
@@ -75,9 +75,11 @@ impl Service {
                 maps.set_backend(key, at, *backend)?;
             }
         }
-        let header = Header { backends: slots.len(), gateway, owner };
+        let backends = slots.len().try_into().unwrap_or(u32::MAX);
+        let header =
+            Header { first_rejected_ns: 0, backends, gateway: gateway.into(), owner: owner.into() };
         if self.header != Some(header) {
-            maps.set_header(key, header)?;
+            maps.services.insert(&encode_key(key), &header)?;
             self.header = Some(header);
         }
         let before = std::mem::replace(&mut self.slots, slots).len();
@@ -93,7 +95,7 @@ impl Service {
         maps: &mut ServiceMaps,
         key: ServiceKey,
     ) -> Result<(), NetlinkError> {
-        maps.remove_header(key)?;
+        maps.services.remove(&encode_key(key))?;
         for (at, backend) in self.slots.iter().enumerate() {
             maps.remove_slot(key, at)?;
             maps.remove_backend(key, backend.address)?;
