@@ -36,23 +36,22 @@ async fn inside<T: Send + 'static>(
     done.await.map_err(io::Error::other)?.map_err(io::Error::other)?
 }
 
-/// Binds a socket to a free port on 127.0.0.11. Uses `IP_FREEBIND`, because the loopback interface
-/// may not be up yet.
-fn bound(kind: Type) -> io::Result<Socket> {
-    let socket = Socket::new(Domain::IPV4, kind, None)?;
-    socket.set_freebind_v4(true)?;
-    socket.set_nonblocking(true)?;
-    socket.bind(&SockAddr::from(SocketAddr::from((SERVER, 0))))?;
-    Ok(socket)
+/// Opens a UDP socket and a TCP listener. `configure` sets their options before they are bound.
+fn bind(at: SocketAddr, configure: fn(&Socket) -> io::Result<()>) -> io::Result<(Socket, Socket)> {
+    let open = |kind| -> io::Result<Socket> {
+        let socket = Socket::new(Domain::for_address(at), kind, None)?;
+        configure(&socket)?;
+        socket.set_nonblocking(true)?;
+        socket.bind(&at.into()).map(|()| socket)
+    };
+    let (udp, tcp) = (open(Type::DGRAM)?, open(Type::STREAM)?);
+    tcp.listen(BACKLOG).map(|()| (udp, tcp))
 }
 
-/// Opens the resolver's listening sockets.
+/// Opens the resolver's listening sockets on free ports of 127.0.0.11. Uses `IP_FREEBIND`, because
+/// the loopback interface may not be up yet.
 pub(super) async fn listen(namespace: &Arc<Namespace>) -> io::Result<(UdpSocket, TcpListener)> {
-    let open = || {
-        let (udp, tcp) = (bound(Type::DGRAM)?, bound(Type::STREAM)?);
-        tcp.listen(BACKLOG)?;
-        Ok((udp, tcp))
-    };
+    let open = || bind((SERVER, 0).into(), |socket| socket.set_freebind_v4(true));
     let (udp, tcp) = inside(namespace, open).await?;
     Ok((UdpSocket::from_std(udp.into())?, TcpListener::from_std(tcp.into())?))
 }
@@ -60,15 +59,7 @@ pub(super) async fn listen(namespace: &Arc<Namespace>) -> io::Result<(UdpSocket,
 /// Opens the sockets that serve DNS to the host's programs. Uses `SO_REUSEPORT`, because the
 /// previous resolver process may still be bound to the address.
 pub(super) fn listen_at(at: SocketAddr) -> io::Result<(UdpSocket, TcpListener)> {
-    let open = |kind| {
-        let socket = Socket::new(Domain::for_address(at), kind, None)?;
-        socket.set_reuse_port(true)?;
-        socket.set_nonblocking(true)?;
-        socket.bind(&at.into())?;
-        Ok::<_, io::Error>(socket)
-    };
-    let (udp, tcp) = (open(Type::DGRAM)?, open(Type::STREAM)?);
-    tcp.listen(BACKLOG)?;
+    let (udp, tcp) = bind(at, |socket| socket.set_reuse_port(true))?;
     Ok((UdpSocket::from_std(udp.into())?, TcpListener::from_std(tcp.into())?))
 }
 
