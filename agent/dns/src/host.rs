@@ -7,30 +7,19 @@ use std::time::Duration;
 use tokio::sync::mpsc::Sender;
 use tokio::time::sleep;
 
-use super::sandbox_server::SandboxEvent;
+use super::sandbox_server::{SandboxEvent, report};
 use super::server::{self, Clients};
-use super::{Report, Shared, sockets};
+use super::{Shared, sockets};
 
 /// Delay before a failed bind is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Serves DNS for the host at an address. Retries on failure.
-pub(super) async fn listen(
-    at: SocketAddr,
-    shared: Arc<Shared>,
-    event_sender: Sender<SandboxEvent>,
-) {
+pub(super) async fn listen(at: SocketAddr, shared: Arc<Shared>, events: Sender<SandboxEvent>) {
     loop {
         let bound = sockets::listen_at(at);
         let error = bound.as_ref().err().map(ToString::to_string);
-        // A send error is ignored, because the channel closes only when the process exits.
-        let _ = event_sender
-            .send(SandboxEvent::Settled(Report {
-                sandbox: at.to_string(),
-                error,
-                ..Report::default()
-            }))
-            .await;
+        report(&events, &at.to_string(), error, None).await;
         if let Ok((udp, tcp)) = bound {
             let _tasks = server::serve(Clients::Host(shared), udp, tcp);
             std::future::pending::<()>().await;

@@ -101,19 +101,19 @@ pub(super) async fn run(
             Err(error) => Err(error.into()),
         };
         if let Err(error) = served {
-            report(&events, &place, Some(format!("{error:#}")), None).await;
+            report(&events, &place.path, Some(format!("{error:#}")), None).await;
             sleep(RETRY_DELAY).await;
         }
     }
 }
 
-async fn report(
+pub(super) async fn report(
     events: &Sender<SandboxEvent>,
-    place: &SandboxConfig,
+    sandbox: &str,
     error: Option<String>,
     services: Option<String>,
 ) {
-    let report = Report { sandbox: place.path.clone(), error, services, queries: None };
+    let report = Report { sandbox: sandbox.to_owned(), error, services, queries: None };
     // A send error is ignored, because the channel closes only when the process exits.
     drop(events.send(SandboxEvent::Settled(report)).await);
 }
@@ -138,7 +138,7 @@ async fn serve(
     // addresses work even if the kernel refuses to redirect DNS queries.
     let services_fault = balancer.follow(Trigger::BackendsChanged).await.flatten();
     let mut answering = answering.transpose()?;
-    report(events, place, None, services_fault).await;
+    report(events, &place.path, None, services_fault).await;
     // Check periodically whether the container was deleted, because the open sockets would
     // otherwise keep its namespace alive.
     let must_renew = answering.as_ref().is_some_and(|listener| listener.lookups.expires());
@@ -159,7 +159,7 @@ async fn serve(
             // Stop updating the load balancing rules once a new resolver process has taken over.
             trigger = balancer.next_trigger(), if !has_ended => {
                 if let Some(fault) = balancer.follow(trigger).await {
-                    report(events, place, None, fault).await;
+                    report(events, &place.path, None, fault).await;
                 }
             }
             () = ends.cancelled(), if !has_ended => {
