@@ -247,53 +247,34 @@ struct Entries {
 
 impl Entries {
     fn of(number: u16, table: &Table) -> Self {
-        let (macs, addresses) = (macs(number, table), addresses(number, table));
-        Self { macs, addresses, pairs: pairs(number, table), ports: ports(number, table) }
+        let (network, version) = (u32::from(number), table.version);
+        let mac_key = |mac: Mac| MacKey { network, version, mac: mac.into(), padding: 0 };
+        let mesh = Party { class: MESH_CLASS, zone: 0, isolation: 0, ..party(table.unknown, None) };
+        let macs = table.macs.iter().map(|(mac, class)| (mac_key(*mac), party(*class, None)));
+        let addresses = table.addresses.iter().map(|(range, end)| {
+            let length = 64 + u32::from(range.prefix()) + if range.is_ipv4() { 96 } else { 0 };
+            let key = AddressKey { length, network, version, address: range.ip().into() };
+            (key, party(end.class, end.owner))
+        });
+        let pairs = table.pairs().iter().map(|(&(from, to), pair)| {
+            let key = PairKey { network, version, from, to };
+            (key, Pair { port_set: pair.port_set, any_port: pair.any_port.0.into() })
+        });
+        let ports = table.ports().iter().map(|(prefix, flags)| {
+            let (length, set) = (112 + u32::from(prefix.length), prefix.set);
+            let (protocol, port) = (prefix.protocol.0.into(), prefix.first.into());
+            (PortKey { length, network, set, protocol, port, padding: 0 }, flags.0)
+        });
+        Self {
+            macs: macs.chain(table.covers_all().then(|| (mac_key(MESH_MAC), mesh))).collect(),
+            addresses: addresses.collect(),
+            pairs: pairs.collect(),
+            ports: ports.collect(),
+        }
     }
 }
 
 fn party(class: Class, owner: Option<Mac>) -> Party {
     let (zone, isolation) = (class.zone as u8, class.isolation);
     Party { class: class.id, owner: owner.into(), zone, isolation }
-}
-
-fn macs(number: u16, table: &Table) -> SortedMap<MacKey, Party> {
-    let (network, version) = (number.into(), table.version);
-    let key = |mac: Mac| MacKey { network, version, mac: mac.into(), padding: 0 };
-    let mesh = Party { class: MESH_CLASS, zone: 0, isolation: 0, ..party(table.unknown, None) };
-    let containers = table.macs.iter().map(|(mac, class)| (key(*mac), party(*class, None)));
-    containers.chain(table.covers_all().then(|| (key(MESH_MAC), mesh))).collect()
-}
-
-fn addresses(number: u16, table: &Table) -> SortedMap<AddressKey, Party> {
-    let (network, version) = (number.into(), table.version);
-    let entries = table.addresses.iter().map(|(range, end)| {
-        let length = 64 + u32::from(range.prefix()) + if range.is_ipv4() { 96 } else { 0 };
-        let key = AddressKey { length, network, version, address: range.ip().into() };
-        (key, party(end.class, end.owner))
-    });
-    entries.collect()
-}
-
-fn pairs(number: u16, table: &Table) -> SortedMap<PairKey, Pair> {
-    let entries = table.pairs().iter().map(|(&(from, to), pair)| {
-        let key = PairKey { network: number.into(), version: table.version, from, to };
-        (key, Pair { port_set: pair.port_set, any_port: pair.any_port.0.into() })
-    });
-    entries.collect()
-}
-
-fn ports(number: u16, table: &Table) -> SortedMap<PortKey, u8> {
-    let entries = table.ports().iter().map(|(prefix, flags)| {
-        let key = PortKey {
-            length: 112 + u32::from(prefix.length),
-            network: number.into(),
-            set: prefix.set,
-            protocol: prefix.protocol.0.into(),
-            port: prefix.first.into(),
-            padding: 0,
-        };
-        (key, flags.0)
-    });
-    entries.collect()
 }
