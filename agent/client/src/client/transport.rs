@@ -9,7 +9,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
-use hyper::{Method, Request, Response, StatusCode, header};
+use hyper::{Method, Request, Response, header};
 use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -134,20 +134,14 @@ impl Client {
         target: Target,
     ) -> Called<WatchStream<T>> {
         let response = self.request(Method::GET, target, Bytes::new()).await?;
-        if response.status().is_success() {
-            return Ok(WatchStream::new(self.socket().to_owned(), response.into_body()));
-        }
-        let status = response.status();
-        Err(self.refused(status, &self.collect(response.into_body()).await?))
+        Ok(WatchStream::new(self.socket().to_owned(), response.into_body()))
     }
 
     /// The future is boxed, so that it is compiled here and not in each calling crate.
     fn call(&self, method: Method, target: Target, body: Bytes) -> Call<'_> {
         let whole = async move {
             let response = self.request(method, target, body).await?;
-            let status = response.status();
-            let body = self.collect(response.into_body()).await?;
-            if status.is_success() { Ok(body) } else { Err(self.refused(status, &body)) }
+            self.collect(response.into_body()).await
         };
         Box::pin(async move {
             match tokio::time::timeout(CALL_TIMEOUT, whole).await {
@@ -157,6 +151,7 @@ impl Client {
         })
     }
 
+    /// Sends a request. A response whose status is not a success becomes an error.
     async fn request(
         &self,
         method: Method,
@@ -168,41 +163,39 @@ impl Client {
         if !body.is_empty() {
             request = request.header(header::CONTENT_TYPE, "application/json");
         }
-        let request =
-            request.body(Full::new(body)).map_err(|error| self.broken(error.to_string()))?;
-        exchange(self.socket(), request).await.map_err(|error| match error {
+        let request = request.body(Full::new(body)).map_err(|error| self.broken(error))?;
+        let response = exchange(self.socket(), request).await.map_err(|error| match error {
             ExchangeError::Socket(source) => {
                 ClientError::Socket { path: self.socket().to_owned(), source }
             }
-            ExchangeError::Broken(error) => self.broken(error.to_string()),
+            ExchangeError::Broken(error) => self.broken(error),
+        })?;
+        let status = response.status();
+        if status.is_success() {
+            return Ok(response);
+        }
+        let body = self.collect(response.into_body()).await?;
+        Err(match serde_json::from_slice::<ControlError>(&body) {
+            Ok(error) => ClientError::Refused(error),
+            Err(_) => self.broken(format!("status {status} without a reason")),
         })
     }
 
     async fn collect(&self, body: Incoming) -> Called<Bytes> {
-        Limited::new(body, RESPONSE_BYTES_MAX)
-            .collect()
-            .await
-            .map(http_body_util::Collected::to_bytes)
-            .map_err(|error| self.broken(error.to_string()))
+        let read = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
+        Ok(read.map_err(|error| self.broken(error))?.to_bytes())
     }
 
     fn encode(&self, request: &impl Serialize) -> Called<Bytes> {
-        serde_json::to_vec(request).map(Bytes::from).map_err(|error| self.broken(error.to_string()))
+        serde_json::to_vec(request).map(Bytes::from).map_err(|error| self.broken(error))
     }
 
     fn decode<T: DeserializeOwned>(&self, body: &[u8]) -> Called<T> {
-        serde_json::from_slice(body).map_err(|error| self.broken(error.to_string()))
+        serde_json::from_slice(body).map_err(|error| self.broken(error))
     }
 
-    fn refused(&self, status: StatusCode, body: &[u8]) -> ClientError {
-        match serde_json::from_slice::<ControlError>(body) {
-            Ok(error) => ClientError::Refused(error),
-            Err(_) => self.broken(format!("status {status} without a reason")),
-        }
-    }
-
-    fn broken(&self, reason: String) -> ClientError {
-        ClientError::Broken { path: self.socket().to_owned(), reason }
+    fn broken(&self, reason: impl ToString) -> ClientError {
+        ClientError::Broken { path: self.socket().to_owned(), reason: reason.to_string() }
     }
 }
 
