@@ -187,27 +187,21 @@ fn node_meanings(config: &Config) -> Vec<(&'static str, String)> {
 }
 
 fn startup_meanings(config: &Config) -> Vec<(&'static str, String)> {
-    let (init, join, token) = match &config.start_up {
-        StartUp::Init => (
-            "creates a cluster at startup, unless already in one",
-            "no cluster is joined at startup",
-            "not used: no cluster is joined at startup",
-        ),
+    let init = match config.start_up {
+        StartUp::Init => "creates a cluster at startup, unless already in one",
+        StartUp::Join { .. } => "no cluster is created at startup",
+        StartUp::Wait => "waits for `weft init` or `weft join`, unless already in a cluster",
+    };
+    let secret = "contains an invitation or the join token";
+    let (join, token) = match &config.start_up {
         StartUp::Join { seeds, .. } if seeds.is_empty() => (
-            "no cluster is created at startup",
             "joins through the invitation's issuer or the Swarm, unless already in a cluster",
-            "contains an invitation or the join token",
+            secret,
         ),
-        StartUp::Join { .. } => (
-            "no cluster is created at startup",
-            "joins through these nodes, unless already in a cluster",
-            "contains an invitation or the join token",
-        ),
-        StartUp::Wait => (
-            "waits for `weft init` or `weft join`, unless already in a cluster",
-            "no cluster is joined at startup",
-            "not used: no cluster is joined at startup",
-        ),
+        StartUp::Join { .. } => ("joins through these nodes, unless already in a cluster", secret),
+        StartUp::Init | StartUp::Wait => {
+            ("no cluster is joined at startup", "not used: no cluster is joined at startup")
+        }
     };
     vec![("init", init.into()), ("join", join.into()), ("token_file", token.into())]
 }
