@@ -133,7 +133,7 @@ mod tests {
 
     #[test]
     fn default_pool_overlaps_no_common_range() {
-        let pool = default4().unwrap();
+        let pool = DEFAULT4;
         for taken in TAKEN {
             assert!(!pool.overlaps(taken.parse().unwrap()), "{pool} overlaps {taken}");
         }

@@ -23,7 +23,7 @@ fn lost_transfer_to_a_departing_node_reaches_its_successor() {
     let (mut cluster, space) = cluster(3);
     cluster.no_push = true;
     cluster.loss = 1000;
-    cluster.act(0, |ipam, now| ipam.transfer(space, &[(2, 5)], id(1), now));
+    cluster.act(0, |ipam, now| ipam.transfer(space, &[(2, 5)], id(1), [id(1)].into(), now));
     cluster.loss = 0;
     assert!(cluster.owners(0, space).contains_key(&id(1)));
     cluster.act(1, |ipam, now| ipam.leave(now));
@@ -40,7 +40,7 @@ fn departing_node_resends_a_lost_transfer() {
     let (mut cluster, space) = cluster(3);
     cluster.no_push = true;
     cluster.loss = 1000;
-    cluster.act(0, |ipam, now| ipam.transfer(space, &[(2, 5)], id(1), now));
+    cluster.act(0, |ipam, now| ipam.transfer(space, &[(2, 5)], id(1), [id(1)].into(), now));
     cluster.loss = 0;
     cluster.act(0, |ipam, now| ipam.leave(now));
     while !cluster.leave_done.contains_key(&0) {
