@@ -68,13 +68,16 @@ where
         move |reason| ExitReason::record(&socket, reason)
     });
     startup::remember_command_line(args.config.clone(), invocation.flags());
-    let preferred = std::env::var(RETURNED_ADDRESS).ok().and_then(|text| text.parse().ok());
+    let restarted = std::env::var(RETURNED_ADDRESS).ok();
+    let preferred = restarted.as_ref().and_then(|text| text.parse().ok());
     let waited = startup::wait(&sources, preferred, &stop).await;
     let Some((config, replaced)) =
         waited.inspect_err(|failure| ExitReason::keep(&socket, failure))?
     else {
         return Ok(());
     };
+    // An address that a running agent loses may itself be a floating one.
+    let replaced = replaced.filter(|_| restarted.is_none());
     let (old, stop_serving) = (config.local_address, stop.child_token());
     let reload = || read_sources().ok()?.config(&SystemHost).ok();
     let mut serving = std::pin::pin!(serve(config, sources.limits(), stop_serving.clone()));
