@@ -137,7 +137,7 @@ impl Controller {
             core, settings, locks, definitions, wireguard, networks, endpoints;
         }));
         let engine_endpoints =
-            Arc::new(cloned!(EngineEndpoints { core, journal, engine, enforcer }));
+            Arc::new(cloned!(EngineEndpoints { core, journal, engine, enforcer, overlay }));
         let holds = Arc::new(cloned!(Holds { core, definitions, engine_endpoints }));
         let tables =
             Arc::new(cloned!(Tables { core, registry, tasks, definitions, subscriptions }));

@@ -233,13 +233,7 @@ impl Operations {
                     );
                     backoff.wait().await;
                 }
-                Err(error) => {
-                    if taken == SetupMode::Again && !is_ours {
-                        let failed = (endpoint.network, endpoint.id, sandbox.key);
-                        self.overlay.close_unrestored(vec![failed]).await;
-                    }
-                    return Err(join_error(definition, error));
-                }
+                Err(error) => return Err(join_error(definition, error)),
             }
         };
         if let Err(error) = ports::publish(&self.overlay, endpoint, &sandbox).await {

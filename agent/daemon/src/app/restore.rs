@@ -70,7 +70,6 @@ impl Restorer {
         let lost = self.lost_sandboxes(&endpoints).await.map_err(|error| {
             ControlError::internal(format!("cannot check the containers' namespaces: {error}"))
         })?;
-        self.close_abandoned(lost.clone()).await;
         let resumed =
             requests::submit(&self.core, move |node, call, now| node.resume(&lost, call, now))
                 .await?;
@@ -81,24 +80,12 @@ impl Restorer {
             tracing::warn!(%network, endpoint, %error, "restore failed");
         }
         self.exempt_unrestored().await?;
+        for endpoint in &endpoints {
+            self.overlay.note_connected(endpoint).await;
+        }
         let stale =
             self.core.with_endpoints(|all| all.all().filter(|endpoint| endpoint.stale).count());
         Ok(RestoreOutcome { endpoints: endpoints.len(), stale: stale.await? })
-    }
-
-    /// Closes the Docker containers that will not rejoin their networks, because they are about to
-    /// lose their policy filters.
-    async fn close_abandoned(&self, lost: BTreeSet<EndpointId>) {
-        let read = self.core.with_node(move |node, _| {
-            let abandoned = node.endpoints().all().filter_map(|it| {
-                let sandbox = it.sandbox.as_ref().filter(|it| it.placed_by == PlacedBy::Engine)?;
-                (lost.contains(&it.id) || node.db().definition(it.network).is_none())
-                    .then(|| (it.network, it.id, sandbox.key.clone()))
-            });
-            Vec::from_iter(abandoned)
-        });
-        // The read fails only outside a cluster, and while the agent stops.
-        self.overlay.close_unrestored(read.await.unwrap_or_default()).await;
     }
 
     /// Keeps the repair from deleting the devices of endpoints whose restore is being retried.

@@ -293,7 +293,7 @@ impl OverlayDriver {
         endpoint: EndpointId,
     ) -> Result<(), DriverError> {
         self.plan(move |task| {
-            task.detach(endpoint);
+            task.joined.remove(&endpoint);
             task.planner.leave(network, endpoint)
         })
         .await
@@ -347,8 +347,8 @@ impl OverlayDriver {
     /// Removes all networks and endpoints, and returns once their kernel state is gone.
     pub async fn clear(&self) {
         let clear = |task: &mut OverlayTask| {
-            let joined: Vec<_> = task.joined.keys().copied().collect();
-            joined.into_iter().for_each(|endpoint| task.detach(endpoint));
+            task.joined.clear();
+            task.unrestored.clear();
             task.planner.clear();
             Ok(())
         };

@@ -26,6 +26,7 @@ use crate::control::{Answer, NetworkRef};
 use crate::core::CoreHandle;
 use crate::core::definitions::Definitions;
 use crate::core::identity::random_endpoint_id;
+use crate::drivers::overlay_driver::OverlayDriver;
 use crate::engine::EngineState;
 use crate::networks::requests;
 use crate::policies::enforcer::{Enforced, Enforcer};
@@ -44,6 +45,7 @@ pub(crate) struct EngineEndpoints {
     pub(crate) journal: Journal,
     pub(crate) engine: EngineState,
     pub(crate) enforcer: Arc<Enforcer>,
+    pub(crate) overlay: OverlayDriver,
 }
 
 impl EngineEndpoints {
@@ -129,6 +131,7 @@ impl EngineEndpoints {
         let sandbox = joined.sandbox.as_ref().ok_or_else(|| {
             ControlError::unavailable(format!("endpoint `{}` has left its sandbox", joined.name))
         })?;
+        self.overlay.note_connected(&joined).await;
         if !ports.is_empty() && self.policies(definition.id).is_some() {
             let requested = ports.into_iter().map(|port| (endpoint, port)).collect();
             self.enforcer.perimeter.publish_with(definition.id, requested).await;
@@ -147,7 +150,7 @@ impl EngineEndpoints {
 
     /// Removes an endpoint from its sandbox, if it has one.
     pub(crate) async fn leave(&self, endpoint: EndpointId) -> Answer<()> {
-        self.enforcer.expect_leave(endpoint).await;
+        self.overlay.expect_leave(endpoint).await;
         self.enforcer.before_leave(endpoint).await;
         requests::command(&self.core, endpoint, EndpointCommand::Leave(Leave::Any)).await.map(drop)
     }
@@ -155,7 +158,7 @@ impl EngineEndpoints {
     /// Deletes an endpoint, joined or not. Succeeds if it does not exist.
     pub(crate) async fn delete(&self, engine_endpoint: &str) -> Answer<()> {
         if let Ok(Some(Endpoint { id, sandbox: Some(_), .. })) = self.find(engine_endpoint).await {
-            self.enforcer.expect_leave(id).await;
+            self.overlay.expect_leave(id).await;
         }
         self.enforcer.after_leave(engine_endpoint).await;
         let id = engine_endpoint.to_owned();

@@ -407,11 +407,6 @@ impl Enforcer {
         }
     }
 
-    /// Records that the engine removes an endpoint, so that its container is not closed for good.
-    pub(crate) async fn expect_leave(&self, id: EndpointId) {
-        self.overlay.expect_leave(id).await;
-    }
-
     /// Closes the interface before its endpoint leaves, unless another network needs it. Docker
     /// removes the interface and the published ports only afterwards.
     pub(crate) async fn before_leave(&self, id: EndpointId) {

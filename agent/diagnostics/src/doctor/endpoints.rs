@@ -20,8 +20,12 @@ pub fn endpoints(endpoints: &[EndpointResource]) -> Vec<Check> {
         .map(|endpoint| {
             Check::warn(
                 format!("endpoint {}", endpoint.called()),
-                "the container no longer exists, but its addresses are still reserved",
-                format!("run `weft detach {}` to release them", endpoint.id),
+                "the container no longer exists or has lost its interface, but its addresses are \
+                 still reserved",
+                format!(
+                    "run `weft detach {}` to release them, or restart the container",
+                    endpoint.id
+                ),
             )
         })
         .collect()

@@ -82,30 +82,37 @@ fn open(path: &Path) -> Result<Option<Namespace>, NetlinkError> {
     }
 }
 
-/// Sets down the bridge's end of each veth that connects a sandbox to Docker's bridges. The
-/// container cannot undo that, and the engine deletes those veths as usual.
+/// Connects to the namespaces of the bridges on which Docker can put these sandboxes.
+async fn open_bridges(
+    sandboxes: &[&Namespace],
+) -> Result<Vec<(EngineBridge, Via, Connection)>, NetlinkError> {
+    let Some(directory) = sandboxes.first().and_then(|it| it.path().parent()) else {
+        return Ok(Vec::new());
+    };
+    let host =
+        (EngineBridge::Gateway, Via::Bridge, Connection::open(&Namespace::current()?).await?);
+    let mesh = open_mesh(directory, None).await?.map(|it| (EngineBridge::Mesh, Via::Mesh, it.1));
+    Ok(mesh.into_iter().chain([host]).collect())
+}
+
+/// Sets down the bridge's end of each veth that connects these sandboxes to Docker's bridges, and
+/// returns the inodes of the sandboxes that have one. A container cannot undo that, and the engine
+/// deletes those veths as usual.
 ///
 /// # Errors
 /// The kernel refuses a request.
-pub async fn set_engine_links_down(sandbox: &Namespace) -> Result<(), NetlinkError> {
-    let host = Connection::open(&Namespace::current()?).await?;
-    set_ports_down(host, EngineBridge::Gateway, sandbox).await?;
-    let Some(directory) = sandbox.path().parent() else { return Ok(()) };
-    let Some((_, mesh)) = open_mesh(directory, None).await? else { return Ok(()) };
-    set_ports_down(mesh, EngineBridge::Mesh, sandbox).await
-}
-
-async fn set_ports_down(
-    mut connection: Connection,
-    bridge: EngineBridge,
-    sandbox: &Namespace,
-) -> Result<(), NetlinkError> {
-    let ports = Ports::list(&mut connection, bridge).await?;
-    let own = ports.to(&mut connection, sandbox).await?;
-    for port in own {
-        link::set_down(&mut connection, &port.name).await?;
+pub async fn set_engine_links_down(sandboxes: &[&Namespace]) -> Result<Vec<u64>, NetlinkError> {
+    let mut closed = Vec::new();
+    for (bridge, _, mut connection) in open_bridges(sandboxes).await? {
+        let ports = Ports::list(&mut connection, bridge).await?;
+        for sandbox in sandboxes {
+            for port in ports.to(&mut connection, sandbox).await? {
+                link::set_down(&mut connection, &port.name).await?;
+                closed.push(sandbox.inode());
+            }
+        }
     }
-    Ok(())
+    Ok(closed)
 }
 
 /// Lists the interfaces of Docker's sandboxes that are on Docker's bridges. The key is the inode of
@@ -117,13 +124,7 @@ pub async fn engine_interfaces(
     sandboxes: &[&Namespace],
 ) -> Result<SortedMap<(u64, u32), Via>, NetlinkError> {
     let mut found = SortedMap::new();
-    let Some(directory) = sandboxes.first().and_then(|it| it.path().parent()) else {
-        return Ok(found);
-    };
-    let host =
-        (EngineBridge::Gateway, Via::Bridge, Connection::open(&Namespace::current()?).await?);
-    let mesh = open_mesh(directory, None).await?.map(|it| (EngineBridge::Mesh, Via::Mesh, it.1));
-    for (bridge, via, mut connection) in mesh.into_iter().chain([host]) {
+    for (bridge, via, mut connection) in open_bridges(sandboxes).await? {
         let ports = Ports::list(&mut connection, bridge).await?;
         for sandbox in sandboxes {
             for port in ports.to(&mut connection, sandbox).await? {

@@ -163,6 +163,33 @@ mod tier_long {
         assert_eq!(denied.count("later"), 0);
     }
 
+    fn detach(docker: &Docker, name: &str) {
+        let format = "--format={{range .NetworkSettings.Networks}}{{.EndpointID}}{{end}}";
+        let endpoint = docker.engines[0].docker(&["inspect", format, name]).line();
+        docker.testbed.hosts[0].weft(&["detach", &endpoint[..12]]).done();
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_container_that_weft_detaches_before_its_restore_stays_closed() {
+        let mut docker = cluster().await;
+        let engine = &docker.engines[0];
+        engine.create_network("wide", &["--opt", "com.docker.network.driver.mtu=1450"]);
+        docker.testbed.hosts[0].enforce(&policy("wide"));
+        let db = engine.run(&[&PORTS[..], &["--network=wide"]].concat()).sandbox();
+        let _server = Reporter::start(db.namespace(), "it", 6379);
+        let links = db.links().await.len();
+        docker.testbed.hosts[0].kill();
+        docker.testbed.hosts[0].run("ip", &["link", "set", "eth0", "mtu", "1400"]);
+        docker.start_agent(0).await;
+        assert_eq!(db.links().await.len(), links);
+        detach(&docker, "db");
+        let is_removed = async || (db.links().await.len() < links).then_some(());
+        eventually("the repair removes the interface", is_removed).await;
+        let [host, lan] = &docker.testbed.hosts[..] else { panic!("two hosts") };
+        assert!(host.weft(&["events"]).stdout.contains("until it restarts"));
+        assert!(reporter::tcp(&lan.namespace, (host.address(), 6379).into(), ATTEMPT).is_err());
+    }
+
     #[tokio::test(flavor = "multi_thread")]
     async fn a_container_that_weft_detaches_stays_closed_until_it_restarts() {
         let mut docker = cluster().await;
@@ -177,16 +204,12 @@ mod tier_long {
             let sandbox = engine.run(&Vec::from_iter(flags.split(' '))).sandbox();
             (Reporter::start(sandbox.namespace(), "it", port), sandbox)
         };
-        let detach = |name: &str| {
-            let format = "--format={{range .NetworkSettings.Networks}}{{.EndpointID}}{{end}}";
-            let endpoint = engine.docker(&["inspect", format, name]).line();
-            host.weft(&["detach", &endpoint[..12]]).done();
-        };
         let _servers = [start("blue", 6379), start("red", 81), start("green", 82)];
         let _disconnected = start("green", 83);
         engine.docker(&["network", "connect", "blue", "c83"]).done();
         engine.docker(&["network", "disconnect", "blue", "c83"]).done();
-        ["c6379", "c81", "c82"].into_iter().for_each(detach);
+        ["c6379", "c81", "c82"].into_iter().for_each(|name| detach(&docker, name));
+        assert_eq!(host.weft(&["events"]).stdout.matches("until it restarts").count(), 1);
         let check = async |docker: &Docker| {
             let [host, lan] = &docker.testbed.hosts[..] else { panic!("two hosts") };
             for port in [81, 82, 83] {

@@ -16,6 +16,7 @@ use weft_datapath::executor::{
 };
 use weft_datapath::filters::{FlowReader, ProgramStatus, Trigger};
 use weft_datapath::kernel::error::NetlinkError;
+use weft_node::endpoints::{Endpoint, PlacedBy};
 use weft_planner::FailedHosts;
 use weft_planner::access::Access;
 use weft_planner::publish::{Protocol, PublishedPort};
@@ -100,26 +101,17 @@ impl OverlayDriver {
         self.submit(move |task| task.guarded = networks).await;
     }
 
-    /// Records that the engine itself is removing an endpoint from its container.
-    pub(crate) async fn expect_leave(&self, endpoint: EndpointId) {
-        self.submit(move |task| {
-            if let Some(joined) = task.joined.get_mut(&endpoint) {
-                joined.is_leaving = true;
-            }
-        })
-        .await;
+    /// Records that the engine regards an endpoint as connected to its container.
+    pub(crate) async fn note_connected(&self, endpoint: &Endpoint) {
+        let sandbox = endpoint.sandbox.as_ref().filter(|it| it.placed_by == PlacedBy::Engine);
+        let Some(key) = sandbox.map(|it| it.key.clone()) else { return };
+        let (id, network) = (endpoint.id, endpoint.network);
+        self.submit(move |task| drop(task.connected.insert(id, (network, key)))).await;
     }
 
-    /// Treats these engine endpoints as detached from their sandboxes, unless they were restored.
-    pub(crate) async fn close_unrestored(&self, endpoints: Vec<(NetworkId, EndpointId, String)>) {
-        self.apply(move |task| {
-            for (network, endpoint, sandbox_key) in endpoints {
-                if !task.joined.contains_key(&endpoint) {
-                    task.close_if_guarded(network, sandbox_key);
-                }
-            }
-        })
-        .await;
+    /// Records that the engine itself is removing an endpoint, and handles the other interfaces.
+    pub(crate) async fn expect_leave(&self, endpoint: EndpointId) {
+        self.submit(move |task| drop(task.connected.remove(&endpoint))).await;
     }
 
     /// Returns the ports that Weft publishes for those of these endpoints that it has restored.

@@ -65,8 +65,6 @@ pub(super) struct Joined {
     sandbox_key: String,
     sandbox: Sandbox,
     since: Instant,
-    /// The engine is disconnecting the container, and handles its other interfaces.
-    pub(super) is_leaving: bool,
 }
 
 /// The task that owns the data path.
@@ -109,8 +107,8 @@ pub struct OverlayTask {
     pub(super) departures: SortedMap<String, Departure>,
     /// The networks that enforce a policy on Docker's veths.
     pub(super) guarded: SortedSet<NetworkId>,
-    /// The keys of the detached sandboxes whose Docker veths are still up.
-    unclosed: SortedSet<String>,
+    /// The endpoints that the engine regards as connected, each with its sandbox's key.
+    pub(super) connected: SortedMap<EndpointId, (NetworkId, String)>,
     /// How thoroughly the current round compares the filters on Docker's veths.
     pub(super) engine_trigger: Trigger,
 }
@@ -193,7 +191,7 @@ impl OverlayTask {
             link_events: None,
             departures: SortedMap::new(),
             guarded: SortedSet::new(),
-            unclosed: SortedSet::new(),
+            connected: SortedMap::new(),
             engine_trigger: Trigger::Request,
         }
     }
@@ -256,6 +254,7 @@ impl OverlayTask {
                     refresh.ran(start, Instant::now());
                 }
                 () = tokio::time::sleep_until(maintain_at.into()), if restored => {
+                    self.close_detached().await;
                     self.executor.maintain(&self.planner, Instant::now()).await;
                     if self.executor.filters().engine_links_failed() {
                         self.filter_engine_links(Trigger::Request).await;
@@ -440,8 +439,7 @@ impl OverlayTask {
                 let since = Instant::now();
                 self.departures.retain(|_, it| it.sandbox_key != sandbox_key);
                 self.note_multihoming(endpoint, &sandbox_key);
-                let joined = Joined { network, sandbox_key, sandbox, since, is_leaving: false };
-                self.joined.insert(endpoint, joined);
+                self.joined.insert(endpoint, Joined { network, sandbox_key, sandbox, since });
                 Some(Completion::Join { network, endpoint, record, undo, answer })
             }
             Err(error) => refuse(plan_error(error), answer),

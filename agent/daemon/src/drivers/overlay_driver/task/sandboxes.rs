@@ -1,13 +1,15 @@
-//! Detects the endpoints whose sandbox no longer exists, and those that share a sandbox. A gateway
-//! accepts the source addresses that its containers have in other networks.
+//! Detects the endpoints whose sandbox no longer exists, the sandboxes that have lost an endpoint,
+//! and the endpoints that share a sandbox. A gateway accepts the source addresses that its
+//! containers have in other networks.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
+use weft_agent_client::views::{Severity, Topic};
 use weft_agent_docker::engine::{Snapshot, Status};
-use weft_api::{EndpointId, NetworkId};
+use weft_api::EndpointId;
 use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::filters::set_engine_links_down;
 use weft_planner::observed::Observed;
@@ -127,11 +129,10 @@ impl OverlayTask {
         for vanished in gone {
             tracing::info!(endpoint = %vanished.endpoint, "sandbox vanished");
             // An engine that disconnects a container moves the interface, and leaves the port.
-            if handed.contains(&vanished.endpoint) {
-                self.detach(vanished.endpoint);
-            } else {
-                self.joined.remove(&vanished.endpoint);
+            if !handed.contains(&vanished.endpoint) {
+                self.connected.remove(&vanished.endpoint);
             }
+            self.joined.remove(&vanished.endpoint);
             if self.planner.leave(vanished.network, vanished.endpoint).is_ok() {
                 let operations = self.take_operations();
                 self.apply(operations).await;
@@ -149,34 +150,43 @@ impl OverlayTask {
         }
     }
 
-    /// Forgets an endpoint's sandbox, which is closed unless its engine has asked for this.
-    pub(in super::super) fn detach(&mut self, endpoint: EndpointId) {
-        if let Some(joined) = self.joined.remove(&endpoint)
-            && matches!(joined.sandbox, Sandbox::Engine { .. })
-            && !joined.is_leaving
-        {
-            self.close_if_guarded(joined.network, joined.sandbox_key);
-        }
-    }
-
-    /// A container without its endpoint has no identity, so its policy can only deny everything.
-    pub(in super::super) fn close_if_guarded(&mut self, network: NetworkId, sandbox_key: String) {
-        if self.guarded.contains(&network) {
-            self.unclosed.insert(sandbox_key);
-        }
-    }
-
-    /// Sets the Docker veths of detached containers down. Unlike a filter, that needs no record to
+    /// Sets down the Docker veths of the containers that Weft has detached from a guarded network,
+    /// because they have no identity for its policy. Unlike a filter, that state needs no record to
     /// outlast the agent, and ends with the veth.
     pub(super) async fn close_detached(&mut self) {
-        for key in std::mem::take(&mut self.unclosed) {
-            let closed = match weft_agent_dns::open_namespace(&key) {
-                Ok(Some(sandbox)) => set_engine_links_down(&sandbox).await,
-                absent_or_failed => absent_or_failed.map(drop),
-            };
-            if let Err(error) = closed {
-                tracing::warn!(%error, "a detached container can bypass its policy; retrying");
-                self.unclosed.insert(key);
+        let unrestored = SortedSet::from_iter(self.unrestored.iter().map(|(_, id)| *id));
+        let mut detached = Vec::new();
+        self.connected.retain(|id, (network, key)| {
+            if self.joined.contains_key(id) || unrestored.contains(id) {
+                return true;
+            }
+            if !self.guarded.contains(network) {
+                return false;
+            }
+            let opened = weft_agent_dns::open_namespace(key).transpose();
+            opened.map(|sandbox| detached.push((*id, sandbox))).is_some()
+        });
+        let sandboxes = Vec::from_iter(detached.iter().filter_map(|(_, it)| it.as_ref().ok()));
+        let closed = set_engine_links_down(&sandboxes).await;
+        for (id, sandbox) in &detached {
+            match (sandbox, &closed) {
+                (Err(error), _) | (_, Err(error)) => {
+                    tracing::warn!(%error, "a detached container can bypass its policy; retrying");
+                }
+                (Ok(sandbox), Ok(closed)) => {
+                    self.connected.remove(id);
+                    if closed.contains(&sandbox.inode()) {
+                        let subject = format!("the container of endpoint {}", id.short());
+                        let text = "was detached under `interfaces: all`, and has no published \
+                                    ports or egress until it restarts";
+                        self.journal.record(
+                            (Severity::Warning, Topic::Repair),
+                            None,
+                            &subject,
+                            text,
+                        );
+                    }
+                }
             }
         }
     }
