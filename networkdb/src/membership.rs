@@ -419,6 +419,7 @@ impl Membership {
             if id != own {
                 return false;
             }
+            // These counters identify one suspicion, because a refutation increments one of them.
             let suspicion = (id.renewal, record.incarnation());
             if record.state() == Standing::Suspect && self.suspected != Some(suspicion) {
                 self.suspected = Some(suspicion);

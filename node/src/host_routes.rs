@@ -119,9 +119,10 @@ pub fn publish(node: &mut Node, routes: &[IpNetwork], now: Instant) -> Result<()
 pub fn of_members(node: &Node) -> Vec<HostRoute> {
     let mut all = Vec::new();
     for (subject, bytes) in node.db().facts(FactKind::HOST_ROUTES) {
-        let (Ok(id), Ok(record)) = (subject.try_into(), decode(bytes)) else { continue };
+        let Ok(id) = subject.try_into() else { continue };
         let member = node.db().member(NodeId::from_bytes(id));
         let Some(member) = member.filter(|member| !member.state.is_gone()) else { continue };
+        let Ok(record) = decode(bytes) else { continue };
         let mut reach = Reach::OnLink;
         for to in record.routes {
             if to == ROUTED_FOLLOW {

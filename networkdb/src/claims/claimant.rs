@@ -308,8 +308,8 @@ impl Claims {
             {
                 against(definition, origins, other)
             }
-            // The peer refused because of a network that is already deleted. The peer has not
-            // received that deletion yet, so retry later.
+            // Retry later. If this is a definition, the conflicting network is already deleted, and
+            // the peer has not received that deletion yet.
             (_, Refusal::InForce(other)) => {
                 return self.back_off(ticket, (other.stamp.node, other.name), 1, now);
             }

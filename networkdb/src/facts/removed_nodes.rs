@@ -34,7 +34,8 @@ impl Gone {
 
     pub(crate) fn get(&self, kind: FactKind, subject: &[u8]) -> Option<&'static [u8]> {
         let id: Id = subject.try_into().ok()?;
-        self.0.contains(&(kind, id)).then_some(TOMBSTONE.as_slice())
+        let is_removal = kind == FactKind::LEFT || kind == FactKind::FORGOTTEN;
+        (is_removal && self.0.contains(&(kind, id))).then_some(TOMBSTONE.as_slice())
     }
 
     /// Returns whether a node is removed.

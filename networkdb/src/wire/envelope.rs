@@ -16,7 +16,7 @@
 //! Only that boot of that receiver can decrypt the datagram, and the sender and its boot are
 //! authenticated.
 
-use chacha20poly1305::aead::{Aead, KeyInit, Payload};
+use chacha20poly1305::aead::{Aead, AeadInPlace, KeyInit, Payload};
 use chacha20poly1305::{XChaCha20Poly1305, XNonce};
 use weft_api::{Boot, ClusterId, NodeId};
 
@@ -117,13 +117,17 @@ impl Header {
 pub(crate) fn seal(keys: &KeyRing, mut header: Header, to: End, plaintext: &[u8]) -> Vec<u8> {
     let (key_id, key) = keys.primary();
     header.key_id = key_id;
-    let clear = header.write();
-    let mut associated = clear.clone();
+    let mut bytes = header.write();
+    let mut associated = bytes.clone();
     to.write(&mut associated);
-    let sealed = XChaCha20Poly1305::new(key.as_bytes().into())
-        .encrypt(XNonce::from_slice(&header.nonce), Payload { msg: plaintext, aad: &associated })
+    bytes.reserve(plaintext.len() + TAG);
+    bytes.extend_from_slice(plaintext);
+    let nonce = XNonce::from_slice(&header.nonce);
+    let tag = XChaCha20Poly1305::new(key.as_bytes().into())
+        .encrypt_in_place_detached(nonce, &associated, &mut bytes[HEADER..])
         .expect("a datagram is far below the cipher's limit");
-    [clear, sealed].concat()
+    bytes.extend_from_slice(&tag);
+    bytes
 }
 
 /// Decrypts a datagram whose header was read from the same bytes.

@@ -342,6 +342,7 @@ pub async fn route_to(
 /// # Errors
 /// When the kernel refuses.
 pub async fn has_default(connection: &mut Connection) -> Result<bool, NetlinkError> {
+    // `list` would omit unreachable and multipath routes.
     Ok(dump(connection, None).await?.iter().any(Destination::is_default))
 }
 
