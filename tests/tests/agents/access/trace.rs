@@ -6,7 +6,7 @@ use socket2::SockRef;
 use weft_agent_client::views::{Outcome, Trace, TraceStatus};
 use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::policy::{Sink, send};
-use weft_tests::testbed::reporter::ATTEMPT;
+use weft_tests::testbed::reporter::{ATTEMPT, Reporter};
 use weft_tests::testbed::{Cut, eventually, reporter};
 
 use super::fixture::{Fixture, PORT, PUBLISHED, sh, weft};
@@ -50,6 +50,37 @@ async fn a_trace_to_a_published_port_names_the_backend_or_the_setting_that_close
     explains(&fixture, "accepts only clients from 192.0.2.0/24").await;
     fixture.web.server = None;
     explains(&fixture, "publishes port 8080, but has no healthy backend").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_policy_hides_neither_a_missing_exposure_nor_a_nodes_published_port() {
+    let fixture = Fixture::new().await;
+    fixture.publish("").await;
+    let host = &fixture.nodes()[0];
+    host.enforce(
+        "network: blue\nisolate: {ingress: all}\n\
+         allow: [{from: [outside, host], to: service:web, ports: 80}]",
+    );
+    assert_trace(&fixture, "web:80", TraceStatus::Failed, "`blue` is not exposed to `h1`");
+    let check =
+        |to: &str| weft(host, &format!("policy check {} {to}", fixture.outside().address()));
+    reporter::reaches(&fixture.outside().namespace, fixture.entrances()[0]).await;
+    let by_name = check("h1:8080");
+    assert!(by_name.code == 0 && !by_name.stdout.contains("uncertain"), "{by_name:?}");
+    assert!(check("h1:22").stdout.contains("`service:h1` matches no running container"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_trace_to_a_published_port_names_the_ip_family_that_its_backends_lack() {
+    let fixture = Fixture::new().await;
+    let host = &fixture.nodes()[0];
+    weft(host, "network create four --subnet 10.92.0.0/24").done();
+    let (sandbox, _) = fixture.testbed.attach(0, "four", "old").await;
+    let _server = Reporter::start(sandbox.namespace(), "old", PORT);
+    weft(host, "service create old --network four -p 8080:80").done();
+    let [ipv4, ipv6, ..] = fixture.entrances()[..] else { panic!("two families") };
+    reporter::reaches(&fixture.outside().namespace, ipv4).await;
+    assert_trace(&fixture, &ipv6.to_string(), TraceStatus::Failed, "no backend with an IPv6");
 }
 
 #[track_caller]
