@@ -71,7 +71,8 @@ fn explain(path: &std::path::Path, error: &io::Error) -> (String, String) {
         return (cause, format!("if this does not pass, {hint}"));
     }
     let (path, kind) = (path.display(), error.kind());
-    let start = "start it with `weft agent`, or specify its socket with --socket or WEFT_SOCKET";
+    let start = "start it with `systemctl start weft` or `weft agent`, or specify its socket with \
+                 --socket or WEFT_SOCKET";
     let (cause, hint) = if kind == io::ErrorKind::NotFound {
         (format!("no agent runs here: `{path}` does not exist"), start)
     } else if kind == io::ErrorKind::ConnectionRefused {

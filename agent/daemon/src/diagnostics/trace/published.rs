@@ -414,8 +414,10 @@ impl AccessRecords {
             && client.endpoint.is_none()
             && client.addresses.iter().any(|ip| ip.is_ipv4() == address.is_ipv4())
             && !client.addresses.iter().any(is_allowed);
-        let cause = if service.slots(address.is_ipv6()).is_empty() {
+        let cause = if service.backends.is_empty() {
             "has no healthy backend".to_owned()
+        } else if service.slots(address.is_ipv6()).is_empty() {
+            format!("has no backend with an IPv{} address", if address.is_ipv6() { 6 } else { 4 })
         } else if is_denied {
             format!("accepts only clients from {}", listed(from))
         } else {

@@ -186,9 +186,11 @@ impl Record<'_> {
         if let Some(hop) = denial {
             tested.apply_policy(hop);
         }
-        // A denial was observed, whereas the access settings only suggest a cause.
-        if !tested.outcome.passes() && tested.finding.hop != "policy" {
+        // A denial was observed, whereas the access settings only suggest a cause. Without an
+        // exposure, though, no rule could allow the connection.
+        if !tested.outcome.passes() {
             let cause = self.client.access.explain(&self.client.end, target, self.port);
+            let cause = cause.filter(|it| tested.finding.hop != "policy" || it.hop == "expose");
             tested.finding = cause.unwrap_or(tested.finding);
         }
         tested
