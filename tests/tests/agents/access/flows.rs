@@ -49,7 +49,9 @@ fn send_stray(
 
 /// Drops and counts the segments that match, in the table `wall`.
 fn block(namespace: &Namespace, hook: &str, segments: &str) {
-    let chain = format!("type filter hook {hook} priority 0; {segments} counter drop;");
+    // A server abandons a handshake if `drop` fails a repeated SYN-ACK, so misdirect that segment.
+    let action = if segments.ends_with("syn|ack") { "tcp dport set 9" } else { "drop" };
+    let chain = format!("type filter hook {hook} priority 0; {segments} counter {action};");
     sh(namespace, &format!("nft 'table ip wall {{ chain c {{ {chain} }}; }}'"));
 }
 
@@ -231,6 +233,8 @@ mod tier_long {
             has_blocked(server).then_some(())
         })
         .await;
+        // The handshake counts as stalled after `OPENING_GUARD`.
+        tokio::time::sleep(std::time::Duration::from_secs(3)).await;
         idle.0.write_all(b"ping").unwrap();
         assert_server_can_speak_first(&mut idle);
     }
