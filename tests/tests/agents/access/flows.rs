@@ -252,6 +252,15 @@ mod tier_long {
         let listener = listener.unwrap().unwrap();
         let through = |node: usize| SocketAddr::new(fixture.nodes()[node].address(), 8082);
 
+        // Without repeated SYNs, the third node would forget the handshake after a second. Whether
+        // the first or the last timeout policy applies depends on the kernel.
+        let [before, after] = ["forward", "postrouting"].map(|hook| {
+            format!("chain {hook} {{ type filter hook {hook} priority 200; ct timeout set t; }};")
+        });
+        let policy = "ct timeout t { protocol tcp; policy = { syn_sent: 120 }; };";
+        let table = format!("nft 'table ip slow {{ {policy} {before} {after} }}'");
+        sh(&fixture.nodes()[2].namespace, &table);
+
         // The FIN passes between the last SYN and the SYN-ACK.
         block(server, "output", "tcp sport 82 tcp flags == syn|ack");
         let (from, to, port) = (outside.try_clone().unwrap(), through(2), ends.1.port());
