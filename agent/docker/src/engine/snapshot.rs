@@ -65,7 +65,7 @@ pub enum Part {
 /// The result of the last attempt to read a [`Part`]. A failed read has no value, so it cannot be
 /// mistaken for an empty one.
 #[derive(Debug, Clone)]
-pub struct Reading<T>(pub(super) Option<(Instant, Result<Arc<T>, Failure>)>);
+pub struct Reading<T>(pub(crate) Option<(Instant, Result<Arc<T>, Failure>)>);
 
 impl<T> Default for Reading<T> {
     fn default() -> Self {

@@ -141,3 +141,41 @@ impl AllocationRetry {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use weft_sim::nodes::Nodes;
+
+    use super::*;
+
+    /// Counts the retries in an hour after one refusal, if the Swarm ignores the first `lost` ones.
+    #[expect(clippy::disallowed_methods, reason = "virtual time needs an origin")]
+    fn retries(lost: usize) -> usize {
+        let (nodes, start) = (Nodes::formed(1, 1), Instant::now());
+        let (mut retry, mut engine, mut count) =
+            (AllocationRetry::default(), Snapshot::default(), 0);
+        let manager = serde_json::from_str(r#"{"ControlAvailable": true}"#).unwrap();
+        engine.membership.0 = Some((start, Ok(Arc::new(manager))));
+        for second in 0..3600 {
+            let (mut plan, now) = (Plan::default(), start + Duration::from_secs(second));
+            engine.has_unallocated.0 = Some((now, Ok(Arc::new(count <= lost))));
+            let inputs = Inputs {
+                engine: &engine,
+                is_node_changed: false,
+                selected_names: &|_| Default::default(),
+                serves_swarm: true,
+                has_refusal: second == 0,
+            };
+            retry.decide(nodes.node(0), &inputs, &mut plan, now);
+            count += usize::from(plan.steps.contains(&Step::RetryAllocations));
+        }
+        count
+    }
+
+    #[test]
+    fn a_retry_that_the_swarm_ignores_is_repeated_a_few_times() {
+        assert_eq!([0, 2, usize::MAX].map(retries), [1, 3, 6]);
+    }
+}
