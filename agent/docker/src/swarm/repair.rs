@@ -22,6 +22,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 const RETRY: Backoff = Backoff::new(RETRY_DELAY, Duration::from_secs(300));
 /// After this time without a retry, a refusal counts as a new problem.
 const RETRY_MEMORY: Duration = Duration::from_secs(600);
+/// How often a retry is repeated if it causes neither an allocation nor a refusal. A busy leader
+/// can ignore the trigger, whereas an invalid request stays unallocated for good.
+const REPETITIONS_MAX: u8 = 5;
 
 /// On a manager, finds the networks that the Swarm no longer has.
 #[derive(Debug, Default)]
@@ -100,6 +103,8 @@ pub(crate) struct AllocationRetry {
     asked_at: Option<Instant>,
     /// The conditions at the last retry, the earliest next retry under them, and the later delays.
     last: Option<(Conditions, Instant, Backoff)>,
+    /// The repetitions that remain since the last refusal.
+    repetitions: u8,
 }
 
 impl AllocationRetry {
@@ -113,6 +118,7 @@ impl AllocationRetry {
         // Calls may have failed while the agent was down.
         if !std::mem::replace(&mut self.has_started, true) || inputs.has_refusal {
             self.due.get_or_insert(now + RETRY_DELAY);
+            self.repetitions = REPETITIONS_MAX;
         }
         if !inputs.serves_swarm || !inputs.engine.is_manager() {
             return;
@@ -127,6 +133,9 @@ impl AllocationRetry {
                     let mut backoff = self.last.take().map_or(RETRY, |(.., backoff)| backoff);
                     self.last = Some((Conditions::of(node), now + backoff.next_delay(), backoff));
                     plan.steps.push(Step::RetryAllocations);
+                    if let Some(left) = self.repetitions.checked_sub(1) {
+                        (self.due, self.repetitions) = (Some(now + RETRY_DELAY), left);
+                    }
                 }
                 Ok(false) => self.last = None,
                 Err(_) => self.due = Some(now + RETRY_DELAY),
