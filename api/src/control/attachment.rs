@@ -122,15 +122,19 @@ impl Default for AttachmentAddresses {
 /// An endpoint's bandwidth limits, as in CNI's `bandwidth` capability. A rate of 0 is unlimited; a
 /// burst of 0 selects a default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[serde(deny_unknown_fields)]
 pub struct Bandwidth {
     /// Rate limit for traffic to the container, in bits per second.
+    #[serde(default)]
     pub ingress_rate: u64,
     /// Burst size for traffic to the container, in bits.
+    #[serde(default)]
     pub ingress_burst: u64,
     /// Rate limit for traffic from the container, in bits per second.
+    #[serde(default)]
     pub egress_rate: u64,
     /// Burst size for traffic from the container, in bits.
+    #[serde(default)]
     pub egress_burst: u64,
 }
 

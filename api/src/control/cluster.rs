@@ -48,10 +48,11 @@ pub struct JoinRequest {
 /// `POST /cluster/leave`: transfers the address ranges that this node owns to live members, then
 /// leaves the cluster permanently.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[serde(deny_unknown_fields)]
 pub struct LeaveRequest {
     /// Leaves even if this node still has endpoints, which are then deleted, and even if no other
     /// member responds.
+    #[serde(default)]
     pub force: bool,
 }
 
@@ -70,18 +71,20 @@ pub struct ForgetRequest {
 
 /// `POST /cluster/keys`: generates a new cluster key and makes it every member's primary key.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[serde(deny_unknown_fields)]
 pub struct RotateRequest {
     /// Rotates the key even if some members are unreachable.
+    #[serde(default)]
     pub force: bool,
 }
 
 /// `DELETE /cluster/keys/{key}`: immediately retires a key on every member.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[serde(deny_unknown_fields)]
 pub struct KeyQuery {
     /// Retires the key even if some members are not known to have a newer key. Members without a
     /// newer key are disconnected from the cluster.
+    #[serde(default)]
     pub force: bool,
 }
 

@@ -48,14 +48,17 @@ pub enum EventKind {
 
 /// The query of `GET /events`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[serde(deny_unknown_fields)]
 pub struct EventQuery {
     /// Selects events at or after this time, in milliseconds since the Unix epoch.
+    #[serde(default)]
     pub since_ms: u64,
     /// Selects events at or before this time, in milliseconds since the Unix epoch.
+    #[serde(default)]
     pub until_ms: Option<u64>,
     /// Selects the events of the network with this name. All `Repair` and `Conflict` events are
     /// selected too, because they may affect any network.
+    #[serde(default)]
     pub network: Option<String>,
 }
 

@@ -91,10 +91,11 @@ impl NetworkCreate {
 
 /// Query of `POST /networks`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[serde(deny_unknown_fields)]
 pub struct NetworkCreateQuery {
     /// Creates the network even if one of its subnets overlaps a network that is directly connected
     /// to a member's host.
+    #[serde(default)]
     pub force: bool,
 }
 

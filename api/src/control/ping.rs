@@ -6,12 +6,13 @@ use crate::id::NodeId;
 
 /// `POST /members/{member}/ping`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[serde(deny_unknown_fields)]
 pub struct PingRequest {
     /// Packet size in bytes, as a container would send it; defaults to the maximum.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size: Option<u32>,
     /// If there is no reply, sends further probes to diagnose the cause. This takes a few seconds.
+    #[serde(default)]
     pub explain: bool,
 }
 
