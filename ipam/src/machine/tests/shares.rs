@@ -145,6 +145,24 @@ fn rolling_replacement_of_every_node_keeps_a_reserve() {
 }
 
 #[test]
+fn node_that_joins_during_a_takeover_gets_default_pools_after_the_reuse_delay() {
+    let mut fleet = Fleet::new(1, SLASH_16);
+    let successor = fleet.join(0);
+    let space = Space::Blocks(default_pools().default4);
+    // Leave the successor no pools to spare, apart from those that it takes over.
+    for _ in 0..8 {
+        fleet.cluster.take(successor, BlockWant::Default4, &[]).unwrap();
+    }
+    fleet.cluster.destroy(0);
+    fleet.cluster.act(successor, |ipam, now| ipam.inherit(&[id(0)], &[], now));
+    let node = fleet.join(0);
+    fleet.cluster.run(SECOND);
+    assert_eq!(fleet.cluster.owners(node, space).get(&id(node)), None);
+    fleet.cluster.run(90 * SECOND);
+    assert_eq!(fleet.cluster.owners(node, space).get(&id(node)), Some(&4));
+}
+
+#[test]
 fn last_reserve_is_split_only_once() {
     let mut fleet = Fleet::new(2, SLASH_16);
     fleet.replace([0; 20]);

@@ -115,7 +115,14 @@ mod tier_ci {
                 _ => sees_failed(host, id).await,
             };
             let old = fleet.replace(pause).await;
-            weft(fleet.oldest(), &format!("network create n{step}")).done();
+            let create = format!("network create n{step}");
+            if step < 3 {
+                weft(fleet.oldest(), &create).done();
+            } else {
+                // A host that joins during a removal may lack default subnets for 30 s. Hosts are
+                // replaced faster here, so failed hosts may own all of them until the next removal.
+                succeeds(fleet.oldest(), &create).await;
+            }
             if step % 3 == 2 {
                 is_removed(fleet.oldest(), old).await;
             }
