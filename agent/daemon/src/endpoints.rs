@@ -34,10 +34,12 @@ use crate::policies::enforcer::Enforcer;
 use crate::runtime::boot::host_boot;
 use crate::runtime::errors::is_shortage;
 use crate::runtime::locks::{LockGuard, LockKey, ResourceLocks};
+use default_routes::DefaultRoutes;
 use dns_state::DnsState;
 
 pub(crate) mod attachments;
 mod container_ids;
+pub(crate) mod default_routes;
 pub(crate) mod dns_state;
 pub(crate) mod docker;
 
@@ -73,6 +75,7 @@ pub(crate) struct Endpoints {
     pub(crate) enforcer: Arc<Enforcer>,
     pub(crate) third_party: Arc<ThirdParty>,
     pub(crate) definitions: Arc<Definitions>,
+    pub(crate) default_routes: Arc<DefaultRoutes>,
 }
 
 impl Endpoints {
@@ -229,9 +232,7 @@ impl Endpoints {
     }
 
     pub(crate) async fn leave(&self, id: EndpointId, sandbox: Option<SandboxId>) -> Answer<()> {
-        requests::command(&self.core, id, EndpointCommand::Leave(Leave::Its(sandbox)))
-            .await
-            .map(drop)
+        self.default_routes.disconnect(id, EndpointCommand::Leave(Leave::Its(sandbox))).await
     }
 
     /// Deletes an endpoint that is not joined to a sandbox.
@@ -241,9 +242,7 @@ impl Endpoints {
 
     pub(crate) async fn detach(&self, request: DetachRequest) -> Answer<()> {
         let endpoint = self.find(None, &EndpointRef::new(request.endpoint)).await?;
-        requests::command(&self.core, endpoint.id, EndpointCommand::End(End::Always))
-            .await
-            .map(drop)
+        self.default_routes.disconnect(endpoint.id, EndpointCommand::End(End::Always)).await
     }
 
     /// Sets the services' virtual addresses for which the endpoint is a load balancing backend.

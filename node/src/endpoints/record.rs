@@ -59,7 +59,7 @@ pub struct Sandbox {
     pub key: String,
     /// Name of the interface.
     pub ifname: String,
-    /// Whether the sandbox's default routes go through this endpoint.
+    /// Whether the sandbox had no default routes when this endpoint joined it.
     pub default_route: bool,
     /// IPv4 gateway.
     pub gateway: Option<IpAddr>,

@@ -20,7 +20,7 @@ use crate::names;
 use crate::network::Network;
 use crate::notify::{self, EventSource};
 use crate::observed::Observed;
-use crate::op::{KernelOp, Limits, Place};
+use crate::op::{KernelOp, Limits, Place, Route};
 use crate::peer_db::Conflict;
 use crate::publish::PublishedPort;
 use crate::reconcile::{self, Repair, SyncState};
@@ -380,6 +380,17 @@ impl Planner {
         }
         network.settle(endpoint);
         Ok(record)
+    }
+
+    /// Sets the static routes of a placed endpoint. The kernel keeps the earlier ones too.
+    #[doc(hidden)]
+    pub fn set_routes(&mut self, network: NetworkId, id: EndpointId, routes: Vec<Route>) -> bool {
+        let Some(network) = self.networks.get_mut(&network) else { return false };
+        let far = network.endpoints.get_mut(&id).and_then(|it| it.far.as_mut());
+        let Some(ContainerEnd::Placed(sandbox)) = far else { return false };
+        sandbox.routes = routes;
+        self.ops.extend(network.ensure_endpoint(id));
+        true
     }
 
     /// Takes an endpoint out of its sandbox. When a network's last endpoint leaves, the network's

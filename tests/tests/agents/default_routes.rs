@@ -39,6 +39,48 @@ async fn a_later_network_provides_the_default_routes_that_earlier_ones_lack() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_remaining_networks_provide_the_default_routes_after_a_detach() {
+    let mut testbed = Testbed::cluster(1).await;
+    let lan = testbed.add_host().await;
+    let (host, runtime) = (&testbed.hosts[0], Runtime::on(&testbed, 0));
+    let (by_hand, by_cni) = (testbed.sandbox("app"), testbed.sandbox("pod"));
+    let lan = testbed.hosts[lan].addresses();
+    let mut attached = Vec::new();
+    for name in ["first", "closed", "ipv4", "dual"] {
+        let (internal, ipv6) = (name == "closed", name != "ipv4");
+        let request = NetworkCreate { internal, ipv6, ..NetworkCreate::named(name) };
+        host.client.create_network(&request).await.unwrap();
+        host.attach(name, name, &by_hand).await;
+        let mut attachment = pod("pod", &by_cni);
+        attachment.if_name = name.to_owned();
+        let list = runtime.list(name, "1.0.0", json!({"internal": internal, "ipv6": ipv6}), &[]);
+        runtime.added(&list, &attachment);
+        attached.push((name, list, attachment));
+    }
+    // The number of address families with egress after each network is detached.
+    for (detached, families) in [("first", 2), ("dual", 1), ("ipv4", 0)] {
+        let index = attached.iter().position(|(name, ..)| *name == detached).unwrap();
+        let (_, list, attachment) = attached.remove(index);
+        testbed.hosts[0].detach(detached).await;
+        runtime.del(&list, &attachment);
+        for is_restarted in [false, true] {
+            if is_restarted {
+                testbed.hosts[0].kill();
+                testbed.hosts[0].start(&[]);
+                testbed.settled().await;
+            }
+            for sandbox in [&by_hand, &by_cni] {
+                sandbox.reaches(&lan[..families]).await;
+                sandbox.reaches_none_of(&lan[families..]).await;
+            }
+            for (_, list, attachment) in &attached {
+                runtime.check(list, attachment).unwrap();
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_later_network_replaces_no_default_route() {
     let testbed = Testbed::cluster(1).await;
     let (host, sandbox) = (&testbed.hosts[0], testbed.sandbox("app"));

@@ -127,6 +127,14 @@ mod tier_long {
         attachments_become(&docker.testbed.hosts[0], 2).await;
         works(&docker).await;
 
+        // The ports move to the remaining network, together with the default route.
+        podman.podman("network disconnect blue web").done();
+        is_published(&docker.testbed.hosts[1], (v4, 8080).into(), "web").await;
+        docker.testbed.hosts[0].kill();
+        docker.testbed.hosts[0].nft("delete table inet weft").done();
+        docker.start_agent(0).await;
+        is_published(&docker.testbed.hosts[1], (v4, 8080).into(), "web").await;
+
         podman.podman("rm --force web").done();
         assert_eq!(hostname_at(&docker.testbed.hosts[1], (v4, 8080).into()), None);
         podman.serve("next", "--network red -p 8080:80").done();

@@ -31,6 +31,7 @@ use crate::drivers::registry::Registry;
 use crate::drivers::third_party::ThirdParty;
 use crate::endpoints::Endpoints;
 use crate::endpoints::attachments::Attachments;
+use crate::endpoints::default_routes::DefaultRoutes;
 use crate::endpoints::dns_state::DnsState;
 use crate::endpoints::docker::{EngineEndpoints, Holds};
 use crate::engine::EngineState;
@@ -131,8 +132,11 @@ impl Controller {
         let networks = Arc::new(cloned!(Networks {
             core, settings, third_party, definitions, uplink, routing, wireguard;
         }));
-        let endpoints =
-            Arc::new(cloned!(Endpoints { core, locks, dns, enforcer, third_party, definitions }));
+        let default_routes =
+            Arc::new(cloned!(DefaultRoutes { core, locks, overlay, enforcer, access_changes }));
+        let endpoints = Arc::new(cloned!(Endpoints {
+            core, locks, dns, enforcer, third_party, definitions, default_routes;
+        }));
         let attachments = Arc::new(cloned!(Attachments {
             core, settings, locks, definitions, wireguard, networks, endpoints;
         }));

@@ -1,12 +1,7 @@
 //! Runs the driver operations that the node requests, and returns their results. The overlay driver
 //! is called directly, and other drivers through libnetwork's driver interface
 //! ([`crate::drivers::third_party`]).
-//!
-//! A sandbox's first endpoint provides a default route for each of its address families. A later
-//! endpoint provides the default routes that are still missing, which happens if the first network
-//! is internal or has only one address family.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,14 +11,10 @@ use tokio::task::JoinSet;
 use weft_agent_client::backoff::Backoff;
 use weft_agent_client::views::Severity;
 use weft_agent_diagnostics::doctor::encryption;
-use weft_api::cidr::default_prefix;
 use weft_api::control::ControlError;
 use weft_api::driver::{DriverError, TableEntry};
 use weft_api::{Definition, EndpointId, Kind, NetworkId};
-use weft_datapath::kernel::connection::Connection;
-use weft_datapath::kernel::route;
 use weft_node::endpoints::{Done, Endpoint, Operation, Outcome, PlacedBy, Sandbox, SetupMode};
-use weft_planner::op::Route;
 use weft_planner::{Addresses, ContainerEnd, DefaultRoute, HandOver, PEER_TABLE, names};
 
 use crate::control::Answer;
@@ -35,7 +26,7 @@ use crate::drivers::third_party::{AllocationError, ThirdParty};
 use crate::endpoints::attachments::ports;
 use crate::endpoints::dns_state::DnsState;
 use crate::endpoints::docker::awaits_name;
-use crate::endpoints::{find, open};
+use crate::endpoints::{default_routes, find};
 use crate::engine::EngineState;
 use crate::host::{Uplink, kernel_release};
 use crate::networks::requests;
@@ -216,7 +207,7 @@ impl Operations {
     ) -> Outcome {
         let is_ours = sandbox.placed_by == PlacedBy::Driver;
         if taken == SetupMode::First && is_ours {
-            choose(definition, endpoint, &mut sandbox).await?;
+            default_routes::choose(definition, endpoint, &mut sandbox).await?;
         }
         let mut left = if taken == SetupMode::Again && is_ours { JOIN_ATTEMPTS } else { 1 };
         let mut backoff = JOIN_BACKOFF;
@@ -322,39 +313,7 @@ fn container_end(sandbox: &Sandbox, taken: SetupMode) -> ContainerEnd {
             } else {
                 DefaultRoute::Elsewhere
             },
-            routes: of(sandbox),
+            routes: default_routes::of(sandbox),
         }),
     }
-}
-
-/// Chooses the gateways for the default routes that the endpoint will provide, and stores them in
-/// `sandbox`. Called before the endpoint joins the sandbox.
-async fn choose(definition: &Definition, endpoint: &Endpoint, sandbox: &mut Sandbox) -> Answer<()> {
-    if definition.internal {
-        return Ok(());
-    }
-    for address in endpoint.addresses().map(|address| address.ip()) {
-        if !sandbox.default_route && has_default(&sandbox.key, address).await? {
-            continue;
-        }
-        let subnet = definition.subnets.iter().find(|subnet| subnet.pool.contains(address));
-        let slot = if address.is_ipv4() { &mut sandbox.gateway } else { &mut sandbox.gateway_ipv6 };
-        *slot = subnet.and_then(|subnet| subnet.gateway);
-    }
-    Ok(())
-}
-
-/// Returns a default route for each gateway that is stored in `sandbox`.
-fn of(sandbox: &Sandbox) -> Vec<Route> {
-    let route = |gateway: &IpAddr| Route { to: default_prefix(*gateway), via: Some(*gateway) };
-    sandbox.gateway.iter().chain(&sandbox.gateway_ipv6).map(route).collect()
-}
-
-async fn has_default(path: &str, address: IpAddr) -> Answer<bool> {
-    let namespace = open(path)?;
-    let read =
-        async { route::has_default_for(&mut Connection::open(&namespace).await?, address).await };
-    read.await.map_err(|error| {
-        ControlError::internal(format!("cannot read the routes of namespace `{path}`: {error}"))
-    })
 }

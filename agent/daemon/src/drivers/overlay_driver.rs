@@ -283,6 +283,20 @@ impl OverlayDriver {
         self.ask(|answer| Request::Join { network, endpoint, sandbox_key, far, answer }).await
     }
 
+    /// Sets the static routes of an endpoint that this driver has placed in its sandbox.
+    pub(crate) async fn set_routes(
+        &self,
+        network: NetworkId,
+        endpoint: EndpointId,
+        routes: Vec<weft_planner::op::Route>,
+    ) -> Result<(), DriverError> {
+        let error = PlanError::NotJoined(endpoint);
+        self.plan(move |it| {
+            it.planner.set_routes(network, endpoint, routes).then_some(()).ok_or(error)
+        })
+        .await
+    }
+
     /// Removes an endpoint from its sandbox.
     ///
     /// # Errors

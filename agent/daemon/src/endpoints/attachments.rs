@@ -202,7 +202,8 @@ impl Attachments {
     /// Deletes an attachment if it exists. The caller holds the attachment's lock.
     pub(crate) async fn delete_locked(&self, of: &AttachmentRef) -> Answer<()> {
         for there in self.attached(of).await? {
-            self.delete_endpoint(there.id).await?;
+            let end = EndpointCommand::End(End::Always);
+            self.endpoints.default_routes.disconnect(there.id, end).await?;
         }
         Ok(())
     }

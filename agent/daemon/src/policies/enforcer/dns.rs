@@ -18,6 +18,7 @@ use weft_node::endpoints::{EgressProvider, Endpoint};
 use weft_policy::{Class, Port, Protocol, Table, Verdict};
 
 use super::Enforcer;
+use crate::endpoints::default_routes::is_primary;
 use crate::runtime::locks::locked;
 
 const PORTS: [Port; 2] =
@@ -70,7 +71,7 @@ impl ResolverLink {
         self.revision.subscribe()
     }
 
-    pub(super) fn note_change(&self) {
+    pub(crate) fn note_change(&self) {
         self.revision.send_modify(|revision| *revision += 1);
     }
 
@@ -129,7 +130,7 @@ impl Client {
                 let hold = node.endpoints().hold(&engine.engine_network);
                 is_external(one) && hold.is_none_or(|hold| hold.way_out == EgressProvider::Weft)
             }
-            None => is_external(one) && one.sandbox.as_ref().is_some_and(|it| it.default_route),
+            None => is_external(one) && one.sandbox.as_ref().is_some_and(is_primary),
         };
         let uses_bridge = endpoint.engine.is_some() && !is_gateway(endpoint);
         let has_gateway =

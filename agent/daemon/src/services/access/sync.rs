@@ -23,6 +23,7 @@ use crate::control::Answer;
 use crate::core::catalog::CatalogHandle;
 use crate::core::{Core, CoreHandle};
 use crate::drivers::overlay_driver::OverlayDriver;
+use crate::endpoints::default_routes::is_primary;
 use crate::engine::EngineState;
 use crate::runtime::settings::Settings;
 
@@ -280,7 +281,8 @@ pub(super) fn wanted(
         // that hosts can access, because the rules would also divert that network's replies.
         let has_other = node.endpoints().in_sandbox(&sandbox.key).any(|(other, its)| {
             its.placed_by == PlacedBy::Driver
-                && its.default_route
+                && other.id != endpoint.id
+                && is_primary(its)
                 && access.networks.contains_key(&other.network)
         });
         let hosts = exposures.iter().filter(|((id, _), _)| *id == endpoint.network && !has_other);
