@@ -5,9 +5,7 @@ use std::path::{Component, Path};
 use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_agent_diagnostics::doctor;
-use weft_api::control::{
-    EndpointCreate, EndpointJoin, EndpointResource, EndpointState, ListFilter,
-};
+use weft_api::control::{EndpointCreate, EndpointJoin, EndpointResource, ListFilter};
 
 use crate::cli::{
     EndpointCommand, EndpointCreateArgs, EndpointInspectArgs, EndpointJoinArgs, EndpointLeaveArgs,
@@ -143,14 +141,6 @@ fn addresses(endpoint: &EndpointResource) -> String {
     list_or_dash(endpoint.address.into_iter().chain(endpoint.address_ipv6))
 }
 
-const fn state(state: EndpointState) -> &'static str {
-    match state {
-        EndpointState::Created => "created",
-        EndpointState::Joined => "joined",
-        EndpointState::Stale => "stale",
-    }
-}
-
 /// Returns an endpoint's table row.
 pub(crate) fn row(endpoint: &EndpointResource) -> Vec<String> {
     let container = endpoint.container.as_ref();
@@ -163,7 +153,7 @@ pub(crate) fn row(endpoint: &EndpointResource) -> Vec<String> {
         endpoint.network.clone(),
         addresses(endpoint),
         or_dash(endpoint.mac),
-        state(endpoint.state).to_owned(),
+        output::variant_name(endpoint.state),
         or_dash(container.map(|key| short(&key.container_id))),
         or_dash(endpoint.sandbox.as_ref().map(|sandbox| &sandbox.key)),
     ]
@@ -175,7 +165,7 @@ fn summary(endpoint: &EndpointResource) -> Vec<(&'static str, String)> {
         ("hostnames", list_or_dash(&endpoint.hostnames)),
         ("id", endpoint.id.to_string()),
         ("network", format!("{} ({})", endpoint.network, endpoint.network_id)),
-        ("state", state(endpoint.state).to_owned()),
+        ("state", output::variant_name(endpoint.state)),
         ("address", or_dash(endpoint.address)),
         ("ipv6 address", or_dash(endpoint.address_ipv6)),
         ("mac", or_dash(endpoint.mac)),

@@ -62,17 +62,10 @@ async fn create(args: &InviteArgs) -> Result<(), Failure> {
 }
 
 fn row(invitation: &InvitationResource) -> Vec<String> {
-    let state = match invitation.state {
-        InvitationState::Active => "active",
-        InvitationState::Used => "used",
-        InvitationState::Expired => "expired",
-        InvitationState::Revoked => "revoked",
-        InvitationState::Rotated => "rotated",
-    };
     let remaining = Some(invitation.expires_in_seconds).filter(|seconds| *seconds > 0);
     vec![
         invitation.id.clone(),
-        state.to_owned(),
+        output::variant_name(invitation.state),
         format!("{} of {}", invitation.used, invitation.uses),
         output::or_dash(remaining.map(age)),
     ]

@@ -51,17 +51,9 @@ async fn remove(args: KeyRmArgs) -> Result<(), Failure> {
 fn row(key: &KeyResource) -> Vec<String> {
     vec![
         key.id.clone(),
-        role(key.role).to_owned(),
+        output::variant_name(key.role),
         key.rotation.to_string(),
         or_dash(key.claimant.clone()),
         output::list_or_dash(&key.missing),
     ]
-}
-
-const fn role(role: KeyRole) -> &'static str {
-    match role {
-        KeyRole::Primary => "primary",
-        KeyRole::Accepted => "accepted",
-        KeyRole::Pending => "pending",
-    }
 }

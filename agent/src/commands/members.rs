@@ -1,7 +1,7 @@
 //! `weft members`.
 
 use weft_agent_client::failure::Failure;
-use weft_api::control::{MemberResource, MemberState};
+use weft_api::control::MemberResource;
 
 use crate::cli::{MemberAddresses, MembersArgs};
 use crate::commands::output::{self, or_dash};
@@ -30,17 +30,7 @@ fn row(member: &MemberResource) -> Vec<String> {
         format!("{}{mark}", or_dash(name)),
         member.id.short(),
         or_dash(address),
-        state(member.state).to_owned(),
+        output::variant_name(member.state),
         member.boot.to_string(),
     ]
-}
-
-const fn state(state: MemberState) -> &'static str {
-    match state {
-        MemberState::Alive => "alive",
-        MemberState::Suspect => "suspect",
-        MemberState::Failed => "failed",
-        MemberState::Left => "left",
-        MemberState::Forgotten => "forgotten",
-    }
 }

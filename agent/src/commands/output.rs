@@ -131,6 +131,11 @@ pub(crate) fn or_dash<T: ToString>(value: Option<T>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
+/// Returns the name that a unit variant has in JSON.
+pub(crate) fn variant_name(variant: impl Serialize) -> String {
+    or_dash(serde_json::to_value(variant).unwrap_or_default().as_str())
+}
+
 /// Formats a comma-separated list, or a dash if it is empty.
 pub(crate) fn list_or_dash<T: ToString>(values: impl IntoIterator<Item = T>) -> String {
     or_dash(Some(listed(values)).filter(|text| !text.is_empty()))

@@ -41,7 +41,7 @@ fn row(node: &QuorumNode) -> Vec<String> {
     vec![
         node.name.clone(),
         node.id.short(),
-        format!("{:?}", node.state).to_lowercase(),
+        output::variant_name(node.state),
         format!("{voter}{}", if node.older_release { " (older release)" } else { "" }),
         or_dash(node.forget_after_seconds.map(|seconds| format!("{seconds} s"))),
         or_dash(node.swarm_node.as_ref()),
