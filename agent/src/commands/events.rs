@@ -52,11 +52,7 @@ pub(crate) async fn exec(args: EventsArgs) -> Result<(), Failure> {
     }
     let mut events = Views(&client).follow_events(&query).await?;
     while let Some(event) = events.next().await? {
-        if args.output.json {
-            output::json_line(&event)?;
-        } else {
-            output::line(&printable(&row(&event).join("  ")))?;
-        }
+        output::stream_item(&args.output, &printable(&row(&event).join("  ")), &event)?;
     }
     Ok(())
 }

@@ -34,12 +34,8 @@ pub(crate) async fn exec(args: FlowsArgs) -> Result<(), Failure> {
     loop {
         flows.items.shared_sort_by_key(|flow| flow.last_ms);
         for flow in flows.items.iter().filter(|it| printed.get(&it.key) < Some(&it.last_ms)) {
-            if args.output.json {
-                output::json_line(flow)?;
-            } else {
-                let time = events::time(flow.last_ms);
-                output::line(&printable(&format!("{time}  {}", columns(flow).join("  "))))?;
-            }
+            let text = format!("{}  {}", events::time(flow.last_ms), columns(flow).join("  "));
+            output::stream_item(&args.output, &printable(&text), flow)?;
         }
         printed = flows.items.into_iter().map(|flow| (flow.key, flow.last_ms)).collect();
         tokio::time::sleep(FOLLOW_INTERVAL).await;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use weft_agent_client::failure::Failure;
 use weft_agent_lab::{Inside, Name, Options, Progress, Size, Underlay};
 
-use crate::cli::{LabCommand, LabRunArgs, LabShape, LabUpArgs};
+use crate::cli::{LabCommand, LabRunArgs, LabShape, LabUpArgs, Output};
 use crate::commands::output;
 
 /// Creates, measures and removes test clusters.
@@ -25,11 +25,7 @@ async fn down(name: &str) -> Result<(), Failure> {
 
 async fn run(args: LabRunArgs) -> Result<(), Failure> {
     let report = weft_agent_lab::run(&Name::new(&args.name)?, options(args.shape)?).await?;
-    if args.json {
-        output::json(&report)?;
-    } else {
-        output::line(&report.to_string())?;
-    }
+    output::text_or_json(&Output { json: args.json }, &format!("{report}\n"), &report)?;
     if report.ok {
         return Ok(());
     }

@@ -55,16 +55,26 @@ pub(crate) fn line(text: &str) -> Result<(), Failure> {
 
 /// Writes indented JSON, with keys in order.
 pub(crate) fn json(value: &impl Serialize) -> Result<(), Failure> {
-    let text = serde_json::to_string_pretty(value)
-        .map_err(|error| Failure::failed(format!("cannot encode the output as JSON: {error}")))?;
-    line(&text)
+    write_json(serde_json::to_string_pretty(value))
 }
 
-/// Writes JSON on one line.
-pub(crate) fn json_line(value: &impl Serialize) -> Result<(), Failure> {
-    let text = serde_json::to_string(value)
-        .map_err(|error| Failure::failed(format!("cannot encode the output as JSON: {error}")))?;
-    line(&text)
+/// Writes `text` as it is, or `value` as indented JSON with `--json`.
+pub(crate) fn text_or_json(
+    how: &Output,
+    text: &str,
+    value: &impl Serialize,
+) -> Result<(), Failure> {
+    if how.json { json(value) } else { bytes(text.as_bytes()) }
+}
+
+/// Writes an item of a stream on one line: `text`, or the item as JSON with `--json`.
+pub(crate) fn stream_item(how: &Output, text: &str, item: &impl Serialize) -> Result<(), Failure> {
+    if how.json { write_json(serde_json::to_string(item)) } else { line(text) }
+}
+
+fn write_json(encoded: serde_json::Result<String>) -> Result<(), Failure> {
+    let failed = |error| Failure::failed(format!("cannot encode the output as JSON: {error}"));
+    line(&encoded.map_err(failed)?)
 }
 
 /// Writes a list as a table, or as JSON with `--json`.

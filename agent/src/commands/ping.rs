@@ -77,11 +77,7 @@ pub(crate) async fn exec(args: PingArgs) -> Result<(), Failure> {
     }
     let Some(last) = last else { return Ok(()) };
     let summary = Summary::of(last, args.count, &times);
-    if args.output.json {
-        output::json(&summary)?;
-    } else {
-        output::line(&summary.render())?;
-    }
+    output::text_or_json(&args.output, &format!("{}\n", summary.render()), &summary)?;
     if !times.is_empty() {
         return Ok(());
     }

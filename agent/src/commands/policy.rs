@@ -144,11 +144,7 @@ async fn inspect(args: PolicyInspectArgs) -> Result<(), Failure> {
     let client = args.connection.client();
     let (network, name) = locate(&client, args.name).await?;
     let policy = Policies(&client).inspect(&network, &name).await?;
-    if args.output.json {
-        output::json(&policy)
-    } else {
-        output::bytes(policy.to_string().as_bytes())
-    }
+    output::text_or_json(&args.output, &policy.to_string(), &policy)
 }
 
 async fn remove(args: PolicyRmArgs) -> Result<(), Failure> {
@@ -207,8 +203,5 @@ async fn learn(args: PolicyLearnArgs) -> Result<(), Failure> {
     let learned = with_progress("querying all nodes", learning).await?;
     warn(&learned.warnings);
     flows::warn_of(&learned.missing, "reported no flows, so rules may be missing");
-    if args.output.json {
-        return output::json(&learned.policy);
-    }
-    output::bytes(learned.policy.to_string().as_bytes())
+    output::text_or_json(&args.output, &learned.policy.to_string(), &learned.policy)
 }

@@ -57,11 +57,7 @@ async fn watch(args: TableWatchArgs) -> Result<(), Failure> {
     let client = args.connection.client();
     let mut events = client.watch(&args.network, &WatchQuery { table: args.table }).await?;
     while let Some(event) = events.next().await? {
-        if args.output.json {
-            output::json_line(&event)?;
-        } else {
-            output::line(&describe(&event))?;
-        }
+        output::stream_item(&args.output, &describe(&event), &event)?;
     }
     Ok(())
 }

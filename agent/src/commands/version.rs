@@ -9,8 +9,6 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Prints the same line as `weft --version`.
 pub(crate) fn exec(args: &VersionArgs) -> Result<(), Failure> {
-    if args.output.json {
-        return output::json(&serde_json::json!({ "version": VERSION }));
-    }
-    output::line(&format!("weft {VERSION}"))
+    let json = serde_json::json!({ "version": VERSION });
+    output::text_or_json(&args.output, &format!("weft {VERSION}\n"), &json)
 }
