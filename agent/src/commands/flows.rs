@@ -68,6 +68,6 @@ pub(super) fn table(flows: &[Flow]) -> Result<(), Failure> {
 
 pub(super) fn warn_of(nodes: &[MissingNode], problem: &str) {
     for MissingNode { node, reason } in nodes {
-        output::say(&printable(&format!("warning: node `{node}` {problem}: {reason}")));
+        output::warn(format!("node `{node}` {problem}: {reason}"));
     }
 }

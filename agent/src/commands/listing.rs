@@ -4,7 +4,7 @@ use weft_agent_client::client::ClientError;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::views::Listing;
 
-use crate::commands::output::{self, printable};
+use crate::commands::output;
 use crate::commands::progress::with_progress;
 
 /// Waits for a listing, and warns of each network whose containers are unknown.
@@ -13,8 +13,8 @@ pub(super) async fn gather<T>(
 ) -> Result<Listing<T>, Failure> {
     let listing = with_progress("querying other hosts", request).await?;
     for unknown in &listing.unknown {
-        let (network, reason) = (printable(&unknown.network), printable(&unknown.reason));
-        output::say(&format!("warning: the containers of `{network}` are unknown: {reason}"));
+        let (network, reason) = (&unknown.network, &unknown.reason);
+        output::warn(format!("the containers of `{network}` are unknown: {reason}"));
     }
     Ok(listing)
 }

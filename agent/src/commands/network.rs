@@ -407,7 +407,7 @@ fn warn(engines: &[NodeEngine], problem: &str) {
     use EngineState::{Failed, Pending, Unavailable};
     for NodeEngine { node, state } in engines {
         if let Pending(reason) | Unavailable(reason) | Failed(reason) = state {
-            output::say(&output::printable(&format!("warning: `{node}` {problem}: {reason}")));
+            output::warn(format!("`{node}` {problem}: {reason}"));
         }
     }
 }

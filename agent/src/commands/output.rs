@@ -157,6 +157,11 @@ pub(crate) fn say(text: &str) {
     let _ = writeln!(io::stderr(), "{text}");
 }
 
+/// Writes a warning to standard error, with control characters escaped.
+pub(crate) fn warn(text: impl AsRef<str>) {
+    say(&format!("warning: {}", printable(text.as_ref())));
+}
+
 /// Writes a failure to standard error, unless its exit code is 0, and returns that code.
 pub(crate) fn report(failure: &Failure) -> ExitCode {
     if failure.code() != 0 {

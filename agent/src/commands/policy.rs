@@ -71,14 +71,8 @@ async fn apply(args: PolicyApplyArgs) -> Result<(), Failure> {
     if applied.cut.is_empty() { Ok(()) } else { flows::table(&applied.cut) }
 }
 
-fn warn(warnings: &[String]) {
-    for warning in warnings {
-        output::say(&format!("warning: {}", printable(warning)));
-    }
-}
-
 fn report(applied: &Applied) {
-    warn(&applied.warnings);
+    applied.warnings.iter().for_each(output::warn);
     flows::warn_of(&applied.pending, "does not have the change yet");
 }
 
@@ -96,8 +90,7 @@ async fn list(args: PolicyLsArgs) -> Result<(), Failure> {
     }
     let errors = all.iter().filter_map(|one| Some((&one.network, one.error.as_ref()?)));
     for (network, error) in errors.collect::<SortedSet<_>>() {
-        let warning = format!("the policy table of network `{network}` is outdated: {error}");
-        output::say(&format!("warning: {}", printable(&warning)));
+        output::warn(format!("the policy table of network `{network}` is outdated: {error}"));
     }
     let header = ["NAME", "NETWORK", "MODE", "ALLOW", "DENY", "APPLIED ON", "STATE"];
     output::list(&args.output, &all, &header, |policy| {
@@ -201,7 +194,7 @@ async fn learn(args: PolicyLearnArgs) -> Result<(), Failure> {
     let client = args.connection.client();
     let learning = Policies(&client).learn(&args.network, LearnRequest { egress: args.egress });
     let learned = with_progress("querying all nodes", learning).await?;
-    warn(&learned.warnings);
+    learned.warnings.iter().for_each(output::warn);
     flows::warn_of(&learned.missing, "reported no flows, so rules may be missing");
     output::text_or_json(&args.output, &learned.policy.to_string(), &learned.policy)
 }

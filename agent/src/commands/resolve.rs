@@ -20,9 +20,7 @@ pub(crate) async fn exec(args: ResolveArgs) -> Result<(), Failure> {
     }
     for one in found.iter().filter(|one| !one.reachable) {
         let (name, host) = (&one.container.name, &one.container.host);
-        output::say(&output::printable(&format!(
-            "warning: `{name}` is on `{host}`, which is unreachable"
-        )));
+        output::warn(format!("`{name}` is on `{host}`, which is unreachable"));
     }
     if args.output.json {
         return output::json(&found);

@@ -75,9 +75,7 @@ pub(super) fn exec(args: &AgentArgs, sources: Sources) -> Result<(), Failure> {
     output::line("")?;
     let rows = checked.settings.iter().flat_map(rows);
     output::table(&["KEY", "VALUE", "FROM", "MEANING"], rows)?;
-    for warning in &checked.warnings {
-        output::say(&format!("warning: {}", output::printable(warning)));
-    }
+    checked.warnings.iter().for_each(output::warn);
     Ok(())
 }
 
