@@ -105,10 +105,9 @@ fn name_warning(own: &ClusterResource, peer: &MemberResource) -> Option<String> 
     }
     let id = peer.id.short();
     let remedy = if peer.state.is_live() && peer.address != own.advertise {
-        "give each host its own hostname or `name`".to_owned()
+        "give each host its own hostname or `name`"
     } else {
         "if this host replaces that node, `weft status` shows how to remove it once it has failed"
-            .to_owned()
     };
     Some(format!("node {id} at {} has the same name; {remedy}", peer.address))
 }

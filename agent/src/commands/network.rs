@@ -148,11 +148,7 @@ async fn warn_of_surprises(client: &Client, network: &NetworkResource) {
 }
 
 fn usage_error(error: ControlError) -> Failure {
-    let failure = Failure::usage(error.error);
-    match error.hint {
-        Some(hint) => failure.with_hint(hint),
-        None => failure,
-    }
+    error.hint.into_iter().fold(Failure::usage(error.error), Failure::with_hint)
 }
 
 fn warning(overlap: &NetworkOverlap) -> String {
@@ -188,10 +184,7 @@ async fn inspect(args: NetworkInspectArgs) -> Result<(), Failure> {
         output::line("")?;
         output::table(&endpoint::HEADER, network.endpoints.iter().map(endpoint::row))?;
     }
-    match &network.detail {
-        Some(detail) => show_detail(detail),
-        None => Ok(()),
-    }
+    network.detail.as_ref().map_or(Ok(()), show_detail)
 }
 
 async fn remove(args: NetworkRmArgs) -> Result<(), Failure> {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use weft_agent_client::client::{Client, Detail};
+use weft_agent_client::failed_nodes::abridged_to;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::policy::{
     Applied, ApplyRequest, CheckRequest, LearnRequest, Policies, PolicySummary, file,
@@ -158,10 +159,7 @@ async fn check(args: PolicyCheckArgs) -> Result<(), Failure> {
     let request = CheckRequest { from: args.from, to, port };
     let all =
         with_progress("querying all nodes", Policies(&client).check(&network, &request)).await?;
-    let few = |names: &[String]| match names {
-        [first, rest @ ..] if rest.len() > 1 => format!("{first} and {} more", rest.len()),
-        names => names.join(", "),
-    };
+    let few = |names: &[String]| abridged_to(names, if names.len() > 2 { 1 } else { 2 });
     output::list(&args.output, &all, &["FROM", "TO", "VERDICT", "REASON"], |row: &Prediction| {
         let doubt = if row.uncertain.is_some() { " (uncertain)" } else { "" };
         let row = &row.checked;

@@ -1,6 +1,5 @@
 //! Progress messages on standard error, for operations that take more than two seconds.
 
-use std::future::Future;
 use std::io::{self, IsTerminal, Write};
 use std::pin::{Pin, pin};
 use std::time::Duration;
