@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::{Path, Query, Request, State};
-use axum::http::{HeaderMap, HeaderName, StatusCode, header};
+use axum::http::{HeaderName, StatusCode, header};
 use axum::middleware::{Next, from_fn, from_fn_with_state, map_response};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
@@ -130,11 +130,7 @@ pub fn routes(client: Client, token: &Secret) -> Router {
         .fold(Router::new(), with_file)
         .nest("/api", api)
         .layer(from_fn(check_host))
-        .layer(map_response(async |mut response: Response| {
-            let headers = HEADERS.map(|(name, value)| (name, value.parse().expect("plain text")));
-            response.headers_mut().extend(HeaderMap::from_iter(headers));
-            response
-        }))
+        .layer(map_response(async |response: Response| (HEADERS, response)))
         .with_state(page)
 }
 
