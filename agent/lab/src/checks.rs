@@ -17,7 +17,6 @@ use super::build::Lab;
 use super::endpoint::{self, Endpoint, STREAM};
 use super::measure::{self, Pair};
 use super::plan::{EndpointPlan, Plan};
-use super::progress::Verdict;
 use super::report::{FAILURES_MAX, Quantiles, Report, milliseconds};
 use super::topology::explain;
 
@@ -71,7 +70,7 @@ impl TestRun {
         let inside = measure::pairs_inside(&self.lab.endpoints);
         let silent = measure::unreachable(&self.lab.endpoints, &inside).await;
         let answering = inside.len() - silent.len();
-        step.finish(Verdict::of(silent.len()), format!("{answering} of {} answer", inside.len()));
+        step.finish(silent.len(), format!("{answering} of {} answer", inside.len()));
         for (&(from, to), probes) in &silent {
             self.found.silent.insert((from, to));
             let (from, to) = (self.name(from), self.name(to));
@@ -83,7 +82,7 @@ impl TestRun {
         let across = measure::pairs_across(&self.lab.endpoints);
         let leaked = measure::leaked(&self.lab.endpoints, &across).await;
         let found = format!("{} of {} answer", leaked.len(), across.len());
-        step.finish(Verdict::of(leaked.len()), found);
+        step.finish(leaked.len(), found);
         for &(from, to) in &leaked {
             let (from, to) = (self.name(from), self.name(to));
             self.found.failures.push(format!("{from} reaches {to} in another network"));
@@ -116,8 +115,7 @@ impl TestRun {
             step.tick();
         }
         let times = Quantiles::of(self.found.first_pings.clone());
-        let verdict = Verdict::of(FIRST_PINGS - self.found.first_pings.len());
-        step.finish(verdict, format!("p50 {:.1} ms", times.p50));
+        step.finish(FIRST_PINGS - times.samples, format!("p50 {:.1} ms", times.p50));
         Ok(())
     }
 

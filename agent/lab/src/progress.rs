@@ -48,7 +48,7 @@ impl Progress {
                 }
             });
         }
-        Step { progress: self, shown, verdict: Verdict::Failed, found: String::new() }
+        Step { progress: self, shown, has_passed: false, found: String::new() }
     }
 
     /// Prints a separate line.
@@ -91,7 +91,7 @@ impl StepState {
 pub(super) struct Step {
     progress: Progress,
     shown: Arc<StepState>,
-    verdict: Verdict,
+    has_passed: bool,
     found: String,
 }
 
@@ -109,29 +109,13 @@ impl Step {
 
     /// Marks the progress step as successful. `found` is the result text that is shown next to it.
     pub(super) fn done(self, found: impl Into<String>) {
-        self.finish(Verdict::Passed, found);
+        self.finish(0, found);
     }
 
-    /// Marks the progress step as passed or failed. `found` is the result text that is shown next
-    /// to it.
-    pub(super) fn finish(mut self, good: Verdict, found: impl Into<String>) {
-        (self.verdict, self.found) = (good, found.into());
-    }
-}
-
-/// Whether a step's checks passed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
-    /// All checks passed.
-    Passed,
-    /// At least one check failed.
-    Failed,
-}
-
-impl Verdict {
-    /// Returns `Passed` if the number of failures, `broken`, is zero, and `Failed` otherwise.
-    pub(super) const fn of(broken: usize) -> Self {
-        if broken == 0 { Self::Passed } else { Self::Failed }
+    /// Marks the progress step as passed if `failures` is zero, and as failed otherwise. `found` is
+    /// the result text that is shown next to it.
+    pub(super) fn finish(mut self, failures: usize, found: impl Into<String>) {
+        (self.has_passed, self.found) = (failures == 0, found.into());
     }
 }
 
@@ -139,10 +123,7 @@ impl Drop for Step {
     fn drop(&mut self) {
         *self.shown.ended.lock().unwrap_or_else(PoisonError::into_inner) = true;
         let took = self.shown.begin.elapsed().as_millis();
-        let (mark, colour) = match self.verdict {
-            Verdict::Passed => ("✓", 32),
-            Verdict::Failed => ("✗", 31),
-        };
+        let (mark, colour) = if self.has_passed { ("✓", 32) } else { ("✗", 31) };
         let (line, found) = (self.shown.line(), &self.found);
         match self.progress {
             Progress::Live => write_stderr(&format!(
