@@ -108,14 +108,11 @@ pub(super) async fn round_trips(endpoints: &[Endpoint]) -> Vec<Duration> {
 }
 
 /// Returns the IP and MAC addresses that more than one endpoint has.
-pub(super) fn duplicates(endpoints: &[Endpoint]) -> Vec<String> {
+pub(super) fn duplicates(endpoints: &[Endpoint]) -> SortedSet<String> {
     let texts = endpoints.iter().flat_map(|endpoint| {
         let addresses = endpoint.addresses.iter().map(ToString::to_string);
         addresses.chain(endpoint.mac.map(|mac| mac.to_string()))
     });
-    let mut seen: SortedMap<String, usize> = SortedMap::new();
-    for text in texts {
-        *seen.entry(text).or_default() += 1;
-    }
-    seen.into_iter().filter(|(_, count)| *count > 1).map(|(text, _)| text).collect()
+    let mut seen = SortedSet::new();
+    texts.filter(|text| !seen.insert(text.clone())).collect()
 }
