@@ -113,7 +113,7 @@ impl Lab {
             let request = NetworkCreate { ipv6, ..NetworkCreate::named(name) };
             // Create the networks on different hosts, to test that a network created on any host
             // works on all hosts.
-            self.host(index % self.hosts.len()).client.create_network(&request).await?;
+            self.hosts[index % self.hosts.len()].client.create_network(&request).await?;
             step.tick();
         }
         step.done(self.plan.networks.join(", "));
@@ -159,11 +159,6 @@ impl Lab {
             ifname: Some(IFNAME.to_owned()),
             options: Default::default(),
         };
-        Ok(self.host(plan.host).client.attach(&request).await?)
-    }
-
-    /// Returns a host by its index.
-    pub(super) fn host(&self, index: usize) -> &Host {
-        &self.hosts[index]
+        Ok(self.hosts[plan.host].client.attach(&request).await?)
     }
 }

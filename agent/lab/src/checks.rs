@@ -121,7 +121,7 @@ impl TestRun {
 
     async fn detach(&self, plan: &EndpointPlan, made: &EndpointResource) -> Result<(), Failure> {
         let request = DetachRequest { endpoint: made.id.to_string() };
-        self.lab.host(plan.host).client.detach(&request).await?;
+        self.lab.hosts[plan.host].client.detach(&request).await?;
         unpin(&plan.namespace).map_err(explain)
     }
 
@@ -155,7 +155,7 @@ impl TestRun {
         let stopped = async {
             let _ = stopped.await;
         };
-        let stream = async { stream.stream(to, STREAM_EVERY, STREAM_GRACE, stopped).await };
+        let stream = stream.stream(to, STREAM_EVERY, STREAM_GRACE, stopped);
         let recovery = async {
             let recovered = self.recover(victim).await;
             let _ = stop.send(());
@@ -208,13 +208,13 @@ impl TestRun {
         };
         let answered = self.first_answer(&plan, &resource).await;
         self.detach(&plan, &resource).await?;
-        self.lab.settled(self.lab.host(victim)).await?;
+        self.lab.settled(&self.lab.hosts[victim]).await?;
         Ok(answered.map(|at| at - begin))
     }
 
     /// Checks that the endpoints of a restarted agent are still attached to their namespaces.
     async fn expect_adopted(&mut self, victim: usize) -> Result<(), Failure> {
-        let client = &self.lab.host(victim).client;
+        let client = &self.lab.hosts[victim].client;
         let found = client.endpoints(None, &ListFilter::default()).await?;
         for Endpoint { plan, .. } in self.lab.endpoints.iter().filter(|it| it.plan.host == victim) {
             if !found.iter().any(|it| it.name == plan.name && it.state == EndpointState::Joined) {

@@ -72,7 +72,7 @@ impl RunningLab {
             name: endpoint.plan.name.clone(),
             id: endpoint.id.clone(),
             network: lab.plan.networks[endpoint.plan.network].clone(),
-            host: lab.host(endpoint.plan.host).plan.name.clone(),
+            host: lab.hosts[endpoint.plan.host].plan.name.clone(),
             netns: endpoint.plan.namespace.clone(),
             addresses: endpoint.addresses.clone(),
         });
