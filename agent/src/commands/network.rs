@@ -148,7 +148,11 @@ async fn warn_of_surprises(client: &Client, network: &NetworkResource) {
 }
 
 fn usage_error(error: ControlError) -> Failure {
-    error.hint.into_iter().fold(Failure::usage(error.error), Failure::with_hint)
+    let failure = Failure::usage(error.error);
+    match error.hint {
+        Some(hint) => failure.with_hint(hint),
+        None => failure,
+    }
 }
 
 fn warning(overlap: &NetworkOverlap) -> String {

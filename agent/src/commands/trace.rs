@@ -44,7 +44,10 @@ pub(crate) async fn exec(args: TraceArgs, flags: TraceDetail) -> Result<(), Fail
         (false, true) => "found a fault".to_owned(),
         (false, false) => "found a fault; `--verbose` shows every hop".to_owned(),
     });
-    Err(fault.hint.iter().fold(failure, |failure, hint| failure.with_hint(printable(hint))))
+    Err(match &fault.hint {
+        Some(hint) => failure.with_hint(printable(hint)),
+        None => failure,
+    })
 }
 
 /// Prints the verdict, which names the failing hop. `--verbose` adds the result at each address if
