@@ -61,6 +61,26 @@ async fn forwarded_queries_are_learned_and_filtered_also_without_the_agent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_network_that_takes_over_the_default_route_filters_forwarded_queries() {
+    let testbed = Testbed::configured(1, &format!("name_servers = \"{STUB}\"")).await;
+    let (host, app) = (&testbed.hosts[0], testbed.sandbox("app"));
+    let _server = name_server(&host.namespace, STUB);
+    for name in ["open-1", "closed-1", "open-2", "closed-2"] {
+        weft(host, &format!("network create {name}")).done();
+        if name.starts_with("closed") {
+            host.enforce(&format!("network: {name}\nisolate: {{egress: all}}"));
+        }
+        host.attach(name, name, &app).await;
+    }
+    assert_eq!(resolve(app.namespace(), NAME), Some(STUB));
+    for (detached, expected) in [("open-1", None), ("closed-1", Some(STUB)), ("open-2", None)] {
+        host.detach(detached).await;
+        let agrees = async || (resolve(app.namespace(), NAME) == expected).then_some(());
+        eventually(&format!("the verdict changes without `{detached}`"), agrees).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_service_selector_matches_a_name_with_its_network() {
     let fixture = Fixture::new().await;
     fixture.host().enforce(
