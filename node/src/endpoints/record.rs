@@ -86,6 +86,14 @@ pub struct Sandbox {
     pub serves: Vec<IpAddr>,
 }
 
+impl Sandbox {
+    /// Whether the endpoint was the first in its sandbox, or has the IPv4 default route.
+    #[doc(hidden)]
+    pub const fn is_primary(&self) -> bool {
+        self.default_route || self.gateway.is_some()
+    }
+}
+
 /// The component that moves an endpoint's interface into its namespace and configures it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -92,11 +92,6 @@ impl DefaultRoutes {
     }
 }
 
-/// Whether an endpoint was the first in its sandbox, or has the IPv4 default route.
-pub(crate) const fn is_primary(sandbox: &Sandbox) -> bool {
-    sandbox.default_route || sandbox.gateway.is_some()
-}
-
 /// Chooses the gateways for the default routes that the endpoint will provide, and stores them in
 /// `sandbox`.
 pub(crate) async fn choose(

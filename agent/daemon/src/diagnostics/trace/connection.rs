@@ -31,7 +31,6 @@ use super::targets::{self, Host, Server, TARGETS_MAX, Target};
 use super::{DIRECTORY_TIMEOUT, Tracer, policy, walk, watches};
 use crate::control::Answer;
 use crate::diagnostics::directory::Directory;
-use crate::endpoints::default_routes::is_primary;
 
 /// The maximum number of rounds of connections to reach every backend of a published port.
 const ROUNDS_MAX: usize = 4;
@@ -334,7 +333,7 @@ impl Client {
         let mut joined: Vec<_> =
             node.endpoints().all().filter_map(|one| Some((one, one.sandbox.as_ref()?))).collect();
         joined.retain(|(_, sandbox)| namespace.is_some_and(|own| own.key == sandbox.key));
-        joined.shared_sort_by_key(|(_, sandbox)| !is_primary(sandbox));
+        joined.shared_sort_by_key(|(_, sandbox)| !sandbox.is_primary());
         let endpoints: Vec<_> = joined.into_iter().map(|(one, _)| own(node, one)).collect();
         let host = node.member_name(node.id());
         let end = match endpoints.iter().find(|one| Some(one.endpoint) == endpoint) {

@@ -14,11 +14,10 @@ use weft_collections::SortedMap;
 use weft_datapath::executor::FlowRecord;
 use weft_names::{EgressFilter, QueryFlow};
 use weft_node::Node;
-use weft_node::endpoints::{EgressProvider, Endpoint};
+use weft_node::endpoints::{EgressProvider, Endpoint, Sandbox};
 use weft_policy::{Class, Port, Protocol, Table, Verdict};
 
 use super::Enforcer;
-use crate::endpoints::default_routes::is_primary;
 use crate::runtime::locks::locked;
 
 const PORTS: [Port; 2] =
@@ -130,7 +129,7 @@ impl Client {
                 let hold = node.endpoints().hold(&engine.engine_network);
                 is_external(one) && hold.is_none_or(|hold| hold.way_out == EgressProvider::Weft)
             }
-            None => is_external(one) && one.sandbox.as_ref().is_some_and(is_primary),
+            None => is_external(one) && one.sandbox.as_ref().is_some_and(Sandbox::is_primary),
         };
         let uses_bridge = endpoint.engine.is_some() && !is_gateway(endpoint);
         let has_gateway =

@@ -23,7 +23,6 @@ use crate::control::Answer;
 use crate::core::catalog::CatalogHandle;
 use crate::core::{Core, CoreHandle};
 use crate::drivers::overlay_driver::OverlayDriver;
-use crate::endpoints::default_routes::is_primary;
 use crate::engine::EngineState;
 use crate::runtime::settings::Settings;
 
@@ -282,7 +281,7 @@ pub(super) fn wanted(
         let has_other = node.endpoints().in_sandbox(&sandbox.key).any(|(other, its)| {
             its.placed_by == PlacedBy::Driver
                 && other.id != endpoint.id
-                && is_primary(its)
+                && its.is_primary()
                 && access.networks.contains_key(&other.network)
         });
         let hosts = exposures.iter().filter(|((id, _), _)| *id == endpoint.network && !has_other);
