@@ -159,7 +159,7 @@ fn node_that_joins_during_a_takeover_gets_default_pools_after_the_reuse_delay() 
     fleet.cluster.run(SECOND);
     assert_eq!(fleet.cluster.owners(node, space).get(&id(node)), None);
     fleet.cluster.run(90 * SECOND);
-    assert_eq!(fleet.cluster.owners(node, space).get(&id(node)), Some(&4));
+    assert_eq!(fleet.cluster.owners(node, space).get(&id(node)), Some(&16), "a reserve");
 }
 
 #[test]
