@@ -3,13 +3,18 @@
 use std::fs;
 
 use serde_json::{Map, Value, json};
+use tokio::time::sleep;
 use weft_agent_client::client::segment;
 use weft_agent_client::docker_names::SHORT_ID_LENGTH;
-use weft_agent_client::engine::swarm::text;
+use weft_agent_client::engine::{EngineError, swarm::text};
 use weft_agent_client::failure::Failure;
 
-use super::{Outcome, fields};
+use super::{Outcome, POLL_INTERVAL, fields};
 use crate::node::LocalNode;
+
+/// How often a connection is retried if the engine does not find the network. The engine deletes
+/// its copy of a Swarm network with the last local task, even while it connects a container.
+const CONNECT_RETRIES: usize = 5;
 
 type Filter = fn(&Value) -> bool;
 
@@ -72,16 +77,25 @@ pub(super) async fn connect(node: &mut LocalNode, record: &Value, selects: Filte
 async fn connect_one(node: &mut LocalNode, network: &str, id: &str, saved: &Value) -> Outcome {
     let Some(container) = settled(node, id).await? else { return Ok(()) };
     let (name, state) = (text(&saved["Name"]), &container["State"]);
-    if container["NetworkSettings"]["Networks"][network].is_null() {
+    let is_down = state["Running"] != true || state["Restarting"] == true;
+    let attachment = &container["NetworkSettings"]["Networks"][network];
+    // After a failed connection, the engine lists the network without an endpoint.
+    if attachment.is_null() || (!is_down && attachment["EndpointID"] == "") {
         node.step(format!("connecting the container `{name}`"));
         let request = json!({"Container": id, "EndpointConfig": saved["Endpoint"]});
-        node.engine.send(&format!("/networks/{}/connect", segment(network)), &request).await?;
+        let path = format!("/networks/{}/connect", segment(network));
+        let mut sent = node.engine.send(&path, &request).await;
+        for _ in 0..CONNECT_RETRIES {
+            let Err(EngineError::Absent { .. }) = sent else { break };
+            sleep(POLL_INTERVAL).await;
+            sent = node.engine.send(&path, &request).await;
+        }
+        sent?;
     }
     // Start what the engine would have restarted, but no job that has ended by itself.
     let policy = text(&container["HostConfig"]["RestartPolicy"]["Name"]);
     let restarts = matches!(policy.as_str(), "always" | "unless-stopped")
         || (policy == "on-failure" && state["ExitCode"] != 0);
-    let is_down = state["Running"] != true || state["Restarting"] == true;
     if restarts && is_down && saved["Runs"] == true {
         node.step(format!("starting the container `{name}`"));
         node.engine.post(&format!("/containers/{id}/start")).await?;

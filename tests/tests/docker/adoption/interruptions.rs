@@ -1,4 +1,5 @@
-//! Kills `weft swarm adopt` after each change that it makes through the engine's API.
+//! Kills `weft swarm adopt` after each change that it makes through the engine's API, and lets its
+//! requests fail.
 
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
@@ -12,7 +13,7 @@ use nix::sys::socket::{getsockopt, sockopt};
 use nix::unistd::Pid;
 use serde_json::json;
 use weft_agent_client::engine::Engine;
-use weft_tests::testbed::{Docker, IMAGE};
+use weft_tests::testbed::{Docker, IMAGE, Ran};
 
 use super::overlay::{
     CREATE, SERVER, adopt, assert_moved, await_no_weft_network, await_tasks, cli, engine_socket,
@@ -21,18 +22,25 @@ use super::overlay::{
 
 const STEPS_MAX: usize = 50;
 
-/// Runs the command through a proxy, which kills it in place of the response to its `changes`th
-/// change. Returns `false` if the command finished first.
-fn is_killed_after(docker: &Docker, line: &str, changes: usize) -> bool {
-    let (path, engine) = (docker.testbed.path("proxy.sock"), engine_socket(docker, 0));
+/// Runs the command through a proxy. `serve` gets each connection, which has one request, and the
+/// start of that request.
+fn adopt_through(
+    docker: &Docker,
+    line: &str,
+    serve: impl Fn(&UnixStream, &[u8]) -> io::Result<()> + Sync,
+) -> Ran {
+    let path = docker.testbed.path("proxy.sock");
     let listener = UnixListener::bind(&path).expect("a socket");
-    let (left, has_ended) = (AtomicUsize::new(changes), AtomicBool::new(false));
+    let (serve, has_ended) = (&serve, AtomicBool::new(false));
     let ran = thread::scope(|scope| {
         scope.spawn(|| {
             let clients = listener.incoming().map_while(Result::ok);
-            for client in clients.take_while(|_| !has_ended.load(Ordering::SeqCst)) {
-                let (engine, left) = (&engine, &left);
-                scope.spawn(move || drop(forward(&client, engine, left)));
+            for mut client in clients.take_while(|_| !has_ended.load(Ordering::SeqCst)) {
+                scope.spawn(move || {
+                    let mut buffer = [0; 4096];
+                    let length = client.read(&mut buffer)?;
+                    serve(&client, &buffer[..length])
+                });
             }
         });
         let ran = adopt(docker, &format!("{line} --yes --engine {}", path.display()));
@@ -41,18 +49,31 @@ fn is_killed_after(docker: &Docker, line: &str, changes: usize) -> bool {
         ran
     });
     std::fs::remove_file(path).expect("a socket");
+    ran
+}
+
+/// Kills the command in place of the response to its `changes`th change. Returns `false` if the
+/// command finished first.
+fn is_killed_after(docker: &Docker, line: &str, changes: usize) -> bool {
+    let (engine, left) = (engine_socket(docker, 0), AtomicUsize::new(changes));
+    let kills = || left.fetch_sub(1, Ordering::SeqCst) == 1;
+    let ran = adopt_through(docker, line, |client, start| forward(client, start, &engine, kills));
     let is_killed = left.into_inner() == 0;
     assert_eq!(ran.code == 0, !is_killed, "{ran:?}");
     eprintln!("{line}, killed: {is_killed}: {}", ran.stderr.lines().last().unwrap_or_default());
     is_killed
 }
 
-/// Forwards one connection, which has one request.
-fn forward(mut client: &UnixStream, engine: &Path, left: &AtomicUsize) -> io::Result<()> {
-    let (engine, mut buffer) = (UnixStream::connect(engine)?, [0; 4096]);
-    let length = client.read(&mut buffer)?;
-    (&engine).write_all(&buffer[..length])?;
-    let request = String::from_utf8_lossy(&buffer[..length]);
+/// Forwards a request. After a successful change, kills the client if `kills` returns `true`.
+fn forward(
+    mut client: &UnixStream,
+    start: &[u8],
+    engine: &Path,
+    kills: impl Fn() -> bool,
+) -> io::Result<()> {
+    let engine = UnixStream::connect(engine)?;
+    (&engine).write_all(start)?;
+    let request = String::from_utf8_lossy(start);
     // Every resumed run saves its record again.
     let is_change = !request.starts_with("GET") && !request.contains("/weft-adoption/update");
     thread::scope(|scope| {
@@ -63,7 +84,7 @@ fn forward(mut client: &UnixStream, engine: &Path, left: &AtomicUsize) -> io::Re
         });
         let mut status = [0; 10];
         (&engine).read_exact(&mut status)?;
-        if is_change && status == *b"HTTP/1.1 2" && left.fetch_sub(1, Ordering::SeqCst) == 1 {
+        if is_change && status == *b"HTTP/1.1 2" && kills() {
             let command = getsockopt(client, sockopt::PeerCredentials)?.pid();
             return Ok(kill(Pid::from_raw(command), Signal::SIGKILL)?);
         }
@@ -118,6 +139,49 @@ async fn a_move_resumes_when_it_is_killed_at_each_step() {
 
 mod tier_long {
     use super::*;
+
+    /// Creates the overlay `shop` with the containers `server` and `client`.
+    async fn two_containers() -> Docker {
+        let docker = swarm(1).await;
+        cli(&docker, 0, "network create -d overlay --attachable shop");
+        for name in ["server", "client"] {
+            cli(&docker, 0, &format!("run --detach --name {name} --network shop {IMAGE} {SERVER}"));
+        }
+        docker
+    }
+
+    /// Responds with status 404 to the first `count` requests that connect a container.
+    fn adopt_with_refusals(docker: &Docker, count: usize) -> Ran {
+        let (engine, requests) = (engine_socket(docker, 0), AtomicUsize::new(0));
+        adopt_through(docker, "shop", |mut client, start| {
+            let connects = String::from_utf8_lossy(start).contains("/shop/connect ");
+            if !connects || requests.fetch_add(1, Ordering::SeqCst) >= count {
+                return forward(client, start, &engine, || false);
+            }
+            client.write_all(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n")?;
+            io::copy(&mut client, &mut io::sink()).map(drop)
+        })
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_connection_is_retried_while_the_engine_lacks_the_network() {
+        let docker = two_containers().await;
+        adopt_with_refusals(&docker, 2).done();
+        reaches(&docker, 0, "client", "server").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_resumed_move_connects_a_container_whose_connection_failed() {
+        let docker = two_containers().await;
+        adopt_with_refusals(&docker, usize::MAX).fails(1, "the move is unfinished");
+        // Weft rejects this option after the engine has added the network to the container.
+        let endpoint = json!({"DriverOpts": {"weft.endpoint.egress_rate": "invalid"}});
+        let request = json!({"Container": "client", "EndpointConfig": endpoint});
+        let api = Engine::new(&engine_socket(&docker, 0));
+        api.send("/networks/shop/connect", &request).await.unwrap_err();
+        adopt(&docker, "shop --yes").done();
+        reaches(&docker, 0, "client", "server").await;
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn undo_reverses_a_move_from_each_step_and_resumes_itself() {
