@@ -57,6 +57,21 @@ impl Cluster {
         self.docker.testbed.hosts[host].run_agent(Command::new("tc").args(arguments));
     }
 
+    /// Waits until every agent lists the host without power as failed. Traffic avoids that host
+    /// sooner, but commands that check all live nodes are refused until then.
+    pub(super) async fn await_failure_detection(&self) {
+        if self.model.mode == Mode::Overlay || self.model.powered_off.is_none() {
+            return;
+        }
+        for host in self.model.live_hosts().iter().map(|host| &self.docker.testbed.hosts[*host]) {
+            self.until(async || {
+                let status = host.client.status().await.map_err(|error| error.to_string())?;
+                ensure(status.members.failed > 0, || format!("{} lists no failed node", host.name))
+            })
+            .await;
+        }
+    }
+
     pub(super) async fn power_on(&mut self, host: usize) {
         self.docker.testbed.cut(&[]);
         if self.model.mode != Mode::Overlay {

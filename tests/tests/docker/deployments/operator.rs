@@ -23,6 +23,9 @@ impl Cluster {
         if let Step::Redeploy(stack, _) | Step::Replace(stack) = step {
             self.removed.extend(containers.into_iter().filter(|c| c.0 == stack).map(|c| c.1));
         }
+        if matches!(step, Step::SetPolicy(..) | Step::ToggleExposure(..)) {
+            self.await_failure_detection().await;
+        }
         match step {
             Step::Deploy(stack) => self.deploy(stack, &[WEB, DB]).await,
             Step::Remove(stack) => self.remove(stack).await,
