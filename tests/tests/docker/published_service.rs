@@ -103,6 +103,28 @@ mod tier_long {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn a_slow_update_of_a_label_causes_no_warning() {
+        let docker = Docker::swarm(1).await;
+        let node = &docker.testbed.hosts[0];
+        let run = |line: &str| docker.engines[0].docker(&Vec::from_iter(line.split(' '))).done();
+        run("network create --driver weft:latest blue");
+        create_service(&docker);
+        let label = "--container-label-add=weft.publish=81:80";
+        run(&format!("service update --detach --update-delay=1h {label} {SERVICE}"));
+        eventually("the first new task publishes its port", async || {
+            node.weft(&["service", "ls"]).stdout.contains("81:80/tcp").then_some(())
+        })
+        .await;
+
+        // Other overridden labels are reported after 30 s.
+        for _ in 0..7 {
+            tokio::time::sleep(Duration::from_secs(5)).await;
+            let output = node.weft(&["doctor"]).stdout + &node.weft(&["events"]).stdout;
+            assert!(!output.is_empty() && !output.contains("unusable label"), "{output}");
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn nginx_logs_the_client_through_each_node_and_a_rolling_update_loses_no_request() {
         let mut docker = Docker::swarm(NODES).await;
         docker.testbed.add_host().await;

@@ -278,6 +278,8 @@ impl Group<'_> {
         for (one, own) in all.filter(|(one, _)| one.is_local) {
             let problem = match commanded {
                 Some(record) if record.publication != *own => self.commanded(PUBLISH, "ports"),
+                // A service's tasks differ only during an update, which can take any time.
+                None if one.declaration.is_task && first.declaration.is_task => continue,
                 None if own != wanted => self.overridden(PUBLISH, first),
                 Some(_) | None => continue,
             };
