@@ -32,11 +32,21 @@ impl Cluster {
             during.apply(Step::Update(stack, service, change));
         }
         let predicted = [before, &during, &self.model].map(predicted_warnings);
+        // Compose updates one host at a time, so a renamed service's old containers keep its port
+        // until the last host is done. That conflict is real, and is reported after 10 s.
+        let names = |model: &Model| {
+            Vec::from_iter(
+                model.stacks.iter().flat_map(|it| &it.services).map(|it| it.name.clone()),
+            )
+        };
+        let is_port_held = self.model.mode == Mode::Compose
+            && [&during, &self.model].into_iter().any(|model| names(model) != names(before));
         let window = format!("--since={}s", since.elapsed().unwrap_or_default().as_secs() + 30);
         let mut events: Vec<Event> = self.live_host().weft(&["events", &window, "--json"]).json();
         events.retain(|event| {
             event.severity != Severity::Info
                 && SystemTime::UNIX_EPOCH + Duration::from_millis(event.at_ms) > since
+                && !(is_port_held && event.text.contains("already publishes"))
                 && !predicted.iter().flatten().any(|(_, words)| event.text.contains(words))
         });
         self.defer(ensure(events.is_empty(), || format!("unexpected events: {events:?}")));
