@@ -73,14 +73,18 @@ impl Adoption {
         }
         let attached = containers::attached(node, &old).await?;
         for (id, container) in &attached {
-            // An earlier run may have stopped the container.
-            let runs = record["Containers"][id]["Runs"] == true || container["Runs"] == true;
-            record["Containers"][id] = container.clone();
-            record["Containers"][id]["Runs"] = runs.into();
+            // An earlier run may have stopped the container, and a failed connection leaves
+            // incomplete settings in the engine.
+            let saved = &mut record["Containers"][id];
+            if saved.is_null() {
+                *saved = container.clone();
+            }
+            saved["Runs"] = (saved["Runs"] == true || container["Runs"] == true).into();
         }
         let new = network::request(node, &record["Overlay"], target).await?;
         let adoption = Self { record, version, old, new, services, attached };
         checks::users(node, &adoption, &tasks).await?;
+        checks::connections(node, &adoption).await?;
         Ok(Some(adoption))
     }
 

@@ -8,7 +8,7 @@ use weft_agent_client::network_options::MTU;
 use weft_agent_client::views::{DoctorQuery, Views};
 use weft_api::control::{CheckStatus, ListFilter, NetworkCreate, SubnetRequest};
 
-use super::{Adoption, Driver, NAME, Outcome, network, services};
+use super::{Adoption, Driver, NAME, Outcome, containers, fields, network, services};
 use crate::node::LocalNode;
 
 const DISCONNECT_HINT: &str =
@@ -40,6 +40,20 @@ pub(super) async fn users(node: &LocalNode, adoption: &Adoption, tasks: &[Value]
     let jobs = adoption.services.iter().filter(|service| service["JobStatus"].is_object());
     let jobs = jobs.map(|job| text(&job["Spec"]["Name"]));
     refuse("the move would run jobs again", jobs, "remove them with `docker service rm`")
+}
+
+/// Fails if a container's connection to the old network has failed. The engine cannot disconnect
+/// such a container, and keeps the network in use until the container stops.
+pub(super) async fn connections(node: &LocalNode, adoption: &Adoption) -> Outcome {
+    let (network, mut failed) = (text(&adoption.old["Name"]), Vec::new());
+    for (id, saved) in fields(&adoption.record["Containers"]) {
+        let container = node.engine.find(&format!("/containers/{id}/json")).await?;
+        if container.is_some_and(|it| containers::has_failed_connection(&it, &network)) {
+            failed.push(text(&saved["Name"]));
+        }
+    }
+    let hint = "run `docker stop` for each, repeat this command, and start them again";
+    refuse("Docker cannot disconnect containers whose connection has failed", failed, hint)
 }
 
 /// Fails if other nodes have stopped containers in the network, which would not start again. The

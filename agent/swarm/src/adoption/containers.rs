@@ -77,10 +77,8 @@ pub(super) async fn connect(node: &mut LocalNode, record: &Value, selects: Filte
 async fn connect_one(node: &mut LocalNode, network: &str, id: &str, saved: &Value) -> Outcome {
     let Some(container) = settled(node, id).await? else { return Ok(()) };
     let (name, state) = (text(&saved["Name"]), &container["State"]);
-    let is_down = state["Running"] != true || state["Restarting"] == true;
     let attachment = &container["NetworkSettings"]["Networks"][network];
-    // After a failed connection, the engine lists the network without an endpoint.
-    if attachment.is_null() || (!is_down && attachment["EndpointID"] == "") {
+    if attachment.is_null() || has_failed_connection(&container, network) {
         node.step(format!("connecting the container `{name}`"));
         let request = json!({"Container": id, "EndpointConfig": saved["Endpoint"]});
         let path = format!("/networks/{}/connect", segment(network));
@@ -96,11 +94,20 @@ async fn connect_one(node: &mut LocalNode, network: &str, id: &str, saved: &Valu
     let policy = text(&container["HostConfig"]["RestartPolicy"]["Name"]);
     let restarts = matches!(policy.as_str(), "always" | "unless-stopped")
         || (policy == "on-failure" && state["ExitCode"] != 0);
-    if restarts && is_down && saved["Runs"] == true {
+    if restarts && is_down(&container) && saved["Runs"] == true {
         node.step(format!("starting the container `{name}`"));
         node.engine.post(&format!("/containers/{id}/start")).await?;
     }
     Ok(())
+}
+
+fn is_down(container: &Value) -> bool {
+    container["State"]["Running"] != true || container["State"]["Restarting"] == true
+}
+
+/// After a failed connection, the engine lists the network without an endpoint.
+pub(super) fn has_failed_connection(container: &Value, network: &str) -> bool {
+    !is_down(container) && container["NetworkSettings"]["Networks"][network]["EndpointID"] == ""
 }
 
 /// Inspects a container. Then stops it if it is waiting for a restart, for example after the loss

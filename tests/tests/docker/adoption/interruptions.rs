@@ -11,7 +11,7 @@ use std::thread;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::socket::{getsockopt, sockopt};
 use nix::unistd::Pid;
-use serde_json::json;
+use serde_json::{Value, json};
 use weft_agent_client::engine::Engine;
 use weft_tests::testbed::{Docker, IMAGE, Ran};
 
@@ -170,8 +170,8 @@ mod tier_long {
         reaches(&docker, 0, "client", "server").await;
     }
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_resumed_move_connects_a_container_whose_connection_failed() {
+    /// Leaves a move unfinished, after the engine has failed to connect `client`.
+    async fn failed_connection() -> Docker {
         let docker = two_containers().await;
         adopt_with_refusals(&docker, usize::MAX).fails(1, "the move is unfinished");
         // Weft rejects this option after the engine has added the network to the container.
@@ -179,8 +179,29 @@ mod tier_long {
         let request = json!({"Container": "client", "EndpointConfig": endpoint});
         let api = Engine::new(&engine_socket(&docker, 0));
         api.send("/networks/shop/connect", &request).await.unwrap_err();
+        docker
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_resumed_move_connects_a_container_whose_connection_failed() {
+        let docker = failed_connection().await;
         adopt(&docker, "shop --yes").done();
         reaches(&docker, 0, "client", "server").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn undo_requires_stopping_a_container_whose_connection_failed() {
+        let docker = failed_connection().await;
+        adopt(&docker, "shop --yes --undo").fails(1, "docker stop");
+        cli(&docker, 0, "kill client");
+        adopt(&docker, "shop --yes --undo").done();
+        cli(&docker, 0, "start client");
+        reaches(&docker, 0, "client", "server").await;
+        await_no_weft_network(&docker).await;
+        let api = Engine::new(&engine_socket(&docker, 0));
+        let client: Value = api.read("/containers/client/json").await.unwrap();
+        let options = &client["NetworkSettings"]["Networks"]["shop"]["DriverOpts"];
+        assert!(options["weft.endpoint.egress_rate"].is_null(), "the saved settings are restored");
     }
 
     #[tokio::test(flavor = "multi_thread")]
