@@ -5,7 +5,7 @@ use std::process::Command;
 use serde_json::json;
 use weft_api::control::NetworkCreate;
 use weft_overlay::netlink::namespace::run_in;
-use weft_tests::testbed::{Runtime, Testbed, pod};
+use weft_tests::testbed::{Runtime, Server, Testbed, eventually, pod};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_later_network_provides_the_default_routes_that_earlier_ones_lack() {
@@ -117,4 +117,28 @@ async fn a_first_cni_network_keeps_an_unreachable_default_route() {
     ip("-4 route add unreachable default");
     runtime.added(&runtime.list("blue", "1.0.0", json!({}), &[]), &pod("pod", &sandbox));
     assert_eq!(ip("-4 route show default").trim(), "unreachable default");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_port_that_cannot_move_after_a_detach_is_reported() {
+    let testbed = Testbed::cluster(1).await;
+    let (host, runtime) = (&testbed.hosts[0], Runtime::on(&testbed, 0));
+    let sandbox = testbed.sandbox("pod");
+    let [(list, first), _] = [("first", 8080), ("second", 8081)].map(|(name, port)| {
+        let mut attachment = pod("pod", &sandbox);
+        attachment.if_name = name.to_owned();
+        let ports = json!([{"hostPort": port, "containerPort": 80, "protocol": "tcp"}]);
+        attachment.capability_args.insert("portMappings".to_owned(), ports);
+        let own = json!({"publishPorts": true, "capabilities": {"portMappings": true}});
+        let list = runtime.list(name, "1.0.0", own, &[]);
+        runtime.added(&list, &attachment);
+        (list, attachment)
+    });
+    let _other_owner = Server::tcp(&host.namespace, "0.0.0.0:8081");
+    runtime.del(&list, &first);
+    eventually("an event names the port", async || {
+        let events = host.weft(&["events"]).stdout;
+        events.lines().any(|it| it.contains("warning") && it.contains("8081")).then_some(())
+    })
+    .await;
 }

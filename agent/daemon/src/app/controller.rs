@@ -132,8 +132,9 @@ impl Controller {
         let networks = Arc::new(cloned!(Networks {
             core, settings, third_party, definitions, uplink, routing, wireguard;
         }));
-        let default_routes =
-            Arc::new(cloned!(DefaultRoutes { core, locks, overlay, enforcer, access_changes }));
+        let default_routes = Arc::new(cloned!(DefaultRoutes {
+            core, journal, locks, overlay, enforcer, access_changes;
+        }));
         let endpoints = Arc::new(cloned!(Endpoints {
             core, locks, dns, enforcer, third_party, definitions, default_routes;
         }));

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use tokio::sync::watch;
+use weft_agent_client::views::Severity;
 use weft_api::cidr::default_prefix;
 use weft_api::control::ControlError;
 use weft_api::{Definition, EndpointId};
@@ -25,6 +26,7 @@ use crate::drivers::overlay_driver::OverlayDriver;
 use crate::networks::requests;
 use crate::policies::enforcer::Enforcer;
 use crate::runtime::errors::driver_error;
+use crate::runtime::journal::Journal;
 use crate::runtime::locks::{LockKey, ResourceLocks};
 
 /// Moves a sandbox's default routes when a user disconnects the network that provides them.
@@ -34,6 +36,7 @@ use crate::runtime::locks::{LockKey, ResourceLocks};
 #[derive(Debug)]
 pub(crate) struct DefaultRoutes {
     pub(crate) core: CoreHandle,
+    pub(crate) journal: Journal,
     pub(crate) locks: ResourceLocks,
     pub(crate) overlay: OverlayDriver,
     pub(crate) enforcer: Arc<Enforcer>,
@@ -68,17 +71,20 @@ impl DefaultRoutes {
         });
         let mut others = others.await?;
         others.shared_sort_by_key(|(.., sandbox)| sandbox.since_s);
-        let mut outcome = Ok(());
         for (definition, endpoint, mut sandbox) in others {
             let before = of(&sandbox);
             choose(&definition, &endpoint, &mut sandbox).await?;
             // An endpoint without its interface may belong to an earlier namespace at this path.
             let is_present = links(&namespace).await?.iter().any(|it| it.name == sandbox.ifname);
-            if is_present && of(&sandbox) != before {
-                outcome = outcome.and(self.apply(&endpoint, &sandbox).await);
+            if is_present
+                && of(&sandbox) != before
+                && let Err(error) = self.apply(&endpoint, &sandbox).await
+            {
+                let text = format!("cannot take over the default routes and ports: {error}");
+                self.journal.note_endpoint(Severity::Warning, &endpoint, &text);
             }
         }
-        outcome
+        Ok(())
     }
 
     /// Stores the gateways first, so that a restart completes an interrupted or failed change.

@@ -248,7 +248,7 @@ pub(super) struct ReplyRouter(SortedMap<EndpointId, Entry>);
 /// Returns the local endpoints that need policy routes for replies to clients outside the network.
 ///
 /// These are the endpoints in networks that hosts can access. An endpoint is omitted if Weft has
-/// already set the container's default route through that endpoint.
+/// set the container's default route through that endpoint when it joined.
 pub(super) fn wanted(
     node: &Node,
     access: &Access,
