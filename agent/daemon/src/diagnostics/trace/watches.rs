@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
+use tracing::info;
 use weft_agent_diagnostics::peer_messages::{Call, Observations, WatchRequest};
 use weft_agent_diagnostics::probe::capture::{FLOWS_MAX, Flows};
 use weft_agent_diagnostics::probe::expected::ExpectedProbes;
@@ -78,13 +79,16 @@ impl Tracer {
     ) -> (T, SortedMap<NodeId, Observations>) {
         let watch = |(node, request): (NodeId, WatchRequest)| async move {
             let id = request.id;
-            self.peers.call::<()>(node, WATCH_TIMEOUTS, Call::Watch(request)).await.ok()?;
+            let started = self.peers.call::<()>(node, WATCH_TIMEOUTS, Call::Watch(request)).await;
+            started.inspect_err(|error| info!(%node, %error, "cannot start a capture")).ok()?;
             Some((node, id))
         };
         let watching = join_all(requests.into_iter().map(watch)).await;
         let result = probing.await;
-        let collect = |(node, id)| async move {
-            Some((node, self.peers.call(node, COLLECT_TIMEOUTS, Call::Collect(id)).await.ok()?))
+        let collect = |(node, id): (NodeId, _)| async move {
+            let seen = self.peers.call(node, COLLECT_TIMEOUTS, Call::Collect(id)).await;
+            let seen = seen.inspect_err(|error| info!(%node, %error, "cannot read a capture"));
+            Some((node, seen.ok()?))
         };
         let observations = join_all(watching.into_iter().flatten().map(collect)).await;
         (result, observations.into_iter().flatten().collect())
