@@ -135,7 +135,7 @@ fn add_backends(
         let backends = backends_by_virtual_ip(node.id(), allowed.into_iter());
         let addresses = virtual_ips.get(name).into_iter().flatten();
         service.backends.extend(addresses.filter_map(|ip| backends.get(ip)).flatten());
-        skip_other_targets(node, (id, name), &declarers, service);
+        match_targets(node, (id, name), &declarers, requesters.is_some(), service);
     }
     if access.is_exposed {
         let backends = backends_by_virtual_ip(node.id(), network.records().map(|(_, one)| one));
@@ -144,24 +144,33 @@ fn add_backends(
     }
 }
 
-/// Removes the backends whose labels name none of the published target ports, unless no other
-/// backend is left. They exist while a deployment changes the port on which a server listens.
-fn skip_other_targets(
+/// Removes the backends whose labels name none of the published target ports. They exist while a
+/// deployment changes the port on which a server listens. If only they are left, as during a
+/// rollback, ports that follow labels use their target ports instead.
+fn match_targets(
     node: &Node,
     (network, name): (NetworkId, &str),
     declarers: &[Declarer],
+    follows_labels: bool,
     PublishedService { publication, backends, .. }: &mut PublishedService,
 ) {
     let is_target = |port| publication.ports.iter().any(|one| one.target == port);
-    let others = declarers.iter().filter(|one| {
+    let mut others = Vec::new();
+    for one in declarers.iter().filter(|one| one.declaration.service == name) {
         let own = one.declaration.publication.as_ref();
-        one.declaration.service == name
-            && own.is_some_and(|own| !own.ports.iter().any(|port| is_target(port.target)))
-    });
-    let others = others.filter_map(|one| node.catalog().container(network, one.endpoint));
-    let skipped: SortedSet<_> = others.flat_map(|one| &one.addresses).collect();
+        let own = own.filter(|own| !own.ports.iter().any(|port| is_target(port.target)));
+        others.extend(own.zip(node.catalog().container(network, one.endpoint)));
+    }
+    others.retain(|(_, one)| one.addresses.iter().any(|ip| backends.contains_key(ip)));
+    let skipped: SortedSet<_> = others.iter().flat_map(|(_, one)| &one.addresses).collect();
     if backends.keys().any(|ip| !skipped.contains(ip)) {
         backends.retain(|ip, _| !skipped.contains(ip));
+    } else if follows_labels && let Some((own, _)) = others.first() {
+        // Other clients or host addresses must not gain access to those target ports.
+        for port in publication.ports.iter_mut().filter(|_| own.from == publication.from) {
+            let same = own.ports.iter().find(|it| it.overlaps(port) && it.address == port.address);
+            *port = *same.unwrap_or(port);
+        }
     }
 }
 

@@ -14,7 +14,7 @@ use weft_tests::testbed::{Docker, IMAGE, PATIENCE, eventually, reporter};
 use super::compose::project;
 
 /// Deploys a server that closes its listener on SIGTERM, and exits later. The clients in
-/// `meanwhile` send requests until Compose has finished.
+/// `meanwhile` send requests until shortly after Compose has finished.
 fn deploy(docker: &Docker, engine: usize, port: u16, labels: &Value, meanwhile: &[&Client<'_>]) {
     // One server outlasts the delay after which an unhealthy backend causes an event.
     let delay_s = if port == 80 { 1 } else { 7 };
@@ -28,10 +28,19 @@ fn deploy(docker: &Docker, engine: usize, port: u16, labels: &Value, meanwhile: 
     let directory = project(docker, engine, "shop", &file.to_string());
     let cli = &docker.engines[engine].cli;
     thread::scope(|scope| {
-        let up = scope.spawn(|| cli.compose(&directory, &["up", "-d", "--force-recreate"]).done());
+        let up = scope.spawn(|| {
+            cli.compose(&directory, &["up", "-d", "--force-recreate"]).done();
+            if !meanwhile.is_empty() {
+                // The new labels may apply after Compose exits. A published port also retries an
+                // address's refusals again only after 5 s without any.
+                thread::sleep(Duration::from_secs(4));
+            }
+        });
         let mut requests = Vec::new();
         while !up.is_finished() {
-            requests.extend(meanwhile.iter().map(|client| scope.spawn(|| client.get())));
+            requests.extend(meanwhile.iter().map(|client| {
+                scope.spawn(|| client.get().map_err(|error| (client.1, error.kind())))
+            }));
             thread::sleep(Duration::from_millis(20));
         }
         let made = requests.len();
@@ -40,7 +49,7 @@ fn deploy(docker: &Docker, engine: usize, port: u16, labels: &Value, meanwhile: 
         eprintln!("{} of {made} requests failed", lost.len());
         // This server does not accept the connections in its backlog before it closes the listener.
         let in_backlog = [ErrorKind::ConnectionReset, ErrorKind::BrokenPipe];
-        assert!(lost.iter().all(|error| in_backlog.contains(&error.kind())), "{lost:?}");
+        assert!(lost.iter().all(|(_, kind)| in_backlog.contains(kind)), "{lost:?}");
     });
 }
 
@@ -109,9 +118,10 @@ mod tier_long {
         published(9090).reaches(1).await;
         assert_eq!(service(&docker, 81).await.addresses, [virtual_ip]);
 
-        // When that label is gone, the old container's ports apply again.
+        // When that label is gone, the old container's ports apply again. Its target port already
+        // applies while the new container stops.
         let moved = json!({"weft.service": "web:80", "weft.service.ip": "10.94.0.200"});
-        deploy(&docker, 1, 80, &moved, &[]);
+        deploy(&docker, 1, 80, &moved, &[&published(8080)]);
         published(9090).is_refused().await;
         published(8080).reaches(2).await;
         inside([10, 94, 0, 200].into(), 80).reaches(2).await;
