@@ -94,7 +94,7 @@ pub fn judge(host: &str, expected: &Expected, found: &Resolution) -> TraceHop {
             (false, false) => use_weft,
             (false, true) => "check the container's firewall, and run `weft doctor`".to_owned(),
             (true, _) if found.server.is_none() => upstream_hint(name, asks_weft),
-            (true, _) => "no container or service in the client's networks has this name; \
+            (true, _) => "no running container or service in the client's networks has this name; \
                           `weft ps` lists the containers"
                 .to_owned(),
         };
