@@ -225,6 +225,9 @@ impl Engine {
             "error reading the kernel parameter",
             "msg=\"loading plugin",
             "starting signal loop",
+            // The engines repeat these every second while a Swarm node is down.
+            "error sending message to peer",
+            "Failed to join memberlist",
         ];
         let lines = log.lines().filter(|line| !expected.iter().any(|text| line.contains(text)));
         let lines: Vec<&str> = lines.rev().take(LOG_LINES).collect();

@@ -1,6 +1,6 @@
 //! A Swarm loses its leader or all its managers, and is rebuilt.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use weft_api::control::CheckStatus;
@@ -38,11 +38,23 @@ fn join(docker: &Docker, host: usize, manager: usize) {
 }
 
 async fn runs(docker: &Docker, service: &str, tasks: usize) {
-    eventually_within(FAILOVER, &format!("`{service}` has {tasks} tasks"), async || {
+    let deadline = Instant::now() + FAILOVER;
+    while docker.tasks(service).len() != tasks {
+        assert!(
+            Instant::now() < deadline,
+            "`{service}` needs {tasks} tasks:\n{}",
+            state(docker, service)
+        );
         tokio::time::sleep(Duration::from_millis(500)).await;
-        (docker.tasks(service).len() == tasks).then_some(())
-    })
-    .await;
+    }
+}
+
+/// Describes the Swarm as each running engine sees it.
+fn state(docker: &Docker, service: &str) -> String {
+    let commands: [&[&str]; 4] =
+        [&["node", "ls"], &["service", "ls"], &["service", "ps", service], &["ps", "--all"]];
+    let engines = docker.engines.iter().filter(|engine| engine.runs());
+    engines.flat_map(|engine| commands.map(|command| engine.docker(command).stdout)).collect()
 }
 
 /// Deploys a stack on a manager and its workers, and isolates the containers of both its networks.
