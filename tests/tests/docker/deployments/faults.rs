@@ -2,6 +2,7 @@
 
 use std::net::{Ipv4Addr, TcpStream};
 use std::process::Command;
+use std::time::Duration;
 
 use weft_api::control::ClusterState;
 use weft_overlay::netlink::namespace::run_in;
@@ -12,6 +13,8 @@ use super::model::{BLOG, HOSTS, Mode, SHOP};
 
 /// A connection to this port makes the server exit.
 const CRASH_PORT: u16 = 9001;
+/// How long a started engine may take to register with the Swarm.
+const REGISTRATION_SECONDS: u32 = 45;
 
 impl Cluster {
     pub(super) async fn crash(&self, stack: usize, service: usize) {
@@ -37,7 +40,27 @@ impl Cluster {
     pub(super) async fn start_engine(&mut self, host: usize) {
         self.docker.engines[host].start(&[]);
         self.docker.engines[host].answers().await;
+        // If a node's old session expires while it registers again, the Swarm lists it as down
+        // until its next session. With Weft, a restart could hide a fault of the plugin.
+        if self.model.mode == Mode::Overlay && self.stays_down(host).await {
+            let engine = &mut self.docker.engines[host];
+            eprintln!("restarting {}, because the Swarm lists it as down", engine.name);
+            engine.stop();
+            engine.start(&[]);
+            engine.answers().await;
+        }
         self.nodes_are_ready().await;
+    }
+
+    async fn stays_down(&self, host: usize) -> bool {
+        let path = format!("/nodes/{}", self.docker.engines[host].name);
+        for _ in 0..REGISTRATION_SECONDS {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            if self.manager().cli.get(&path).is_none_or(|node| node["Status"]["State"] != "down") {
+                return false;
+            }
+        }
+        true
     }
 
     pub(super) async fn reboot(&mut self, host: usize) {
@@ -144,7 +167,7 @@ impl Cluster {
                     let is_ready = node["Status"]["State"] == "ready"
                         && node["ManagerStatus"]["Reachability"] != "unreachable"
                         && (mode == Mode::Overlay || plugins.contains("weft:latest"));
-                    ensure(is_ready, || format!("{} is not ready for tasks", host.name))?;
+                    ensure(is_ready, || format!("{} is not ready for tasks: {node}", host.name))?;
                 }
                 Ok(())
             })
