@@ -178,7 +178,7 @@ mod tier_long {
         let endpoint = json!({"DriverOpts": {"weft.endpoint.egress_rate": "invalid"}});
         let request = json!({"Container": "client", "EndpointConfig": endpoint});
         let api = Engine::new(&engine_socket(&docker, 0));
-        api.send("/networks/shop/connect", &request).await.unwrap_err();
+        api.send("/networks/shop/connect", &request).await.expect_err("an invalid option");
         docker
     }
 
