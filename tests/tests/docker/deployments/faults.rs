@@ -56,7 +56,7 @@ impl Cluster {
         let path = format!("/nodes/{}", self.docker.engines[host].name);
         for _ in 0..REGISTRATION_SECONDS {
             tokio::time::sleep(Duration::from_secs(1)).await;
-            if self.manager().cli.get(&path).is_none_or(|node| node["Status"]["State"] != "down") {
+            if self.manager().cli.get(&path).is_some_and(|it| it["Status"]["State"] != "down") {
                 return false;
             }
         }
