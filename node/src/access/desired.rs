@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use weft_api::access::Publication;
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_names::TASKS;
@@ -165,12 +166,17 @@ fn match_targets(
     let skipped: SortedSet<_> = others.iter().flat_map(|(_, one)| &one.addresses).collect();
     if backends.keys().any(|ip| !skipped.contains(ip)) {
         backends.retain(|ip, _| !skipped.contains(ip));
-    } else if follows_labels && let Some((own, _)) = others.first() {
-        // Other clients or host addresses must not gain access to those target ports.
-        for port in publication.ports.iter_mut().filter(|_| own.from == publication.from) {
-            let same = own.ports.iter().find(|it| it.overlaps(port) && it.address == port.address);
-            *port = *same.unwrap_or(port);
-        }
+    } else if follows_labels {
+        use_common_targets(publication, &others.iter().map(|(own, _)| *own).collect::<Vec<_>>());
+    }
+}
+
+/// Gives each port the target that all `labels` request for the same clients and host address.
+fn use_common_targets(Publication { ports, from, .. }: &mut Publication, labels: &[&Publication]) {
+    for new in labels.first().into_iter().flat_map(|first| &first.ports) {
+        let is_common = labels.iter().all(|one| one.from == *from && one.ports.contains(new));
+        let same = ports.iter_mut().filter(|it| it.overlaps(new) && it.address == new.address);
+        same.filter(|_| is_common).for_each(|port| *port = *new);
     }
 }
 
@@ -187,4 +193,40 @@ fn backends_by_virtual_ip<'c>(
         (virtual_ip, backends.collect())
     };
     select_backends(containers).into_iter().map(addresses).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn publication(port: &str, from: &str) -> Publication {
+        let mut publication = Publication::default();
+        publication.ports.push(port.parse().expect("a port mapping"));
+        publication.from.push(from.parse().expect("a prefix"));
+        publication
+    }
+
+    #[test]
+    fn a_rollback_opens_only_a_target_that_every_remaining_label_requests() {
+        const CLIENTS: &str = "10.0.0.0/8";
+        let old = publication("8080:80", CLIENTS);
+        let fewer_clients = publication("8080:80", "10.1.0.0/16");
+        let one_address = publication("127.0.0.1:8080:80", CLIENTS);
+        let other_target = publication("8080:82", CLIENTS);
+        let other_protocol = publication("8080:80/udp", CLIENTS);
+        let published_with = |labels: &[&Publication]| {
+            let mut published = publication("8080:81", CLIENTS);
+            use_common_targets(&mut published, labels);
+            published
+        };
+
+        assert_eq!(published_with(&[&old, &old]), old);
+        for other in [&fewer_clients, &one_address, &other_target, &other_protocol] {
+            assert_eq!(published_with(&[&old, other]), publication("8080:81", CLIENTS));
+            assert_eq!(published_with(&[other, &old]), publication("8080:81", CLIENTS));
+        }
+        for other in [&fewer_clients, &one_address, &other_protocol] {
+            assert_eq!(published_with(&[other]), publication("8080:81", CLIENTS));
+        }
+    }
 }
