@@ -76,7 +76,7 @@ impl Adoption {
             // An earlier run may have stopped the container, and a failed connection leaves
             // incomplete settings in the engine.
             let saved = &mut record["Containers"][id];
-            if saved.is_null() {
+            if saved.is_null() || container["IsConnected"] == true {
                 *saved = container.clone();
             }
             saved["Runs"] = (saved["Runs"] == true || container["Runs"] == true).into();

@@ -47,8 +47,9 @@ pub(super) async fn attached(node: &LocalNode, network: &Value) -> Outcome<Map<S
         let endpoint = json!({"Aliases": old["Aliases"], "DriverOpts": old["DriverOpts"],
             "Links": old["Links"], "GwPriority": old["GwPriority"],
             "MacAddress": old["DesiredMacAddress"], "IPAMConfig": fixed});
-        let runs = &stored["State"]["Running"];
-        attached.insert(id, json!({"Name": name, "Key": key, "Runs": runs, "Endpoint": endpoint}));
+        let container = json!({"Name": name, "Key": key, "Runs": stored["State"]["Running"],
+            "IsConnected": old["EndpointID"] != "", "Endpoint": endpoint});
+        attached.insert(id, container);
     }
     Ok(attached)
 }

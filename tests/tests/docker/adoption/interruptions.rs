@@ -170,6 +170,15 @@ mod tier_long {
         reaches(&docker, 0, "client", "server").await;
     }
 
+    #[tokio::test(flavor = "multi_thread")]
+    async fn undo_keeps_the_settings_of_a_container_that_the_user_has_reconnected() {
+        let docker = two_containers().await;
+        adopt_with_refusals(&docker, usize::MAX).fails(1, "the move is unfinished");
+        cli(&docker, 0, "network connect --alias www shop server");
+        adopt(&docker, "shop --yes --undo").done();
+        reaches(&docker, 0, "client", "server www").await;
+    }
+
     /// Leaves a move unfinished, after the engine has failed to connect `client`.
     async fn failed_connection() -> Docker {
         let docker = two_containers().await;
