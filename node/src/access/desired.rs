@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weft_api::access::Publication;
+use weft_api::access::{PortMapping, Publication};
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_names::TASKS;
@@ -15,7 +15,7 @@ use super::port_conflicts::remove_losers;
 use super::requesters::Requesters;
 use super::{Published, Revision, exposures, lost_ports, published, revision, service_of};
 use crate::catalog::{Catalog, Container, select_backends};
-use crate::{Node, conflicts};
+use crate::{Node, conflicts, policies};
 
 /// The state from which [`desired`] has derived its result.
 #[derive(Debug)]
@@ -85,14 +85,15 @@ pub fn desired(node: &Node) -> Access {
     for (key, record) in &services {
         let access = networks.entry(key.0).or_default();
         access.hosts.clone_from(&peers);
-        let (mut service, closed) =
-            (PublishedService::default(), lost_ports::closed(node, key, record));
+        let closed = lost_ports::closed(node, key, record);
+        let service = access.published.entry(key.1.clone()).or_default();
         service.publication.clone_from(&record.publication);
         service.publication.ports.retain(|port| !closed.contains(port));
-        access.published.insert(key.1.clone(), service);
     }
+    let policies = policies::versions(node);
     for (id, access) in networks.iter_mut().filter(|(_, access)| access.forwards()) {
-        add_backends(node, *id, &services, access);
+        let has_policy = policies.get(id).into_iter().flatten().any(|it| it.1.digest.is_some());
+        add_backends(node, (*id, has_policy), &services, access);
     }
     let mut access = Access::default();
     (access.node, access.networks) = (node.id(), networks);
@@ -101,7 +102,7 @@ pub fn desired(node: &Node) -> Access {
 
 fn add_backends(
     node: &Node,
-    id: NetworkId,
+    (id, has_policy): (NetworkId, bool),
     records: &SortedMap<(NetworkId, String), Published>,
     access: &mut NetworkAccess,
 ) {
@@ -114,9 +115,8 @@ fn add_backends(
     let mut named: SortedMap<String, Vec<(EndpointId, &Container)>> = names.collect();
     for (endpoint, container @ Container { names, serves, .. }) in network.records() {
         for name in names {
-            if let Some(all) = named.get_mut(&name.to_ascii_lowercase()) {
-                all.push((endpoint, container));
-            }
+            let Some(all) = named.get_mut(&name.to_ascii_lowercase()) else { continue };
+            all.push((endpoint, container));
         }
         if let Some(service) = names.iter().find_map(|name| name.strip_prefix(TASKS)) {
             virtual_ips.entry(service.to_ascii_lowercase()).or_default().extend(serves);
@@ -136,7 +136,11 @@ fn add_backends(
         let backends = backends_by_virtual_ip(node.id(), allowed.into_iter());
         let addresses = virtual_ips.get(name).into_iter().flatten();
         service.backends.extend(addresses.filter_map(|ip| backends.get(ip)).flatten());
-        match_targets(node, (id, name), &declarers, requesters.is_some(), service);
+        let labels = match_targets(node, (id, name), &declarers, service).unwrap_or_default();
+        // A rollback can leave only backends with other targets. Policies check the stored ones.
+        if requesters.is_some() && !has_policy {
+            use_common_targets(&mut service.publication, &labels);
+        }
     }
     if access.is_exposed {
         let backends = backends_by_virtual_ip(node.id(), network.records().map(|(_, one)| one));
@@ -145,30 +149,25 @@ fn add_backends(
     }
 }
 
-/// Removes the backends whose labels name none of the published target ports. They exist while a
-/// deployment changes the port on which a server listens. If only they are left, as during a
-/// rollback, ports that follow labels use their target ports instead.
-fn match_targets(
+/// Removes the backends whose labels name none of the published target ports, unless no backend
+/// would remain. Returns the remaining backends' labels, or `None` if one of them has no label.
+fn match_targets<'d>(
     node: &Node,
     (network, name): (NetworkId, &str),
-    declarers: &[Declarer],
-    follows_labels: bool,
+    declarers: &'d [Declarer],
     PublishedService { publication, backends, .. }: &mut PublishedService,
-) {
-    let is_target = |port| publication.ports.iter().any(|one| one.target == port);
-    let mut others = Vec::new();
-    for one in declarers.iter().filter(|one| one.declaration.service == name) {
-        let own = one.declaration.publication.as_ref();
-        let own = own.filter(|own| !own.ports.iter().any(|port| is_target(port.target)));
-        others.extend(own.zip(node.catalog().container(network, one.endpoint)));
+) -> Option<Vec<&'d Publication>> {
+    let mut labels = BTreeMap::new();
+    for one in declarers.iter().rev().filter(|one| one.declaration.service == name) {
+        let container = node.catalog().container(network, one.endpoint);
+        let ips = container.into_iter().flat_map(|it| &it.addresses);
+        labels.extend(ips.filter_map(|ip| Some(*ip).zip(one.declaration.publication.as_ref())));
     }
-    others.retain(|(_, one)| one.addresses.iter().any(|ip| backends.contains_key(ip)));
-    let skipped: SortedSet<_> = others.iter().flat_map(|(_, one)| &one.addresses).collect();
-    if backends.keys().any(|ip| !skipped.contains(ip)) {
-        backends.retain(|ip, _| !skipped.contains(ip));
-    } else if follows_labels {
-        use_common_targets(publication, &others.iter().map(|(own, _)| *own).collect::<Vec<_>>());
-    }
+    let is_target = |own: &PortMapping| publication.ports.iter().any(|it| it.target == own.target);
+    let listens = |ip: &IpAddr| labels.get(ip).is_none_or(|own| own.ports.iter().any(is_target));
+    let keeps_all = !backends.keys().any(listens);
+    backends.retain(|ip, _| keeps_all || listens(ip));
+    backends.keys().map(|ip| labels.get(ip).copied()).collect()
 }
 
 /// Gives each port the target that all `labels` request for the same clients and host address.

@@ -31,8 +31,8 @@ fn deploy(docker: &Docker, engine: usize, port: u16, labels: &Value, meanwhile: 
         let up = scope.spawn(|| {
             cli.compose(&directory, &["up", "-d", "--force-recreate"]).done();
             if !meanwhile.is_empty() {
-                // The new labels may apply after Compose exits. A published port also retries an
-                // address's refusals again only after 5 s without any.
+                // The new labels may apply after Compose exits. With the server's delay, this also
+                // gives the 5 s without a refusal after which a published port resumes its retries.
                 thread::sleep(Duration::from_secs(4));
             }
         });
@@ -50,6 +50,7 @@ fn deploy(docker: &Docker, engine: usize, port: u16, labels: &Value, meanwhile: 
         // This server does not accept the connections in its backlog before it closes the listener.
         let in_backlog = [ErrorKind::ConnectionReset, ErrorKind::BrokenPipe];
         assert!(lost.iter().all(|(_, kind)| in_backlog.contains(kind)), "{lost:?}");
+        assert!(lost.len() <= made / 2, "{lost:?}");
     });
 }
 
@@ -89,6 +90,48 @@ async fn service(docker: &Docker, port: u16) -> ServiceResource {
 
 mod tier_long {
     use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_port_uses_the_remaining_backends_target_unless_the_network_has_a_policy() {
+        let docker = Docker::cluster(1).await;
+        let (host, engine) = (&docker.testbed.hosts[0], &docker.engines[0]);
+        host.weft(&["network", "create", "shop", "--subnet", "10.94.0.0/24"]).done();
+        engine.create_network("shop", &[]);
+        let app = engine.run(&["--network=shop"]).sandbox();
+        let client = Client(app.namespace(), (host.address(), 8080).into());
+        let start = |name: &str, port: u16, other_ports: &str| {
+            let command = format!(
+                "run -d --name={name} --hostname={name} --network=shop --network-alias=web \
+                 -lcom.docker.compose.project=shop -lcom.docker.compose.service=web \
+                 -lcom.docker.compose.oneoff=False -lweft.publish=8080:{port}{other_ports} \
+                 {IMAGE} sh -c"
+            );
+            let server = format!("httpd -p {port} -h /etc; sleep 3600");
+            engine.cli.run(&Vec::from_iter(command.split(' ').chain([server.as_str()]))).done();
+        };
+        let reaches = async |name: &str| {
+            let responds = async || (0..20).all(|_| client.get().is_ok_and(|it| it == name));
+            eventually(&format!("`{name}` responds"), async || responds().await.then_some(()))
+                .await;
+        };
+
+        for other_ports in ["", ",9090:90"] {
+            start("old", 80, other_ports);
+            reaches("old").await;
+            start("new", 81, other_ports);
+            eventually("`new` responds", async || client.get().ok().filter(|it| it == "new")).await;
+            engine.cli.run(&["exec", "new", "killall", "httpd"]).done();
+            reaches("old").await;
+
+            let deny = json!([{"from": ["containers"], "to": ["containers"], "ports": ["80"]}]);
+            let policy = json!({"name": "closed", "network": "shop", "deny": deny});
+            host.apply_policy(&policy.to_string(), &[]).done();
+            eventually("port 80 is unreachable", async || client.get().err()).await;
+            host.weft(&["policy", "rm", "closed"]).done();
+            reaches("old").await;
+            engine.cli.run(&["rm", "--force", "old", "new"]).done();
+        }
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn services_follow_the_labels_and_a_replaced_container_refuses_no_request() {
