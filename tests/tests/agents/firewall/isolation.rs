@@ -60,6 +60,7 @@ fn on_bridge(fixture: &Fixture, bridge: &str, number: u8) -> Sandbox {
     let outside = format!(
         "ip link add {bridge} up type bridge; ip address add {net}.1/24 dev {bridge}
          ip link add veth{number} up master {bridge} type veth peer eth0 netns {path}
+         echo 1 >/proc/sys/net/ipv4/ip_forward
          iptables-nft -t nat -A POSTROUTING -s {net}.0/24 -j MASQUERADE"
     );
     sh(&fixture.host().namespace, &outside);
