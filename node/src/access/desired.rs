@@ -149,13 +149,13 @@ fn add_backends(
     }
 }
 
-/// Removes the backends whose labels name none of the published target ports, unless no backend
-/// would remain. Returns the remaining backends' labels, or `None` if one of them has no label.
+/// Holds back, as replacements, the backends whose labels name none of the published target ports,
+/// unless no backend would remain. Returns the remaining backends' labels, if each has one.
 fn match_targets<'d>(
     node: &Node,
     (network, name): (NetworkId, &str),
     declarers: &'d [Declarer],
-    PublishedService { publication, backends, .. }: &mut PublishedService,
+    PublishedService { publication, backends, awaits_replacement, .. }: &mut PublishedService,
 ) -> Option<Vec<&'d Publication>> {
     let mut labels = BTreeMap::new();
     for one in declarers.iter().rev().filter(|one| one.declaration.service == name) {
@@ -165,8 +165,8 @@ fn match_targets<'d>(
     }
     let is_target = |own: &PortMapping| publication.ports.iter().any(|it| it.target == own.target);
     let listens = |ip: &IpAddr| labels.get(ip).is_none_or(|own| own.ports.iter().any(is_target));
-    let keeps_all = !backends.keys().any(listens);
-    backends.retain(|ip, _| keeps_all || listens(ip));
+    *awaits_replacement = backends.keys().any(listens) && !backends.keys().all(listens);
+    backends.retain(|ip, _| !*awaits_replacement || listens(ip));
     backends.keys().map(|ip| labels.get(ip).copied()).collect()
 }
 

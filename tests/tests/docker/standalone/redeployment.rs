@@ -120,7 +120,10 @@ mod tier_long {
             reaches("old").await;
             start("new", 81, other_ports);
             eventually("`new` responds", async || client.get().ok().filter(|it| it == "new")).await;
+            // A port with one backend retries for 5 s after it has lost another.
+            tokio::time::sleep(Duration::from_secs(6)).await;
             engine.cli.run(&["exec", "new", "killall", "httpd"]).done();
+            assert_eq!(client.get().expect("a retry before the next health check"), "old");
             reaches("old").await;
 
             let deny = json!([{"from": ["containers"], "to": ["containers"], "ports": ["80"]}]);

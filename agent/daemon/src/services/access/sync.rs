@@ -87,7 +87,7 @@ impl State {
                 if backends.any(|backend| !service.backends.contains_key(backend)) {
                     self.replacements.insert(key.clone(), now + REPLACEMENT_PERIOD);
                 }
-                service.awaits_replacement = self.replacements.contains_key(&key);
+                service.awaits_replacement |= self.replacements.contains_key(&key);
             }
         }
     }
