@@ -73,7 +73,7 @@ pub struct PublishedService {
     /// The addresses of all the service's containers. Unhealthy containers are included, because
     /// they may still have open connections.
     pub containers: BTreeSet<IpAddr>,
-    /// A backend has just left, so TCP clients should retry instead of being refused.
+    /// A backend has just left or is held back, so TCP clients retry instead of being refused.
     #[doc(hidden)]
     pub awaits_replacement: bool,
 }
