@@ -223,7 +223,7 @@ pub(crate) fn unused_records(node: &Node) -> impl Iterator<Item = (Vec<u8>, Vec<
 #[doc(hidden)]
 pub struct Revision(NodeId, u64);
 
-/// Returns a value that changes with the members, networks, policies, this module's records and the
+/// Returns a value that changes with the members, the networks, this module's records and the
 /// containers' declarations. It does not change with the catalog's containers and services.
 #[doc(hidden)]
 pub fn revision(node: &Node) -> Revision {
@@ -238,7 +238,7 @@ pub(crate) fn is_affected_by(output: &Output) -> bool {
                 | Output::Defined(_)
                 | Output::Deleted(_)
                 | Output::Ready
-                | Output::Fact { kind: FactKind::ACCESS | FactKind::POLICY, .. }
+                | Output::Fact { kind: FactKind::ACCESS, .. }
         )
 }
 

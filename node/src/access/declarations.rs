@@ -99,10 +99,9 @@ pub fn of_network(node: &Node, network: NetworkId) -> Vec<Declarer> {
     ranked.collect::<SortedMap<_, _>>().into_values().rev().collect()
 }
 
-/// Lists the service of each declaration that has `prefer_local`.
-pub(super) fn preferring_local(node: &Node, network: NetworkId) -> impl Iterator<Item = String> {
-    let all = values(node, network).map(|(_, value)| value.declaration);
-    all.filter(|one| one.prefer_local).map(|one| one.service)
+/// Lists a network's declarations, including those of containers that the catalog lacks.
+pub(crate) fn all(node: &Node, network: NetworkId) -> impl Iterator<Item = Declaration> {
+    values(node, network).map(|(_, value)| value.declaration)
 }
 
 /// Whether this node has received the declarations of a network's reachable nodes.

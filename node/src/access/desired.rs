@@ -15,7 +15,7 @@ use super::port_conflicts::remove_losers;
 use super::requesters::Requesters;
 use super::{Published, Revision, exposures, lost_ports, published, revision, service_of};
 use crate::catalog::{Catalog, Container, select_backends};
-use crate::{Node, conflicts, policies};
+use crate::{Node, conflicts};
 
 /// The state from which [`desired`] has derived its result.
 #[derive(Debug)]
@@ -90,10 +90,8 @@ pub fn desired(node: &Node) -> Access {
         service.publication.clone_from(&record.publication);
         service.publication.ports.retain(|port| !closed.contains(port));
     }
-    let policies = policies::versions(node);
     for (id, access) in networks.iter_mut().filter(|(_, access)| access.forwards()) {
-        let has_policy = policies.get(id).into_iter().flatten().any(|it| it.1.digest.is_some());
-        add_backends(node, (*id, has_policy), &services, access);
+        add_backends(node, *id, &services, access);
     }
     let mut access = Access::default();
     (access.node, access.networks) = (node.id(), networks);
@@ -102,7 +100,7 @@ pub fn desired(node: &Node) -> Access {
 
 fn add_backends(
     node: &Node,
-    (id, has_policy): (NetworkId, bool),
+    id: NetworkId,
     records: &SortedMap<(NetworkId, String), Published>,
     access: &mut NetworkAccess,
 ) {
@@ -136,11 +134,9 @@ fn add_backends(
         let backends = backends_by_virtual_ip(node.id(), allowed.into_iter());
         let addresses = virtual_ips.get(name).into_iter().flatten();
         service.backends.extend(addresses.filter_map(|ip| backends.get(ip)).flatten());
-        let labels = match_targets(node, (id, name), &declarers, service).unwrap_or_default();
-        // A rollback can leave only backends with other targets. Policies check the stored ones.
-        if requesters.is_some() && !has_policy {
-            use_common_targets(&mut service.publication, &labels);
-        }
+        let labels = match_targets(node, (id, name), &declarers, service);
+        // A rollback can leave only backends with other targets. Policies check those too.
+        use_common_targets(&mut service.publication, &requesters.and(labels).unwrap_or_default());
     }
     if access.is_exposed {
         let backends = backends_by_virtual_ip(node.id(), network.records().map(|(_, one)| one));

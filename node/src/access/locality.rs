@@ -16,7 +16,8 @@ const TAG: u8 = b'n';
 /// Lists the services' names by network. One container's label suffices, and a command's setting
 /// overrides the labels.
 pub(crate) fn all(node: &Node) -> SortedMap<NetworkId, BTreeSet<String>> {
-    let labelled = |id| (id, declarations::preferring_local(node, id).collect::<BTreeSet<_>>());
+    let names = |id| declarations::all(node, id).filter(|it| it.prefer_local).map(|it| it.service);
+    let labelled = |id| (id, names(id).collect::<BTreeSet<_>>());
     let mut all: SortedMap<_, _> = node.db().own_attachments().into_iter().map(labelled).collect();
     for (network, name, prefers_local) in records::<bool>(node, TAG) {
         let (names, name) = (all.entry(network).or_default(), String::from_utf8_lossy(name));

@@ -15,7 +15,7 @@ use weft_policy::{Binding, Perimeter, Port, Protocol, PublishedPort, Publisher, 
 
 use super::TopologySource;
 use crate::Node;
-use crate::access::{self, BY_NAME, swarm_services};
+use crate::access::{self, BY_NAME, declarations, swarm_services};
 
 /// The key of a node's addresses is [`BY_NAME`], this byte, and the node's id.
 pub(crate) const ADDRESSES: u8 = b'a';
@@ -130,12 +130,18 @@ impl PerimeterSource {
             source.ports.insert(member.id, ports_of(node, network, member.id));
         }
         source.addresses.insert(node.id(), own.clone());
-        let pools = node.db().definition(network).into_iter().flat_map(|it| &it.subnets);
-        let has_ipv6 = pools.into_iter().any(|subnet| subnet.pool.is_ipv6());
-        let any = (!has_ipv6).then_some(IpAddr::from([0; 4]));
+        let mut pools = node.db().definition(network).into_iter().flat_map(|it| &it.subnets);
+        let any = pools.all(|subnet| subnet.pool.is_ipv4()).then_some(IpAddr::from([0; 4]));
+        let mut labels = SortedMap::<_, SortedSet<_>>::new();
+        for it in declarations::all(node, network) {
+            labels.entry(it.service).or_default().extend(it.publication.unwrap_or_default().ports);
+        }
         for ((_, key), it) in access::published(node).iter().filter(|it| it.0.0 == network) {
-            let name = access::service_of(key).to_owned();
-            source.services.extend(it.publication.ports.iter().filter_map(|mapping| {
+            let (name, stored) = (access::service_of(key).to_owned(), &it.publication.ports);
+            // Older connections, and new ones during a rollback, reach other labels' target ports.
+            let all = it.labels_of.and(labels.get(&name)).into_iter().flatten();
+            let rest = all.filter(|a| stored.iter().any(|b| a.overlaps(b) && a.target != b.target));
+            source.services.extend(stored.iter().chain(rest).filter_map(|mapping| {
                 let protocol = if mapping.is_udp { Protocol::UDP } else { Protocol::TCP };
                 let (port, at) = (Port { protocol, number: mapping.port }, mapping.address.or(any));
                 Some((name.clone(), Binding::new(Publisher::Weft, at, port, mapping.target)?))

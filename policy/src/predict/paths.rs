@@ -137,11 +137,8 @@ impl Predictor<'_> {
         let Some(ip) = to.address.filter(|_| to.class.zone == Zone::Host) else { return vec![] };
         let all = self.site.perimeter.ports_at(ip).map(|(_, published)| published);
         let all = all.filter(|it| it.binding.ports().contains(port) && self.reaches(from, ip, it));
-        all.flat_map(|it| self.backends_of(it).map(move |backend| (it, backend))).collect()
-    }
-
-    fn backends_of<'a>(&'a self, port: &'a PublishedPort) -> impl Iterator<Item = &'a End> {
-        port.backends.iter().filter_map(|id| self.ends.members.get(id))
+        let all = all.flat_map(|it| it.backends.iter().map(move |id| (it, id)));
+        all.filter_map(|(it, id)| Some((it, self.ends.members.get(id)?))).collect()
     }
 
     /// Returns why no policy can affect a connection.
@@ -196,8 +193,9 @@ impl Predictor<'_> {
             return Some(last);
         }
         let via = self.egress(from, host, port);
-        let classes: SortedSet<_> = self.backends_of(published).map(|it| it.class).collect();
-        let to_backends = classes.into_iter().map(|server| {
+        let all = self.backends(from, host, port).into_iter();
+        let all = all.filter_map(|(it, end)| Some((end.class, it.binding.target_of(port)?)));
+        let to_backends = all.collect::<SortedSet<_>>().into_iter().map(|(server, target)| {
             let ends = (from.class, server);
             let mut outcome = self.filter((from, via), ends, target);
             if via == Via::Network {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::thread;
 use std::time::Duration;
 
@@ -56,13 +56,22 @@ fn deploy(docker: &Docker, engine: usize, port: u16, labels: &Value, meanwhile: 
 
 struct Client<'n>(&'n Namespace, SocketAddr);
 
+/// Requests the server's host name.
+fn host_name(mut stream: TcpStream) -> io::Result<String> {
+    let mut page = String::new();
+    stream.write_all(b"GET /hostname HTTP/1.0\r\n\r\n")?;
+    stream.read_to_string(&mut page)?;
+    Ok(page.lines().last().ok_or(ErrorKind::ConnectionReset)?.to_owned())
+}
+
 impl Client<'_> {
+    fn connect(&self) -> io::Result<TcpStream> {
+        reporter::open(self.0, 0, self.1, PATIENCE)
+    }
+
     /// Returns the server's host name.
     fn get(&self) -> io::Result<String> {
-        let (mut stream, mut page) = (reporter::open(self.0, 0, self.1, PATIENCE)?, String::new());
-        stream.write_all(b"GET /hostname HTTP/1.0\r\n\r\n")?;
-        stream.read_to_string(&mut page)?;
-        Ok(page.lines().last().ok_or(ErrorKind::ConnectionReset)?.to_owned())
+        host_name(self.connect()?)
     }
 
     async fn reaches(&self, servers: usize) {
@@ -92,12 +101,12 @@ mod tier_long {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_port_uses_the_remaining_backends_target_unless_the_network_has_a_policy() {
+    async fn a_port_uses_the_remaining_backends_target_and_policies_check_it() {
         let docker = Docker::cluster(1).await;
         let (host, engine) = (&docker.testbed.hosts[0], &docker.engines[0]);
         host.weft(&["network", "create", "shop", "--subnet", "10.94.0.0/24"]).done();
         engine.create_network("shop", &[]);
-        let app = engine.run(&["--network=shop"]).sandbox();
+        let app = engine.run(&["--network=shop", "--network-alias=app"]).sandbox();
         let client = Client(app.namespace(), (host.address(), 8080).into());
         let start = |name: &str, port: u16, other_ports: &str| {
             let command = format!(
@@ -115,21 +124,35 @@ mod tier_long {
                 .await;
         };
 
+        let deny = |port: &str| {
+            let deny = json!([{"from": ["containers"], "to": ["containers"], "ports": [port]}]);
+            let policy = json!({"name": "closed", "network": "shop", "deny": deny});
+            host.apply_policy(&policy.to_string(), &[]).done();
+        };
+
         for other_ports in ["", ",9090:90"] {
             start("old", 80, other_ports);
             reaches("old").await;
+            let [allowed, revoked] = [(); 2].map(|()| client.connect().expect("a connection"));
             start("new", 81, other_ports);
             eventually("`new` responds", async || client.get().ok().filter(|it| it == "new")).await;
+            deny("82");
+            assert_eq!(host_name(allowed).expect("a response"), "old");
+            deny("80");
+            revoked.set_read_timeout(Some(Duration::from_secs(2))).expect("a socket");
+            assert_eq!(host_name(revoked).map_err(|it| it.kind()), Err(ErrorKind::WouldBlock));
+            let checked = host.weft(&["policy", "check", "name:app", &client.1.to_string()]);
+            assert!(checked.stdout.starts_with("denied"), "{checked:?}");
+            deny("82");
+
             // A port with one backend retries for 5 s after it has lost another.
             tokio::time::sleep(Duration::from_secs(6)).await;
             engine.cli.run(&["exec", "new", "killall", "httpd"]).done();
             assert_eq!(client.get().expect("a retry before the next health check"), "old");
             reaches("old").await;
 
-            let deny = json!([{"from": ["containers"], "to": ["containers"], "ports": ["80"]}]);
-            let policy = json!({"name": "closed", "network": "shop", "deny": deny});
-            host.apply_policy(&policy.to_string(), &[]).done();
-            eventually("port 80 is unreachable", async || client.get().err()).await;
+            deny("80");
+            reporter::open(client.0, 0, client.1, Duration::from_secs(2)).expect_err("a denial");
             host.weft(&["policy", "rm", "closed"]).done();
             reaches("old").await;
             engine.cli.run(&["rm", "--force", "old", "new"]).done();
