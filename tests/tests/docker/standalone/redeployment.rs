@@ -106,7 +106,7 @@ mod tier_long {
         let (host, engine) = (&docker.testbed.hosts[0], &docker.engines[0]);
         host.weft(&["network", "create", "shop", "--subnet", "10.94.0.0/24"]).done();
         engine.create_network("shop", &[]);
-        let app = engine.run(&["--network=shop", "--network-alias=app"]).sandbox();
+        let app = engine.run(&["--network=shop", "--name=app"]).sandbox();
         let client = Client(app.namespace(), (host.address(), 8080).into());
         let start = |name: &str, port: u16, other_ports: &str| {
             let command = format!(
@@ -126,7 +126,8 @@ mod tier_long {
 
         let deny = |port: &str| {
             let deny = json!([{"from": ["containers"], "to": ["containers"], "ports": [port]}]);
-            let policy = json!({"name": "closed", "network": "shop", "deny": deny});
+            let policy =
+                json!({"name": "closed", "network": "shop", "interfaces": "all", "deny": deny});
             host.apply_policy(&policy.to_string(), &[]).done();
         };
 
@@ -142,7 +143,7 @@ mod tier_long {
             revoked.set_read_timeout(Some(Duration::from_secs(2))).expect("a socket");
             assert_eq!(host_name(revoked).map_err(|it| it.kind()), Err(ErrorKind::WouldBlock));
             let checked = host.weft(&["policy", "check", "name:app", &client.1.to_string()]);
-            assert!(checked.stdout.starts_with("denied"), "{checked:?}");
+            assert!(checked.stderr.contains("is denied"), "{checked:?}");
             deny("82");
 
             // A port with one backend retries for 5 s after it has lost another.
