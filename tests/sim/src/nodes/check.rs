@@ -47,6 +47,7 @@ impl Nodes {
                 ensure(holds, Invariant::NodesEqualModel, || format!("host {index} {what}"))
             };
             at_rest(host.is_joined(), "is joining")?;
+            at_rest(!process.node.endpoints().is_closed(), "is leaving")?;
             ensure(process.calls.is_empty(), Invariant::EndpointsSettle, || {
                 format!("a call on host {index} is still pending")
             })?;
