@@ -215,6 +215,15 @@ fn a_sweep_sums_up_as_a_table_and_as_json() {
     assert!(json["virtual_s"].as_f64().is_some_and(|seconds| seconds > 60.0), "{json}");
 }
 
+/// With these seeds, a node is still leaving when the faults end. The eviction and the group
+/// failure that follow must not rely on it.
+#[test]
+fn a_cluster_converges_only_after_a_leaving_node_has_left() {
+    for seed in [322, 654] {
+        assert_eq!(run(seed, &Knobs::default()).err(), None);
+    }
+}
+
 #[test]
 fn knobs_are_listed_and_refused_by_name() {
     let (code, out, _) = sim(&["--knobs"]);
