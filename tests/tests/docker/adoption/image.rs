@@ -84,7 +84,7 @@ mod tier_long {
 
         from_image(&docker, &image, &["remove"]).fails(1, NETWORK);
         client.0.remove();
-        docker.engines[0].docker(&["stack", "rm", "shop"]).done();
+        stack::remove(&docker).await;
         docker.nothing_is_left().await;
         from_image(&docker, &image, &["remove"]).done();
         assert_eq!([0, 1].map(|host| plugins(&docker, host)), ["", ""]);

@@ -220,7 +220,7 @@ mod tier_long {
         assert_eq!(adopt(&docker, "shop_default --json").json::<Value>(), json!({"steps": []}));
         cli(&docker, 0, &deploy);
         assert_moved(&docker, "shop_default", "weft:latest", &before);
-        cli(&docker, 0, "stack rm shop");
+        crate::adoption::stack::remove(&docker).await;
         await_no_weft_network(&docker).await;
     }
 

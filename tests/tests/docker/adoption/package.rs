@@ -271,7 +271,7 @@ mod tier_long {
         docker.engines[2].kill();
         let manager = &docker.engines[0];
         manager.docker(&["node", "rm", "--force", "h2", "h3"]).done();
-        manager.docker(&["stack", "rm", "shop"]).done();
+        stack::remove(&docker).await;
         let is_gone =
             async || (manager.docker(&["network", "inspect", NETWORK]).code != 0).then_some(());
         eventually("the network is removed", is_gone).await;

@@ -42,6 +42,17 @@ pub(super) async fn deploy(docker: &Docker, manager: usize, network: &Value) {
     .await;
 }
 
+/// Removes the stack `shop`, from the first engine.
+pub(super) async fn remove(docker: &Docker) {
+    eventually("the stack is removed", async || {
+        let ran = docker.engines[0].docker(&["stack", "rm", "shop"]);
+        // Swarm refuses to remove the network until it has marked the service's tasks for removal.
+        (!ran.stderr.contains("is in use by task")).then_some(ran)
+    })
+    .await
+    .done();
+}
+
 /// Waits until exactly this many tasks run, all of them in `network`.
 pub(super) async fn runs(docker: &Docker, network: &str, tasks: usize) {
     eventually_within(FAILOVER, &format!("{tasks} tasks run in `{network}`"), async || {
