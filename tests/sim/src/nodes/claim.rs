@@ -16,8 +16,8 @@ impl Nodes {
     /// network or a `weft forget`.
     pub(super) fn claim_ended(&mut self, host: usize, claim: ClaimId, outcome: Outcome) {
         let Some(claimed) = self.process_mut(host).claims.remove(&claim) else {
-            // The change was proposed before the agent restarted, so no caller waits for it.
-            return self.note_on(host, format!("claim {claim} from before a restart ended"));
+            // The change belongs to an eviction, a key rotation or an earlier run of the agent.
+            return self.note_on(host, format!("claim {claim} ended: {outcome:?}"));
         };
         match (claimed, outcome) {
             (Claimed::Delete, Outcome::Deleted(network)) => {

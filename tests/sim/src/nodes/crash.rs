@@ -116,8 +116,7 @@ impl Nodes {
             // A real agent keeps running after its membership ends, and its next reconciliation
             // removes the kernel objects left from before its restarts. Run that reconciliation
             // here.
-            self.process_mut(host).is_resumed = true;
-            self.reconcile(host);
+            self.repair_kernel(host, &[]);
         }
         let removals: Vec<_> = self.hosts[host].disk.records();
         for (space, key, _) in removals {

@@ -1,7 +1,7 @@
 //! Connects the node, the planner and the fake kernel, like the agent's dispatcher and executor.
 
 use ipnetwork::IpNetwork;
-use weft_api::{Definition, NetworkId, NodeId, Vni};
+use weft_api::{Definition, EndpointId, NetworkId, NodeId, Vni};
 use weft_networkdb::{Cause, Change, TableEvent};
 use weft_node::tunnel_ends;
 use weft_planner::names;
@@ -184,13 +184,16 @@ impl Nodes {
 
     /// Compares a host's kernel with the planner's desired state, and repairs any differences.
     pub(super) fn reconcile(&mut self, host: usize) {
-        let there = &mut self.hosts[host];
-        let Some(process) = there.process.as_mut().filter(|process| process.is_resumed) else {
-            return;
-        };
-        let unrestored = Vec::from_iter(process.node.endpoints().unrestored());
-        let observed = there.kernel.observe();
-        let compared = process.planner.without_unrestored(&observed, &unrestored);
+        if let Some(process) = self.hosts[host].process.as_ref().filter(|it| it.is_resumed) {
+            self.repair_kernel(host, &Vec::from_iter(process.node.endpoints().unrestored()));
+        }
+    }
+
+    /// Makes the kernel match the plan, except for the devices of these endpoints.
+    pub(super) fn repair_kernel(&mut self, host: usize, unrestored: &[(NetworkId, EndpointId)]) {
+        let observed = self.hosts[host].kernel.observe();
+        let process = self.process_mut(host);
+        let compared = process.planner.without_unrestored(&observed, unrestored);
         let repair = process.planner.reconcile(&compared, process.knowledge);
         for op in repair.ops {
             if let Some(op) = self.mutate_op(host, op) {
