@@ -290,7 +290,7 @@ fn refused(error: &ClaimError, names: &Names) -> ControlError {
             "{} is already running `weft forget` for one of these members",
             listed(&[*node], names)
         ))
-        .with_hint("try again in a few seconds"),
+        .with_hint("try again in a few seconds; if that node has failed, start it or forget it"),
         ClaimError::NoSuchMember(_) => ControlError::not_found(error.to_string())
             .with_hint("`weft members` lists the members this node knows"),
         ClaimError::Named { .. } => ControlError::invalid(error.to_string()),
