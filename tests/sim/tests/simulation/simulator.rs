@@ -225,6 +225,16 @@ fn a_cluster_converges_only_after_a_leaving_node_has_left() {
 }
 
 #[test]
+fn an_eviction_waits_until_peers_know_of_a_withdrawn_proposal() {
+    assert_eq!(run(924, &Knobs::default()).err(), None);
+}
+
+#[test]
+fn a_removed_node_deletes_the_devices_of_unrestored_endpoints() {
+    assert_eq!(run(1186, &Knobs::default()).err(), None);
+}
+
+#[test]
 fn knobs_are_listed_and_refused_by_name() {
     let (code, out, _) = sim(&["--knobs"]);
     assert_eq!(code, Some(0));

@@ -35,6 +35,12 @@ pub(super) fn run(nodes: &mut Nodes, rng: &mut ChaCha8Rng, knobs: &Knobs) {
     if others.is_empty() || !nodes.node(host).ipam().knows_owners() {
         return;
     }
+    // A failed node's unfinished proposal blocks conflicting ones, and peers learn late of a
+    // withdrawal that was lost.
+    nodes.until(CONVERGENCE_TIMEOUT, "no node stores a peer's proposal", |nodes| {
+        let mut records = nodes.hosts.iter().flat_map(|it| it.disk.of(weft_api::Space::Claims));
+        !records.any(|(key, _)| key.starts_with(b"h"))
+    });
     let absent = &others[..rng.random_range(1..=others.len().min(2))];
     if rng.random_bool(0.5) {
         absent.iter().for_each(|one| nodes.crash(*one, Crash::Now));
