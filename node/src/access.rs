@@ -24,9 +24,9 @@ use std::time::Instant;
 
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
-use weft_api::access::Publication;
+use weft_api::access::{PortMapping, Publication};
 use weft_api::{EndpointId, NetworkId, NodeId};
-use weft_collections::SortedMap;
+use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::{FactError, FactKind, Join, JoinError, Joined, Output};
 
 use crate::policies::perimeter;
@@ -77,6 +77,20 @@ pub struct Published {
     /// The endpoint of the container whose labels published the service. `None` if a user published
     /// the service with a command.
     pub labels_of: Option<EndpointId>,
+}
+
+impl Published {
+    /// Returns the ports that policies check. Older connections, and new ones during a rollback,
+    /// reach the other targets in the service's `labels`.
+    pub(crate) fn checked_ports<'a>(
+        &self,
+        labels: impl Iterator<Item = &'a PortMapping>,
+    ) -> SortedSet<PortMapping> {
+        let stored = &self.publication.ports;
+        let others =
+            labels.filter(|a| stored.iter().any(|b| a.overlaps(b) && a.target != b.target));
+        others.filter(|_| self.labels_of.is_some()).copied().chain(stored.clone()).collect()
+    }
 }
 
 /// One version of a cluster-wide record, as JSON.

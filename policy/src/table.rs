@@ -3,7 +3,7 @@
 mod compiler;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use ipnetwork::IpNetwork;
 use weft_api::Mac;
@@ -15,10 +15,10 @@ use crate::compile::{Class, Exceeded, Flags, Pair, PortPrefix, Rules, TooLarge};
 use crate::decide::Verdict;
 use crate::perimeter::Perimeter;
 use crate::policy::{Isolation, Mode, Policy};
-use crate::ports::Port;
+use crate::ports::{Port, Protocol};
 use crate::scoped::{Interfaces, PolicySet, Scope};
 use crate::selector::Selector;
-use crate::topology::{Member, Topology};
+use crate::topology::{Member, Topology, Zone};
 
 /// What an address stands for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,6 +45,7 @@ pub struct Table {
     pub addresses: BTreeMap<IpNetwork, End>,
     rules: Rules,
     covers_all: bool,
+    detour_scope: Scope,
     preferred: Option<PreferredTable>,
 }
 
@@ -171,6 +172,24 @@ impl Table {
     ) -> Verdict {
         let scope = if on_engine_interface { Scope::Engine } else { Scope::Network };
         self.rules.verdict(from, to, port, scope)
+    }
+
+    /// Whether some container may not reach this TCP server through a published port.
+    #[doc(hidden)]
+    pub fn denies_a_container(&self, server: SocketAddr) -> bool {
+        let port = Port { protocol: Protocol::TCP, number: server.port() };
+        let Some(to) = self.addresses.get(&server.ip().into()).filter(|it| it.owner.is_some())
+        else {
+            return false;
+        };
+        let verdict = |from: &Class| self.rules.verdict(*from, to.class, port, self.detour_scope);
+        self.macs.values().any(|from| verdict(from) == Verdict::Denied)
+    }
+
+    /// Whether an address matches the selector `host`.
+    #[doc(hidden)]
+    pub fn is_host(&self, address: IpAddr) -> bool {
+        self.class_at(address).zone == Zone::Host
     }
 
     fn class_at(&self, address: IpAddr) -> Class {

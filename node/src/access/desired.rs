@@ -2,9 +2,10 @@
 //! services, the cluster members and the service backends.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use weft_api::access::{PortMapping, Publication};
+use weft_api::cidr::unspecified;
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_names::TASKS;
@@ -134,7 +135,15 @@ fn add_backends(
         let backends = backends_by_virtual_ip(node.id(), allowed.into_iter());
         let addresses = virtual_ips.get(name).into_iter().flatten();
         service.backends.extend(addresses.filter_map(|ip| backends.get(ip)).flatten());
-        let labels = match_targets(node, (id, name), &declarers, service);
+        let own = Vec::from_iter(declarers.iter().filter(|one| one.declaration.service == name));
+        let requested = own.iter().flat_map(|one| &one.declaration.publication);
+        let ports = record.checked_ports(requested.flat_map(|it| &it.ports));
+        for port in ports.iter().filter(|port| !port.is_udp) {
+            let at = |ip| SocketAddr::new(port.address.unwrap_or(unspecified(ip)), port.port);
+            let ips = named[name].iter().flat_map(|(_, container)| &container.addresses);
+            service.checked_ports.extend(ips.map(|&ip| (at(ip), (ip, port.target).into())));
+        }
+        let labels = match_targets(node, id, &own, service);
         // A rollback can leave only backends with other targets. Policies check those too.
         use_common_targets(&mut service.publication, &requesters.and(labels).unwrap_or_default());
     }
@@ -149,12 +158,12 @@ fn add_backends(
 /// unless no backend would remain. Returns the remaining backends' labels, if each has one.
 fn match_targets<'d>(
     node: &Node,
-    (network, name): (NetworkId, &str),
-    declarers: &'d [Declarer],
+    network: NetworkId,
+    declarers: &[&'d Declarer],
     PublishedService { publication, backends, awaits_replacement, .. }: &mut PublishedService,
 ) -> Option<Vec<&'d Publication>> {
     let mut labels = BTreeMap::new();
-    for one in declarers.iter().rev().filter(|one| one.declaration.service == name) {
+    for one in declarers.iter().rev() {
         let container = node.catalog().container(network, one.endpoint);
         let ips = container.into_iter().flat_map(|it| &it.addresses);
         labels.extend(ips.filter_map(|ip| Some(*ip).zip(one.declaration.publication.as_ref())));

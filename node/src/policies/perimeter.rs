@@ -137,11 +137,9 @@ impl PerimeterSource {
             labels.entry(it.service).or_default().extend(it.publication.unwrap_or_default().ports);
         }
         for ((_, key), it) in access::published(node).iter().filter(|it| it.0.0 == network) {
-            let (name, stored) = (access::service_of(key).to_owned(), &it.publication.ports);
-            // Older connections, and new ones during a rollback, reach other labels' target ports.
-            let all = it.labels_of.and(labels.get(&name)).into_iter().flatten();
-            let rest = all.filter(|a| stored.iter().any(|b| a.overlaps(b) && a.target != b.target));
-            source.services.extend(stored.iter().chain(rest).filter_map(|mapping| {
+            let name = access::service_of(key).to_owned();
+            let ports = it.checked_ports(labels.get(&name).into_iter().flatten());
+            source.services.extend(ports.into_iter().filter_map(|mapping| {
                 let protocol = if mapping.is_udp { Protocol::UDP } else { Protocol::TCP };
                 let (port, at) = (Port { protocol, number: mapping.port }, mapping.address.or(any));
                 Some((name.clone(), Binding::new(Publisher::Weft, at, port, mapping.target)?))

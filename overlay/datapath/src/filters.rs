@@ -103,6 +103,10 @@ impl Filters {
         self.programs.iter_mut().for_each(Lifecycle::retry_all);
     }
 
+    pub(crate) fn policy_tables(&self) -> Vec<&Table> {
+        self.desired.policies.iter().flatten().map(|(_, (_, table))| &**table).collect()
+    }
+
     /// Sets the sizes of the maps. Call it before any program is loaded.
     pub fn set_capacities(&mut self, capacities: Capacities) {
         self.desired_mut().capacities = capacities;

@@ -26,6 +26,7 @@ pub(crate) mod peers;
 mod pool_index;
 mod published;
 mod reconcile;
+pub(crate) mod removed_ports;
 mod retries;
 mod rule;
 #[doc(hidden)]

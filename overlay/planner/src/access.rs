@@ -1,7 +1,7 @@
 //! The desired state of exposed networks and published services on one host (ADR 41).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use weft_api::access::Publication;
 use weft_api::{Mac, NetworkId, NodeId};
@@ -76,6 +76,9 @@ pub struct PublishedService {
     /// A backend has just left or is held back, so TCP clients retry instead of being refused.
     #[doc(hidden)]
     pub awaits_replacement: bool,
+    /// Each TCP port of a host, with every backend's address and port for which policies check it.
+    #[doc(hidden)]
+    pub checked_ports: Vec<(SocketAddr, SocketAddr)>,
 }
 
 impl PublishedService {

@@ -89,11 +89,17 @@ impl Compiler {
         }
         addresses.extend(allocated);
         compiler.has_shared_entries = macs.len() + addresses.len() != entries + of_ranges.len();
-        let is_enforcing = policies.all().any(|policy| policy.mode == Mode::Enforce);
-        let (version, covers_all) = (version(policies), policies.engine_mode().is_some());
-        let preferred = None;
-        let table =
-            Table { version, is_enforcing, unknown, macs, addresses, rules, covers_all, preferred };
+        let table = Table {
+            version: version(policies),
+            is_enforcing: policies.all().any(|policy| policy.mode == Mode::Enforce),
+            covers_all: policies.engine_mode().is_some(),
+            detour_scope: policies.detour_scope(),
+            preferred: None,
+            unknown,
+            macs,
+            addresses,
+            rules,
+        };
         Ok((compiler, table))
     }
 

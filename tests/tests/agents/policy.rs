@@ -8,4 +8,5 @@ mod fixture;
 mod flows;
 mod limits;
 mod projects;
+mod removed_ports;
 mod replication;

@@ -13,10 +13,12 @@ use weft_collections::map::Entry;
 use weft_collections::{SortedMap, SortedSet};
 use weft_planner::publish::Protocol;
 use weft_planner::{Planner, Presence};
+use weft_policy::Table;
 
 use crate::connections::Connections;
 use crate::firewall::access::{AccessRules, is_docker_bridge};
 use crate::firewall::forwarded_backends::{ForwardedBackends, Urgency};
+use crate::firewall::removed_ports::RemovedPorts;
 use crate::firewall::stale_flows::StaleFlows;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::namespace::{Namespace, visit};
@@ -52,6 +54,7 @@ pub(super) struct HostAccess {
     stale: StaleFlows,
     reserved: SortedMap<PortMapping, Vec<OwnedFd>>,
     backends: ForwardedBackends,
+    removed_ports: RemovedPorts,
     pub(super) status: AccessStatus,
 }
 
@@ -74,6 +77,7 @@ impl HostAccess {
         }
         self.status.error = error;
         if self.stale.has_pending() {
+            self.removed_ports.last_checked = None;
             self.end_stale_flows(sockets, planner).await;
         }
     }
@@ -114,6 +118,23 @@ impl HostAccess {
             async { self.backends.update(planner, sockets.outside().await?.1, urgency).await };
         if let Err(error) = ended.await {
             tracing::warn!(%error, "cannot end the connections to removed backends");
+            sockets.reset_after(&error);
+        }
+    }
+
+    /// Ends the connections through removed ports that a policy may deny.
+    pub(super) async fn sync_removed_ports(
+        &mut self,
+        sockets: &mut Connections,
+        planner: &Planner,
+        tables: &[&Table],
+    ) {
+        if !self.has_failed
+            && let Err(error) = self.removed_ports.update(sockets, planner, tables).await
+        {
+            tracing::warn!(%error, "cannot end the connections through removed ports");
+            // Other errors are not retried: the kernel may lack conntrack's netlink interface.
+            self.removed_ports.last_checked.take_if(|_| error.lost_responses());
             sockets.reset_after(&error);
         }
     }

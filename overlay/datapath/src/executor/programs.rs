@@ -48,12 +48,14 @@ impl Executor {
         self.filters.sync_engine_links(&mut self.connections, sandboxes, trigger).await;
     }
 
-    /// Keeps room in the connection tables, ends the connections to backends that no longer exist,
+    /// Keeps room in the connection tables, ends connections to removed backends and ports,
     /// and retries failed updates of multihoming. Call it about once a second.
     #[doc(hidden)]
     pub async fn maintain(&mut self, planner: &Planner, now: Instant) {
         self.filters.maintain(planner, now);
         self.access.sync_backends(&mut self.connections, planner, Urgency::Gone).await;
+        let tables = self.filters.policy_tables();
+        self.access.sync_removed_ports(&mut self.connections, planner, &tables).await;
         self.retry_multihoming(planner).await;
     }
 

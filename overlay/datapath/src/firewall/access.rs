@@ -41,7 +41,7 @@ use super::{
     Firewall, INPUT_HOOK, OUTPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK, fragments, installed,
 };
 use crate::kernel::error::NetlinkError;
-use crate::kernel::identifiers::{CONNECTION_MARK, EGRESS_GROUP, MARK};
+use crate::kernel::identifiers::{CONNECTION_MARK, EGRESS_GROUP, MARK, SERVICE_PORT_MARK};
 
 pub(super) const TABLE: &str = "weft-access";
 const PUBLISHED: &str = "published";
@@ -230,8 +230,8 @@ fn ipv4_loopback() -> IpNetwork {
     IpNetwork::new(Ipv4Addr::LOCALHOST.into(), 8).expect("a valid length")
 }
 
-fn marked(matching: Expressions) -> Expressions {
-    matching.mark_connection(CONNECTION_MARK).mark_packet(MARK)
+fn marked(matching: Expressions, more_bits: u32) -> Expressions {
+    matching.mark_connection(CONNECTION_MARK | more_bits).mark_packet(MARK)
 }
 
 /// Builds the table of one address family.
@@ -345,7 +345,7 @@ impl Builder {
         for (address, backends) in &access.virtual_ips {
             let backends: Vec<_> = backends.iter().copied().filter(|ip| self.has(*ip)).collect();
             if self.has(*address) && !backends.is_empty() {
-                let dnat = marked(Expressions::default()).balance(
+                let dnat = marked(Expressions::default(), 0).balance(
                     self.family,
                     (Selection::Random, &backends),
                     None,
@@ -425,7 +425,7 @@ impl Builder {
         let selection =
             if service.publication.sticky { Selection::BySource } else { Selection::Random };
         // Without a match on the protocol, `nft` cannot load a saved ruleset that has this rule.
-        let dnat = marked(Expressions::default().transport(protocol));
+        let dnat = marked(Expressions::default().transport(protocol), SERVICE_PORT_MARK);
         let dnat = dnat.balance(self.family, (selection, slots), Some(port.target));
         self.table.rule(&chain, "weft service", dnat);
         let forward = |rule: Expressions| rule.local_destination().jump(&chain);

@@ -19,6 +19,7 @@ use super::{Firewall, NetlinkError, set};
 use crate::kernel::address;
 use crate::kernel::connection::Connection;
 use crate::kernel::error::Tolerate;
+use crate::kernel::identifiers::SERVICE_PORT_MARK;
 use crate::kernel::namespace::Namespace;
 
 /// `CTA_TUPLE_ORIG`: a conntrack entry's addresses and ports in the original direction.
@@ -27,6 +28,8 @@ const ORIGINAL: u16 = 1;
 const REPLY: u16 = 2;
 /// `CTA_STATUS`: the status bits.
 const STATUS: u16 = 3;
+/// `CTA_MARK`: the conntrack mark.
+const MARK: u16 = 8;
 /// `CTA_ZONE`: the conntrack zone.
 const ZONE: u16 = 18;
 /// The number of entries in a namespace (CTA_STATS_GLOBAL_ENTRIES).
@@ -44,7 +47,10 @@ pub(super) struct Flow {
     pub(super) to: SocketAddr,
     /// The destination after DNAT.
     pub(super) backend: SocketAddr,
-    is_udp: bool,
+    /// The source after SNAT.
+    pub(super) source: IpAddr,
+    pub(super) is_udp: bool,
+    pub(super) is_to_service_port: bool,
     status: u32,
 }
 
@@ -182,7 +188,7 @@ impl Firewall {
         report(deleted.await);
     }
 
-    async fn delete_flows(
+    pub(super) async fn delete_flows(
         &mut self,
         family: Family,
         mut is_stale: impl FnMut(&Flow) -> bool,
@@ -249,6 +255,8 @@ impl Flow {
             from: socket_address(original, SOURCE)?,
             to: socket_address(original, DESTINATION)?,
             backend: socket_address(reply, SOURCE)?,
+            source: socket_address(reply, DESTINATION)?.ip(),
+            is_to_service_port: entry.number(MARK).is_some_and(|it| it & SERVICE_PORT_MARK != 0),
             is_udp: find(find(original, 2)?, 1)? == [Protocol::Udp as u8],
             status: entry.number(STATUS)?,
         })
@@ -262,8 +270,8 @@ fn socket_address(tuple: &[u8], [v4, v6, port]: [u16; 3]) -> Option<SocketAddr> 
     Some(SocketAddr::new(ip, port.copied().map_or(0, u16::from_be_bytes)))
 }
 
-async fn local_addresses(host: &mut Connection) -> Result<BTreeSet<IpAddr>, NetlinkError> {
-    Ok(address::list(host).await?.into_iter().map(|(_, address)| address.ip()).collect())
+pub(super) async fn local_addresses(on: &mut Connection) -> Result<BTreeSet<IpAddr>, NetlinkError> {
+    Ok(address::list(on).await?.into_iter().map(|(_, address)| address.ip()).collect())
 }
 
 /// Logs the error without failing, because stale entries do not affect new flows.

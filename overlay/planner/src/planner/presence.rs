@@ -1,9 +1,9 @@
 //! Decides whether the container at an address still exists, and can be reached (ADR 48).
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
-use weft_collections::SortedMap;
+use weft_collections::{SortedMap, SortedSet};
 
 use super::Planner;
 use crate::access::NetworkAccess;
@@ -94,6 +94,13 @@ impl Planner {
         network.map_or(self.unrecorded.is_some(), |network| {
             network.is_vacant(ip) && self.presence(network, ip) == Presence::Withdrawn
         })
+    }
+
+    /// Returns the checked ports of all published services, or `None` before [`Self::note_synced`].
+    #[doc(hidden)]
+    pub fn checked_ports(&self) -> Option<SortedSet<(SocketAddr, SocketAddr)>> {
+        let all = self.access.networks.values().flat_map(|it| it.published.values());
+        self.unrecorded.as_ref().map(|_| all.flat_map(|it| &it.checked_ports).copied().collect())
     }
 
     /// Removes the backends on lost hosts, even if their service has no others.

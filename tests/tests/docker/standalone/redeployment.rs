@@ -124,12 +124,13 @@ mod tier_long {
                 .await;
         };
 
-        let deny = |port: &str| {
-            let deny = json!([{"from": ["containers"], "to": ["containers"], "ports": [port]}]);
+        let deny_from = |client: &str, port: &str| {
+            let deny = json!([{"from": [client], "to": ["containers"], "ports": [port]}]);
             let policy =
                 json!({"name": "closed", "network": "shop", "interfaces": "all", "deny": deny});
             host.apply_policy(&policy.to_string(), &[]).done();
         };
+        let deny = |port: &str| deny_from("containers", port);
 
         for other_ports in ["", ",9090:90"] {
             start("old", 80, other_ports);
@@ -137,7 +138,9 @@ mod tier_long {
             let [allowed, revoked] = [(); 2].map(|()| client.connect().expect("a connection"));
             start("new", 81, other_ports);
             eventually("`new` responds", async || client.get().ok().filter(|it| it == "new")).await;
-            deny("82");
+            deny_from("name:new", "80");
+            // A connection that policies cannot check is reset within a second.
+            tokio::time::sleep(Duration::from_secs(2)).await;
             assert_eq!(host_name(allowed).expect("a response"), "old");
             deny("80");
             revoked.set_read_timeout(Some(Duration::from_secs(2))).expect("a socket");
