@@ -2,7 +2,7 @@
 //!
 //! The compiler generates a collection's code again for each element type. [`SortedMap`] and
 //! [`SortedSet`] need a fraction of the code of the standard library's B-trees, and have the same
-//! methods, iteration order and serialised form (ADR 64).
+//! iteration order and serialised form (ADR 64). They offer the B-trees' methods that Weft uses.
 //!
 //! This crate is internal, so its types must not appear in a public API.
 

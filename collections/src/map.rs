@@ -364,11 +364,6 @@ impl<K: Ord, V> SortedMap<K, V> {
             Err(at) => Entry::Vacant(VacantEntry { map: self, at, key }),
         }
     }
-
-    /// Moves all entries of `other` into this map.
-    pub fn append(&mut self, other: &mut Self) {
-        self.extend(std::mem::take(other));
-    }
 }
 
 impl<K, V> Default for SortedMap<K, V> {

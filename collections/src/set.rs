@@ -2,7 +2,7 @@
 
 use std::borrow::Borrow;
 use std::fmt;
-use std::ops::{BitAnd, RangeBounds, RangeFull, Sub};
+use std::ops::{BitAnd, RangeBounds, Sub};
 
 use crate::map::{IntoKeys, Keys, SortedMap};
 
@@ -62,16 +62,6 @@ impl<T> SortedSet<T> {
     /// Keeps only the elements for which `keep` returns true.
     pub fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
         self.0.retain(|element, ()| keep(element));
-    }
-
-    /// Removes and yields the elements for which `extract` returns true. Elements that the iterator
-    /// does not reach stay in the set.
-    pub fn extract_if(
-        &mut self,
-        all: RangeFull,
-        mut extract: impl FnMut(&T) -> bool,
-    ) -> impl Iterator<Item = T> {
-        self.0.extract_if(all, move |element, ()| extract(element)).map(|(element, ())| element)
     }
 
     /// Returns whether the set has `element`.

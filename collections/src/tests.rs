@@ -29,7 +29,6 @@ enum Change {
         count: usize,
     },
     DoubleValues,
-    Append(Vec<(u16, u32)>),
 }
 
 fn keys() -> impl Strategy<Value = Vec<u16>> {
@@ -48,7 +47,6 @@ fn change() -> impl Strategy<Value = Change> {
         1 => (1..4_u16, 0..200_usize)
             .prop_map(|(divisor, count)| Change::ExtractMultiplesOf { divisor, count }),
         1 => Just(Change::DoubleValues),
-        1 => vec((0..KEYS, any::<u32>()), 0..20).prop_map(Change::Append),
     ]
 }
 
@@ -88,11 +86,6 @@ macro_rules! apply {
                 *value = value.wrapping_mul(2);
                 *value
             })),
-            Change::Append(entries) => {
-                let mut other = entries.into_iter().collect();
-                $map.append(&mut other);
-                describe(other)
-            }
         }
     };
 }

@@ -196,12 +196,6 @@ impl<K, V> Iterator for IntoKeys<K, V> {
     }
 }
 
-impl<K, V> DoubleEndedIterator for IntoKeys<K, V> {
-    fn next_back(&mut self) -> Option<K> {
-        Some(self.0.next_back()?.0)
-    }
-}
-
 /// An iterator that owns the values of a [`SortedMap`].
 pub struct IntoValues<K, V>(pub(super) IntoIter<K, V>);
 
