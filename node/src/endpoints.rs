@@ -153,12 +153,6 @@ impl Endpoints {
         unrestored.map(|life| (life.endpoint.network, life.endpoint.id))
     }
 
-    /// Whether [`Self::unrestored`] lists an endpoint.
-    #[doc(hidden)]
-    pub fn is_retrying_restore(&self) -> bool {
-        self.unrestored().next().is_some()
-    }
-
     /// Whether no endpoint exists or is being created.
     pub fn is_empty(&self) -> bool {
         self.by_id.is_empty()
