@@ -71,7 +71,7 @@ impl Configuration {
         if !socket.is_absolute() {
             return Err(invalid("socket", "the path must be absolute"));
         }
-        Ok(Agent::at(socket))
+        Ok(Agent { socket })
     }
 
     /// Returns the third-party IPAM plugin, if there is one.

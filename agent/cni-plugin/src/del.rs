@@ -38,7 +38,7 @@ pub(super) fn detach(agent: &Agent, attachment: &AttachmentRef) -> Result<(), Pl
         }
         Err(error) => return Err(errors::of(error)),
     };
-    Spool::beside(agent.socket()).add(attachment).map_err(|error| {
+    Spool::beside(&agent.socket).add(attachment).map_err(|error| {
         let msg = "the local agent does not respond, and the deletion cannot be queued";
         PluginError::new(Code::TRY_AGAIN_LATER, msg).with_details(format!("{reason}; {error}"))
     })?;

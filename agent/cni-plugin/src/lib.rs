@@ -63,7 +63,7 @@ pub fn run() -> ExitCode {
         stdout: &mut io::stdout(),
         stderr: &mut io::stderr(),
     };
-    let Err(failure) = dispatch(&WeftCni::new(Box::new(RawExec::default())), process) else {
+    let Err(failure) = dispatch(&WeftCni { exec: Box::new(RawExec::default()) }, process) else {
         return ExitCode::SUCCESS;
     };
     if let Err(error) = failure.error.print_to(failure.version.as_deref(), &mut io::stdout()) {
@@ -83,12 +83,6 @@ fn log(text: &str) {
 struct WeftCni {
     /// Runs the delegated IPAM plugin.
     exec: Box<dyn Exec>,
-}
-
-impl WeftCni {
-    fn new(exec: Box<dyn Exec>) -> Self {
-        Self { exec }
-    }
 }
 
 impl Plugin for WeftCni {

@@ -2,7 +2,7 @@
 //! implements only the subset of HTTP/1.1 (RFC 9112) that this needs.
 
 use std::io::{self, Read, Write};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -59,20 +59,11 @@ type CallResult<T> = Result<T, CallError>;
 /// A client for the local agent.
 #[derive(Debug)]
 pub(super) struct Agent {
-    socket: PathBuf,
+    /// The path of the control socket.
+    pub(super) socket: PathBuf,
 }
 
 impl Agent {
-    /// Creates a client for the control socket at `socket`.
-    pub(super) fn at(socket: PathBuf) -> Self {
-        Self { socket }
-    }
-
-    /// Returns the path of the control socket.
-    pub(super) fn socket(&self) -> &Path {
-        &self.socket
-    }
-
     /// Creates an attachment.
     pub(super) fn add(&self, request: &NamedAttachmentAdd) -> CallResult<AttachmentResource> {
         if !request.names.is_empty() {

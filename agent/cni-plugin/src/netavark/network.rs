@@ -87,7 +87,7 @@ impl Network {
         if !socket.starts_with('/') {
             return Err(invalid_option(SOCKET, socket, "an absolute path"));
         }
-        Ok(Agent::at(PathBuf::from(socket)))
+        Ok(Agent { socket: PathBuf::from(socket) })
     }
 
     /// Returns whether containers use Weft's resolver.

@@ -66,7 +66,7 @@ fn call_to_unresponsive_agent_times_out() {
     let directory = tempfile::tempdir().unwrap();
     let socket = directory.path().join("weft.sock");
     let _listener = UnixListener::bind(&socket).unwrap();
-    let called = Agent::at(socket).call("GET", "/x", &[], Duration::from_millis(100));
+    let called = Agent { socket }.call("GET", "/x", &[], Duration::from_millis(100));
     assert!(matches!(called, Err(CallError::Lost(_))), "{called:?}");
 }
 
@@ -75,7 +75,7 @@ fn invalid_socket_path_is_not_an_absent_agent() {
     let directory = tempfile::tempdir().unwrap();
     let long = directory.path().join("x".repeat(200));
     for (path, absent) in [(directory.path().join("none"), true), (long, false)] {
-        let called = Agent::at(path).call("GET", "/x", &[], Duration::from_secs(1));
+        let called = Agent { socket: path }.call("GET", "/x", &[], Duration::from_secs(1));
         assert_eq!(matches!(called, Err(CallError::Absent(_))), absent, "{called:?}");
     }
 }

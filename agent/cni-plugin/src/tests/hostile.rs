@@ -22,7 +22,7 @@ fn code(variables: &[(String, String)], stdin: &[u8]) -> Option<u64> {
         stdout: &mut printed,
         stderr: &mut talk,
     };
-    let plugin = WeftCni::new(Box::new(RawExec::default()));
+    let plugin = WeftCni { exec: Box::new(RawExec::default()) };
     let failure = dispatch(&plugin, process).err()?;
     let mut printed = Vec::new();
     failure.error.print_to(failure.version.as_deref(), &mut printed).unwrap();

@@ -183,7 +183,7 @@ impl Call {
             stdout: &mut printed,
             stderr: &mut talk,
         };
-        match dispatch(&WeftCni::new(exec), process) {
+        match dispatch(&WeftCni { exec }, process) {
             Ok(()) => Ok(String::from_utf8(printed).unwrap()),
             Err(failure) => {
                 let mut printed = Vec::new();
