@@ -30,18 +30,18 @@ pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<Reply, PluginError
         )
         .with_details(format!("`{}`: {error}", args.netns)));
     }
-    let previous = result::previous(&configuration.standard)?;
+    result::previous(&configuration.standard)?;
     let requested = Requested::read(&configuration, args)?;
     let ports = read_ports(&configuration)?;
     let Some(plugin) = configuration.ipam() else {
-        return attach(&configuration, args, &requested, &ports, previous);
+        return attach(&configuration, args, &requested, &ports);
     };
     let given = delegate_add(plugin, &args.stdin, exec).map_err(|e| delegated(plugin, &e))?;
     let made = given
         .to_current()
         .map_err(|error| invalid("ipam", error))
         .and_then(|given| merge_ipam_result(requested, &given))
-        .and_then(|requested| attach(&configuration, args, &requested, &ports, previous));
+        .and_then(|requested| attach(&configuration, args, &requested, &ports));
     if made.is_err()
         && let Err(error) = delegate_del(plugin, &args.stdin, exec)
     {
@@ -56,14 +56,13 @@ fn attach(
     args: &CmdArgs,
     Requested { request, dns }: &Requested,
     ports: &[PortMapping],
-    previous: result::Previous,
 ) -> Result<Reply, PluginError> {
     let attached = configuration.agent()?.add_published(request, ports).map_err(errors::of)?;
     if attached.key != request.attachment.key {
         let error = "the agent returned another container's attachment";
         return Err(PluginError::new(Code::INTERNAL, error));
     }
-    result::reply(args, &attached, dns, previous).inspect_err(|_| {
+    result::reply(args, &attached, dns, &configuration.standard).inspect_err(|_| {
         let undone = configuration.agent().and_then(|agent| {
             let attachment = configuration.attachment(&args.container_id, &args.if_name)?;
             agent.delete(&attachment).map_err(errors::of)

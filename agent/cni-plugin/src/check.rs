@@ -2,18 +2,17 @@
 
 use cni::invoke::blocking::{Exec, delegate_check};
 use cni::skel::CmdArgs;
-use cni::types::{CniResult, Code, PluginError, v100};
-use cni::version::parse_prev_result;
+use cni::types::{Code, PluginError, v100};
 use weft_api::control::{AttachmentResource, ErrorKind};
 
 use super::configuration::Configuration;
 use super::socket::CallError;
-use super::{delegated, errors};
+use super::{delegated, errors, result};
 
 /// Verifies that the attachment exists, is unchanged and matches `prevResult`.
 pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<(), PluginError> {
-    let mut configuration = Configuration::decode(&args.stdin)?;
-    let prev_result = parse_chain_result(&mut configuration)?;
+    let configuration = Configuration::decode(&args.stdin)?;
+    let prev_result = parse_chain_result(&configuration)?;
     let attachment = configuration.attachment(&args.container_id, &args.if_name)?;
     let attached = match configuration.agent()?.attachment(&attachment) {
         Ok(attached) => attached,
@@ -36,15 +35,11 @@ fn mismatch(msg: &str, details: String) -> PluginError {
 }
 
 /// Returns the result of the whole plugin chain, which runtimes must supply.
-fn parse_chain_result(configuration: &mut Configuration) -> Result<v100::Result, PluginError> {
-    let undecodable =
-        |error: cni::Error| PluginError::new(Code::DECODING_FAILURE, error.to_string());
-    parse_prev_result(&mut configuration.standard).map_err(undecodable)?;
-    let prev_result = configuration.standard.prev_result.as_ref().map(CniResult::to_current);
-    prev_result
-        .transpose()
-        .map_err(undecodable)?
-        .ok_or_else(|| PluginError::new(Code::INVALID_NETWORK_CONFIG, "CHECK needs `prevResult`"))
+fn parse_chain_result(configuration: &Configuration) -> Result<v100::Result, PluginError> {
+    result::previous(&configuration.standard)?
+        .ok_or_else(|| PluginError::new(Code::INVALID_NETWORK_CONFIG, "CHECK needs `prevResult`"))?
+        .to_current()
+        .map_err(|error| PluginError::new(Code::DECODING_FAILURE, error.to_string()))
 }
 
 /// Compares the attachment with `prevResult`, which may have extra entries from later plugins.

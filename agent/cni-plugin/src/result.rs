@@ -10,31 +10,28 @@ use weft_api::control::AttachmentResource;
 /// The first CNI version whose results include each interface's MTU.
 const WITH_MTU: &str = "1.1.0";
 
-/// The previous plugin's raw result, so that unknown fields are preserved.
-#[derive(Debug, Default)]
-pub(super) struct Previous(Option<Map<String, Value>>);
-
 /// Validates and returns `prevResult`.
-pub(super) fn previous(conf: &NetConf) -> Result<Previous, PluginError> {
-    let raw = conf.raw_prev_result.clone();
-    parse_prev_result(&mut conf.clone())
+pub(super) fn previous(conf: &NetConf) -> Result<Option<CniResult>, PluginError> {
+    let mut conf = conf.clone();
+    parse_prev_result(&mut conf)
         .map_err(|error| PluginError::new(Code::DECODING_FAILURE, error.to_string()))?;
-    Ok(Previous(raw))
+    Ok(conf.prev_result)
 }
 
-/// Builds the reply.
+/// Builds the reply. It extends the previous plugin's raw result, so that unknown fields are
+/// preserved.
 pub(super) fn reply(
     args: &CmdArgs,
     attached: &AttachmentResource,
     dns: &Dns,
-    previous: Previous,
+    conf: &NetConf,
 ) -> Result<Reply, PluginError> {
     let encode_error = |error: &dyn std::fmt::Display| {
         PluginError::new(Code::INTERNAL, format!("cannot encode the result: {error}"))
     };
     let own = CniResult::V100(own(args, attached, dns)?);
     let own = own.to_version(&args.version).map_err(|error| encode_error(&error))?;
-    let Some(before) = previous.0 else { return Ok(Reply::Result(own)) };
+    let Some(before) = conf.raw_prev_result.clone() else { return Ok(Reply::Result(own)) };
     let own = serde_json::to_value(own).map_err(|error| encode_error(&error))?;
     let joined = join(before, own.as_object().cloned().unwrap_or_default(), &args.version);
     let text = serde_json::to_string_pretty(&joined).map_err(|error| encode_error(&error))?;

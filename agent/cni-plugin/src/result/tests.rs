@@ -59,8 +59,8 @@ fn own_dns_settings_take_precedence() {
 fn a_result_of_another_version_than_the_configuration_is_refused() {
     let conf = |text: &str| NetConf::decode(text.as_bytes()).unwrap();
     let good = conf(r#"{"cniVersion":"1.0.0","prevResult":{"cniVersion":"1.0.0"}}"#);
-    assert!(previous(&good).unwrap().0.is_some());
+    assert!(previous(&good).unwrap().is_some());
     let bad = conf(r#"{"cniVersion":"1.0.0","prevResult":{"cniVersion":"0.4.0"}}"#);
     assert_eq!(previous(&bad).unwrap_err().code, Code::DECODING_FAILURE);
-    assert!(previous(&conf("{}")).unwrap().0.is_none());
+    assert!(previous(&conf("{}")).unwrap().is_none());
 }
