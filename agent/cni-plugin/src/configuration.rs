@@ -120,11 +120,8 @@ fn named(members: Map<String, Value>) -> Map<String, Value> {
         let key = key.replace(['-', '_'], "").to_lowercase();
         key.strip_suffix('s').map(str::to_owned).unwrap_or(key)
     };
-    let (mut named, others): (Map<_, _>, Vec<_>) = {
-        let (known, others): (Vec<_>, Vec<_>) =
-            members.into_iter().partition(|(key, _)| is_known(key));
-        (known.into_iter().collect(), others)
-    };
+    let (mut named, others): (Map<_, _>, Map<_, _>) =
+        members.into_iter().partition(|(key, _)| is_known(key));
     for (key, value) in others {
         let own = PLUGIN_KEYS.iter().find(|own| fold(own) == fold(&key));
         let name =
