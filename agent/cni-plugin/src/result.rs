@@ -90,11 +90,7 @@ fn join(
     for (key, value) in own {
         match (key.as_str(), value) {
             ("cniVersion", _) => {}
-            ("dns", dns) => {
-                if dns.as_object().is_some_and(|dns| !dns.is_empty()) {
-                    before.insert(key, dns);
-                }
-            }
+            ("dns", dns) if dns.as_object().is_none_or(Map::is_empty) => {}
             (_, Value::Array(mut items)) => {
                 items.iter_mut().for_each(|item| shift_interface(item, shift));
                 let there = before.entry(key).or_insert(Value::Null);
