@@ -110,13 +110,13 @@ impl Requested {
         let runtime: Map<String, Value> =
             field::read(members, "runtimeConfig")?.unwrap_or_default();
         let own_ips = ips(members, "ips")?;
-        let own_ranges = ranges(members, "ranges")?;
+        let own_ranges = ranges("ranges", members.get("ranges"))?;
         if conf.ipam().is_some() && !(own_ips.is_empty() && own_ranges.is_empty()) {
             let reason = "the plugin in `ipam` allocates the addresses: configure them there";
             return Err(unsupported("ips` or `ranges", reason));
         }
         let ips = first_non_empty([ips(&runtime, "ips")?, arguments.ips, own_ips]);
-        let ranges = first_non_empty([ranges(&runtime, "ipRanges")?, own_ranges]);
+        let ranges = first_non_empty([ranges("ipRanges", runtime.get("ipRanges"))?, own_ranges]);
         one_of_each_family("ips", ips.iter().copied())?;
         one_of_each_family("ranges", ranges.iter().map(IpNetwork::ip))?;
         let mut names = names(arguments.pod, arguments.pod_namespace, &runtime)?;
@@ -176,26 +176,19 @@ fn cidr(key: &str, text: &str) -> Result<IpNetwork, PluginError> {
 }
 
 /// Parses ranges, given as CIDRs or as the range sets of `ipRanges`.
-fn ranges(members: &Map<String, Value>, key: &str) -> Result<Vec<IpNetwork>, PluginError> {
-    fn flat<'a>(value: &'a Value, found: &mut Vec<&'a Value>) {
-        match value {
-            Value::Array(items) => items.iter().for_each(|item| flat(item, found)),
-            Value::Null => {}
-            Value::Bool(_) | Value::Number(_) | Value::String(_) | Value::Object(_) => {
-                found.push(value);
-            }
+fn ranges(key: &str, value: Option<&Value>) -> Result<Vec<IpNetwork>, PluginError> {
+    match value {
+        None | Some(Value::Null) => Ok(Vec::new()),
+        Some(Value::Array(items)) => {
+            let sets = items.iter().map(|item| ranges(key, Some(item)));
+            Ok(sets.collect::<Result<Vec<_>, _>>()?.concat())
+        }
+        Some(Value::String(text)) => Ok(vec![cidr(key, text)?]),
+        Some(range @ (Value::Bool(_) | Value::Number(_) | Value::Object(_))) => {
+            let range = Range::deserialize(range).map_err(|error| invalid(key, error))?;
+            Ok(vec![whole(key, &range)?])
         }
     }
-    let mut found = Vec::new();
-    members.get(key).into_iter().for_each(|value| flat(value, &mut found));
-    let range = |value: &Value| {
-        if let Some(text) = value.as_str() {
-            return cidr(key, text);
-        }
-        let range = Range::deserialize(value).map_err(|error| invalid(key, error))?;
-        whole(key, &range)
-    };
-    found.into_iter().map(range).collect()
 }
 
 /// Converts a range to a CIDR block. The range must be exactly its subnet, or exactly a smaller
