@@ -1,7 +1,6 @@
 //! Reads configuration keys. Each error names its key.
 
 use std::fmt::Display;
-use std::str::FromStr;
 
 use cni::types::{Code, PluginError};
 use serde::de::DeserializeOwned;
@@ -39,9 +38,10 @@ pub(super) fn texts(members: &Map<String, Value>, key: &str) -> Result<Vec<Strin
 }
 
 /// Parses a key's string value.
-pub(super) fn parse<T>(key: &str, text: &str) -> Result<T, PluginError>
-where
-    T: FromStr<Err: Display>,
-{
-    text.parse().map_err(|error| invalid(key, format!("`{text}`: {error}")))
+pub(super) fn parse<T, E: Display>(
+    key: &str,
+    text: &str,
+    parser: impl FnOnce(&str) -> Result<T, E>,
+) -> Result<T, PluginError> {
+    parser(text).map_err(|error| invalid(key, format!("`{text}`: {error}")))
 }

@@ -156,21 +156,17 @@ fn one_of_each_family(
 }
 
 fn ips(members: &Map<String, Value>, key: &str) -> Result<Vec<IpAddr>, PluginError> {
-    let texts = field::texts(members, key)?;
-    texts
-        .iter()
-        .map(|text| address(text).map_err(|error| invalid(key, format!("`{text}`: {error}"))))
-        .collect()
+    field::texts(members, key)?.iter().map(|text| field::parse(key, text, address)).collect()
 }
 
 fn mac(members: &Map<String, Value>) -> Result<Option<Mac>, PluginError> {
     let text: Option<String> = field::read(members, "mac")?;
-    text.filter(|text| !text.is_empty()).map(|text| field::parse("mac", &text)).transpose()
+    let given = text.filter(|text| !text.is_empty());
+    given.map(|text| field::parse("mac", &text, str::parse::<Mac>)).transpose()
 }
 
 fn cidr(key: &str, text: &str) -> Result<IpNetwork, PluginError> {
-    let network = parse_cidr(text.trim());
-    let network = network.map_err(|error| invalid(key, format!("`{text}`: {error}")))?;
+    let network = field::parse(key, text, |text| parse_cidr(text.trim()))?;
     text::refuse_mapped(network).map_err(|error| invalid(key, error))?;
     Ok(network)
 }
@@ -197,7 +193,7 @@ fn whole(key: &str, range: &Range) -> Result<IpNetwork, PluginError> {
     let subnet = cidr(key, &range.subnet)?;
     let end = |text: &Option<String>| -> Result<Option<IpAddr>, PluginError> {
         let given = text.as_deref().filter(|text| !text.is_empty());
-        given.map(|text| field::parse(key, text)).transpose()
+        given.map(|text| field::parse(key, text, str::parse::<IpAddr>)).transpose()
     };
     let (start, end) = (end(&range.range_start)?, end(&range.range_end)?);
     if start.is_none() && end.is_none() {
