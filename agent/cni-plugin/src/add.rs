@@ -57,16 +57,15 @@ fn attach(
     Requested { request, dns }: &Requested,
     ports: &[PortMapping],
 ) -> Result<Reply, PluginError> {
-    let attached = configuration.agent()?.add_published(request, ports).map_err(errors::of)?;
+    let agent = configuration.agent()?;
+    let attached = agent.add_published(request, ports).map_err(errors::of)?;
     if attached.key != request.attachment.key {
         let error = "the agent returned another container's attachment";
         return Err(PluginError::new(Code::INTERNAL, error));
     }
     result::reply(args, &attached, dns, &configuration.standard).inspect_err(|_| {
-        let undone = configuration.agent().and_then(|agent| {
-            let attachment = configuration.attachment(&args.container_id, &args.if_name)?;
-            agent.delete(&attachment).map_err(errors::of)
-        });
+        let undone =
+            configuration.attachment(args).and_then(|it| agent.delete(&it).map_err(errors::of));
         if let Err(error) = undone {
             log(&format!("cannot roll back the attachment: {error}"));
         }

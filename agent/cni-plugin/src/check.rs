@@ -13,7 +13,7 @@ use super::{delegated, errors, result};
 pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<(), PluginError> {
     let configuration = Configuration::decode(&args.stdin)?;
     let prev_result = parse_chain_result(&configuration)?;
-    let attachment = configuration.attachment(&args.container_id, &args.if_name)?;
+    let attachment = configuration.attachment(args)?;
     let attached = match configuration.agent()?.attachment(&attachment) {
         Ok(attached) => attached,
         Err(CallError::Refused(error)) if error.kind == ErrorKind::NotFound => {

@@ -5,6 +5,7 @@
 
 use std::path::PathBuf;
 
+use cni::skel::CmdArgs;
 use cni::types::{Code, NetConf, PluginError};
 use serde_json::{Map, Value};
 use weft_agent_client::client::DEFAULT_SOCKET;
@@ -80,8 +81,9 @@ impl Configuration {
     }
 
     /// Identifies the attachment that the call refers to.
-    pub(super) fn attachment(&self, id: &str, ifname: &str) -> Result<AttachmentRef, PluginError> {
-        let key = AttachmentKey { container_id: id.to_owned(), ifname: ifname.to_owned() };
+    pub(super) fn attachment(&self, args: &CmdArgs) -> Result<AttachmentRef, PluginError> {
+        let key =
+            AttachmentKey { container_id: args.container_id.clone(), ifname: args.if_name.clone() };
         let configuration = self.standard.name.clone();
         Ok(AttachmentRef { network: self.network()?, configuration, key })
     }

@@ -14,9 +14,8 @@ use super::{delegated, errors, log};
 /// Deletes an attachment, then releases its addresses to the IPAM plugin.
 pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<(), PluginError> {
     let configuration = Configuration::decode(&args.stdin)?;
-    let asked = configuration.agent().and_then(|agent| {
-        Ok((agent, configuration.attachment(&args.container_id, &args.if_name)?))
-    });
+    let asked =
+        configuration.agent().and_then(|agent| Ok((agent, configuration.attachment(args)?)));
     match asked {
         Ok((agent, attachment)) => detach(&agent, &attachment)?,
         // ADD rejects an invalid configuration too, so no attachment can exist for this one.

@@ -12,7 +12,7 @@ use weft_agent_client::network_options::{self, EncryptionRequest};
 use weft_agent_client::text::{self, address};
 use weft_api::Definition;
 use weft_api::control::{
-    AttachmentAdd, AttachmentAddresses, AttachmentKey, Bandwidth, NamedAttachmentAdd,
+    AttachmentAdd, AttachmentAddresses, AttachmentRef, Bandwidth, NamedAttachmentAdd,
     NetworkCreate, SubnetRequest,
 };
 use weft_api::id::Mac;
@@ -121,13 +121,12 @@ impl Requested {
         one_of_each_family("ranges", ranges.iter().map(IpNetwork::ip))?;
         let mut names = names(arguments.pod, arguments.pod_namespace, &runtime)?;
         names.extend(arguments.allocation.names());
+        let network = network(conf)?;
+        let AttachmentRef { configuration, key, .. } = conf.attachment(args)?;
         let attachment = AttachmentAdd {
-            network: network(conf)?,
-            key: AttachmentKey {
-                container_id: args.container_id.clone(),
-                ifname: args.if_name.clone(),
-            },
-            configuration: conf.standard.name.clone(),
+            network,
+            key,
+            configuration,
             netns: args.netns.clone(),
             addresses: AttachmentAddresses::Network { wanted: ips, ranges },
             mac: match mac(&runtime)?.or(arguments.mac) {
