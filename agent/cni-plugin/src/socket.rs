@@ -250,14 +250,11 @@ struct Response {
 
 /// Encodes a request. `target` must already be escaped.
 fn request(method: &str, target: &str, body: &[u8]) -> Vec<u8> {
-    let mut bytes = format!("{method} {target} HTTP/1.1\r\nhost: weft\r\nconnection: close\r\n");
+    let mut head = format!("{method} {target} HTTP/1.1\r\nhost: weft\r\nconnection: close\r\n");
     if !body.is_empty() {
-        bytes += &format!("content-type: application/json\r\ncontent-length: {}\r\n", body.len());
+        head += &format!("content-type: application/json\r\ncontent-length: {}\r\n", body.len());
     }
-    bytes += "\r\n";
-    let mut bytes = bytes.into_bytes();
-    bytes.extend_from_slice(body);
-    bytes
+    [head.as_bytes(), b"\r\n".as_slice(), body].concat()
 }
 
 /// Reads a response.
