@@ -99,14 +99,12 @@ impl Configuration {
     /// settings.
     pub(super) fn refuse_mistyped(&self) -> Result<(), PluginError> {
         // Skip short keys, because they often resemble a known key by coincidence.
-        let mistyped = self.unknown().filter(|key| key.len() > 4);
-        let mut meant = mistyped.filter_map(|key| Some((key, nearest(key, PLUGIN_KEYS)?)));
-        match meant.next() {
-            Some((key, meant)) => {
-                Err(invalid(key, format!("unknown key; did you mean `{meant}`?")))
+        for key in self.unknown().filter(|key| key.len() > 4) {
+            if let Some(meant) = nearest(key, PLUGIN_KEYS) {
+                return Err(invalid(key, format!("unknown key; did you mean `{meant}`?")));
             }
-            None => Ok(()),
         }
+        Ok(())
     }
 }
 

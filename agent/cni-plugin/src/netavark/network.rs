@@ -144,13 +144,9 @@ impl Network {
             ("--dns", self.network_dns_servers.iter().any(|servers| !servers.is_empty())),
             ("--route", self.routes.iter().any(|routes| !routes.is_empty())),
         ];
-        match flags.into_iter().find(|(_, is_given)| *is_given) {
-            Some((flag, _)) => {
-                Err(ControlError::invalid(format!("Weft networks do not support `{flag}`"))
-                    .with_hint("create the network without it"))
-            }
-            None => Ok(()),
-        }
+        let Some((flag, _)) = flags.iter().find(|(_, is_given)| *is_given) else { return Ok(()) };
+        Err(ControlError::invalid(format!("Weft networks do not support `{flag}`"))
+            .with_hint("create the network without it"))
     }
 
     fn option(&self, key: &str) -> Option<&str> {

@@ -102,16 +102,11 @@ async fn check_namespace(rt: &RuntimeConf) -> Result<(), Failure> {
         return Ok(());
     }
     let mut connection = Connection::open(&namespace).await.map_err(refused)?;
-    match link::find(&mut connection, &rt.if_name).await.map_err(refused)? {
-        None => Ok(()),
-        Some(_) => Err(Failure::failed(format!(
-            "interface `{}` already exists in `{}`",
-            rt.if_name, rt.netns
-        ))
-        .with_hint(
-            "choose another name with --ifname; `weft pod ls` shows whether CNI created it",
-        )),
+    if link::find(&mut connection, &rt.if_name).await.map_err(refused)?.is_none() {
+        return Ok(());
     }
+    Err(Failure::failed(format!("interface `{}` already exists in `{}`", rt.if_name, rt.netns))
+        .with_hint("choose another name with --ifname; `weft pod ls` shows whether CNI created it"))
 }
 
 /// Warns about capability arguments that no plugin will receive.
