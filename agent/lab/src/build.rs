@@ -12,6 +12,7 @@ use weft_api::control::{
 };
 use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::link;
+use weft_datapath::kernel::namespace::make_pinned;
 
 use super::endpoint::{self, Endpoint, IFNAME, PINGS};
 use super::host::Host;
@@ -139,7 +140,7 @@ impl Lab {
 
     /// Attaches an endpoint and opens its ping sockets.
     async fn attach(&self, plan: EndpointPlan) -> Result<Endpoint, Failure> {
-        let namespace = endpoint::make_namespace(&plan)?;
+        let namespace = make_pinned(&plan.namespace).map_err(explain)?;
         let resource = self.request(&plan).await?;
         let mut connection = Connection::open(&namespace).await.map_err(explain)?;
         let mtu = link::get(&mut connection, IFNAME).await.map_err(explain)?.mtu;

@@ -10,7 +10,7 @@ use weft_agent_client::text::listed;
 use weft_agent_diagnostics::ping::{PingTiming, Probe, Source, Stream};
 use weft_api::control::{DetachRequest, EndpointResource, EndpointState, ListFilter};
 use weft_collections::SortedSet;
-use weft_datapath::kernel::namespace::unpin;
+use weft_datapath::kernel::namespace::{make_pinned, unpin};
 
 use super::Options;
 use super::build::Lab;
@@ -101,7 +101,7 @@ impl TestRun {
             let host = number % self.lab.hosts.len();
             let network = number % self.lab.plan.networks.len();
             let plan = self.lab.plan.extra(number, host, network);
-            endpoint::make_namespace(&plan)?;
+            make_pinned(&plan.namespace).map_err(explain)?;
             let begin = Instant::now();
             let resource = self.lab.request(&plan).await?;
             match self.first_answer(&plan, &resource).await {
@@ -193,7 +193,7 @@ impl TestRun {
 
     async fn recover(&mut self, victim: usize) -> Result<Option<Duration>, Failure> {
         let plan = self.lab.plan.extra(FIRST_PINGS, victim, 0);
-        endpoint::make_namespace(&plan)?;
+        make_pinned(&plan.namespace).map_err(explain)?;
         let begin = Instant::now();
         let weft = self.lab.weft.clone();
         self.lab.hosts[victim].kill_and_restart(&weft).await?;

@@ -6,10 +6,9 @@ use weft_agent_client::failure::Failure;
 use weft_agent_diagnostics::ping::{Families, Source};
 use weft_api::Mac;
 use weft_api::control::EndpointResource;
-use weft_datapath::kernel::namespace::{Namespace, make_pinned};
+use weft_datapath::kernel::namespace::Namespace;
 
 use super::plan::{EndpointPlan, Inside};
-use super::topology::explain;
 
 /// Name of an endpoint's interface in its namespace.
 pub(super) const IFNAME: &str = "eth0";
@@ -28,11 +27,6 @@ pub(super) struct Endpoint {
     pub(super) addresses: Vec<IpAddr>,
     pub(super) mac: Option<Mac>,
     pub(super) mtu: u32,
-}
-
-/// Creates an endpoint's namespace.
-pub(super) fn make_namespace(plan: &EndpointPlan) -> Result<Namespace, Failure> {
-    make_pinned(&plan.namespace).map_err(explain)
 }
 
 /// Opens the sockets for pings with the ICMP identifier `id`.
