@@ -37,9 +37,8 @@ pub(super) struct Lab {
 
 impl Lab {
     /// Creates the whole test cluster.
-    pub(super) async fn build(plan: Plan, options: &Options) -> Result<Self, Failure> {
-        let progress = options.progress;
-        let weft = options.weft.clone();
+    pub(super) async fn build(plan: Plan, options: Options) -> Result<Self, Failure> {
+        let Options { weft, progress, .. } = options;
         let mut lab = Self { plan, hosts: Vec::new(), endpoints: Vec::new(), weft, progress };
         lab.start_hosts().await?;
         lab.make_cluster().await?;

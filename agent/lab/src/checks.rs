@@ -37,7 +37,7 @@ const RETRY_EVERY: Duration = Duration::from_millis(5);
 /// cluster.
 pub(super) async fn run(plan: Plan, options: Options) -> Result<Report, Failure> {
     let begin = Instant::now();
-    let lab = Lab::build(plan, &options).await?;
+    let lab = Lab::build(plan, options).await?;
     let mut test_run = TestRun { lab, found: Findings::default() };
     test_run.ping_all("Ping every pair").await;
     test_run.first_pings().await?;
@@ -66,32 +66,29 @@ struct Findings {
 impl TestRun {
     /// Pings all pairs, both within and across networks.
     async fn ping_all(&mut self, what: &str) {
+        let endpoints = &self.lab.endpoints;
         let step = self.lab.progress.step(what);
-        let inside = measure::pairs_inside(&self.lab.endpoints);
-        let silent = measure::unreachable(&self.lab.endpoints, &inside).await;
+        let inside = measure::pairs_inside(endpoints);
+        let silent = measure::unreachable(endpoints, &inside).await;
         let answering = inside.len() - silent.len();
         step.finish(silent.len(), format!("{answering} of {} answer", inside.len()));
         for (&(from, to), probes) in &silent {
             self.found.silent.insert((from, to));
-            let (from, to) = (self.name(from), self.name(to));
+            let (from, to) = (&endpoints[from].plan.name, &endpoints[to].plan.name);
             let tried = listed(probes.iter().map(describe));
             self.found.failures.push(format!("{from} does not reach {to}: {tried}"));
         }
 
         let step = self.lab.progress.step("Ping across networks");
-        let across = measure::pairs_across(&self.lab.endpoints);
-        let leaked = measure::leaked(&self.lab.endpoints, &across).await;
+        let across = measure::pairs_across(endpoints);
+        let leaked = measure::leaked(endpoints, &across).await;
         let found = format!("{} of {} answer", leaked.len(), across.len());
         step.finish(leaked.len(), found);
         for &(from, to) in &leaked {
-            let (from, to) = (self.name(from), self.name(to));
+            let (from, to) = (&endpoints[from].plan.name, &endpoints[to].plan.name);
             self.found.failures.push(format!("{from} reaches {to} in another network"));
         }
         self.found.leaked.extend(leaked);
-    }
-
-    fn name(&self, endpoint: usize) -> String {
-        self.lab.endpoints[endpoint].plan.name.clone()
     }
 
     /// Attaches endpoints one at a time, and immediately pings each from another host.
@@ -195,8 +192,7 @@ impl TestRun {
         let plan = self.lab.plan.extra(FIRST_PINGS, victim, 0);
         make_pinned(&plan.namespace).map_err(explain)?;
         let begin = Instant::now();
-        let weft = self.lab.weft.clone();
-        self.lab.hosts[victim].kill_and_restart(&weft).await?;
+        self.lab.hosts[victim].kill_and_restart(&self.lab.weft).await?;
         let resource = loop {
             match self.lab.request(&plan).await {
                 Ok(resource) => break resource,

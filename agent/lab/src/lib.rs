@@ -86,7 +86,7 @@ pub async fn up(name: &Name, options: Options) -> Result<RunningLab, Failure> {
     let directory = plan.directory.clone();
     let (progress, text) = (options.progress, name.as_str().to_owned());
     let work = tokio::spawn(async move {
-        let lab = Lab::build(plan, &options).await?;
+        let lab = Lab::build(plan, options).await?;
         let standing = RunningLab::of(&text, &lab);
         standing.save(&lab.plan.directory)?;
         Ok(standing)
