@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 use weft_agent_client::failure::Failure;
@@ -149,10 +150,7 @@ impl TestRun {
         let step = self.lab.progress.step("Kill and restart one agent");
         let (stream, to) = self.open_stream(victim)?;
         let (stop, stopped) = oneshot::channel::<()>();
-        let stopped = async {
-            let _ = stopped.await;
-        };
-        let stream = stream.stream(to, STREAM_EVERY, STREAM_GRACE, stopped);
+        let stream = stream.stream(to, STREAM_EVERY, STREAM_GRACE, stopped.map(drop));
         let recovery = async {
             let recovered = self.recover(victim).await;
             let _ = stop.send(());
