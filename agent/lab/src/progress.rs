@@ -140,6 +140,5 @@ impl Drop for Step {
 
 /// Writes to standard error, and ignores write errors.
 fn write_stderr(text: &str) {
-    let mut stderr = stderr().lock();
-    let _ = stderr.write_all(text.as_bytes()).and_then(|()| stderr.flush());
+    let _ = stderr().write_all(text.as_bytes());
 }

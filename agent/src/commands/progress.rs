@@ -37,7 +37,6 @@ async fn show_progress(what: &str, mut work: Pin<&mut dyn Future<Output = ()>>) 
 }
 
 fn show(text: &str) {
-    let mut out = io::stderr().lock();
     // A failure to show progress must not stop the operation.
-    let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
+    let _ = io::stderr().write_all(text.as_bytes());
 }
