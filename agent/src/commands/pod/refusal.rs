@@ -29,12 +29,12 @@ pub(super) fn message(error: &Error) -> String {
     }
 }
 
-fn hint(error: &Error) -> String {
+fn hint(error: &Error) -> &'static str {
     if let Some(code) = error.code() {
-        return of_code(code).to_owned();
+        return of_code(code);
     }
     #[expect(clippy::wildcard_enum_match_arm, reason = "other errors have no specific hint")]
-    let hint = match innermost(error) {
+    match innermost(error) {
         Error::PluginNotFound { .. } | Error::NoPaths => {
             "choose another directory with --bin-dir; Debian's package \
              containernetworking-plugins has the usual plugins in /usr/lib/cni"
@@ -49,8 +49,7 @@ fn hint(error: &Error) -> String {
         Error::CacheIo { .. } => "run as root, or choose another directory with --cache-dir",
         Error::InvalidVersion { .. } => "set `cniVersion` to a version from 0.1.0 to 1.1.0",
         _ => "the plugin returned no error code; see its output above, or its log",
-    };
-    hint.to_owned()
+    }
 }
 
 /// Returns the root cause, skipping errors that only add context.
