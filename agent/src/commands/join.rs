@@ -1,7 +1,6 @@
 //! `weft join`.
 
 use std::io::{self, IsTerminal};
-use std::path::Path;
 use std::time::Duration;
 
 use weft_agent_client::client::Client;
@@ -64,14 +63,13 @@ pub(crate) async fn exec(args: JoinArgs) -> Result<(), Failure> {
     for warning in members.iter().filter_map(|peer| name_warning(&cluster, peer)) {
         output::say(&format!("warning: {warning}"));
     }
-    check_tunnel(client.socket()).await;
+    check_tunnel(&client).await;
     Ok(())
 }
 
 /// Warns if a needed VXLAN tunnel does not work. Joining tests only the gossip port.
-pub(super) async fn check_tunnel(socket: &Path) {
-    let client = Client::new(socket);
-    if Encryption(&client).status().await.is_ok_and(|status| !status.expects_plaintext()) {
+pub(super) async fn check_tunnel(client: &Client) {
+    if Encryption(client).status().await.is_ok_and(|status| !status.expects_plaintext()) {
         let ports = firewall::allow("the WireGuard port (UDP 51820)");
         output::say(&format!("encrypted tunnels are tested once containers use them; {ports}"));
         return;
