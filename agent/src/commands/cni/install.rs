@@ -209,17 +209,15 @@ fn is_plugin(bytes: &[u8]) -> bool {
 
 /// Returns whether a configuration uses the plugin.
 fn is_conflist(bytes: &[u8]) -> bool {
-    let decoded = text::decode(bytes).ok();
-    let list: Option<Value> = decoded.and_then(|decoded| serde_json::from_str(&decoded.text).ok());
-    list.as_ref()
-        .and_then(|list| list["plugins"].as_array())
-        .is_some_and(|plugins| plugins.iter().any(|plugin| plugin["type"] == NAME))
+    let Ok(decoded) = text::decode(bytes) else { return false };
+    serde_json::from_str::<Value>(&decoded.text).is_ok_and(|list| own_plugin(&list).is_some())
 }
 
 /// Returns the network that an existing CNI configuration file uses, if it differs from `wanted`.
 fn other_network(path: &Path, wanted: &str) -> Option<String> {
     let list: Value = serde_json::from_str(&text::read(path).ok()?.text).ok()?;
-    let network = plugin_field(&list, "network").or(list["name"].as_str())?;
+    let network =
+        own_plugin(&list).and_then(|own| own["network"].as_str()).or(list["name"].as_str())?;
     (network != wanted).then(|| network.to_owned())
 }
 
@@ -227,14 +225,14 @@ fn other_network(path: &Path, wanted: &str) -> Option<String> {
 /// `wanted`.
 fn other_socket(path: &Path, wanted: &Path) -> Option<PathBuf> {
     let list: Value = serde_json::from_str(&text::read(path).ok()?.text).ok()?;
-    let socket = PathBuf::from(plugin_field(&list, "socket").unwrap_or(DEFAULT_SOCKET));
+    let socket = own_plugin(&list).and_then(|own| own["socket"].as_str());
+    let socket = PathBuf::from(socket.unwrap_or(DEFAULT_SOCKET));
     (socket != wanted).then_some(socket)
 }
 
-/// Returns a string field of Weft's plugin object in a configuration list.
-fn plugin_field<'l>(list: &'l Value, member: &str) -> Option<&'l str> {
-    let own = list["plugins"].as_array()?.iter().find(|plugin| plugin["type"] == NAME)?;
-    own[member].as_str()
+/// Returns Weft's plugin object in a configuration list.
+fn own_plugin(list: &Value) -> Option<&Value> {
+    list["plugins"].as_array()?.iter().find(|plugin| plugin["type"] == NAME)
 }
 
 /// Returns whether Weft's plugin publishes the ports in an existing configuration.
