@@ -115,12 +115,11 @@ impl Requested {
             let reason = "the plugin in `ipam` allocates the addresses: configure them there";
             return Err(unsupported("ips` or `ranges", reason));
         }
-        let ips = first_non_empty([ips(&runtime, "ips")?, arguments.ips, own_ips]);
+        let ips = first_non_empty([ips(&runtime, "ips")?, arguments.ips.clone(), own_ips]);
         let ranges = first_non_empty([ranges("ipRanges", runtime.get("ipRanges"))?, own_ranges]);
         one_of_each_family("ips", ips.iter().copied())?;
         one_of_each_family("ranges", ranges.iter().map(IpNetwork::ip))?;
-        let mut names = names(arguments.pod, arguments.pod_namespace, &runtime)?;
-        names.extend(arguments.allocation.names());
+        let names = names(&arguments, &runtime)?;
         let network = network(conf)?;
         let AttachmentRef { configuration, key, .. } = conf.attachment(args)?;
         let attachment = AttachmentAdd {
@@ -282,14 +281,12 @@ fn burst(bits: Option<u64>) -> u64 {
 }
 
 /// Returns the DNS names: `web` and `web.shop` for pod `web` in namespace `shop`, plus any aliases.
-fn names(
-    pod: Option<String>,
-    namespace: Option<String>,
-    runtime: &Map<String, Value>,
-) -> Result<Vec<String>, PluginError> {
+fn names(arguments: &Arguments, runtime: &Map<String, Value>) -> Result<Vec<String>, PluginError> {
+    let (pod, namespace) = (arguments.pod.clone(), arguments.pod_namespace.as_ref());
     let aliases: Vec<String> = field::read(runtime, "aliases")?.unwrap_or_default();
     let whole = pod.as_ref().zip(namespace).map(|(pod, namespace)| format!("{pod}.{namespace}"));
-    Ok(pod.into_iter().chain(whole).chain(aliases).filter(|name| !name.is_empty()).collect())
+    let names = pod.into_iter().chain(whole).chain(aliases).filter(|name| !name.is_empty());
+    Ok(names.chain(arguments.allocation.names()).collect())
 }
 
 fn dns(conf: &Configuration, runtime: &Map<String, Value>) -> Result<Dns, PluginError> {
