@@ -58,7 +58,7 @@ struct Findings {
     silent: SortedSet<Pair>,
     leaked: SortedSet<Pair>,
     first_pings: Vec<Duration>,
-    round_trips: Vec<Duration>,
+    round_trips: Quantiles,
     recovery: Option<Duration>,
     stream: Option<Stream>,
     failures: Vec<String>,
@@ -138,9 +138,8 @@ impl TestRun {
 
     async fn round_trips(&mut self) {
         let step = self.lab.progress.step("Round trips between hosts");
-        self.found.round_trips = measure::round_trips(&self.lab.endpoints).await;
-        let times = Quantiles::of(self.found.round_trips.clone());
-        step.done(format!("p50 {:.2} ms", times.p50));
+        self.found.round_trips = Quantiles::of(measure::round_trips(&self.lab.endpoints).await);
+        step.done(format!("p50 {:.2} ms", self.found.round_trips.p50));
     }
 
     /// Kills the last host's agent during a continuous ping, restarts it, and waits until a new
@@ -239,7 +238,7 @@ impl TestRun {
             duplicate_addresses: duplicates.len(),
             first_ping_ms: Quantiles::of(found.first_pings),
             recovery_ms: found.recovery.map(milliseconds),
-            round_trip_ms: Quantiles::of(found.round_trips),
+            round_trip_ms: found.round_trips,
             kill_gap_ms: found.stream.map(|stream| milliseconds(stream.longest_gap)),
             kill_lost: found.stream.map_or(0, |stream| stream.sent - stream.answered),
             ipv6: self.lab.plan.size.inside == super::Inside::Dual,
