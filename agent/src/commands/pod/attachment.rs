@@ -138,9 +138,8 @@ impl Resolved {
 pub(super) fn all(cni: &CniConfig) -> Result<Vec<NetworkAttachment>, Failure> {
     let mut all = cni.get_cached_attachments(None).map_err(|error| refusal::of_cache(&error))?;
     for attachment in all.iter_mut().filter(|attachment| attachment.netns.is_empty()) {
-        let result = result(attachment, cni);
-        let interfaces = result.into_iter().flat_map(|result| result.interfaces);
-        let mut inside = interfaces.filter(|interface| !interface.sandbox.is_empty());
+        let Some(result) = result(attachment, cni) else { continue };
+        let mut inside = result.interfaces.into_iter().filter(|it| !it.sandbox.is_empty());
         if let Some(own) = inside.find(|interface| interface.name == attachment.if_name) {
             attachment.netns = own.sandbox;
         }
