@@ -225,13 +225,10 @@ fn response_body(answer: &Response) -> CallResult<Vec<u8>> {
     if (200..300).contains(&answer.status) {
         return Ok(answer.body.clone());
     }
-    match serde_json::from_slice(&answer.body) {
-        Ok(error) => Err(CallError::Refused(error)),
-        Err(_) => Err(CallError::Unusable(format!(
-            "HTTP status {} without an error message",
-            answer.status
-        ))),
-    }
+    let unusable = || format!("HTTP status {} without an error message", answer.status);
+    let error =
+        serde_json::from_slice(&answer.body).map_err(|_| CallError::Unusable(unusable()))?;
+    Err(CallError::Refused(error))
 }
 
 fn decode<T: DeserializeOwned>(body: &[u8]) -> CallResult<T> {
