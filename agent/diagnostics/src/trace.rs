@@ -85,16 +85,25 @@ impl Ping {
 
 /// Builds trace hops (the individual checks along a path) that are attributed to one host.
 #[derive(Debug, Clone, Copy)]
-struct Hops<'a> {
-    host: &'a str,
+pub struct Hops<'a> {
+    /// The host's name.
+    pub host: &'a str,
 }
 
 impl Hops<'_> {
-    fn make(self, hop: &str, state: HopState, detail: String, hint: Option<String>) -> TraceHop {
+    /// Builds a hop in any state.
+    pub fn make(
+        self,
+        hop: &str,
+        state: HopState,
+        detail: String,
+        hint: Option<String>,
+    ) -> TraceHop {
         TraceHop { host: self.host.to_owned(), hop: hop.to_owned(), state, detail, hint }
     }
 
-    fn ok(self, hop: &str, detail: impl Into<String>) -> TraceHop {
+    /// Builds a hop that passed.
+    pub fn ok(self, hop: &str, detail: impl Into<String>) -> TraceHop {
         self.make(hop, HopState::Ok, detail.into(), None)
     }
 
@@ -102,7 +111,8 @@ impl Hops<'_> {
         self.make(hop, HopState::Unknown, detail.into(), Some(hint.into()))
     }
 
-    fn fault(self, hop: &str, detail: impl Into<String>, hint: impl Into<String>) -> TraceHop {
+    /// Builds a hop that failed.
+    pub fn fault(self, hop: &str, detail: impl Into<String>, hint: impl Into<String>) -> TraceHop {
         self.make(hop, HopState::Fault, detail.into(), Some(hint.into()))
     }
 }

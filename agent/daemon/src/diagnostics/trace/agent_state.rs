@@ -23,7 +23,7 @@ use weft_agent_diagnostics::trace::name::{self, Expected};
 use weft_agent_diagnostics::trace::side::{
     ContainerState, Elsewhere, HostObservation, Kernel, Lookup, PeerLocation, Underlay, judge,
 };
-use weft_agent_diagnostics::trace::{HostPath, Side};
+use weft_agent_diagnostics::trace::{Hops, HostPath, Side};
 use weft_agent_diagnostics::tunnels::{Path, Peer, ends};
 use weft_api::control::{Check, ContainerResource, ControlError, HopState, TraceHop};
 use weft_api::driver::DriverError;
@@ -34,7 +34,6 @@ use weft_node::endpoints::{EgressProvider, Endpoint};
 use weft_planner::{PEER_TABLE, PeerRecord, names};
 
 use super::Tracer;
-use super::published::fault;
 use super::walk::{self, Destination, EchoIds, HostContext, QUICK, SLOW, Walk, device};
 use crate::control::Answer;
 use crate::core::containers::containers;
@@ -223,7 +222,7 @@ impl Tracer {
         if let Some((detail, hint)) =
             lost.and_then(|check| Some((check.detail, check.hint?))).or(congested)
         {
-            side.hops.push(fault(&plan.walk.host, "uplink", detail, hint));
+            side.hops.push(Hops { host: &plan.walk.host }.fault("uplink", detail, hint));
         }
         let received_nothing =
             decrypted_bytes.is_some() && decrypted_bytes == self.decrypted_bytes(&plan).await;
@@ -358,7 +357,7 @@ impl Tracer {
         for (host, cause) in missing {
             let detail = format!("`{host}` was not inspected: {cause}");
             let hint = format!("check that `{host}` is up, and run `weft doctor` there");
-            let agent = fault(host, "agent", detail, hint);
+            let agent = Hops { host }.fault("agent", detail, hint);
             // Only an agent replies to tunnel probes, so their loss says nothing about the tunnel.
             let mut faults = path.hops.iter_mut().filter(|hop| hop.state == HopState::Fault);
             match faults.find(|hop| hop.hop == "underlay" && !path.is_narrow) {
@@ -478,8 +477,7 @@ pub(super) async fn explain(this: &Tracer, walk: &Walk, side: &mut Side) -> Answ
         Err(why) => (HopState::Unknown, format!("cannot inspect `docker_gwbridge`: {why}"), None),
     };
     side.hops.retain(|hop| state != HopState::Fault || hop.hop != "firewall");
-    let (host, hop) = (walk.host.clone(), "way out".to_owned());
-    side.hops.push(TraceHop { host, hop, state, detail, hint });
+    side.hops.push(Hops { host: &walk.host }.make("way out", state, detail, hint));
     Ok(())
 }
 
@@ -511,7 +509,7 @@ impl Drops {
         let detail = format!("the tunnel fails while an IPsec policy {cause} (`{name}` rose)");
         let hint = "if a policy in `ip xfrm policy` covers the peer's address, restore its tunnel \
                     or exempt the peer; otherwise check that the peer is up";
-        Some(fault(host, "ipsec", detail, hint.to_owned()))
+        Some(Hops { host }.fault("ipsec", detail, hint))
     }
 }
 

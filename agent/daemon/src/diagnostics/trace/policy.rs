@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use weft_agent_client::views::{self, Trace, TraceStatus};
 use weft_agent_diagnostics::peer_messages::SurveyDepth;
+use weft_agent_diagnostics::trace::Hops;
 use weft_agent_diagnostics::trace::locate::BY_PING;
 use weft_agent_diagnostics::trace::report::verdict;
 use weft_api::NetworkId;
@@ -121,13 +122,8 @@ fn hop(
     } else {
         format!("`weft flows --denied --network {}` lists the denied real traffic", network.name)
     };
-    Some(TraceHop {
-        host: host.to_owned(),
-        hop: "policy".to_owned(),
-        state,
-        detail: format!("{port} {verb} denied: {reason}"),
-        hint: Some(hint).filter(|_| state == HopState::Fault),
-    })
+    let detail = format!("{port} {verb} denied: {reason}");
+    Some(Hops { host }.make("policy", state, detail, (state == HopState::Fault).then_some(hint)))
 }
 
 impl Tracer {

@@ -17,8 +17,8 @@ use weft_agent_diagnostics::peer_messages::Observations;
 use weft_agent_diagnostics::probe::capture::Flows;
 use weft_agent_diagnostics::probe::expected::ExpectedProbes;
 use weft_agent_diagnostics::probe::observer::Role;
-use weft_agent_diagnostics::trace::HostPath;
 use weft_agent_diagnostics::trace::summary::{Owner, Parts, Tested};
+use weft_agent_diagnostics::trace::{Hops, HostPath};
 use weft_api::access::PortMapping;
 use weft_api::control::{ContainerResource, ControlError, HopState, TraceEnd, TraceHop};
 use weft_api::{EndpointId, NetworkId, NodeId};
@@ -272,7 +272,7 @@ fn unpublished(host: &str, target: &Target<'_>, port: Port) -> Tested {
     let address = target.address;
     if matches!(target.server, Server::Container { .. } | Server::Service(_)) {
         let detail = format!("{address} is in a Weft network, which outside clients cannot reach");
-        return result(target, Outcome::Dropped, fault(host, "way in", detail, HINT.to_owned()));
+        return result(target, Outcome::Dropped, Hops { host }.fault("way in", detail, HINT));
     }
     let detail = format!(
         "no Weft service publishes port {} at {address}, and other ports cannot be tested from an \
@@ -280,7 +280,7 @@ fn unpublished(host: &str, target: &Target<'_>, port: Port) -> Tested {
         port.number
     );
     let hint = "trace from another node, or connect from the real client";
-    let hop = fault(host, "way in", detail, hint.to_owned());
+    let hop = Hops { host }.fault("way in", detail, hint);
     result(target, Outcome::NoReply, TraceHop { state: HopState::Unknown, ..hop })
 }
 
@@ -345,7 +345,8 @@ impl AccessRecords {
         let host = client.host.as_deref().filter(|_| client.endpoint.is_none())?;
         (!self.exposed.contains(&id)).then(|| {
             let detail = format!("network `{network}` is not exposed to `{host}`");
-            fault(host, "expose", detail, format!("run `weft expose {network}` on `{host}`"))
+            let hint = format!("run `weft expose {network}` on `{host}`");
+            Hops { host }.fault("expose", detail, hint)
         })
     }
 
@@ -424,11 +425,7 @@ impl AccessRecords {
             return None;
         };
         let detail = format!("service `{name}` publishes port {}, but {cause}", port.number);
-        Some(fault(&host.name, "service", detail, format!("run `weft service inspect {name}`")))
+        let hint = format!("run `weft service inspect {name}`");
+        Some(Hops { host: &host.name }.fault("service", detail, hint))
     }
-}
-
-pub(super) fn fault(host: &str, hop: &str, detail: String, hint: String) -> TraceHop {
-    let (host, hop) = (host.to_owned(), hop.to_owned());
-    TraceHop { host, hop, state: HopState::Fault, detail, hint: Some(hint) }
 }

@@ -8,6 +8,7 @@ use weft_agent_diagnostics::peer_messages::Observations;
 use weft_agent_diagnostics::probe::capture::Sighting;
 use weft_agent_diagnostics::probe::connection::SocketResult;
 use weft_agent_diagnostics::probe::observer::Observation;
+use weft_agent_diagnostics::trace::Hops;
 use weft_agent_diagnostics::trace::locate::{Evidence, Party};
 use weft_agent_diagnostics::trace::summary::{Owner, Tested};
 use weft_api::control::{HopState, TraceEnd, TraceHop, TraceReport};
@@ -15,7 +16,7 @@ use weft_api::{EndpointId, NodeId};
 use weft_collections::SortedMap;
 
 use super::connection::Client;
-use super::published::{Backend, Entrance, HostPaths, fault};
+use super::published::{Backend, Entrance, HostPaths};
 use super::targets::{self, Server, Target};
 
 /// The source port under which a host reports the connection that `docker-proxy` opened.
@@ -170,7 +171,7 @@ impl Record<'_> {
             let (name, port) = (&host.name, self.port.number);
             let detail = format!("`{name}` publishes port {port}, but did not forward the request");
             let hint = format!("check the service's `--from`, and run `weft doctor {name}`");
-            tested.finding = fault(name, "connection", detail, hint);
+            tested.finding = Hops { host: name }.fault("connection", detail, hint);
             if tested.outcome.passes() {
                 tested.outcome = Outcome::Dropped;
             }

@@ -12,8 +12,8 @@ use weft_agent_diagnostics::trace::side::{
     ContainerState, HostObservation, Interface, Kernel, Lookup, Macs, Outside, PeerLocation,
     Underlay, judge_with_macs,
 };
-use weft_agent_diagnostics::trace::{Loss, Ping, Side};
-use weft_api::control::{HopState, TraceHop};
+use weft_agent_diagnostics::trace::{Hops, Loss, Ping, Side};
+use weft_api::control::TraceHop;
 use weft_api::{Definition, Mac};
 use weft_collections::SortedMap;
 use weft_datapath::firewall::Handled;
@@ -26,8 +26,6 @@ use weft_datapath::kernel::{address, neigh, route};
 use weft_datapath::routing::uplink;
 use weft_node::endpoints::{Endpoint, PlacedBy};
 use weft_planner::names;
-
-use super::published::fault;
 
 /// Ping timing for a trace's first attempt.
 pub(super) const QUICK: PingTiming =
@@ -153,7 +151,7 @@ impl Walk {
         let detail = format!("{lost} were lost, and the qdisc in `{name}` dropped {drops} packets");
         let hint = "check `tc -s qdisc` in the container; a `tbf` drops packets that exceed its \
                     `burst`";
-        (drops > 0).then(|| fault(&self.host, "qdisc", detail, hint.to_owned()))
+        (drops > 0).then(|| Hops { host: &self.host }.fault("qdisc", detail, hint))
     }
 
     /// Keeps lost pings from being blamed on a firewall that does not exist. `silent` is the
@@ -170,8 +168,7 @@ impl Walk {
             && dropping_chain(&container, Packets::Local).await.is_none()
         {
             let detail = format!("no rule in `{}` drops packets", self.endpoint.called());
-            let (host, hop) = (self.host.clone(), "firewall".to_owned());
-            hops.push(TraceHop { host, hop, state: HopState::Ok, detail, hint: None });
+            hops.push(Hops { host: &self.host }.ok("firewall", detail));
         }
     }
 
