@@ -24,7 +24,7 @@ use weft_collections::{SharedSort, SortedMap, SortedSet};
 use weft_datapath::kernel::namespace::Namespace;
 use weft_node::Node;
 
-use super::ends::{End, Pair, end, matching, own};
+use super::ends::{End, Pair, end, machine, matching, own};
 use super::published::{AccessRecords, Backend, Entrance};
 use super::record::{Attempted, Record};
 use super::targets::{self, Host, Server, TARGETS_MAX, Target};
@@ -341,18 +341,10 @@ impl Client {
                 let all: Vec<_> = endpoints.iter().flat_map(|own| own.addresses.clone()).collect();
                 end(one, &all)
             }
-            None => TraceEnd {
-                name: host.clone(),
-                addresses: node
-                    .db()
-                    .member(node.id())
-                    .map(|own| own.addr.ip())
-                    .into_iter()
-                    .collect(),
-                host: Some(host),
-                network: None,
-                endpoint: None,
-            },
+            None => {
+                let address = node.db().member(node.id()).map(|own| own.addr.ip());
+                machine(host.clone(), Some(host), Vec::from_iter(address))
+            }
         };
         let encrypted = node.db().definitions().filter(|one| one.is_encrypted());
         let (encrypted, access) = (encrypted.map(|one| one.id).collect(), AccessRecords::of(node));

@@ -257,14 +257,13 @@ pub(super) fn single<'c>(
 pub(super) fn describe(of: &End, addresses: &[IpAddr]) -> TraceEnd {
     match of {
         End::Container(one) => end(one, addresses),
-        End::Outside(ip) => TraceEnd {
-            name: ip.to_string(),
-            addresses: vec![*ip],
-            host: None,
-            network: None,
-            endpoint: None,
-        },
+        End::Outside(ip) => machine(ip.to_string(), None, vec![*ip]),
     }
+}
+
+/// Describes a node's host, or an outside address if `host` is `None`.
+pub(super) fn machine(name: String, host: Option<String>, addresses: Vec<IpAddr>) -> TraceEnd {
+    TraceEnd { name, addresses, host, network: None, endpoint: None }
 }
 
 pub(super) fn end(one: &ContainerResource, addresses: &[IpAddr]) -> TraceEnd {
