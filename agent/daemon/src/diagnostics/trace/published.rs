@@ -72,39 +72,6 @@ impl<'a> Backend<'a> {
 }
 
 impl<'a> Entrance<'a> {
-    /// `containers` are those of the service's network.
-    pub(super) fn new(
-        (host, address): (&'a Host, IpAddr),
-        (network, service, port): (NetworkId, &PublishedService, Port),
-        containers: impl Iterator<Item = &'a ContainerResource>,
-    ) -> Self {
-        let backends = containers.filter_map(|container| {
-            let address =
-                *container.addresses.iter().find(|ip| ip.is_ipv4() == address.is_ipv4())?;
-            let is_healthy = service.backends.contains_key(&address);
-            let is_backend = is_healthy || service.containers.contains(&address);
-            is_backend.then_some(Backend { container, address, is_healthy })
-        });
-        let mut backends: Vec<_> = backends.collect();
-        let is_local = |one: &Backend<'_>| one.container.node == host.id;
-        if service.publication.prefer_local
-            && backends.iter().any(|one| one.is_healthy && is_local(one))
-        {
-            backends.retain(is_local);
-        }
-        let skipped = backends.len().saturating_sub(TARGETS_MAX);
-        backends.truncate(TARGETS_MAX);
-        Self {
-            host,
-            address,
-            network,
-            port,
-            backends,
-            skipped,
-            is_sticky: service.publication.sticky,
-        }
-    }
-
     /// Returns the connections of one round, besides the first one.
     pub(super) fn repetitions(&self) -> Vec<Target<'a>> {
         let healthy = self.backends.iter().filter(|one| one.is_healthy).count();
@@ -372,14 +339,27 @@ impl AccessRecords {
         directory: &'a Directory,
     ) -> Option<Entrance<'a>> {
         let Server::Host(host) = target.server else { return None };
-        let ((network, _, service), number) = self.published_at(target.address, port)?;
+        let address = target.address;
+        let ((network, _, service), number) = self.published_at(address, port)?;
         let all = directory.containers.iter().map(|one| &one.container);
-        let containers = all.filter(|one| one.network_id == *network);
-        Some(Entrance::new(
-            (host, target.address),
-            (*network, service, Port { number, ..port }),
-            containers,
-        ))
+        let backends = all.filter(|one| one.network_id == *network).filter_map(|container| {
+            let address =
+                *container.addresses.iter().find(|ip| ip.is_ipv4() == address.is_ipv4())?;
+            let is_healthy = service.backends.contains_key(&address);
+            let is_backend = is_healthy || service.containers.contains(&address);
+            is_backend.then_some(Backend { container, address, is_healthy })
+        });
+        let mut backends: Vec<_> = backends.collect();
+        let is_local = |one: &Backend<'_>| one.container.node == host.id;
+        if service.publication.prefer_local
+            && backends.iter().any(|one| one.is_healthy && is_local(one))
+        {
+            backends.retain(is_local);
+        }
+        let skipped = backends.len().saturating_sub(TARGETS_MAX);
+        backends.truncate(TARGETS_MAX);
+        let (port, is_sticky) = (Port { number, ..port }, service.publication.sticky);
+        Some(Entrance { host, address, network: *network, port, backends, skipped, is_sticky })
     }
 
     /// Returns the service that a port of a host's address leads to, and the backends' port.
