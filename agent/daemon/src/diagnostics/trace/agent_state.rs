@@ -79,10 +79,9 @@ enum Location {
 pub(super) struct RemoteEndpoint {
     node: NodeId,
     host: String,
-    address: IpAddr,
+    peer: Peer,
     record: Option<PeerRecord>,
     port: Option<u16>,
-    asker: NodeId,
 }
 
 /// Replaces the result of the tunnel probes, which is a matter of chance if flows are lost.
@@ -114,7 +113,7 @@ impl Plan {
         let host = node.member_name(node.id());
         let destination = match &far {
             Location::Here(_) => Destination::Network(None),
-            Location::Elsewhere(far) => Destination::Network(Some(far.address)),
+            Location::Elsewhere(far) => Destination::Network(Some(far.peer.address)),
             Location::Outside => Destination::Outside,
         };
         let (owners, to, ids) = (mac_owners(node, &definition), question.to, EchoIds::random());
@@ -148,10 +147,9 @@ impl RemoteEndpoint {
         Ok(Self {
             node: far.node,
             host: node.member_name(far.node),
-            address: member.addr.ip(),
+            peer: Peer { asker: node.id(), address: member.addr.ip() },
             record: entry.and_then(|entry| PeerRecord::decode(&entry.value).ok()),
             port: ends::ports(node).get(&far.node).copied(),
-            asker: node.id(),
         })
     }
 }
@@ -232,8 +230,7 @@ impl Tracer {
     /// Returns the problem if the unencrypted tunnel to a host loses some of its flows.
     async fn flow_loss(&self, network: &Definition, far: Option<&RemoteEndpoint>) -> Option<Check> {
         let far = far.filter(|_| !network.is_encrypted())?;
-        let peer = Peer { asker: far.asker, address: far.address };
-        Some(lossy(&far.host, self.prober.lost_flows(peer, far.port).await?))
+        Some(lossy(&far.host, self.prober.lost_flows(far.peer, far.port).await?))
     }
 
     /// Returns the watches that keep the pings out of both hosts' flow logs. They capture nothing.
@@ -325,9 +322,9 @@ impl Tracer {
             return Underlay::Untried(format!("this host cannot receive tunnel probes: {why}"));
         }
         let settings = self.prober.probe_settings(size).await;
-        let peer = Peer { asker: far.asker, address: far.address };
         let deadline = Instant::now() + PROBE_TIMEOUT;
-        let outcome = self.prober.try_path(far.node, peer, far.port, settings.size, deadline).await;
+        let outcome =
+            self.prober.try_path(far.node, far.peer, far.port, settings.size, deadline).await;
         Underlay::Plain(settings, PeerProbe { id: far.node, name: far.host.clone(), outcome })
     }
 
