@@ -5,7 +5,6 @@
 //! packets. Pings would not work here: a policy may deny them, and a host that only forwards a
 //! published port cannot send into the network.
 
-use std::iter::once;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -426,10 +425,8 @@ impl Tracer {
     ) -> Elsewhere {
         let mut tunnel = self.tunnel_to(network, far, Some(&address)).await;
         if matches!(tunnel.underlay, Underlay::Encrypted { agreed: true, .. }) {
-            let overhead = self
-                .prober
-                .full_size(once(None))
-                .saturating_sub(self.uplink.largest_mtu(&network.driver));
+            let largest = |driver: &str| self.uplink.largest_mtu(driver);
+            let overhead = largest(Definition::OVERLAY).saturating_sub(largest(&network.driver));
             let plain = self.probe_tunnel(far, self.size_of(network) + overhead).await;
             if is_narrow(&plain) {
                 tunnel.underlay = plain;
