@@ -149,11 +149,10 @@ impl Prober {
             // In a large cluster, the tests of all nodes together would be too many packets.
             let tests_flows = unprobed.is_empty() || known.contains_key(&member.id);
             async move {
-                let (outcome, loss) = if tests_flows {
-                    self.try_flows(member.id, peer, port, size, deadline).await
-                } else {
-                    (self.try_path(member.id, peer, port, size, deadline).await, None)
-                };
+                let path = self.try_path(member.id, peer, port, size, deadline);
+                let loss =
+                    async { if tests_flows { self.lost_flows(peer, port).await } else { None } };
+                let (outcome, loss) = tokio::join!(path, loss);
                 let lossy = loss.map(|percent| tunnels::lossy(&member.name, percent));
                 (PeerProbe { id: member.id, name: member.name, outcome }, lossy)
             }
@@ -260,20 +259,9 @@ impl Prober {
         timeout_at(deadline, Box::pin(explored)).await.map_or(Outcome::Late, Outcome::Path)
     }
 
-    /// Like [`Self::try_path`], with the percentage of lost flows if only some are lost. Such loss
-    /// makes the other result a matter of chance.
-    pub(super) async fn try_flows(
-        &self,
-        id: NodeId,
-        peer: Peer,
-        port: Option<u16>,
-        size: u32,
-        deadline: Instant,
-    ) -> (Outcome, Option<usize>) {
-        let loss = self.lost_flows(peer, port);
-        tokio::join!(self.try_path(id, peer, port, size, deadline), loss)
-    }
-
+    /// Returns the percentage of lost flows if only some are lost. Such loss makes the result of
+    /// [`Self::try_path`] a matter of chance.
+    ///
     /// `port` is the peer's VXLAN port.
     pub(super) async fn lost_flows(&self, peer: Peer, port: Option<u16>) -> Option<usize> {
         port.filter(|port| *port == self.tunnels.port() && self.tunnels.broken().is_none())?;

@@ -163,8 +163,9 @@ impl Monitor {
         }
         let (queue, deadline) =
             (self.prober.uplink_queue().await, Instant::now() + EXPLORE_TIMEOUT);
-        let (outcome, loss) =
-            self.prober.try_flows(id, target.peer, Some(target.port), size, deadline).await;
+        let path = self.prober.try_path(id, target.peer, Some(target.port), size, deadline);
+        let loss = self.prober.lost_flows(target.peer, Some(target.port));
+        let (outcome, loss) = tokio::join!(path, loss);
         if outcome == Outcome::Late || self.prober.probe_status(id).await.ok() != before {
             return None;
         }
