@@ -280,17 +280,14 @@ impl Tracer {
         let Round { namespace, client, targets, port, .. } = *round;
         let clients = walk::addresses(namespace).await;
         let open = |to: &Target<'_>| {
-            (
-                to.address,
-                Connector::open(namespace, port.protocol, SocketAddr::new(to.address, port.number)),
-            )
+            Connector::open(namespace, port.protocol, SocketAddr::new(to.address, port.number))
         };
         let connectors: Vec<_> = targets.iter().map(open).collect();
-        let source_ports =
-            connectors.iter().filter_map(|(_, one)| Some(one.as_ref().ok()?.source_port));
+        let source_ports = connectors.iter().flatten().map(|one| one.source_port);
         let watches = round.watches(source_ports.collect(), clients)?;
         let distinct = targets.iter().map(|one| one.address).collect::<SortedSet<_>>().len();
-        let run = |(index, (to, opened)): (usize, (_, std::io::Result<Connector>))| async move {
+        let run = |(index, opened): (usize, std::io::Result<Connector>)| async move {
+            let to = targets[index].address;
             tokio::time::sleep(REPETITION_INTERVAL * (index + 1).saturating_sub(distinct) as u32)
                 .await;
             let (source_port, result, time, open) = match opened {
