@@ -97,14 +97,10 @@ impl Tracer {
             }
             return;
         }
-        let mut calls = Vec::new();
-        for host in hosts.iter_mut().skip(1) {
-            calls.push(async move {
-                let response =
-                    self.peers.call(host.id, ADDRESS_TIMEOUTS, Call::HostAddresses).await;
-                host.other_addresses = response.unwrap_or_default();
-            });
-        }
+        let calls = hosts.iter_mut().skip(1).map(|host| async move {
+            let response = self.peers.call(host.id, ADDRESS_TIMEOUTS, Call::HostAddresses).await;
+            host.other_addresses = response.unwrap_or_default();
+        });
         join_all(calls).await;
     }
 }
