@@ -292,11 +292,7 @@ async fn ping(
     let answers = source.round(&small.chain(large).collect::<Vec<_>>(), pace).await;
     let ping = |(number, ip): (usize, &IpAddr)| Ping {
         to: *ip,
-        time_us: answers
-            .get(number)
-            .copied()
-            .flatten()
-            .map(|answer| u64::try_from(answer.round_trip.as_micros()).unwrap_or(u64::MAX)),
+        time_us: answers[number].map(|it| it.round_trip.as_micros().try_into().unwrap_or(u64::MAX)),
         size,
         whole: answers.get(to.len() + number).is_some_and(Option::is_some),
     };
