@@ -96,15 +96,11 @@ pub fn report(
         its.retain(|hop| !hops.contains(hop));
         hops.extend(its);
     }
-    let sender = if near.side().is_some_and(|side| !side.pings.is_empty()) {
-        Some((&from, &to, &near))
-    } else {
-        Some((&to, &from, &far)).filter(|(_, _, far)| far.side().is_some())
-    };
+    let has_near_pings = near.side().is_some_and(|side| !side.pings.is_empty());
+    let (own, other, sender) =
+        if has_near_pings { (&from, &to, &near) } else { (&to, &from, &far) };
     let mut round_trip_us = None;
-    if let Some((own, other, part)) = sender
-        && let (Some(host), Some(side)) = (own.host.as_deref(), part.side())
-    {
+    if let (Some(host), Some(side)) = (own.host.as_deref(), sender.side()) {
         let lost = side.loss.map(|loss| lost(Hops { host }, other, loss));
         let mut last = lost.or_else(|| packets(Hops { host }, own, other, &side.pings));
         if let Some(hop) = last.as_mut().filter(|hop| hop.hop == PACKETS && is_fault(hop))
