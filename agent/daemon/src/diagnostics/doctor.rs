@@ -296,9 +296,6 @@ impl Doctor {
 
     /// Describes each address conflict, and names the endpoints that have the address.
     async fn describe_conflicts(&self, conflicts: Vec<Conflict>) -> Vec<String> {
-        if conflicts.is_empty() {
-            return Vec::new();
-        }
         let describe = self
             .core
             .with_node(move |node, _| conflicts.iter().map(|c| describe(node, c)).collect());
