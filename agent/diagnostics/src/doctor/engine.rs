@@ -8,6 +8,7 @@ use std::path::Path;
 
 use weft_agent_client::docker_names::{is_engine_local, is_swarm_network};
 use weft_agent_client::failed_nodes::abridged;
+use weft_agent_client::text::listed;
 use weft_api::control::Check;
 use weft_api::driver::Scope;
 
@@ -97,15 +98,11 @@ pub fn image_labels(unreadable: &[(String, String)], relying: &[(String, String)
              removed, or set `trust_image_labels = true`",
         )
     });
-    let listed =
-        Vec::from_iter(relying.iter().map(|(name, cause)| format!("`{name}` (`{cause}`)")));
-    let relying = (!listed.is_empty()).then(|| {
+    let relying = (!relying.is_empty()).then(|| {
+        let all = listed(relying.iter().map(|(name, cause)| format!("`{name}` (`{cause}`)")));
         Check::warn(
             name,
-            format!(
-                "these containers rely on an image's label or a host name: {}",
-                listed.join(", ")
-            ),
+            format!("these containers rely on an image's label or a host name: {all}"),
             "move the labels from the images to the containers, replace host names with aliases, \
              allow `GET /images` in a socket proxy, and set `trust_image_labels = false`; if you \
              trust every image, set it to `true`",

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use weft_agent_client::text::listed;
 use weft_agent_client::views::{Finding, Findings};
 use weft_api::control::{Check, CheckStatus};
 use weft_collections::SortedMap;
@@ -51,13 +52,11 @@ fn split(check: &Check) -> (&str, &str) {
 }
 
 fn describe(variants: &Variants) -> String {
-    let listed = variants.iter().take(VARIANTS_LISTED_MAX).map(|(specifics, nodes)| {
-        let nodes: Vec<&str> = nodes.iter().map(String::as_str).collect();
-        format!("{specifics} (on {})", nodes.join(", "))
-    });
+    let shown = variants.iter().take(VARIANTS_LISTED_MAX);
+    let shown = shown.map(|(specifics, nodes)| format!("{specifics} (on {})", listed(nodes)));
     let more = variants.len().saturating_sub(VARIANTS_LISTED_MAX);
     let rest = (more > 0).then(|| format!("and {more} more, which `weft doctor NODE` shows"));
-    listed.chain(rest).collect::<Vec<_>>().join("; ")
+    shown.chain(rest).collect::<Vec<_>>().join("; ")
 }
 
 #[cfg(test)]
