@@ -417,12 +417,13 @@ impl HostObservation {
             let detail = format!("`{device}` is down, missing or modified");
             return vec![hops.fault("tunnel", detail, REPAIR_HINT)];
         };
-        let shown = format!("`{device}` is {}", kernel.ok_text());
-        vec![
-            hops.ok("tunnel", shown),
-            self.tunnel_neighbour(hops, kernel, there, far),
-            fdb(hops, there, far),
-        ]
+        let tunnel = hops.ok("tunnel", format!("`{device}` is {}", kernel.ok_text()));
+        let Some((mac, vtep)) = far.peer else {
+            let detail = "this node has no record of the destination endpoint";
+            let fdb = hops.unknown("tunnel fdb", detail, "see the previous hop");
+            return vec![tunnel, unknown_peer(hops, self, &far.host), fdb];
+        };
+        vec![tunnel, self.tunnel_neighbour(hops, kernel, there, mac), fdb(hops, there, mac, vtep)]
     }
 
     fn tunnel_neighbour(
@@ -430,10 +431,9 @@ impl HostObservation {
         hops: Hops<'_>,
         kernel: &Kernel,
         there: &ObservedVxlan,
-        far: &Elsewhere,
+        wanted: Mac,
     ) -> TraceHop {
         let hop = "tunnel neighbour";
-        let Some((wanted, _)) = far.peer else { return unknown_peer(hops, hop, self, &far.host) };
         for ip in &self.to {
             let found = there.neighbours.iter().find(|neighbour| neighbour.ip == *ip);
             let is_planned = kernel.amiss.iter().any(
@@ -532,22 +532,15 @@ fn found(hops: Hops<'_>, Lookup { name, outcome }: &Lookup) -> TraceHop {
     }
 }
 
-fn unknown_peer(hops: Hops<'_>, hop: &str, seen: &HostObservation, host: &str) -> TraceHop {
+fn unknown_peer(hops: Hops<'_>, seen: &HostObservation, host: &str) -> TraceHop {
     let detail = format!("this node has no record of the endpoint {}", listed(&seen.to));
     let hint =
         format!("check with `weft members` that this node and `{host}` see each other as alive");
-    hops.fault(hop, detail, hint)
+    hops.fault("tunnel neighbour", detail, hint)
 }
 
-fn fdb(hops: Hops<'_>, there: &ObservedVxlan, far: &Elsewhere) -> TraceHop {
+fn fdb(hops: Hops<'_>, there: &ObservedVxlan, mac: Mac, wanted: Option<IpAddr>) -> TraceHop {
     let hop = "tunnel fdb";
-    let Some((mac, wanted)) = far.peer else {
-        return hops.unknown(
-            hop,
-            "this node has no record of the destination endpoint",
-            "see the previous hop",
-        );
-    };
     let found = there.fdb.iter().find(|entry| entry.mac == mac).map(|entry| entry.vtep);
     match (found, wanted) {
         (Some(vtep), Some(wanted)) if vtep != wanted => {
