@@ -1,6 +1,7 @@
 //! `weft traffic`: each host counts the bytes that it receives from each peer, and one agent
 //! gathers the counts.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
@@ -95,7 +96,7 @@ impl TrafficMeter {
         let received =
             rates.into_iter().map(|(from, rate)| Received { from, bytes_per_second: rate });
         let mut received: Vec<Received> = received.collect();
-        received.shared_sort_by_key(|one| std::cmp::Reverse(one.bytes_per_second));
+        received.shared_sort_by_key(|one| Reverse(one.bytes_per_second));
         received.truncate(PEERS_REPORTED_MAX);
         Some(received)
     }
@@ -157,11 +158,8 @@ fn report(node: &Node, responses: Vec<(NodeId, Option<Vec<Received>>)>) -> Traff
             bytes_per_second: one.bytes_per_second,
         }));
     }
-    report.flows.shared_sort_by(|one, other| {
-        let names = |flow: &TrafficFlow| (flow.from.clone(), flow.to.clone());
-        let busier = other.bytes_per_second.cmp(&one.bytes_per_second);
-        busier.then_with(|| names(one).cmp(&names(other)))
-    });
+    let order = |it: &TrafficFlow| (Reverse(it.bytes_per_second), it.from.clone(), it.to.clone());
+    report.flows.shared_sort_by_key(order);
     report.untold.sort();
     report
 }
