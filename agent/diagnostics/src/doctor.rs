@@ -36,6 +36,7 @@ use std::time::{Duration, Instant};
 use ipnetwork::IpNetwork;
 use weft_agent_client::exit_reason::ExitReason;
 use weft_agent_client::failed_nodes::{needs_force, remedy};
+use weft_agent_client::text::listed;
 pub use weft_api::cidr::overlap;
 use weft_api::control::{Check, MemberResource, MemberState, NetworkResource};
 use weft_collections::SortedSet;
@@ -156,16 +157,14 @@ pub fn data_path(failed: u64, last: Option<&str>, conflicts: &[String]) -> Vec<C
 /// the time since the last repair of a missing or wrong object. It ignores removals of orphaned
 /// objects, which are harmless leftovers from an earlier run.
 pub fn repairs(repairs: &BTreeMap<String, u64>, last: Option<Duration>) -> Check {
-    let counted: Vec<String> =
-        repairs.iter().map(|(kind, times)| format!("{} {times}", counter_label(kind))).collect();
+    let counted = listed(repairs.iter().map(|(kind, n)| format!("{} {n}", counter_label(kind))));
     let Some(last) = last else {
         let detail = "no other program has changed Weft's kernel objects";
         return Check::ok("repairs", detail);
     };
     let detail = format!(
-        "another program changed Weft's kernel objects; last repaired {} ago ({})",
-        short(last),
-        counted.join(", ")
+        "another program changed Weft's kernel objects; last repaired {} ago ({counted})",
+        short(last)
     );
     if last > RECENT {
         return Check::ok("repairs", detail);
@@ -300,20 +299,14 @@ pub fn mtu(uplink: u32, own: IpAddr, networks: &[NetworkResource]) -> Check {
     let inside = |is_encrypted| uplink.saturating_sub(overhead(own, is_encrypted));
     let room = inside(false);
     let detail = format!("uplink {uplink}, overlay {room}");
-    let too_large: Vec<String> = networks
-        .iter()
-        .filter(|network| {
-            network.mtu.is_some_and(|mtu| mtu > inside(encryption::is_encrypted(network)))
-        })
-        .map(|network| format!("`{}`", network.name))
-        .collect();
+    let is_too_large = |network: &&NetworkResource| {
+        network.mtu.is_some_and(|mtu| mtu > inside(encryption::is_encrypted(network)))
+    };
+    let too_large = listed(networks.iter().filter(is_too_large).map(|it| format!("`{}`", it.name)));
     if !too_large.is_empty() {
         return Check::fail(
             "mtu",
-            format!(
-                "{detail}; the MTU of {} is larger than the uplink allows",
-                too_large.join(", ")
-            ),
+            format!("{detail}; the MTU of {too_large} is larger than the uplink allows"),
             "full-size packets are lost: raise the uplink's MTU, or recreate those networks",
         );
     }
