@@ -225,12 +225,12 @@ fn a_cluster_converges_only_after_a_leaving_node_has_left() {
 }
 
 #[test]
-fn an_eviction_waits_until_peers_know_of_a_withdrawn_proposal() {
+fn a_schedule_starts_an_eviction_only_after_all_proposals_have_ended() {
     assert_eq!(run(924, &Knobs::default()).err(), None);
 }
 
 #[test]
-fn a_removed_node_deletes_the_devices_of_unrestored_endpoints() {
+fn a_simulated_host_deletes_its_unrestored_devices_when_it_is_removed() {
     assert_eq!(run(1186, &Knobs::default()).err(), None);
 }
 
