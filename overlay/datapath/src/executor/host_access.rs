@@ -129,12 +129,16 @@ impl HostAccess {
         planner: &Planner,
         tables: &[&Table],
     ) {
-        if !self.has_failed
-            && let Err(error) = self.removed_ports.update(sockets, planner, tables).await
-        {
+        let ports = &mut self.removed_ports;
+        if self.has_failed || tables.is_empty() {
+            ports.last_checked = None;
+            return;
+        }
+        let ended = async { ports.update(sockets.outside().await?, planner, tables).await };
+        if let Err(error) = ended.await {
             tracing::warn!(%error, "cannot end the connections through removed ports");
             // Other errors are not retried: the kernel may lack conntrack's netlink interface.
-            self.removed_ports.last_checked.take_if(|_| error.lost_responses());
+            ports.last_checked.take_if(|_| error.lost_responses());
             sockets.reset_after(&error);
         }
     }

@@ -8,10 +8,10 @@ use weft_collections::SortedSet;
 use weft_planner::Planner;
 use weft_policy::Table;
 
-use super::NetlinkError;
 use super::connections::{Flow, local_addresses};
 use super::message::Family;
-use crate::connections::Connections;
+use super::{Firewall, NetlinkError};
+use crate::kernel::connection::Connection;
 
 #[derive(Debug, Default)]
 pub(crate) struct RemovedPorts {
@@ -25,12 +25,11 @@ impl RemovedPorts {
     /// Call it only while the NAT rules are current, because old rules restore a deleted entry.
     pub(crate) async fn update(
         &mut self,
-        sockets: &mut Connections,
+        (host, firewall): (&mut Connection, &mut Firewall),
         planner: &Planner,
         tables: &[&Table],
     ) -> Result<(), NetlinkError> {
-        let before = self.last_checked.take();
-        self.last_checked = tables.first().and_then(|_| planner.checked_ports());
+        let before = std::mem::replace(&mut self.last_checked, planner.checked_ports());
         let Some(checked) = &self.last_checked else { return Ok(()) };
         let denying = |backend| tables.iter().find(|table| table.denies_a_container(backend));
         let is_unchanged = before.is_some_and(|before| before.is_subset(checked));
@@ -38,7 +37,6 @@ impl RemovedPorts {
             return Ok(());
         }
         self.open_backends.clear();
-        let (host, firewall) = sockets.outside().await?;
         let local = local_addresses(host).await?;
         let may_be_denied = |flow @ &Flow { to, backend, .. }: &Flow| {
             let any = (unspecified(to.ip()), to.port()).into();
