@@ -420,9 +420,12 @@ impl Ledger {
         asked: Duration,
     ) -> Check {
         let (holder, freed) = self.freed.get(&(network, address)).copied().unzip();
-        // An attach that failed has held the address without storing an endpoint.
-        let released = self.released.get(&(network, address));
-        let was_allocated = released.is_some_and(|(by, at)| Some(*by) != holder && *at > asked);
+        // An attach holds the address before it stores an endpoint, and never stores one if it
+        // fails. An allocator that still holds the address for its last endpoint is no excuse.
+        let key = (network, address);
+        let held = self.allocated.values().filter_map(|of_host| of_host.get(&key));
+        let released = self.released.get(&key).filter(|(_, at)| *at > asked).map(|(by, _)| by);
+        let was_allocated = held.chain(released).any(|by| Some(*by) != holder);
         let excused = was_allocated || self.allowance.forced || self.allowance.disks_lost;
         ensure(excused || freed.is_none_or(|at| at > asked), Invariant::NamedIsGiven, || {
             format!("{address} of {} was free since {freed:?}, and is refused", network.short())
@@ -476,5 +479,18 @@ mod tests {
         assert_eq!(overlap(&[(0, 3), (8, 9)], &[(4, 7)]), None);
         assert_eq!(overlap(&[(0, 3), (8, 9)], &[(4, 8)]), Some(8));
         assert_eq!(overlap(&[(5, 5)], &[(0, 100)]), Some(5));
+    }
+
+    #[test]
+    fn only_an_allocation_for_another_endpoint_justifies_a_refusal() {
+        let key = (NetworkId::from_bytes([1; 16]), IpAddr::from([10, 0, 0, 4]));
+        let [last, next] = [2, 3].map(|byte| EndpointId::from_bytes([byte; 16]));
+        let is_justified = |allocated_to: Option<EndpointId>| {
+            let mut ledger = Ledger::default();
+            ledger.freed.insert(key, (last, Duration::from_secs(1)));
+            ledger.allocated.entry(0).or_default().extend(allocated_to.map(|id| (key, id)));
+            ledger.named_is_refused(key.0, key.1, Duration::from_secs(2)).is_ok()
+        };
+        assert_eq!([None, Some(last), Some(next)].map(is_justified), [false, false, true]);
     }
 }

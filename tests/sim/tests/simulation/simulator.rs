@@ -250,3 +250,12 @@ fn knobs_are_listed_and_refused_by_name() {
         assert!(knobs.set(name, value).is_err(), "{name}={value}");
     }
 }
+
+/// Two attaches on one host request the same address. The second is refused before the first has
+/// stored its endpoint.
+#[test]
+fn an_unfinished_attach_may_hold_a_requested_address() {
+    let mut knobs = Knobs::default();
+    knobs.set("replacements", "4").expect("a knob");
+    assert_eq!(run(1815, &knobs).err(), None);
+}
