@@ -250,6 +250,11 @@ impl Drop for Testbed {
         for host in &mut self.hosts {
             host.end();
         }
+        // Linux 5.10 can deadlock if a WireGuard namespace ends before the VXLAN devices that send
+        // from it (docs/design/kernel-objects.md), so these files stay open until the end.
+        let pins = mounts_below(self.directory.path()).into_iter();
+        let pins = pins.filter(|path| path.ends_with(weft_overlay::wireguard::NAMESPACE));
+        let _wireguard: Vec<_> = pins.map(std::fs::File::open).collect();
         // Unmount repeatedly, because mounts can be stacked on one path. In a shared directory,
         // each agent start adds another bind mount on a network's namespace file.
         for _ in 0..100 {
