@@ -262,7 +262,7 @@ fn install_failing_loads(testbed: &mut Testbed) -> PathBuf {
 }
 
 /// Preloads a library into the first host's next agents. Returns the file that enables its fault.
-fn preload(testbed: &mut Testbed, code: &str) -> PathBuf {
+pub(crate) fn preload(testbed: &mut Testbed, code: &str) -> PathBuf {
     let paths = ["loads.c", "loads.so", "launcher", "fail"].map(|name| testbed.path(name));
     let [source, library, launcher, switch] = paths;
     fs::write(&source, code).expect("the source");

@@ -9,6 +9,7 @@ mod cleanup;
 mod cluster;
 mod cluster_views;
 mod cni_plugin;
+mod conntrack_fault;
 mod corpus;
 mod data_path;
 mod default_routes;

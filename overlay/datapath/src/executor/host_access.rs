@@ -82,7 +82,7 @@ impl HostAccess {
         }
     }
 
-    /// If responses are lost or a flow must stay, the next call of [`Self::ensure`] tries again.
+    /// If a request fails or a flow must stay, the next call of [`Self::ensure`] tries again.
     async fn end_stale_flows(&mut self, sockets: &mut Connections, planner: &Planner) {
         let may_reply = |ip| {
             planner.accessed_networks().any(|(it, _)| planner.presence(it, ip) == Presence::Silent)
@@ -96,8 +96,8 @@ impl HostAccess {
             Ok(false) => return,
             Err(error) => {
                 tracing::warn!(%error, "stale conntrack entries were not deleted");
-                if error.lost_responses() {
-                    return sockets.reset();
+                if error.allows_conntrack_retry() {
+                    return sockets.reset_after(&error);
                 }
             }
         }
@@ -137,8 +137,7 @@ impl HostAccess {
         let ended = async { ports.update(sockets.outside().await?, planner, tables).await };
         if let Err(error) = ended.await {
             tracing::warn!(%error, "cannot end the connections through removed ports");
-            // Other errors are not retried: the kernel may lack conntrack's netlink interface.
-            ports.last_checked.take_if(|_| error.lost_responses());
+            ports.last_checked.take_if(|_| error.allows_conntrack_retry());
             sockets.reset_after(&error);
         }
     }

@@ -29,7 +29,7 @@ pub(crate) struct ForwardedBackends {
 }
 
 impl ForwardedBackends {
-    /// Reads the conntrack table only at first, and when a backend has ceased to exist.
+    /// Reads the conntrack table only at first, after a failure, and when a backend has ended.
     ///
     /// Call it after each change of the planner, before the NAT rules are written. A successor then
     /// has no connections of its own yet.
@@ -66,8 +66,9 @@ impl ForwardedBackends {
                 self.known.extend((is_gone == Some(false)).then_some((ip, mac.or(mac_of(ip)))));
                 is_gone == Some(true)
             };
-            // A failure is not retried, because the kernel may lack conntrack's netlink interface.
             deleted = firewall.forget_backends(is_stale).await;
+            self.has_read_flows =
+                !deleted.as_ref().is_err_and(NetlinkError::allows_conntrack_retry);
         }
         for (_, access) in &networks {
             let published = access.published.values().flat_map(|service| service.backends.keys());

@@ -183,6 +183,12 @@ impl NetlinkError {
         matches!(self, Self::PortTaken { .. } | Self::NoWireguard | Self::WireguardPortTaken(_))
     }
 
+    /// Whether a failed conntrack request can succeed later. A kernel without conntrack's netlink
+    /// interface answers `EINVAL`.
+    pub(crate) fn allows_conntrack_retry(&self) -> bool {
+        !self.is(nix::errno::Errno::EINVAL)
+    }
+
     /// Whether responses were lost, which makes the socket unusable.
     pub(crate) fn lost_responses(&self) -> bool {
         matches!(

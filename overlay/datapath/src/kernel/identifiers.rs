@@ -22,7 +22,8 @@ pub const MARK: u32 = 0x1000;
 /// The conntrack mark bit of endpoints' connections. It is the same in all releases, so that open
 /// connections survive an upgrade and a rollback.
 pub(crate) const CONNECTION_MARK: u32 = 0x2000;
-/// The conntrack mark bit that distinguishes services' published ports from other DNAT.
+/// The conntrack mark bit that distinguishes services' published ports from other DNAT. It equals
+/// [`MARK`], so it survives a rule that overwrites the conntrack mark with the packet mark.
 pub(crate) const SERVICE_PORT_MARK: u32 = 0x1000;
 /// The link group of both ends of an egress veth pair ("we" in ASCII). Weft's code and its nftables
 /// rules recognise egress links by this group.

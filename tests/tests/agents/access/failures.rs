@@ -10,6 +10,7 @@ use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
 use weft_tests::testbed::{Cut, PATIENCE, Sandbox, eventually, eventually_within};
 
 use super::fixture::{Fixture, PORT, sh, weft};
+use crate::conntrack_fault::ConntrackFault;
 
 /// A service's addresses in both IP families: its virtual IPs for a container on the first node,
 /// and that node's published port for the outside machine.
@@ -114,6 +115,16 @@ mod tier_ci {
 
 mod tier_long {
     use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn connections_to_a_detached_backend_are_reset_despite_a_refused_conntrack_request() {
+        let mut fixture = Fixture::new().await;
+        let fault = ConntrackFault::install(&mut fixture.testbed).await;
+        let clients = Clients::of(&fixture).await;
+        let streams = clients.connect("web").await;
+        fault.refuse_one_deletion(async || fixture.nodes()[1].detach("web").await).await;
+        assert_reset(&streams);
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_lost_host_resets_its_connections_and_a_stopped_agent_does_not() {

@@ -13,6 +13,7 @@ use weft_tests::testbed::router::has_kernel;
 use weft_tests::testbed::{Host, PATIENCE, Testbed, Underlay, eventually};
 
 use super::fixture::{Fixture, NODES, PORT, PUBLISHED, address_like, sh, stops_reaching, weft};
+use crate::conntrack_fault::ConntrackFault;
 
 /// Checks large TCP transfers and fragmented UDP through every node.
 fn assert_keeps_client_address(fixture: &Fixture) {
@@ -298,6 +299,17 @@ mod tier_long {
         reporter::udp(&socket, 10, PATIENCE).unwrap();
         fixture.create_service("-p 8080:80 -p 8080:80/udp --from 192.0.2.0/24");
         eventually("no reply", async || reporter::udp(&socket, 10, ATTEMPT).err()).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_source_restriction_survives_a_refused_conntrack_request() {
+        let mut fixture = Fixture::new().await;
+        let fault = ConntrackFault::install(&mut fixture.testbed).await;
+        fixture.publish("").await;
+        let socket = answered_flow(&fixture, PUBLISHED).await;
+        let restricted = "-p 8080:80 -p 8080:80/udp --from 192.0.2.0/24";
+        fault.refuse_one_deletion(async || drop(fixture.create_service(restricted))).await;
+        becomes_silent(&socket).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -8,6 +8,7 @@ use weft_tests::testbed::reporter::{self, Reporter, assert_echoes};
 use weft_tests::testbed::{PATIENCE, eventually};
 
 use super::fixture::{Fixture, PORT, sh, weft};
+use crate::conntrack_fault::ConntrackFault;
 
 async fn connect(from: &Namespace, to: SocketAddr) -> TcpStream {
     reporter::reaches(from, to).await;
@@ -92,5 +93,17 @@ mod tier_long {
 
         deny_intruder(&fixture, 81);
         assert_reset(second).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_revocation_survives_a_refused_conntrack_request() {
+        let mut fixture = Fixture::new().await;
+        let fault = ConntrackFault::install(&mut fixture.testbed).await;
+        let _servers = [PORT, 81].map(|it| Reporter::start(fixture.db.namespace(), "db", it));
+        publish(&fixture, "-p 8080:5432");
+        let streams = connect_to_nodes(&fixture, fixture.intruder.namespace(), 8080).await;
+        publish(&fixture, "-p 8080:81");
+        fault.refuse_one_deletion(async || deny_intruder(&fixture, PORT)).await;
+        assert_reset(streams).await;
     }
 }
