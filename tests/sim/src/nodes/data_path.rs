@@ -107,7 +107,7 @@ impl Nodes {
         self.check_baseline(host);
         if let KernelOp::EnsureVxlan { namespace, vxlan } = op {
             self.check_vni_is_unique(host, namespace, vxlan.vni);
-            self.check_tunnel_encryption(host, vxlan);
+            self.check_tunnel_encryption(host, namespace, vxlan);
         }
     }
 
@@ -132,8 +132,10 @@ impl Nodes {
     }
 
     /// Checks that an encrypted network's VXLAN device never sends plaintext.
-    fn check_tunnel_encryption(&mut self, host: usize, vxlan: &Vxlan) {
+    fn check_tunnel_encryption(&mut self, host: usize, namespace: &str, vxlan: &Vxlan) {
         let of = self.ledger.vnis.get(&vxlan.vni).and_then(|id| self.ledger.defined.get(id));
+        // A host that missed an eviction can have another network with the same VNI.
+        let of = of.filter(|it| !self.is_outside(host) || names::namespace(it.id) == namespace);
         if of.is_some_and(Definition::is_encrypted) && vxlan.origin != Origin::Wireguard {
             let what = format!("host {host} sends VNI {} in plain text", vxlan.vni);
             self.fail(Invariant::EncryptedStaysSo, what);

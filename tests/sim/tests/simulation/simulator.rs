@@ -259,3 +259,10 @@ fn an_unfinished_attach_may_hold_a_requested_address() {
     knobs.set("replacements", "4").expect("a knob");
     assert_eq!(run(1815, &knobs).err(), None);
 }
+
+/// A host that missed an eviction restores an unencrypted network, whose VNI the cluster has since
+/// given to an encrypted one.
+#[test]
+fn an_outside_hosts_network_may_have_an_encrypted_networks_vni() {
+    assert_eq!(run(8570, &Knobs::default()).err(), None);
+}
