@@ -38,8 +38,28 @@ impl Nodes {
             }
             self.run(Duration::from_millis(200));
         }
+        for host in 0..self.len() {
+            if self.is_stranded(host) {
+                self.lose_disk(host);
+            }
+        }
         self.forget_lost();
         self.remove_unused_endpoints();
+    }
+
+    /// Returns whether a disk fault has left a member with no way back into the cluster. Either its
+    /// backup is older than its leave, or all nodes that it ever met have lost their disks.
+    fn is_stranded(&self, host: usize) -> bool {
+        let (own, others): (Vec<_>, Vec<_>) = self.members().partition(|one| *one == host);
+        if own.is_empty() || others.is_empty() || !self.ledger.allowance.disks_lost {
+            return false;
+        }
+        let standing = |at: usize, of: usize| self.node(at).db().standing(self.node(of).id());
+        let has_left = others.iter().all(|at| standing(*at, host) == Some(MemberState::Left));
+        let is_unknown =
+            |other: &usize| standing(*other, host).is_none() && standing(host, *other).is_none();
+        (has_left && self.ledger.copied.contains(&self.node(host).id()))
+            || others.iter().all(is_unknown)
     }
 
     /// Removes the endpoints of deleted networks, and those that engines abandoned.

@@ -266,3 +266,12 @@ fn an_unfinished_attach_may_hold_a_requested_address() {
 fn an_outside_hosts_network_may_have_an_encrypted_networks_vni() {
     assert_eq!(run(8570, &Knobs::default()).err(), None);
 }
+
+/// With seed 7094, a node is restored from a backup while it leaves. With seed 6258, a node joins
+/// behind a partition, and both nodes that it knows lose their disks.
+#[test]
+fn the_operator_resets_a_node_that_cannot_return() {
+    for seed in [7094, 6258] {
+        assert_eq!(run(seed, &Knobs::default()).err(), None);
+    }
+}
