@@ -89,7 +89,7 @@ impl HostAccess {
         };
         let ended = async {
             let (host, firewall) = sockets.outside().await?;
-            firewall.forget_stale_backends(host, &self.stale, may_reply).await
+            firewall.update_service_flows(host, &self.stale, may_reply).await
         };
         match ended.await {
             Ok(true) => {}

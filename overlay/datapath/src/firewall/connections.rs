@@ -32,6 +32,8 @@ const STATUS: u16 = 3;
 const MARK: u16 = 8;
 /// `CTA_ZONE`: the conntrack zone.
 const ZONE: u16 = 18;
+/// `CTA_MARK_MASK`: the bits of the conntrack mark that an update replaces.
+const MARK_MASK: u16 = 21;
 /// The number of entries in a namespace (CTA_STATS_GLOBAL_ENTRIES).
 const COUNT: u16 = 1;
 /// `IPS_SEEN_REPLY`: the status bit of a flow that has received a reply.
@@ -109,10 +111,11 @@ impl Firewall {
 
     /// Deletes the conntrack entries of UDP flows and unanswered flows to published services and
     /// virtual IPs, if the flow's backend or client is not valid. The flow's next packet then
-    /// passes the NAT rules again.
+    /// passes the NAT rules again. It also adds [`SERVICE_PORT_MARK`] to the TCP connections that
+    /// an earlier release forwarded.
     ///
     /// UDP flows stay if their backend `may_reply`. Returns whether no such flow was left.
-    pub(crate) async fn forget_stale_backends(
+    pub(crate) async fn update_service_flows(
         &mut self,
         host: &mut Connection,
         stale: &StaleFlows,
@@ -125,7 +128,14 @@ impl Firewall {
         let is_stuck = |flow: &Flow| {
             flow.status & SEEN_REPLY == 0 && (lacks_timeouts || flow.to == flow.backend)
         };
-        let is_stale = |flow: &Flow| {
+        let tcp_ports = stale.pending_tcp_ports();
+        let lacks_mark = |flow @ &Flow { to, backend, .. }: &Flow| {
+            let addresses = [None, Some(unspecified(to.ip())), Some(to.ip())];
+            !(flow.is_udp || flow.is_to_service_port || to == backend)
+                && addresses.iter().any(|ip| tcp_ports.contains(&(*ip, to.port())))
+        };
+        for entry in &self.flows(Family::Any).await? {
+            let Some(flow) = &Flow::decode(entry) else { continue };
             let is_local = flow.to.ip().is_loopback() || local.contains(&flow.to.ip());
             let goes_to = |destination: &Destination| match destination {
                 Destination::VirtualIp(address) => flow.to.ip() == *address,
@@ -140,9 +150,13 @@ impl Firewall {
                 && stale.contains(flow.from.ip(), flow.backend.ip(), goes_to);
             let stays = is_stale && flow.is_udp && may_reply(flow.backend.ip());
             is_complete &= !stays;
-            is_stale && !stays
-        };
-        self.delete_flows(Family::Any, is_stale).await?;
+            if is_stale && !stays {
+                self.change_flow(Tracked::Delete, entry, Attributes::default()).await?;
+            } else if is_local && lacks_mark(flow) {
+                let mask = Attributes::default().number(MARK_MASK, SERVICE_PORT_MARK);
+                self.change_flow(Tracked::New, entry, mask.number(MARK, SERVICE_PORT_MARK)).await?;
+            }
+        }
         Ok(is_complete)
     }
 

@@ -57,6 +57,15 @@ impl StaleFlows {
         !self.pending.is_empty()
     }
 
+    /// The host address and port of each pending TCP port. At startup, all ports are pending.
+    pub(super) fn pending_tcp_ports(&self) -> SortedSet<(Option<IpAddr>, u16)> {
+        let ports = self.pending.iter().filter_map(|(_, destination)| match destination {
+            Destination::Port(port) => (!port.is_udp).then_some((port.address, port.port)),
+            Destination::VirtualIp(_) => None,
+        });
+        ports.collect()
+    }
+
     pub(crate) fn clear_pending(&mut self) {
         self.pending.clear();
     }

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 
 use weft_overlay::netlink::Namespace;
 use weft_tests::testbed::reporter::{self, Reporter, assert_echoes};
-use weft_tests::testbed::{PATIENCE, eventually};
+use weft_tests::testbed::{PATIENCE, Release, Testbed, eventually, weft_binary};
 
 use super::fixture::{Fixture, PORT, sh, weft};
 use crate::conntrack_fault::ConntrackFault;
@@ -40,6 +40,18 @@ fn deny_intruder(fixture: &Fixture, port: u16) {
     fixture.host().enforce(&format!("network: blue\ndeny: [{rule}]"));
 }
 
+/// Forwards port 9000 of the second host to `db`, as another program would.
+fn forward_with_foreign_rule(fixture: &Fixture) {
+    let hosts = &fixture.testbed.hosts;
+    let rule = format!("tcp dport 9000 dnat to {}", fixture.db.at(PORT));
+    let chain = format!("chain ports {{ type nat hook prerouting priority -90; {rule}; }}");
+    sh(&hosts[1].namespace, &format!("nft 'table ip other {{ {chain}; }}'"));
+    for host in &hosts[..2] {
+        // Otherwise a connection could survive the deletion of its conntrack entry.
+        sh(&host.namespace, "sysctl -qw net.netfilter.nf_conntrack_tcp_loose=0");
+    }
+}
+
 mod tier_long {
     use super::*;
 
@@ -50,13 +62,7 @@ mod tier_long {
         let _server = Reporter::start(fixture.db.namespace(), "db", PORT);
         publish(&fixture, "-p 8080:5432 -p 8081:5432");
         let (hosts, web) = (&fixture.testbed.hosts, fixture.web.namespace());
-        let rule = format!("tcp dport 9000 dnat to {}", fixture.db.at(PORT));
-        let chain = format!("chain ports {{ type nat hook prerouting priority -90; {rule}; }}");
-        sh(&hosts[1].namespace, &format!("nft 'table ip other {{ {chain}; }}'"));
-        for host in &hosts[..2] {
-            // Otherwise a connection could survive the deletion of its conntrack entry.
-            sh(&host.namespace, "sysctl -qw net.netfilter.nf_conntrack_tcp_loose=0");
-        }
+        forward_with_foreign_rule(&fixture);
 
         let denied = connect_to_nodes(&fixture, fixture.intruder.namespace(), 8080).await;
         let mut unaffected = Vec::from(connect_to_nodes(&fixture, web, 8081).await);
@@ -93,6 +99,28 @@ mod tier_long {
 
         deny_intruder(&fixture, 81);
         assert_reset(second).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_policy_resets_the_connections_that_began_before_an_upgrade() {
+        let mut testbed = Testbed::cluster(2).await;
+        testbed.upgrade_to(&Release::Last.binary()).await;
+        let mut fixture = Fixture::on(testbed, 1).await;
+        let _servers = [PORT, 81].map(|it| Reporter::start(fixture.db.namespace(), "db", it));
+        publish(&fixture, "-p 8080:5432 -p 8081:5432 -p 8082:81");
+        let (host, web) = (&fixture.testbed.hosts[1], fixture.web.namespace());
+        forward_with_foreign_rule(&fixture);
+        let denied = connect_to_nodes(&fixture, fixture.intruder.namespace(), 8080).await;
+        let mut unaffected = Vec::from(connect_to_nodes(&fixture, web, 8081).await);
+        unaffected.extend(connect_to_nodes(&fixture, web, 8082).await);
+        unaffected.push(connect(web, (host.address(), 9000).into()).await);
+
+        fixture.testbed.upgrade_to(&weft_binary()).await;
+        publish(&fixture, "-p 8081:5432");
+        denied.iter().chain(&unaffected).for_each(|stream| assert_echoes(stream, 1));
+        deny_intruder(&fixture, PORT);
+        assert_reset(denied).await;
+        unaffected.iter().for_each(|stream| assert_echoes(stream, 1));
     }
 
     #[tokio::test(flavor = "multi_thread")]
