@@ -69,6 +69,9 @@ impl ForwardedBackends {
             deleted = firewall.forget_backends(is_stale).await;
             self.has_read_flows =
                 !deleted.as_ref().is_err_and(NetlinkError::allows_conntrack_retry);
+            // A retry leaves a replaced backend alone, because its successor may have connections.
+            let is_retried = |&(ip, mac): &_| !self.has_read_flows && !is_replaced(ip, mac);
+            self.known.extend(before.into_iter().filter(is_retried));
         }
         for (_, access) in &networks {
             let published = access.published.values().flat_map(|service| service.backends.keys());

@@ -7,9 +7,9 @@ use std::net::{SocketAddr, TcpStream};
 use weft_overlay::netlink::Namespace;
 use weft_tests::testbed::policy::Labelled;
 use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
-use weft_tests::testbed::{Cut, PATIENCE, Sandbox, eventually, eventually_within};
+use weft_tests::testbed::{Cut, PATIENCE, Sandbox, Testbed, eventually, eventually_within};
 
-use super::fixture::{Fixture, PORT, sh, weft};
+use super::fixture::{Fixture, NODES, PORT, sh, weft};
 use crate::conntrack_fault::ConntrackFault;
 
 /// A service's addresses in both IP families: its virtual IPs for a container on the first node,
@@ -118,12 +118,15 @@ mod tier_long {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn connections_to_a_detached_backend_are_reset_despite_a_refused_conntrack_request() {
-        let mut fixture = Fixture::new().await;
-        let fault = ConntrackFault::install(&mut fixture.testbed).await;
-        let clients = Clients::of(&fixture).await;
-        let streams = clients.connect("web").await;
-        fault.refuse_one_deletion(async || fixture.nodes()[1].detach("web").await).await;
-        assert_reset(&streams);
+        for options in ["", "--floating"] {
+            let testbed = Testbed::cluster(NODES).await;
+            let mut fixture = Fixture::with_network_options(testbed, options).await;
+            let fault = ConntrackFault::install(&mut fixture.testbed).await;
+            let clients = Clients::of(&fixture).await;
+            let streams = clients.connect("web").await;
+            fault.refuse_one_deletion(async || fixture.nodes()[1].detach("web").await).await;
+            assert_reset(&streams);
+        }
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -33,10 +33,14 @@ impl Fixture {
         Self::on(Testbed::cluster(NODES).await).await
     }
 
-    pub(super) async fn on(mut testbed: Testbed) -> Self {
+    pub(super) async fn on(testbed: Testbed) -> Self {
+        Self::with_network_options(testbed, "").await
+    }
+
+    pub(super) async fn with_network_options(mut testbed: Testbed, options: &str) -> Self {
         testbed.add_host().await;
         let create = "network create blue --subnet 10.91.0.0/24 --subnet fd91::/64";
-        weft(&testbed.hosts[0], create).done();
+        weft(&testbed.hosts[0], &format!("{create} {options}")).done();
         for host in &testbed.hosts[..NODES] {
             knows(&host.client, "blue").await;
             sh(&host.namespace, "sysctl -qw net.ipv4.conf.all.rp_filter=1");
