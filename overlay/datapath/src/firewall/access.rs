@@ -156,8 +156,7 @@ impl AccessRules {
     ) -> Result<bool, NetlinkError> {
         for family in FAMILIES {
             if !stale.has_table(family) {
-                let ports = port_mappings(firewall, family).await?;
-                stale.add_unknown(family, ports.into_iter().map(Destination::Port));
+                stale.inherit(family, &port_mappings(firewall, family).await?);
             }
             let outcome = reconcile(firewall, &Builder::build(family, self)).await;
             match &outcome {

@@ -128,7 +128,7 @@ impl Firewall {
         let is_stuck = |flow: &Flow| {
             flow.status & SEEN_REPLY == 0 && (lacks_timeouts || flow.to == flow.backend)
         };
-        let tcp_ports = stale.pending_tcp_ports();
+        let tcp_ports = stale.inherited_tcp_ports();
         let lacks_mark = |flow @ &Flow { to, backend, .. }: &Flow| {
             let addresses = [None, Some(unspecified(to.ip())), Some(to.ip())];
             !(flow.is_udp || flow.is_to_service_port || to == backend)

@@ -5,6 +5,7 @@
 
 use std::net::IpAddr;
 
+use weft_api::access::PortMapping;
 use weft_collections::{SortedMap, SortedSet};
 
 use super::access::{Destination, ValidFlows};
@@ -16,11 +17,18 @@ pub(crate) struct StaleFlows {
     tables: SortedMap<Family, SortedMap<Destination, ValidFlows>>,
     /// The destinations whose conntrack entries must be checked.
     pending: SortedSet<(Family, Destination)>,
+    /// The ports that the previous agent published, until their conntrack entries are checked.
+    inherited: SortedSet<(Family, Destination)>,
 }
 
 impl StaleFlows {
     pub(super) fn has_table(&self, family: Family) -> bool {
         self.tables.contains_key(&family)
+    }
+
+    pub(super) fn inherit(&mut self, family: Family, ports: &[PortMapping]) {
+        self.inherited.extend(ports.iter().map(|port| (family, Destination::Port(*port))));
+        self.add_unknown(family, ports.iter().copied().map(Destination::Port));
     }
 
     /// Records destinations that a table may have, with unknown backends.
@@ -57,9 +65,9 @@ impl StaleFlows {
         !self.pending.is_empty()
     }
 
-    /// The host address and port of each pending TCP port. At startup, all ports are pending.
-    pub(super) fn pending_tcp_ports(&self) -> SortedSet<(Option<IpAddr>, u16)> {
-        let ports = self.pending.iter().filter_map(|(_, destination)| match destination {
+    /// The host address and port of each inherited TCP port whose rules have been replaced.
+    pub(super) fn inherited_tcp_ports(&self) -> SortedSet<(Option<IpAddr>, u16)> {
+        let ports = self.inherited.intersection(&self.pending).filter_map(|it| match it.1 {
             Destination::Port(port) => (!port.is_udp).then_some((port.address, port.port)),
             Destination::VirtualIp(_) => None,
         });
@@ -67,7 +75,7 @@ impl StaleFlows {
     }
 
     pub(crate) fn clear_pending(&mut self) {
-        self.pending.clear();
+        self.inherited = &self.inherited - &std::mem::take(&mut self.pending);
     }
 
     /// Whether a pending destination rejects a flow's client or backend. `goes_to` selects the

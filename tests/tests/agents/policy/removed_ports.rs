@@ -104,7 +104,7 @@ mod tier_long {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_policy_resets_the_connections_that_began_before_an_upgrade() {
         let mut testbed = Testbed::cluster(2).await;
-        testbed.upgrade_to(&Release::Last.binary()).await;
+        testbed.upgrade_to(&Release::V0_4_0.binary()).await;
         let mut fixture = Fixture::on(testbed, 1).await;
         let _servers = [PORT, 81].map(|it| Reporter::start(fixture.db.namespace(), "db", it));
         publish(&fixture, "-p 8080:5432 -p 8081:5432 -p 8082:81");
@@ -116,7 +116,8 @@ mod tier_long {
         unaffected.push(connect(web, (host.address(), 9000).into()).await);
 
         fixture.testbed.upgrade_to(&weft_binary()).await;
-        publish(&fixture, "-p 8081:5432");
+        // The other program's connection stays its own when a service takes the port.
+        publish(&fixture, "-p 8081:5432 -p 9000:81");
         denied.iter().chain(&unaffected).for_each(|stream| assert_echoes(stream, 1));
         deny_intruder(&fixture, PORT);
         assert_reset(denied).await;
