@@ -156,7 +156,8 @@ impl AccessRules {
     ) -> Result<bool, NetlinkError> {
         for family in FAMILIES {
             if !stale.has_table(family) {
-                stale.inherit(family, &port_mappings(firewall, family).await?);
+                // A port without backends can have connections, but no `PUBLISHED` rule.
+                stale.inherit(family, &port_mappings(firewall, family, "").await?);
             }
             let outcome = reconcile(firewall, &Builder::build(family, self)).await;
             match &outcome {
@@ -205,7 +206,7 @@ impl Firewall {
         let mut found = SortedSet::new();
         let unspecified: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
         for (family, any) in FAMILIES.into_iter().zip(unspecified) {
-            found.extend(port_mappings(self, family).await?.into_iter().map(|port| {
+            found.extend(port_mappings(self, family, PUBLISHED).await?.into_iter().map(|port| {
                 let protocol = if port.is_udp { Protocol::Udp } else { Protocol::Tcp };
                 (SocketAddr::new(port.address.unwrap_or(any), port.port), protocol)
             }));
@@ -214,13 +215,14 @@ impl Firewall {
     }
 }
 
-/// Reads the published ports from the rule comments of one table.
+/// Reads the published ports from the rule comments of the chains whose names start with `prefix`.
 async fn port_mappings(
     firewall: &mut Firewall,
     family: Family,
+    prefix: &str,
 ) -> Result<Vec<PortMapping>, NetlinkError> {
     let installed = installed::read(firewall, &TableId::new(family, TABLE)).await?;
-    let chains = installed.chains.keys().filter(|name| name.starts_with(PUBLISHED));
+    let chains = installed.chains.keys().filter(|name| name.starts_with(prefix));
     let comments = chains.flat_map(|chain| installed.comments(chain));
     Ok(comments.filter_map(|text| text.strip_prefix("weft port ")?.parse().ok()).collect())
 }
