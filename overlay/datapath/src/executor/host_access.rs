@@ -101,7 +101,7 @@ impl HostAccess {
                 }
             }
         }
-        self.stale.clear_pending();
+        self.stale.clear_pending(self.has_failed);
     }
 
     /// Ends the forwarded connections whose backend no longer exists.

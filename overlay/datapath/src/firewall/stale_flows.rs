@@ -18,7 +18,7 @@ pub(crate) struct StaleFlows {
     /// The destinations whose conntrack entries must be checked.
     pending: SortedSet<(Family, Destination)>,
     /// The ports that the previous agent published, until their conntrack entries are checked.
-    inherited: SortedSet<(Family, Destination)>,
+    inherited: Vec<PortMapping>,
 }
 
 impl StaleFlows {
@@ -27,7 +27,7 @@ impl StaleFlows {
     }
 
     pub(super) fn inherit(&mut self, family: Family, ports: &[PortMapping]) {
-        self.inherited.extend(ports.iter().map(|port| (family, Destination::Port(*port))));
+        self.inherited.extend(ports);
         self.add_unknown(family, ports.iter().copied().map(Destination::Port));
     }
 
@@ -65,17 +65,16 @@ impl StaleFlows {
         !self.pending.is_empty()
     }
 
-    /// The host address and port of each inherited TCP port whose rules have been replaced.
+    /// The host address and port of each inherited TCP port.
     pub(super) fn inherited_tcp_ports(&self) -> SortedSet<(Option<IpAddr>, u16)> {
-        let ports = self.inherited.intersection(&self.pending).filter_map(|it| match it.1 {
-            Destination::Port(port) => (!port.is_udp).then_some((port.address, port.port)),
-            Destination::VirtualIp(_) => None,
-        });
-        ports.collect()
+        let ports = self.inherited.iter().filter(|port| !port.is_udp);
+        ports.map(|port| (port.address, port.port)).collect()
     }
 
-    pub(crate) fn clear_pending(&mut self) {
-        self.inherited = &self.inherited - &std::mem::take(&mut self.pending);
+    /// Keeps the inherited ports if the update failed, because their old rules may still forward.
+    pub(crate) fn clear_pending(&mut self, has_update_failed: bool) {
+        self.pending.clear();
+        self.inherited.retain(|_| has_update_failed);
     }
 
     /// Whether a pending destination rejects a flow's client or backend. `goes_to` selects the
@@ -93,5 +92,21 @@ impl StaleFlows {
                 && goes_to(destination)
                 && !table.get(destination).is_some_and(|valid| valid.contains(client, backend))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_stays_inherited_until_an_update_succeeds() {
+        let mut stale = StaleFlows::default();
+        stale.inherit(Family::Ip, &["8080:80".parse().expect("a port mapping")]);
+        stale.mark_all();
+        stale.clear_pending(true);
+        assert!(stale.inherited_tcp_ports().contains(&(None, 8080)));
+        stale.clear_pending(false);
+        assert!(stale.inherited_tcp_ports().is_empty());
     }
 }
