@@ -132,8 +132,8 @@ mod tier_long {
         let server = Reporter::start(fixture.db.namespace(), "db", PORT);
         publish(&fixture, "--port 5432 -p 8080:5432");
         let streams = connect_to_nodes(&fixture, fixture.intruder.namespace(), 8080).await;
-        let list = "nft list chain ip weft-access published";
-        let forwards = |host: &Host| sh(&host.namespace, list).contains("8080");
+        let list = "nft list table ip weft-access";
+        let forwards = |host: &Host| sh(&host.namespace, list).contains("chain published-8080");
         assert!(fixture.testbed.hosts.iter().all(forwards));
         drop(server);
         let is_closed = async || (!fixture.testbed.hosts.iter().any(forwards)).then_some(());
