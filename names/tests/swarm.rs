@@ -56,6 +56,32 @@ fn a_service_on_a_failed_node_is_the_last_resort_until_it_is_removed() {
 }
 
 #[test]
+fn a_task_on_a_failed_node_does_not_keep_an_alias_that_has_moved_to_another_service() {
+    let all = &mut Directory::default();
+    let names = ["blue.2.x", "tasks.blue", "blue", "tasks.www", "www"].map(str::to_owned).to_vec();
+    let record = ContainerRecord { names, addresses: vec![ip(12)], serves: vec![ip(10)] };
+    let endpoint = EndpointId::from_bytes([12; 16]);
+    all.apply(Update::TaskReadiness(PLAIN, endpoint, Some(true)));
+    all.apply(Update::Container { network: PLAIN, endpoint, record, is_unreachable: true });
+    add_task(all, PLAIN, "blue", 10, false);
+    // Until a manager publishes the service, only its tasks show the aliases.
+    assert_eq!(resolve(all, "www"), Some(vec![ip(10)]));
+
+    add_task(all, PLAIN, "green", 20, false);
+    let service = |name: &str, alias: &str, vip| SwarmRecord {
+        network: PLAIN,
+        name: name.to_owned(),
+        aliases: vec![alias.to_owned()],
+        addresses: Some(vec![ip(vip)]),
+    };
+    let services = vec![service("blue", "standby", 10), service("green", "www", 20)];
+    all.apply(Update::SwarmServices(services));
+    assert_eq!(resolve(all, "www"), Some(vec![ip(20)]));
+    assert_eq!(resolve(all, "tasks.www"), Some(vec![ip(21)]));
+    assert_eq!(resolve(all, "blue"), Some(vec![ip(10)]));
+}
+
+#[test]
 fn an_unpublished_service_resolves_by_name_and_leaves_aliases_to_the_engine() {
     let (all, query) = (&mut Directory::default(), weft_names::ask(1, "db").expect("a name"));
     add_task(all, PLAIN, "web", 10, false);

@@ -93,10 +93,13 @@ impl Swarm {
         let mut services: BTreeSet<String> = aliased.cloned().collect();
         let (mut containers, tasks_name) = (SortedSet::new(), format!("{TASKS}{bare}"));
         for id in all.by_name.get(name).into_iter().flatten() {
-            let names = &all.entries[id].record.names;
+            let (entry, names) = (&all.entries[id], &all.entries[id].record.names);
             let is_of_service = || names.iter().any(|one| one.eq_ignore_ascii_case(&tasks_name));
-            match service_of_task(names).filter(|_| is_of_service()) {
-                Some(service) => drop(services.insert(service.to_ascii_lowercase())),
+            let is_published = |name: &str| self.services.contains_key(&(network, name.to_owned()));
+            match service_of_task(names).filter(|_| is_of_service()).map(str::to_ascii_lowercase) {
+                // A failed node cannot withdraw a removed alias, so only the published ones count.
+                Some(own) if entry.is_unreachable && own != bare && is_published(&own) => {}
+                Some(own) => drop(services.insert(own)),
                 None if self.hides(network, *id) => {}
                 None => _ = containers.insert(*id),
             }
@@ -141,11 +144,8 @@ impl Swarm {
         all: &Names,
         tasks: &SortedSet<EndpointId>,
     ) -> BTreeSet<IpAddr> {
-        let published = match self.services.get(key).map(|service| &service.addresses) {
-            Some(None) => return BTreeSet::new(),
-            Some(Some(addresses)) => addresses.as_slice(),
-            None => &[],
-        };
+        let published = self.services.get(key).map_or(Some(&[][..]), |it| it.addresses.as_deref());
+        let Some(published) = published else { return BTreeSet::new() };
         let served = tasks.iter().flat_map(|id| &all.entries[id].record.serves).copied();
         let (current, others): (BTreeSet<IpAddr>, _) = served
             .filter(|address| !all.by_address.contains_key(address))
