@@ -62,7 +62,7 @@ impl StaleFlows {
     }
 
     pub(crate) fn has_pending(&self) -> bool {
-        !self.pending.is_empty()
+        !self.pending.is_empty() || !self.inherited.is_empty()
     }
 
     /// The host address and port of each inherited TCP port.
@@ -106,7 +106,10 @@ mod tests {
         stale.mark_all();
         stale.clear_pending(true);
         assert!(stale.inherited_tcp_ports().contains(&(None, 8080)));
+        // The next update may change no destination, and must still clear the port.
+        assert!(stale.has_pending());
         stale.clear_pending(false);
         assert!(stale.inherited_tcp_ports().is_empty());
+        assert!(!stale.has_pending());
     }
 }
