@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use nix::errno::Errno;
 use nix::sys::socket::{LinkAddr, MsgFlags, recvfrom, sendto};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -105,15 +106,21 @@ impl Testbed {
 }
 
 /// Sends each UDP frame that enters the bridge again after the delay, until all have been sent.
+///
+/// After the stop, it reads the socket until it is empty, because the bridge has dropped the frames
+/// that still wait there.
 fn relay(socket: &Socket, bridge: &LinkAddr, is_stopped: &AtomicBool) {
     let (mut random, mut buffer) = (ChaCha8Rng::seed_from_u64(1), vec![0; 2048]);
-    let queue = RefCell::new(BTreeMap::new());
-    while !is_stopped.load(Ordering::Relaxed) || !queue.borrow().is_empty() {
-        if let Ok((length, Some(from))) = recvfrom::<LinkAddr>(socket.as_raw_fd(), &mut buffer)
+    let (queue, mut is_drained) = (RefCell::new(BTreeMap::new()), false);
+    while !is_drained || !queue.borrow().is_empty() {
+        let was_stopped = is_stopped.load(Ordering::Relaxed);
+        let received = recvfrom::<LinkAddr>(socket.as_raw_fd(), &mut buffer);
+        is_drained |= was_stopped && received == Err(Errno::EAGAIN);
+        if let Ok((length, Some(from))) = received
             && from.pkttype() != PACKET_OUTGOING
             && from.ifindex() != bridge.ifindex()
             && (buffer[12], buffer[13], buffer[23]) == (8, 0, UDP)
-            && !is_stopped.load(Ordering::Relaxed)
+            && !is_drained
         {
             let due = Instant::now() + Duration::from_millis(random.random_range(DELAY_MS));
             queue.borrow_mut().insert(due, buffer[..length].to_vec());
