@@ -42,7 +42,9 @@ fn only_a_stopped_server_is_an_outage(browser: &mut Browser, compose: impl Fn(&[
     visit(browser, "map");
     let names =
         ["Outside", "proxy", "admin", "web", "api", "worker", "worker (run)", "cache", "db"];
-    lists(browser, ".card strong", &names);
+    // Queries for the removed name go to the host's name server, which then gets a card too.
+    let cards = ".card:not([data-key=External], [data-key='Host ports']) strong";
+    lists(browser, cards, &names);
     lists(browser, "#outages li", &[]);
     save(browser, "used");
 
@@ -50,7 +52,7 @@ fn only_a_stopped_server_is_an_outage(browser: &mut Browser, compose: impl Fn(&[
     browser.shows("shop/db is down: stopped on h2. Affected clients: shop/api, shop/worker.");
     lists(browser, "#outages strong", &["shop/db is down"]);
     lists(browser, ".card.down[data-key='shop/db'] strong", &["db"]);
-    lists(browser, ".card strong", &names);
+    lists(browser, cards, &names);
     browser.until("!/No problems|Checking/.test(problems.innerText)");
     save(browser, "outage");
     visit(browser, "services?service=shop/db");
