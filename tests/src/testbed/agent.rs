@@ -386,8 +386,10 @@ impl Host {
         }
         if std::thread::panicking() {
             let log = self.log();
-            let lines: Vec<&str> = log.lines().rev().take(LOG_LINES).collect();
-            for line in lines.iter().rev() {
+            let lines: Vec<&str> = log.lines().collect();
+            // A backtrace is longer than `LOG_LINES`, and would hide the agent's panic message.
+            let panic = lines.iter().position(|line| line.contains("panicked"));
+            for line in &lines[panic.unwrap_or(lines.len()).saturating_sub(LOG_LINES)..] {
                 eprintln!("{} | {line}", self.name);
             }
         }
