@@ -1,7 +1,7 @@
 //! Keyed locks for operations that span several calls.
 
-use std::fmt::Debug;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::{fmt::Debug, future::poll_fn, task::Poll};
 
 use tokio::sync::OwnedMutexGuard;
 use weft_api::control::AttachmentKey;
@@ -16,8 +16,7 @@ pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// and endpoints share one set, so that the order of their locks is checked.
 pub(crate) type ResourceLocks = KeyedLocks<LockKey>;
 
-/// A lockable resource. A task must take locks in the order of these variants; debug builds check
-/// this.
+/// A lockable resource. A task must take locks in the order of these variants.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum LockKey {
     /// A CNI attachment. It is locked because runtimes repeat and abort calls, and because a DEL
@@ -31,11 +30,13 @@ pub(crate) enum LockKey {
     Namespace(String),
 }
 
+/// A task and a waker's address. Futures that a stream runs concurrently differ only in the latter.
+type Holder = Option<(tokio::task::Id, usize)>;
+
 /// Releases its lock when dropped.
 #[derive(Debug)]
 pub(crate) struct LockGuard<K: PartialEq> {
-    key: K,
-    task: Option<tokio::task::Id>,
+    entry: (Holder, K),
     locks: KeyedLocks<K>,
     _lock: OwnedMutexGuard<()>,
 }
@@ -47,8 +48,8 @@ pub(crate) struct KeyedLocks<K>(Arc<Mutex<State<K>>>);
 #[derive(Debug)]
 struct State<K> {
     locks: SortedMap<K, Weak<tokio::sync::Mutex<()>>>,
-    /// The locks that each task holds, to check their order.
-    taken: Vec<(tokio::task::Id, K)>,
+    /// The locks that are held, to check their order.
+    taken: Vec<(Holder, K)>,
 }
 
 impl<K> Default for KeyedLocks<K> {
@@ -60,11 +61,11 @@ impl<K> Default for KeyedLocks<K> {
 impl<K: Ord + Clone + Debug> KeyedLocks<K> {
     /// A task must take its locks in ascending order of their keys. Debug builds check this.
     pub(crate) async fn lock(&self, key: K) -> LockGuard<K> {
-        let task = tokio::task::try_id();
+        let waker = poll_fn(|context| Poll::Ready(context.waker().data().addr())).await;
+        let holder = tokio::task::try_id().map(|task| (task, waker));
         let lock = {
             let mut state = locked(&self.0);
-            let its_own = state.taken.iter().filter(|(of, _)| Some(*of) == task);
-            for (_, other) in its_own {
+            for (_, other) in state.taken.iter().filter(|(of, _)| of.is_some() && *of == holder) {
                 debug_assert!(*other < key, "{key:?} is taken after {other:?}");
             }
             state.locks.retain(|_, lock| lock.strong_count() > 0);
@@ -73,20 +74,21 @@ impl<K: Ord + Clone + Debug> KeyedLocks<K> {
             lock
         };
         let _lock = lock.lock_owned().await;
-        locked(&self.0).taken.extend(task.map(|task| (task, key.clone())));
-        LockGuard { key, task, locks: self.clone(), _lock }
+        locked(&self.0).taken.push((holder, key.clone()));
+        LockGuard { entry: (holder, key), locks: self.clone(), _lock }
     }
 }
 
 impl<K: PartialEq> Drop for LockGuard<K> {
     fn drop(&mut self) {
-        let own = (self.task, &self.key);
-        locked(&self.locks.0).taken.retain(|(task, key)| (Some(*task), key) != own);
+        locked(&self.locks.0).taken.retain(|entry| *entry != self.entry);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures_util::stream::{self, StreamExt};
+
     use super::*;
 
     #[tokio::test]
@@ -100,6 +102,16 @@ mod tests {
         assert!(!waiting.is_finished());
         drop(first);
         waiting.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn concurrent_futures_of_one_task_lock_in_any_order() {
+        let locks = KeyedLocks::default();
+        let concurrent = async move {
+            let each = [2, 1].map(|key| locks.lock(key));
+            stream::iter(each).buffer_unordered(2).collect::<Vec<_>>().await.len()
+        };
+        assert_eq!(tokio::spawn(concurrent).await.unwrap(), 2);
     }
 
     #[tokio::test]
