@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::process::Command;
+use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::Value;
@@ -50,6 +51,8 @@ pub(super) struct Cluster {
     pub(super) baseline: Option<Vec<Usage>>,
     /// The most eBPF objects that an agent had open until then.
     pub(super) ebpf_peak: usize,
+    /// When a container that the engine had disconnected was last replaced.
+    pub(super) replaced_at: Mutex<SystemTime>,
 }
 
 pub(super) fn ensure(condition: bool, difference: impl FnOnce() -> String) -> Outcome {
@@ -84,6 +87,7 @@ impl Cluster {
             protected_since: [None; 2],
             baseline: None,
             ebpf_peak: 0,
+            replaced_at: Mutex::new(SystemTime::UNIX_EPOCH),
         };
         cluster.nodes_are_ready().await;
         cluster
@@ -177,6 +181,7 @@ impl Cluster {
         {
             eprintln!("{}: replacing {id}, which the engine has disconnected", self.progress);
             engine.docker(&["rm", "--force", id]);
+            *self.replaced_at.lock().unwrap() = SystemTime::now();
         }
     }
 
