@@ -1,7 +1,8 @@
 //! Disconnects this host's standalone containers from a network, and connects them again.
 
-use std::fs;
+use std::{fs, time::Duration};
 
+use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 use tokio::time::sleep;
 use weft_agent_client::client::segment;
@@ -15,6 +16,8 @@ use crate::node::LocalNode;
 /// How often a connection is retried if the engine does not find the network. The engine deletes
 /// its copy of a Swarm network with the last local task, even while it connects a container.
 const CONNECT_RETRIES: usize = 5;
+/// A restarted container that has run for this long is not expected to crash again.
+const STABLE_UPTIME: Duration = Duration::from_secs(5);
 
 type Filter = fn(&Value) -> bool;
 
@@ -111,12 +114,20 @@ pub(super) fn has_failed_connection(container: &Value, network: &str) -> bool {
     !is_down(container) && container["NetworkSettings"]["Networks"][network]["EndpointID"] == ""
 }
 
-/// Inspects a container. Then stops it if it is waiting for a restart, for example after the loss
-/// of its network, because the engine cannot change its networks in that state.
+/// Inspects a container, and stops it if it is waiting for a restart. A change of its networks in
+/// that state fails or breaks its next start. Waits first if it may be about to crash again.
 async fn settled(node: &LocalNode, id: &str) -> Outcome<Option<Value>> {
-    let container: Option<Value> = node.engine.find(&format!("/containers/{id}/json")).await?;
-    if container.as_ref().is_some_and(|container| container["State"]["Restarting"] == true) {
-        node.engine.post(&format!("/containers/{id}/stop")).await?;
+    let path = format!("/containers/{id}");
+    while let Some(container) = node.engine.find::<Value>(&format!("{path}/json")).await? {
+        if container["State"]["Restarting"] == true {
+            node.engine.post(&format!("{path}/stop")).await?;
+        }
+        let start = text(&container["State"]["StartedAt"]).parse().unwrap_or_default();
+        let is_stable = Timestamp::now().duration_since(start).unsigned_abs() > STABLE_UPTIME;
+        if is_stable || is_down(&container) || container["RestartCount"] == 0 {
+            return Ok(Some(container));
+        }
+        sleep(POLL_INTERVAL).await;
     }
-    Ok(container)
+    Ok(None)
 }

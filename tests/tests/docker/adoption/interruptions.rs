@@ -7,6 +7,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
+use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::sys::socket::{getsockopt, sockopt};
@@ -168,6 +169,39 @@ mod tier_long {
         let docker = two_containers().await;
         adopt_with_refusals(&docker, 2).done();
         reaches(&docker, 0, "client", "server").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_container_that_exits_just_before_its_connection_is_moved() {
+        let docker = swarm(1).await;
+        cli(&docker, 0, "network create -d overlay --attachable --subnet 10.9.0.0/24 shop");
+        let script = "while ip route | grep -q ^10.9.0; do sleep 0.2; done; sleep 2; exit 1";
+        let options = ["--name", "crashing", "--network", "shop", "--restart", "always"];
+        let crashing = docker.engines[0].run_program(&options, &["sh", "-c", script]);
+        let delay_until = |is_reached: fn(&Value) -> bool| {
+            let is_reached = (0..300).any(|_| {
+                thread::sleep(Duration::from_millis(100));
+                is_reached(&crashing.inspect())
+            });
+            assert!(is_reached, "{}", crashing.inspect());
+        };
+        let engine = engine_socket(&docker, 0);
+        let ran = adopt_through(&docker, "shop", |client, start| {
+            let request = String::from_utf8_lossy(start);
+            // The container runs when the command first inspects it, but not when it is connected.
+            // After four restarts, the engine waits for more than a second before the next one.
+            if request.contains("/networks/create ") {
+                delay_until(|it| {
+                    it["RestartCount"].as_u64() >= Some(4) && it["State"]["Status"] == "running"
+                });
+            } else if request.contains("/shop/connect ") {
+                delay_until(|it| it["State"]["Status"] != "running");
+            }
+            forward(client, start, &engine, || false)
+        });
+        ran.done();
+        cli(&docker, 0, &format!("run --detach --name server --network shop {IMAGE} {SERVER}"));
+        reaches(&docker, 0, "crashing", "server").await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
