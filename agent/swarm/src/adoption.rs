@@ -16,18 +16,17 @@ use weft_agent_client::engine::swarm::{items, text};
 use weft_agent_client::failure::Failure;
 
 pub use self::network::Driver;
-use crate::node::LocalNode;
+use crate::Outcome;
+use crate::node::{LocalNode, POLL_INTERVAL};
 
 /// The name of the Swarm config that records an unfinished move. Only one network moves at a time.
 const NAME: &str = "weft-adoption";
 /// The label with the state on that config and on stopped services. Agents reserve `weft.*`.
 const LABEL: &str = NAME;
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// The limit of each wait. Tasks can take minutes to stop, or to pass their health checks.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 
-type Outcome<T = ()> = Result<T, Failure>;
 type Names = Vec<Value>;
 
 /// The work that remains to move a network to another driver.

@@ -14,7 +14,7 @@ use weft_agent_client::failure::Failure;
 
 use crate::node::LocalNode;
 use crate::service::{self, Service};
-use crate::{relay, token_secret};
+use crate::{Outcome, relay, token_secret};
 
 /// How long to wait for a rollout of the installer service that makes no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
@@ -197,11 +197,7 @@ async fn task_ids(node: &LocalNode) -> Result<BTreeSet<String>, Failure> {
 
 /// Waits until every available node has a task in `state` that matches the service's current
 /// specification. Failures of the tasks listed in `earlier` do not count.
-async fn await_rollout(
-    node: &LocalNode,
-    earlier: &BTreeSet<String>,
-    state: &str,
-) -> Result<(), Failure> {
+async fn await_rollout(node: &LocalNode, earlier: &BTreeSet<String>, state: &str) -> Outcome {
     let hint = format!("see `docker service logs {}`, then repeat this command", service::NAME);
     let (mut waited_for, mut deadline) = (Vec::new(), Instant::now() + STALL_TIMEOUT);
     loop {

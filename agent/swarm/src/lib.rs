@@ -25,3 +25,5 @@ mod token_secret;
 mod unit;
 
 pub use node::LocalNode;
+
+type Outcome<T = ()> = Result<T, weft_agent_client::failure::Failure>;

@@ -13,7 +13,7 @@ use weft_agent_client::failure::Failure;
 use weft_agent_client::token::Credential;
 use weft_api::control::{InitRequest, JoinRequest, Secret, StatusResource};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The clients of this host's Docker Engine and Weft agent, and a log of the changes that the
 /// running `weft swarm` command has made.

@@ -98,16 +98,12 @@ pub(crate) async fn check_unused(node: &LocalNode) -> Result<(), Failure> {
     let is_used = |network: &&Value| {
         network["Driver"] == SWARM_PLUGIN || network["IPAM"]["Driver"] == SWARM_PLUGIN
     };
-    let names: Vec<String> =
-        items(&networks).filter(is_used).map(|one| text(&one["Name"])).collect();
+    let names = Vec::from_iter(items(&networks).filter(is_used).map(|one| text(&one["Name"])));
     if names.is_empty() {
         return Ok(());
     }
-    Err(Failure::failed(format!(
-        "these networks use the plugin `{SWARM_PLUGIN}`: {}",
-        names.join(", ")
-    ))
-    .with_hint(
+    let error = format!("these networks use the plugin `{SWARM_PLUGIN}`: {}", names.join(", "));
+    Err(Failure::failed(error).with_hint(
         "move their services to other networks, and run `docker network rm` first; for a network \
          with --docker, run `weft network rm` instead",
     ))

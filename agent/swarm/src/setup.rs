@@ -12,7 +12,7 @@ use weft_agent_client::token::Credential;
 use weft_api::control::StatusResource;
 
 use crate::node::LocalNode;
-use crate::{relay, unit};
+use crate::{Outcome, relay, unit};
 
 const SOCKET_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -90,10 +90,7 @@ pub async fn make_disposable(
 }
 
 /// Makes sure that the agent runs and listens on the socket that the relay plugin connects to.
-pub(crate) async fn start_agent(
-    node: &mut LocalNode,
-    config: &Path,
-) -> Result<StatusResource, Failure> {
+pub(crate) async fn start_agent(node: &mut LocalNode, config: &Path) -> Outcome<StatusResource> {
     let socket = relay_socket(Path::new(PLUGIN_SOCKET));
     let running = node.agent.status().await.ok();
     let mut settings = Layer { docker_socket: Some(PLUGIN_SOCKET.into()), ..Layer::default() };
@@ -121,11 +118,7 @@ pub(crate) async fn start_agent(
 
 /// Stores settings in the agent's defaults file, `weft.defaults.toml`. Returns whether the file
 /// changed.
-pub(crate) fn configure(
-    node: &mut LocalNode,
-    config: &Path,
-    settings: Layer,
-) -> Result<bool, Failure> {
+pub(crate) fn configure(node: &mut LocalNode, config: &Path, settings: Layer) -> Outcome<bool> {
     let is_changed = defaults::update(config, settings)?;
     if is_changed {
         node.step(format!("storing settings in {}", defaults::path(config).display()));
