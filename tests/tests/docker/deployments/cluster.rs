@@ -51,8 +51,8 @@ pub(super) struct Cluster {
     pub(super) baseline: Option<Vec<Usage>>,
     /// The most eBPF objects that an agent had open until then.
     pub(super) ebpf_peak: usize,
-    /// When a container that the engine had disconnected was last replaced.
-    pub(super) replaced_at: Mutex<SystemTime>,
+    /// The names of the containers that the engine has disconnected.
+    pub(super) disconnected: Mutex<Vec<String>>,
 }
 
 pub(super) fn ensure(condition: bool, difference: impl FnOnce() -> String) -> Outcome {
@@ -87,7 +87,7 @@ impl Cluster {
             protected_since: [None; 2],
             baseline: None,
             ebpf_peak: 0,
-            replaced_at: Mutex::new(SystemTime::UNIX_EPOCH),
+            disconnected: Mutex::default(),
         };
         cluster.nodes_are_ready().await;
         cluster
@@ -161,10 +161,10 @@ impl Cluster {
         let replica = |(stack, service, host, one): (usize, usize, usize, Value)| {
             let network = &one["NetworkSettings"]["Networks"][self.model.stacks[stack].network()];
             let address = text(&network["IPAddress"]).parse();
-            let address =
-                address.inspect_err(|_| self.replace_if_broken(host, text(&one["Id"]))).ok()?;
-            let id = text(&one["Id"])[..12].to_owned();
             let name = text(&one["Names"][0]).trim_start_matches('/').to_owned();
+            let replace = || self.replace_if_broken(host, text(&one["Id"]), &name);
+            let address = address.inspect_err(|_| replace()).ok()?;
+            let id = text(&one["Id"])[..12].to_owned();
             let namespace = self.docker.engines[host].cli.namespace_of(&id)?;
             Some(Replica { id, name, stack, service, host, address, namespace })
         };
@@ -174,14 +174,14 @@ impl Cluster {
 
     /// Engine 28 can attribute the exit of a failed start to the container's next start, and then
     /// disconnects the running container, with any driver. The engine's log identifies that case.
-    fn replace_if_broken(&self, host: usize, id: &str) {
+    fn replace_if_broken(&self, host: usize, id: &str, name: &str) {
         let engine = &self.docker.engines[host];
         if self.model.mode != Mode::Compose
             && engine.log().contains(&format!("cannot delete running task {id}"))
         {
             eprintln!("{}: replacing {id}, which the engine has disconnected", self.progress);
             engine.docker(&["rm", "--force", id]);
-            *self.replaced_at.lock().unwrap() = SystemTime::now();
+            self.disconnected.lock().unwrap().push(name.to_owned());
         }
     }
 

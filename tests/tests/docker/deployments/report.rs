@@ -42,14 +42,18 @@ impl Cluster {
         let is_port_held = self.model.mode == Mode::Compose
             && [&during, &self.model].into_iter().any(|model| names(model) != names(before));
         // A container that the engine has disconnected really has no Weft network.
-        let was_disconnected = *self.replaced_at.lock().unwrap() > since;
+        let disconnected = std::mem::take(self.disconnected.get_mut().unwrap());
+        let is_disconnected = |event: &Event| {
+            let mut services = disconnected.iter().filter_map(|task| task.split('.').next());
+            event.text.contains("none of its networks") && services.any(|it| it == event.subject)
+        };
         let window = format!("--since={}s", since.elapsed().unwrap_or_default().as_secs() + 30);
         let mut events: Vec<Event> = self.live_host().weft(&["events", &window, "--json"]).json();
         events.retain(|event| {
             event.severity != Severity::Info
                 && SystemTime::UNIX_EPOCH + Duration::from_millis(event.at_ms) > since
                 && !(is_port_held && event.text.contains("already publishes"))
-                && !(was_disconnected && event.text.contains("none of its networks is a Weft"))
+                && !is_disconnected(event)
                 && !predicted.iter().flatten().any(|(_, words)| event.text.contains(words))
         });
         self.defer(ensure(events.is_empty(), || format!("unexpected events: {events:?}")));
