@@ -16,7 +16,7 @@ pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// and endpoints share one set, so that the order of their locks is checked.
 pub(crate) type ResourceLocks = KeyedLocks<LockKey>;
 
-/// A lockable resource. A task must take locks in the order of these variants.
+/// A lockable resource. A holder must take locks in the order of these variants.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum LockKey {
     /// A CNI attachment. It is locked because runtimes repeat and abort calls, and because a DEL
@@ -30,7 +30,7 @@ pub(crate) enum LockKey {
     Namespace(String),
 }
 
-/// A task and a waker's address. Futures that a stream runs concurrently differ only in the latter.
+/// A task and a waker's address. Each future of a stream has a waker, but `join!` shares one.
 type Holder = Option<(tokio::task::Id, usize)>;
 
 /// Releases its lock when dropped.
@@ -59,7 +59,7 @@ impl<K> Default for KeyedLocks<K> {
 }
 
 impl<K: Ord + Clone + Debug> KeyedLocks<K> {
-    /// A task must take its locks in ascending order of their keys. Debug builds check this.
+    /// A holder must take its locks in ascending order of their keys. Debug builds check this.
     pub(crate) async fn lock(&self, key: K) -> LockGuard<K> {
         let waker = poll_fn(|context| Poll::Ready(context.waker().data().addr())).await;
         let holder = tokio::task::try_id().map(|task| (task, waker));
