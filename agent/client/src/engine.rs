@@ -241,7 +241,9 @@ impl Engine {
             idle.push(connection);
             idle.truncate(IDLE_MAX);
         }
-        if response.status().is_success() { Ok(response) } else { Err(self.refusal(&response)) }
+        // The engine responds with 304 if a container is already in the requested state.
+        let is_done = response.status().is_success() || response.status() == 304;
+        if is_done { Ok(response) } else { Err(self.refusal(&response)) }
     }
 
     async fn open(&self) -> Result<Connection, EngineError> {

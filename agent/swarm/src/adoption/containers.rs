@@ -16,8 +16,9 @@ use crate::node::LocalNode;
 /// How often a connection is retried if the engine does not find the network. The engine deletes
 /// its copy of a Swarm network with the last local task, even while it connects a container.
 const CONNECT_RETRIES: usize = 5;
-/// A restarted container that has run for this long is not expected to crash again.
-const STABLE_UPTIME: Duration = Duration::from_secs(5);
+/// A restarted container that has run for this long is not expected to crash soon. The value avoids
+/// common timeouts. It is below 10 s, after which the engine stops doubling the restart delay.
+const STABLE_UPTIME: Duration = Duration::from_secs(7);
 
 type Filter = fn(&Value) -> bool;
 
@@ -114,8 +115,8 @@ pub(super) fn has_failed_connection(container: &Value, network: &str) -> bool {
     !is_down(container) && container["NetworkSettings"]["Networks"][network]["EndpointID"] == ""
 }
 
-/// Inspects a container, and stops it if it is waiting for a restart. A change of its networks in
-/// that state fails or breaks its next start. Waits first if it may be about to crash again.
+/// Inspects a container until it is unlikely to crash soon. Stops a container that is waiting for a
+/// restart, because a change of its networks in that state fails or breaks its next start.
 async fn settled(node: &LocalNode, id: &str) -> Outcome<Option<Value>> {
     let path = format!("/containers/{id}");
     while let Some(container) = node.engine.find::<Value>(&format!("{path}/json")).await? {

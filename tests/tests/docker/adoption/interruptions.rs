@@ -172,7 +172,7 @@ mod tier_long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_container_that_exits_just_before_its_connection_is_moved() {
+    async fn a_move_connects_a_container_that_keeps_crashing() {
         let docker = swarm(1).await;
         cli(&docker, 0, "network create -d overlay --attachable --subnet 10.9.0.0/24 shop");
         let script = "while ip route | grep -q ^10.9.0; do sleep 0.2; done; sleep 2; exit 1";
@@ -202,6 +202,24 @@ mod tier_long {
         ran.done();
         cli(&docker, 0, &format!("run --detach --name server --network shop {IMAGE} {SERVER}"));
         reaches(&docker, 0, "crashing", "server").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_move_continues_if_a_container_has_stopped_by_itself() {
+        let docker = swarm(1).await;
+        cli(&docker, 0, "network create -d overlay --attachable shop");
+        let options = ["--name", "crashing", "--network", "shop", "--restart", "always"];
+        docker.engines[0].run_program(&options, &["sh", "-c", "sleep 1; exit 1"]);
+        let (engine, stops) = (engine_socket(&docker, 0), AtomicUsize::new(0));
+        let ran = adopt_through(&docker, "shop", |client, start| {
+            if String::from_utf8_lossy(start).contains("/stop ") {
+                stops.fetch_add(1, Ordering::SeqCst);
+                cli(&docker, 0, "stop crashing");
+            }
+            forward(client, start, &engine, || false)
+        });
+        ran.done();
+        assert_ne!(stops.into_inner(), 0);
     }
 
     #[tokio::test(flavor = "multi_thread")]
