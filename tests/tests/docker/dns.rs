@@ -143,16 +143,13 @@ mod tier_long {
         served_by("it runs again", &[&plain, &checked]).await;
     }
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_slow_name_server_on_an_internal_network_is_awaited() {
-        let docker = Docker::cluster(1).await;
-        let engine = &docker.engines[0];
-        engine.create_network("closed", &["--internal"]);
-        let server = engine.run(&["--network=closed"]);
+    /// Returns the response code that a container gets from a slow name server in its network.
+    fn slow_response(engine: &Engine, network: &str) -> RCODE {
+        let server = engine.run(&["--network", network]);
         let socket = run_in(server.sandbox().namespace(), || UdpSocket::bind("0.0.0.0:53"));
         let socket = socket.unwrap().unwrap();
-        let dns = format!("--dns={}", server.addresses("closed")[0]);
-        let app = client(&engine.run(&["--network=closed", &dns]));
+        let dns = format!("--dns={}", server.addresses(network)[0]);
+        let app = client(&engine.run(&["--network", network, &dns]));
         std::thread::spawn(move || {
             let mut query = [0; 512];
             socket.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -164,11 +161,22 @@ mod tier_long {
         });
         // Retry on SERVFAIL. The engine returns it if the test machine is so slow that the engine's
         // own 4 s timeout for the upstream server expires.
-        let respond = async || {
-            let code = app.ask("slow.test", PATIENCE).ok()??.code;
-            (code != RCODE::ServerFailure).then_some(code)
-        };
-        assert_eq!(eventually("the slow server responds", respond).await, RCODE::NoError);
+        let ask = |_| app.ask("slow.test", PATIENCE).expect("a query").expect("a response").code;
+        (0..10).map(ask).find(|code| *code != RCODE::ServerFailure).unwrap_or(RCODE::ServerFailure)
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_slow_name_server_on_an_internal_network_is_awaited() {
+        let docker = Docker::cluster(1).await;
+        let engine = &docker.engines[0];
+        engine.create_network("closed", &["--internal"]);
+        engine.docker(&["network", "create", "--internal", "reference"]).done();
+        // With its fix for CVE-2024-29018, Debian 12's engine forwards no query from an internal
+        // network, whichever driver that network has.
+        let is_old = engine.major_version() < 26;
+        let expected = if is_old { slow_response(engine, "reference") } else { RCODE::NoError };
+        eprintln!("expecting {expected:?}");
+        assert_eq!(slow_response(engine, "closed"), expected);
     }
 
     #[tokio::test(flavor = "multi_thread")]
