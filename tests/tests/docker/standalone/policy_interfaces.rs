@@ -70,8 +70,12 @@ mod tier_long {
         let (web, host) = (testbed.container(old, "web", "blue"), &testbed.hosts[0]);
         let db = docker.engines[0].run(&[&PORTS[..], &["--network=blue"]].concat());
         host.apply_policy(&policy("blue"), &[]).refuses(&["node `h2` runs release 0.3.0"]);
-        web.sandbox.reaches(&db.addresses("blue")).await;
-        let learned = host.weft(&["policy", "learn", "blue"]);
+        // Only the client's node records the flow, and the older node has only just joined.
+        let learned = eventually("the older node has recorded a flow", async || {
+            web.sandbox.reaches(&db.addresses("blue")).await;
+            Some(host.weft(&["policy", "learn", "blue"])).filter(|ran| ran.code == 0)
+        })
+        .await;
         assert!(learned.stderr.contains("`interfaces: all` is omitted"), "{learned:?}");
         testbed.hosts[old].enforce(&learned.stdout);
 
