@@ -147,16 +147,16 @@ mod tier_long {
     fn slow_response(engine: &Engine, network: &str) -> RCODE {
         let server = engine.run(&["--network", network]);
         let socket = run_in(server.sandbox().namespace(), || UdpSocket::bind("0.0.0.0:53"));
-        let socket = socket.unwrap().unwrap();
+        let socket = socket.expect("the namespace").expect("a socket");
         let dns = format!("--dns={}", server.addresses(network)[0]);
         let app = client(&engine.run(&["--network", network, &dns]));
         std::thread::spawn(move || {
             let mut query = [0; 512];
-            socket.set_read_timeout(Some(PATIENCE)).unwrap();
+            socket.set_read_timeout(Some(PATIENCE)).expect("an option");
             while let Ok((length, from)) = socket.recv_from(&mut query) {
                 std::thread::sleep(Duration::from_millis(2300));
-                let reply = Packet::parse(&query[..length]).unwrap().into_reply();
-                socket.send_to(&reply.build_bytes_vec().unwrap(), from).unwrap();
+                let reply = Packet::parse(&query[..length]).expect("a query").into_reply();
+                socket.send_to(&reply.build_bytes_vec().expect("a reply"), from).expect("a route");
             }
         });
         // Retry on SERVFAIL. The engine returns it if the test machine is so slow that the engine's

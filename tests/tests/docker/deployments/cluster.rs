@@ -181,7 +181,7 @@ impl Cluster {
         {
             eprintln!("{}: replacing {id}, which the engine has disconnected", self.progress);
             engine.docker(&["rm", "--force", id]);
-            self.disconnected.lock().unwrap().push(name.to_owned());
+            self.disconnected.lock().expect("no panic").push(name.to_owned());
         }
     }
 

@@ -42,7 +42,7 @@ impl Cluster {
         let is_port_held = self.model.mode == Mode::Compose
             && [&during, &self.model].into_iter().any(|model| names(model) != names(before));
         // A container that the engine has disconnected really has no Weft network.
-        let disconnected = std::mem::take(self.disconnected.get_mut().unwrap());
+        let disconnected = std::mem::take(self.disconnected.get_mut().expect("no panic"));
         let is_disconnected = |event: &Event| {
             let mut services = disconnected.iter().filter_map(|task| task.split('.').next());
             event.text.contains("none of its networks") && services.any(|it| it == event.subject)
