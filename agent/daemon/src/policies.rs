@@ -88,10 +88,8 @@ impl Policies {
         let network = self.definitions.resolve(&network).await?;
         let current = self.current(network.id).await;
         let found = current.and_then(|it| it.scoped().find(|p| p.name == name).cloned());
-        match found {
-            Some(policy) => Ok(policy),
-            None => Err(self.no_such(&network, &name).await),
-        }
+        let Some(policy) = found else { return Err(self.no_such(&network, &name).await) };
+        Ok(policy)
     }
 
     pub(crate) async fn check(
@@ -231,10 +229,11 @@ impl Policies {
         let closed = denied.filter(|flow| flow.key.source == Selector::Host);
         let closed = closed.map(|flow| (flow.key.destination, flow.key.port)).collect();
         let Some(current) = self.current(network.id).await.filter(|_| !items.is_empty()) else {
-            let error = format!("no flows of network `{}` have been recorded", network.name);
-            return Err(ControlError::not_found(error).with_hint(
-                "run `weft policy audit NETWORK`, and use the application for a while",
-            ));
+            let mut error = format!("found no flows of network `{}`", network.name);
+            let gap = missing.first().map(|it| (&it.node, &it.reason));
+            error.extend(gap.map(|(node, why)| format!(", but cannot query node `{node}`: {why}")));
+            let hint = "run `weft policy audit NETWORK`, and use the application for a while";
+            return Err(ControlError::not_found(error).with_hint(hint));
         };
         let all = || vec![Selector::All];
         let isolate =

@@ -91,6 +91,15 @@ async fn flows_are_followed_and_survive_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn learning_without_flows_names_a_node_that_does_not_respond() {
+    let mut fixture = Fixture::new().await;
+    fixture.host().enforce("network: blue\nmode: audit\nisolate: {ingress: all}");
+    fixture.testbed.hosts[1].stop();
+    let gap = format!("cannot query node `{}`", fixture.testbed.hosts[1].name);
+    weft(fixture.host(), "policy learn blue").fails(1, &gap);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_bad_file_changes_nothing_and_gaps_are_reported() {
     let fixture = Fixture::new().await;
     let host = fixture.host();
