@@ -1,6 +1,6 @@
 //! Disconnects this host's standalone containers from a network, and connects them again.
 
-use std::{fs, time::Duration};
+use std::{fs, sync::Once, time::Duration};
 
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
@@ -118,7 +118,7 @@ pub(super) fn has_failed_connection(container: &Value, network: &str) -> bool {
 /// Inspects a container until it is unlikely to crash soon. Stops a container that is waiting for a
 /// restart, because a change of its networks in that state fails or breaks its next start.
 async fn settled(node: &LocalNode, id: &str) -> Outcome<Option<Value>> {
-    let path = format!("/containers/{id}");
+    let (path, notice) = (format!("/containers/{id}"), Once::new());
     while let Some(container) = node.engine.find::<Value>(&format!("{path}/json")).await? {
         if container["State"]["Restarting"] == true {
             node.engine.post(&format!("{path}/stop")).await?;
@@ -128,6 +128,7 @@ async fn settled(node: &LocalNode, id: &str) -> Outcome<Option<Value>> {
         if is_stable || is_down(&container) || container["RestartCount"] == 0 {
             return Ok(Some(container));
         }
+        notice.call_once(|| node.show_progress("waiting for a restarted container to stabilise"));
         sleep(POLL_INTERVAL).await;
     }
     Ok(None)
