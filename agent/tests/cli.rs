@@ -1,7 +1,8 @@
 //! Tests of the `weft` binary: exit codes, and the use of standard output and standard error.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use std::io::Write;
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
@@ -78,6 +79,28 @@ fn each_command_reports_a_missing_agent_once() {
         let arguments = [command, &["--socket", socket]].concat();
         fails(&arguments, "", 1, "no agent runs here");
     }
+}
+
+#[test]
+fn status_and_members_show_progress_while_the_agent_is_stalled() {
+    let directory = tempfile::tempdir().unwrap();
+    let socket = directory.path().join("weft.sock");
+    let _stalled = UnixListener::bind(&socket).unwrap();
+    for name in ["status", "members"] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_weft"));
+        command.args([name, "--socket"]).arg(&socket).env_clear();
+        let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
+        let line = BufReader::new(child.stderr.take().unwrap()).lines().next();
+        child.kill().and(child.wait()).unwrap();
+        assert_eq!(line.unwrap().unwrap(), "querying the agent ...", "{name}");
+    }
+}
+
+#[test]
+fn a_url_is_not_taken_for_the_path_of_a_metrics_socket() {
+    let output = weft(&["agent", "--check", "--metrics", "http://127.0.0.1:9464"], "");
+    assert_eq!(output.status.code(), Some(2), "{output:?}");
+    assert!(stderr(&output).contains("expected an address with a port"), "{output:?}");
 }
 
 #[test]
