@@ -97,10 +97,12 @@ fn status_and_members_show_progress_while_the_agent_is_stalled() {
 }
 
 #[test]
-fn a_url_is_not_taken_for_the_path_of_a_metrics_socket() {
-    let output = weft(&["agent", "--check", "--metrics", "http://127.0.0.1:9464"], "");
-    assert_eq!(output.status.code(), Some(2), "{output:?}");
-    assert!(stderr(&output).contains("expected an address with a port"), "{output:?}");
+fn a_url_in_metrics_causes_a_warning_and_no_error() {
+    for (value, warns) in [("http://127.0.0.1:9464", true), ("/run/m.sock", false)] {
+        let output = weft(&["agent", "--check", "--advertise=192.0.2.1", "--metrics", value], "");
+        assert_eq!(output.status.code(), Some(0), "{output:?}");
+        assert_eq!(stderr(&output).contains("use ADDRESS:PORT"), warns, "{output:?}");
+    }
 }
 
 #[test]

@@ -60,6 +60,7 @@ where
     for (variable, meant) in mistyped() {
         tracing::warn!(variable, meant, "ignoring unknown environment variable");
     }
+    metrics_warning(&provisional).inspect(|warning| tracing::warn!("{warning}"));
     let stop = CancellationToken::new();
     cancel_on_signal(&stop)?;
     let socket = provisional.socket;
@@ -100,10 +101,13 @@ where
     // The daemon also cancels its token itself, after a readmission.
     let is_restarting = stop_serving.is_cancelled() && !stop.is_cancelled();
     let served = if is_restarting { Err(restart(own)) } else { served };
-    if let Err(failure) = &served {
-        ExitReason::keep(&socket, failure);
-    }
-    served
+    served.inspect_err(|failure| ExitReason::keep(&socket, failure))
+}
+
+/// Reports a URL in `metrics`. An error would keep a working agent from starting after an upgrade.
+fn metrics_warning(config: &Config) -> Option<String> {
+    let path = config.metrics.as_ref().map(ToString::to_string).filter(|at| at.contains("://"))?;
+    Some(format!("the URL in `metrics` is read as the socket path `{path}`; use ADDRESS:PORT"))
 }
 
 /// Finds environment variables that look like misspelled Weft settings, and returns each with the

@@ -30,7 +30,7 @@ impl FromStr for MetricsAt {
     fn from_str(text: &str) -> Result<Self, NeitherError> {
         match listen_address(text) {
             Some(at) if at.port() != 0 => Ok(Self::Address(at)),
-            None if text.contains('/') && !text.contains("://") => Ok(Self::Socket(text.into())),
+            None if text.contains('/') => Ok(Self::Socket(text.into())),
             Some(_) | None => Err(NeitherError),
         }
     }

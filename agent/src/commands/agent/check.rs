@@ -32,20 +32,16 @@ pub(super) fn exec(args: &AgentArgs, sources: Sources) -> Result<(), Failure> {
     };
     let (config, settings) = explain(&sources, stored.as_ref().unwrap_or(&Defaults::default()))?;
     logging::filter(&config)?;
-    let mut warnings: Vec<String> = super::mistyped()
-        .map(|(variable, meant)| {
-            format!("unknown variable `{variable}` is ignored; did you mean `{meant}`?")
-        })
-        .collect();
-    let unread = stored.err();
-    warnings.extend(unread.map(|error| format!("a member may keep another address: {error}")));
+    let typo = |(name, key)| format!("unknown variable `{name}` is ignored; did you mean `{key}`?");
+    let mut warnings: Vec<String> = super::mistyped().map(typo).collect();
+    warnings.extend(super::metrics_warning(&config));
+    warnings.extend(stored.err().map(|why| format!("a member may keep another address: {why}")));
     // An address that this host lacks is only a warning, because the configuration may be meant for
     // another host.
     let own = config.local_address;
     if SystemHost::addresses()?.iter().all(|(_, address)| *address != own) {
-        warnings.push(format!(
-            "`{own}` is not assigned to any interface of this host, so the agent cannot use it"
-        ));
+        let cause = format!("`{own}` is not assigned to any interface of this host");
+        warnings.push(format!("{cause}, so the agent cannot use it"));
     }
     if let StartUp::Join { token_file, seeds } = config.start_up {
         // A missing or unreadable token file is only a warning, because it may be provided before
