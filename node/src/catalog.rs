@@ -150,12 +150,6 @@ impl Network {
         select_backends(self.containers().map(|(_, container)| container))
     }
 
-    /// Like [`Self::backends`], for the clients on one node.
-    #[cfg(test)]
-    pub fn backends_for(&self, node: NodeId) -> SortedMap<IpAddr, Vec<&Container>> {
-        self.prefer_local(self.backends(), node)
-    }
-
     /// Returns the entries of [`Self::backends`] that may differ from an earlier snapshot's, for
     /// the clients on one node. An address that has left that map has no backends here.
     pub fn backends_since(

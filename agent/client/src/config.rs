@@ -26,8 +26,7 @@ use weft_api::driver::Scope;
 use crate::seed::{DEFAULT_PORT, Seed};
 
 #[doc(hidden)]
-pub use advertise::choose_on_interface;
-pub use advertise::{AdvertiseError, choose_advertise};
+pub use advertise::{AdvertiseError, choose_advertise, choose_on_interface, is_reachable};
 pub use effective::{Setting, explain};
 pub use error::ConfigError;
 pub use host::{Host, SystemHost};

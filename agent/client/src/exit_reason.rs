@@ -3,10 +3,11 @@
 
 use std::fs;
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use crate::failure::Failure;
+use crate::runtime_info::{beside, clear_restart_marker};
 
 /// Appended to the control socket's path to name the file that stores the exit reason.
 const SUFFIX: &str = ".ended";
@@ -32,20 +33,20 @@ impl ExitReason {
 
     /// Stores the exit reason of the agent that owns the socket.
     pub fn record(socket: &Path, reason: &str) {
-        crate::runtime_info::clear_restart_marker(socket);
+        clear_restart_marker(socket);
         // A failed write is ignored, because the agent's log also contains the reason.
-        let _ = fs::write(beside(socket), reason);
+        let _ = fs::write(beside(socket, SUFFIX), reason);
     }
 
     /// Deletes the stored exit reason. Called once a new agent is running.
     pub fn forget(socket: &Path) {
         // The error is ignored, because the file usually does not exist.
-        let _ = fs::remove_file(beside(socket));
+        let _ = fs::remove_file(beside(socket, SUFFIX));
     }
 
     /// Returns the stored reason, if the last agent failed.
     pub fn read(socket: &Path) -> Option<Self> {
-        let path = beside(socket);
+        let path = beside(socket, SUFFIX);
         let bytes = fs::read(&path).ok()?;
         let reason = &bytes[..bytes.len().min(REASON_BYTES_MAX)];
         let modified = fs::metadata(&path).and_then(|metadata| metadata.modified()).ok();
@@ -54,12 +55,6 @@ impl ExitReason {
             ago: modified.and_then(|at| at.elapsed().ok()),
         })
     }
-}
-
-fn beside(socket: &Path) -> PathBuf {
-    let mut path = socket.as_os_str().to_owned();
-    path.push(SUFFIX);
-    path.into()
 }
 
 #[cfg(test)]
@@ -76,6 +71,9 @@ mod tests {
         ExitReason::keep(&socket, &Failure::failed("the disk is full"));
         let read = ExitReason::read(&socket).unwrap();
         assert_eq!(read.reason, "the disk is full");
+        let link = directory.path().join("link");
+        std::os::unix::fs::symlink(&socket, &link).unwrap();
+        assert_eq!(ExitReason::read(&link).unwrap().reason, read.reason);
         ExitReason::forget(&socket);
         assert_eq!(ExitReason::read(&socket), None);
         let _agent = UnixListener::bind(&socket).unwrap();

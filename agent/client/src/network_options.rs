@@ -63,6 +63,12 @@ pub enum EncryptionRequest {
     Unclear,
 }
 
+/// Returns the error for an option whose value is not the `expected` one.
+pub fn invalid_value(key: &str, value: &str, expected: &str) -> ControlError {
+    ControlError::invalid(format!("option `{key}` is `{value}`"))
+        .with_hint(format!("it must be {expected}"))
+}
+
 /// Returns whether a network's containers get Weft's DNS resolver.
 pub fn has_resolver(network: &Definition) -> bool {
     network.options.get(RESOLVER).is_none_or(|value| !is_false(value))

@@ -118,7 +118,7 @@ fn write_or_warn(path: &Path, bytes: &[u8]) {
     }
 }
 
-fn beside(socket: &Path, suffix: &str) -> PathBuf {
+pub(crate) fn beside(socket: &Path, suffix: &str) -> PathBuf {
     let mut path = target(socket).into_os_string();
     path.push(suffix);
     path.into()

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use weft_agent_client::config::SystemHost;
+use weft_agent_client::config::{SystemHost, is_reachable};
 
 use crate::commands::output;
 
@@ -16,14 +16,9 @@ pub(super) fn print_if_ambiguous(advertised: IpAddr) {
     // the agent's network namespace.
     let Some((uplink, _)) = addresses.iter().find(|(_, own)| *own == advertised) else { return };
     let is_alternative = |(interface, address): &(String, IpAddr)| {
-        let is_link_local = match address {
-            IpAddr::V4(address) => address.is_link_local(),
-            IpAddr::V6(address) => address.is_unicast_link_local(),
-        };
         let is_bridge = CONTAINER_BRIDGES.iter().any(|prefix| interface.starts_with(prefix));
         let is_dual_stack = interface == uplink && address.is_ipv4() != advertised.is_ipv4();
-        *address != advertised
-            && !(address.is_loopback() || is_link_local || is_bridge || is_dual_stack)
+        *address != advertised && is_reachable(*address) && !is_bridge && !is_dual_stack
     };
     if addresses.iter().any(is_alternative) {
         output::say(&format!(

@@ -64,7 +64,7 @@ proptest! {
             let network = catalog.network(BLUE);
             backends.extend(owned(network.backends_since(&earlier.network(BLUE), node)));
             backends.retain(|_, all| !all.is_empty());
-            prop_assert_eq!(&backends, &owned(network.backends_for(node)));
+            prop_assert_eq!(&backends, &owned(network.prefer_local(network.backends(), node)));
 
             catalog.service_updates(&earlier).into_iter().for_each(|it| _ = resolver.apply(it));
             let served = resolver.zone().services().map(|it| (it.name, it.addresses));

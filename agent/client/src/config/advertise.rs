@@ -85,7 +85,8 @@ fn choose(
     }
 }
 
-fn is_reachable(address: IpAddr) -> bool {
+/// Returns whether other hosts could reach a host at this address.
+pub fn is_reachable(address: IpAddr) -> bool {
     let is_link_local = match address {
         IpAddr::V4(address) => address.is_link_local(),
         IpAddr::V6(address) => address.is_unicast_link_local(),

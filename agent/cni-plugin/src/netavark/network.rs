@@ -8,7 +8,7 @@ use ipnetwork::IpNetwork;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use weft_agent_client::client::DEFAULT_SOCKET;
-use weft_agent_client::network_options::{self, EncryptionRequest};
+use weft_agent_client::network_options::{self, EncryptionRequest, invalid_value};
 use weft_api::control::{ControlError, NetworkCreate, SubnetRequest};
 
 use super::{call_error, decode};
@@ -85,7 +85,7 @@ impl Network {
     pub(super) fn agent(&self) -> Result<Agent, ControlError> {
         let socket = self.option(SOCKET).unwrap_or(DEFAULT_SOCKET);
         if !socket.starts_with('/') {
-            return Err(invalid_option(SOCKET, socket, "an absolute path"));
+            return Err(invalid_value(SOCKET, socket, "an absolute path"));
         }
         Ok(Agent { socket: PathBuf::from(socket) })
     }
@@ -93,7 +93,7 @@ impl Network {
     /// Returns whether containers use Weft's resolver.
     pub(super) fn has_dns(&self) -> Result<bool, ControlError> {
         let value = self.option(DNS).unwrap_or("true");
-        value.parse().map_err(|_| invalid_option(DNS, value, "`true` or `false`"))
+        value.parse().map_err(|_| invalid_value(DNS, value, "`true` or `false`"))
     }
 
     /// Builds the request that finds or creates the cluster's network.
@@ -112,7 +112,7 @@ impl Network {
                 NETWORK | SOCKET | DNS => {}
                 MTU | network_options::MTU => {
                     let mtu = value.parse();
-                    request.mtu = Some(mtu.map_err(|_| invalid_option(key, value, "a number"))?);
+                    request.mtu = Some(mtu.map_err(|_| invalid_value(key, value, "a number"))?);
                 }
                 _ => drop(request.options.insert(key.clone(), value.clone())),
             }
@@ -170,9 +170,4 @@ impl LeaseRange {
                 .with_hint("pass a CIDR block to --ip-range")
         })
     }
-}
-
-fn invalid_option(key: &str, value: &str, expected: &str) -> ControlError {
-    ControlError::invalid(format!("option `{key}` is `{value}`"))
-        .with_hint(format!("it must be {expected}"))
 }

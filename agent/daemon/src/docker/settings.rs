@@ -6,8 +6,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 pub(super) use weft_agent_client::docker_networks::CLUSTER_NETWORK_OPTION as CLUSTER_NETWORK;
 use weft_agent_client::docker_networks::GATEWAY_OPTION as GATEWAY;
-use weft_agent_client::network_options::bridge;
-use weft_agent_client::network_options::{self, EncryptionRequest};
+use weft_agent_client::network_options::{self, EncryptionRequest, bridge, invalid_value};
 use weft_agent_client::text::nearest;
 use weft_api::NetworkId;
 use weft_api::control::ControlError;
@@ -122,12 +121,15 @@ impl Settings {
             match key.as_str() {
                 NETWORK => settings.network = Some(value.clone()),
                 CLUSTER_NETWORK => {
-                    let id = value.parse().map_err(|_| refused(key, value, "a Weft network id"))?;
+                    let id = value
+                        .parse()
+                        .map_err(|_| invalid_value(key, value, "a Weft network id"))?;
                     settings.cluster_network = Some(id);
                 }
                 MTU => {
-                    let mtu =
-                        value.parse().map_err(|_| refused(key, value, "a number of bytes"))?;
+                    let mtu = value
+                        .parse()
+                        .map_err(|_| invalid_value(key, value, "a number of bytes"))?;
                     // In libnetwork's overlay driver, 0 selects the default.
                     settings.mtu = Some(mtu).filter(|mtu| *mtu > 0);
                 }
@@ -137,7 +139,7 @@ impl Settings {
                     settings.way_out = match value.as_str() {
                         "weft" => EgressProvider::Weft,
                         "engine" => EgressProvider::Engine,
-                        _ => return Err(refused(key, value, "`weft` or `engine`")),
+                        _ => return Err(invalid_value(key, value, "`weft` or `engine`")),
                     };
                 }
                 _ => {
@@ -192,11 +194,6 @@ fn nameless(option: &str) -> ControlError {
         "specify the cluster network's name (in a compose file, check that the variable is \
          set), or omit the option for a network local to this engine",
     )
-}
-
-fn refused(key: &str, value: &str, expected: &str) -> ControlError {
-    ControlError::invalid(format!("option `{key}` is `{value}`"))
-        .with_hint(format!("it must be {expected}"))
 }
 
 /// Converts an option to a string. Engines send a few of their own as booleans and numbers.

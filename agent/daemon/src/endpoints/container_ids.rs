@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::os::unix::fs::MetadataExt;
 
+use weft_agent_diagnostics::probe::processes::inode;
 use weft_api::control::{AttachmentKey, EndpointResource};
 use weft_collections::SortedMap;
 
@@ -47,15 +47,11 @@ impl Endpoints {
     }
 }
 
-fn inode(path: &str) -> Option<u64> {
-    fs::metadata(path).ok().map(|metadata| metadata.ino())
-}
-
 /// Maps namespace inodes to container ids, in one pass over `/proc`.
 fn find(mut wanted: SortedMap<u64, Option<String>>) -> SortedMap<u64, Option<String>> {
     for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
         let path = entry.path();
-        let Some(inode) = path.join("ns/net").to_str().and_then(inode) else { continue };
+        let Some(inode) = inode(path.join("ns/net")) else { continue };
         if let Some(id @ None) = wanted.get_mut(&inode) {
             *id = fs::read_to_string(path.join("cgroup")).ok().and_then(|text| container(&text));
         }

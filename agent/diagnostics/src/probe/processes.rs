@@ -23,7 +23,8 @@ const DESCRIPTORS_MAX: usize = 65_536;
 #[derive(Debug)]
 pub struct Process(PathBuf);
 
-fn inode(path: impl AsRef<Path>) -> Option<u64> {
+/// Returns the inode that identifies the namespace at `path`.
+pub fn inode(path: impl AsRef<Path>) -> Option<u64> {
     fs::metadata(path).ok().map(|metadata| metadata.ino())
 }
 
