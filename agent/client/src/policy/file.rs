@@ -2,6 +2,8 @@
 
 mod tree;
 
+use std::rc::Rc;
+
 use weft_collections::SortedMap;
 use weft_policy::{
     Expected, Interfaces, Isolation, Mode, Policy, Ports, Rule, ScopedPolicy, Selector,
@@ -87,7 +89,7 @@ impl<'a> Fields<'a> {
                         error.with_hint("Kubernetes objects are not supported")
                     }
                     "protocol" => error.with_hint("add the protocol to the port, as in `53/udp`"),
-                    // In `{ports: 80,443}`, YAML reads `443` as a key without a value.
+                    // In `{to: A, B}`, YAML reads `B` as a key without a value.
                     _ if matches!(*value.value, Value::Null)
                         && (name.parse::<Ports>().is_ok() || name.parse::<Selector>().is_ok()) =>
                     {
@@ -226,8 +228,25 @@ fn isolation(node: &Node) -> Parsed<Isolation> {
     })
 }
 
+/// Rejoins the ports in `{ports: 80, 443}`, where YAML reads `443` as a key without a value.
+fn with_joined_ports(mut rule: Node) -> Node {
+    let Value::Map(pairs) = Rc::make_mut(&mut rule.value) else { return rule };
+    pairs.dedup_by(|(key, value), (previous_key, previous)| {
+        if let (Ok("ports"), Ok(port), Value::Null) = (text(previous_key), text(key), &*value.value)
+            && port.parse::<Ports>().is_ok()
+            && let Value::Text(ports) = Rc::make_mut(&mut previous.value)
+        {
+            ports.extend([",", port]);
+            return true;
+        }
+        false
+    });
+    rule
+}
+
 fn rule(node: &Node) -> Parsed<Rule> {
-    let fields = Fields::of(node, &RULE_KEYS)?;
+    let node = with_joined_ports(node.clone());
+    let fields = Fields::of(&node, &RULE_KEYS)?;
     for key in ["from", "to"] {
         fields
             .required(key)

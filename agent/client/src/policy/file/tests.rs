@@ -45,13 +45,36 @@ fn ports_with_commas_need_no_brackets() {
 }
 
 #[test]
+fn ports_in_a_one_line_rule_need_no_brackets() {
+    for rule in ["{from: all, to: all, ports: PORTS}", "{ports: PORTS, from: all, to: all}"] {
+        let file = format!("network: blue\ndeny:\n  - {rule}");
+        let with = |ports: &str| parse(&file.replace("PORTS", ports), Some("a")).unwrap();
+        for ports in ["80, 443", "80,443,9100-9110", "53/udp, 53/tcp"] {
+            assert_eq!(with(ports), with(&format!("[{ports}]")), "{ports} in {rule}");
+        }
+    }
+}
+
+#[test]
+fn rules_that_share_an_anchor_keep_their_own_ports() {
+    let file = |first: &str, second: &str| {
+        let rules = [first, second].map(|ports| format!("{{from: all, to: all, ports: {ports}}}"));
+        parse(&format!("network: blue\ndeny: [{}]", rules.join(", ")), Some("a")).unwrap()
+    };
+    assert_eq!(file("&web 80, 443", "*web"), file("[80, 443]", "80"));
+}
+
+#[test]
 fn a_mistake_is_reported_with_its_line_and_a_correction() {
     for (right, wrong, line, words) in [
         ("allow:", "alow:", 3, "did you mean `allow`?"),
         ("ports: [5432]", "port: [5432]", 4, "did you mean `ports`?"),
         ("ports: [5432]", "ports: []", 4, "`ports` is empty"),
         ("ports: [5432]", "ports: [54320000]", 4, "is not a port"),
-        ("ports: [5432]", "ports: 80,443", 4, "`ports: [80, 443]`"),
+        ("ports: [5432]", "ports: [80], 443", 4, "`ports: [80, 443]`"),
+        ("to: name:db, ports: [5432]", "ports: 80, to: name:db, 443", 4, "`ports: [80, 443]`"),
+        ("ports: [5432]", "ports: 80, 443: tcp", 4, "unknown key `443`"),
+        ("ports: [5432]", "ports: 53, udp", 4, "is unclear"),
         ("to: name:db, ports", "to: name:db, name:cache, ports", 4, "in brackets"),
         ("    to: all", "    to: name:db, name:cache", 6, "in brackets"),
         ("[9100-9110, udp/8125, ping]", "53,123/udp", 7, "is unclear"),
@@ -111,7 +134,9 @@ fn project_rules_are_read_back_and_their_mistakes_are_explained() {
 fn files_past_a_limit_are_refused() {
     let levels = (1..30).map(|n| format!("a{n}: &a{n} [*a{0}, *a{0}, *a{0}]\n", n - 1));
     let rules = "  - {from: all, to: all}\n".repeat(10_001);
+    let ports = format!("{{from: all, to: all, ports: '{}'}}", ["80"; 1000].join(","));
     for (text, words) in [
+        (format!("deny: [&a {ports}{}]", ", *a".repeat(500)), "more than 500000 values"),
         (format!("a0: &a0 x\n{}", levels.collect::<String>()), "more than 500000 values"),
         (format!("allow: {}", "- ".repeat(100_000)).replace(": ", ":\n"), "levels of nesting"),
         ("allow: &a [*a]".to_owned(), "inside its anchor"),

@@ -8,7 +8,7 @@ use weft_collections::SortedMap;
 use super::FileError;
 
 const DEPTH_MAX: usize = 8;
-/// The maximum number of values after aliases are expanded.
+/// The maximum number of values after aliases are expanded. Each port in `80,443` counts.
 const VALUES_MAX: usize = 500_000;
 
 #[derive(Debug, Clone)]
@@ -17,7 +17,7 @@ pub(super) struct Node {
     pub(super) value: Rc<Value>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) enum Value {
     Null,
     /// Any scalar. The schema decides what it means, so quoting never matters.
@@ -74,8 +74,10 @@ pub(super) fn parse(text: &str) -> Result<Node, FileError> {
             }
             Event::Scalar(text, style, anchor, _) => {
                 let is_null = style == ScalarStyle::Plain && ["", "~", "null"].contains(&&*text);
+                let commas = text.matches(',').count();
                 let value = if is_null { Value::Null } else { Value::Text(text.into_owned()) };
-                (Node { line, value: Rc::new(value) }, anchor, values)
+                values += commas;
+                (Node { line, value: Rc::new(value) }, anchor, values - commas)
             }
             Event::Alias(anchor) => {
                 let recursive = || FileError::at(line, "an alias cannot be used inside its anchor");
