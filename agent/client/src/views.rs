@@ -171,8 +171,8 @@ pub struct Findings {
 /// The response of `GET /cluster/expected-services`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExpectedServices {
-    /// One item for each network of a stopped standalone container, and of a Swarm service with
-    /// replicas. The service may also have running containers.
+    /// One item for each network of a stopped standalone container, and of a Swarm service that is
+    /// global or has replicas. The service may also have running containers.
     pub items: Vec<ExpectedService>,
     /// The names of the live nodes that did not report their stopped containers.
     pub missing: Vec<String>,

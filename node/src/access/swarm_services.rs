@@ -41,6 +41,9 @@ pub struct SwarmService {
     pub is_dnsrr: bool,
     /// The desired number of tasks, or 0 unless the service is replicated.
     pub replicas: u64,
+    /// Whether the service runs one task on each node. False from a manager of release 0.4.0.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_global: bool,
     /// The `weft.*` keys of `deploy.labels`.
     pub labels: BTreeMap<String, String>,
     /// All of `deploy.labels`, for policies. `None` from a manager of release 0.4.0.

@@ -2,8 +2,10 @@
 
 mod compose;
 mod map;
+mod swarm;
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use serde_json::json;
 use weft_api::control::{
@@ -61,6 +63,15 @@ fn lists(browser: &mut Browser, selector: &str, texts: &[&str]) {
     let all = format!("[...document.querySelectorAll({})]", json!(selector));
     let text = r"(one.innerText ?? one.textContent).replace(/\s+/g, ' ').trim()";
     browser.until(&format!("{all}.map((one) => {text}).sort().join() == {}.sort()", json!(texts)));
+}
+
+/// Saves the page at the size of a laptop's screen, if `WEFT_SCREENSHOTS` names a directory.
+fn save(browser: &mut Browser, name: &str) {
+    let Some(directory) = std::env::var_os("WEFT_SCREENSHOTS") else { return };
+    let screen = json!({ "width": 1366, "height": 700, "deviceScaleFactor": 1, "mobile": false });
+    browser.call("Emulation.setDeviceMetricsOverride", screen);
+    browser.value("new Promise((done) => setTimeout(done, 500))");
+    browser.screenshot(&Path::new(&directory).join(name).with_extension("png"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

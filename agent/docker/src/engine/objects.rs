@@ -207,7 +207,7 @@ pub(crate) struct ServiceSpec {
     pub(crate) labels: BTreeMap<String, String>,
     task_template: TaskTemplate,
     networks: Vec<Attachment>,
-    mode: ServiceMode,
+    pub(crate) mode: ServiceMode,
     endpoint_spec: EndpointSpec,
 }
 
@@ -226,14 +226,15 @@ pub(crate) struct Attachment {
 
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct ServiceMode {
-    replicated: Replicated,
+pub(crate) struct ServiceMode {
+    pub(crate) replicated: Replicated,
+    pub(crate) global: Option<serde::de::IgnoredAny>,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Replicated {
-    replicas: u64,
+pub(crate) struct Replicated {
+    pub(crate) replicas: u64,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -276,10 +277,6 @@ impl ServiceSpec {
 
     pub(crate) fn is_dnsrr(&self) -> bool {
         self.endpoint_spec.mode == "dnsrr"
-    }
-
-    pub(crate) const fn replicas(&self) -> u64 {
-        self.mode.replicated.replicas
     }
 }
 

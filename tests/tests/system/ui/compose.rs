@@ -1,13 +1,11 @@
 //! A Compose project on two Docker Engines. `WEFT_SCREENSHOT=FILE` saves the README's screenshot,
 //! and `WEFT_SCREENSHOTS=DIRECTORY` saves the views of an outage.
 
-use std::path::Path;
-
 use serde_json::json;
 use weft_tests::testbed::web::hostname_at;
 use weft_tests::testbed::{Browser, COMPOSE_5, Docker, Page, eventually};
 
-use super::{click, lists, visit};
+use super::{click, lists, save, visit};
 
 const EDGES: [&str; 11] = [
     "Outside → proxy 80/tcp (published)",
@@ -22,15 +20,6 @@ const EDGES: [&str; 11] = [
     "worker → db 5432/tcp (allowed)",
     "worker → queue 5672/tcp (allowed)",
 ];
-
-/// Saves the page at the size of a laptop's screen.
-fn save(browser: &mut Browser, name: &str) {
-    let Some(directory) = std::env::var_os("WEFT_SCREENSHOTS") else { return };
-    let screen = json!({ "width": 1366, "height": 700, "deviceScaleFactor": 1, "mobile": false });
-    browser.call("Emulation.setDeviceMetricsOverride", screen);
-    browser.value("new Promise((done) => setTimeout(done, 500))");
-    browser.screenshot(&Path::new(&directory).join(name).with_extension("png"));
-}
 
 /// Runs jobs, stops the database, and finally removes it. `compose` runs a command on `h2`.
 fn only_a_stopped_server_is_an_outage(browser: &mut Browser, compose: impl Fn(&[&str])) {

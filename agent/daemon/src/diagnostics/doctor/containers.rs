@@ -110,18 +110,21 @@ impl Doctor {
         Ok(all.iter().filter_map(|one| one.stopped_in(network)).map(str::to_owned).collect())
     }
 
-    /// Lists the Swarm's services with replicas, and the stopped services of all nodes.
+    /// Lists the Swarm's services that need a task, and the stopped services of all nodes.
     pub(crate) async fn expected_services(&self) -> Answer<ExpectedServices> {
         let responses = self.peers.call_all::<Vec<ExpectedService>>(Call::StoppedServices).await?;
         let swarm = self.core.with_node(|node, _| {
-            let all = swarm_services::all(node).into_iter().filter(|(_, it)| it.replicas > 0);
-            Vec::from_iter(all.map(|((id, name), it)| {
-                // In the stack `shop`, the service `shop_web` has the alias `web`.
-                let stack = |alias: &String| name.strip_suffix(alias.as_str())?.strip_suffix('_');
-                let project = it.aliases.iter().find_map(stack).map(str::to_owned);
-                let network = node.network_name(id);
-                ExpectedService { network, name, project, ..ExpectedService::default() }
-            }))
+            let all = swarm_services::all(node).into_iter();
+            Vec::from_iter(all.filter(|(_, it)| it.replicas > 0 || it.is_global).map(
+                |((id, name), it)| {
+                    // In the stack `shop`, the service `shop_web` has the alias `web`.
+                    let stack =
+                        |alias: &String| name.strip_suffix(alias.as_str())?.strip_suffix('_');
+                    let project = it.aliases.iter().find_map(stack).map(str::to_owned);
+                    let network = node.network_name(id);
+                    ExpectedService { network, name, project, ..ExpectedService::default() }
+                },
+            ))
         });
         let mut items = swarm.await?;
         items.extend(responses.received.into_iter().flat_map(|(_, all)| all));
