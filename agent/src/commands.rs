@@ -34,7 +34,6 @@ mod ping;
 mod plaintext;
 mod pod;
 mod policy;
-mod progress;
 mod ps;
 mod quorum;
 mod resolve;
@@ -56,6 +55,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::config::{Config, Limits};
 use weft_agent_client::failure::Failure;
+use weft_agent_client::progress::REQUEST_PROGRESS;
 use weft_agent_client::token::may_be_token;
 
 use crate::cli::{Extended, Invocation};
@@ -103,7 +103,9 @@ where
         }
     };
     let done = runtime(&invocation).and_then(|runtime| {
-        let done = runtime.block_on(dispatch(invocation, serve));
+        // These commands show their own steps.
+        let is_shown = !matches!(invocation, Invocation::Lab(_) | Invocation::Swarm(_));
+        let done = runtime.block_on(REQUEST_PROGRESS.scope(is_shown, dispatch(invocation, serve)));
         // Do not wait for the runtime's threads, because one may still be blocked reading standard
         // input.
         runtime.shutdown_background();

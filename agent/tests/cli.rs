@@ -82,17 +82,32 @@ fn each_command_reports_a_missing_agent_once() {
 }
 
 #[test]
-fn status_and_members_show_progress_while_the_agent_is_stalled() {
+fn commands_show_one_progress_message_while_the_agent_is_stalled() {
     let directory = tempfile::tempdir().unwrap();
     let socket = directory.path().join("weft.sock");
     let _stalled = UnixListener::bind(&socket).unwrap();
-    for name in ["status", "members"] {
+    let default = "waiting for the agent ...";
+    let cases = [
+        ("status", default),
+        ("members --json", default),
+        ("network ls", default),
+        ("policy ls", default),
+        ("table watch blue", default),
+        ("detach web", default),
+        ("ui", default),
+        ("events", "querying all hosts ..."),
+    ];
+    let children = cases.map(|(line, _)| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_weft"));
-        command.args([name, "--socket"]).arg(&socket).env_clear();
-        let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
-        let line = BufReader::new(child.stderr.take().unwrap()).lines().next();
+        command.args(line.split(' ')).arg("--socket").arg(&socket).env_clear();
+        command.stderr(Stdio::piped()).spawn().unwrap()
+    });
+    for (mut child, (line, expected)) in children.into_iter().zip(cases) {
+        let mut messages = BufReader::new(child.stderr.take().unwrap()).lines();
+        let first = messages.next();
         child.kill().and(child.wait()).unwrap();
-        assert_eq!(line.unwrap().unwrap(), "querying the agent ...", "{name}");
+        let all: Vec<String> = first.into_iter().chain(messages).map(Result::unwrap).collect();
+        assert_eq!(all, [expected], "{line}");
     }
 }
 

@@ -21,6 +21,7 @@ pub mod logging;
 pub mod network_options;
 pub mod policy;
 pub mod ports;
+pub mod progress;
 pub mod quorum;
 pub mod reference;
 pub mod runtime_info;

@@ -1,10 +1,12 @@
 //! Shows a test cluster's progress on standard error: a spinner on a terminal, plain lines
 //! otherwise.
 
-use std::io::{IsTerminal, Write, stderr};
+use std::io::{IsTerminal, stderr};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use weft_agent_client::progress::write_stderr;
 
 const FRAMES: [&str; 10] = ["⠋", "⠙", "⠹", "⠸", "⠼", "⠴", "⠦", "⠧", "⠇", "⠏"];
 const FRAME: Duration = Duration::from_millis(80);
@@ -136,9 +138,4 @@ impl Drop for Step {
             Progress::Quiet => {}
         }
     }
-}
-
-/// Writes to standard error, and ignores write errors.
-fn write_stderr(text: &str) {
-    let _ = stderr().write_all(text.as_bytes());
 }

@@ -4,7 +4,6 @@ use weft_agent_client::failure::Failure;
 use weft_api::control::AttachRequest;
 
 use crate::cli::AttachArgs;
-use crate::commands::progress::with_progress;
 use crate::commands::{endpoint, network};
 
 /// Attaches a network namespace to a network and prints the endpoint.
@@ -18,7 +17,5 @@ pub(crate) async fn exec(args: AttachArgs) -> Result<(), Failure> {
         ifname: args.sandbox.ifname,
         options: network::options(args.address.options)?,
     };
-    let client = args.connection.client();
-    let made = with_progress("attaching", client.attach(&request)).await?;
-    endpoint::print_endpoint(&made, &args.output)
+    endpoint::print_endpoint(&args.connection.client().attach(&request).await?, &args.output)
 }

@@ -16,12 +16,12 @@ use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
 use weft_agent_client::client::{Client, ClientError};
 use weft_agent_client::failure::Failure;
+use weft_agent_client::progress::with_progress;
 use weft_agent_client::runtime_info::RuntimeInfo;
 use weft_agent_client::views::Views;
 use weft_api::control::EventQuery;
 
 use crate::cli::BugreportArgs;
-use crate::commands::progress::with_progress;
 use crate::commands::{doctor, output};
 
 /// Timeout for collecting each file of the report.

@@ -6,10 +6,10 @@ use ipnetwork::IpNetwork;
 use weft_agent_client::access::{Access, ExposeRequest};
 use weft_agent_client::failure::Failure;
 use weft_agent_client::network_options::RESOLVER;
+use weft_agent_client::progress::with_progress;
 use weft_api::control::{NetworkCreate, SubnetRequest};
 
 use crate::cli::{CniInstallArgs, CniInvocation, Extended};
-use crate::commands::progress::with_progress;
 use install::Runtime;
 
 /// Installs the plugin.

@@ -5,14 +5,13 @@ use weft_api::control::DetachRequest;
 
 use crate::cli::DetachArgs;
 use crate::commands::output;
-use crate::commands::progress::with_progress;
 
 /// Detaches endpoints from their networks.
 pub(crate) async fn exec(args: DetachArgs) -> Result<(), Failure> {
     let client = args.connection.client();
     for endpoint in args.endpoints {
         let request = DetachRequest { endpoint };
-        with_progress("detaching", client.detach(&request)).await?;
+        client.detach(&request).await?;
         output::say(&format!("`{}` is detached", request.endpoint));
     }
     Ok(())

@@ -8,6 +8,7 @@ use weft_agent_client::client::{Client, ClientError};
 use weft_agent_client::exit_reason::ExitReason;
 use weft_agent_client::failed_nodes::abridged_to;
 use weft_agent_client::failure::Failure;
+use weft_agent_client::progress::with_progress;
 use weft_agent_client::views::{DoctorQuery, Finding, Views};
 use weft_agent_daemon::diagnostics::kernel;
 use weft_agent_diagnostics::doctor;
@@ -19,7 +20,6 @@ use weft_collections::SortedSet;
 use crate::cli::{DoctorArgs, DoctorScope};
 use crate::commands::output::{self, printable};
 use crate::commands::paint;
-use crate::commands::progress::with_progress;
 
 /// Timeout for the agent's checks; many times their usual duration.
 const TIMEOUT: Duration = Duration::from_secs(10);

@@ -13,7 +13,6 @@ use crate::cli::{
 };
 use crate::commands::network;
 use crate::commands::output::{self, list_or_dash, or_dash};
-use crate::commands::progress::with_progress;
 
 /// The table header for [`row`].
 pub(crate) const HEADER: [&str; 8] =
@@ -40,8 +39,7 @@ async fn list(args: EndpointLsArgs) -> Result<(), Failure> {
 }
 
 async fn inspect(args: EndpointInspectArgs) -> Result<(), Failure> {
-    let client = args.connection.client();
-    let endpoint = client.endpoint(None, &args.endpoint).await?;
+    let endpoint = args.connection.client().endpoint(None, &args.endpoint).await?;
     if args.output.json { output::json(&endpoint) } else { output::fields(&summary(&endpoint)) }
 }
 
@@ -52,8 +50,7 @@ async fn create(args: EndpointCreateArgs) -> Result<(), Failure> {
         mac: args.address.mac,
         options: network::options(args.address.options)?,
     };
-    let client = args.connection.client();
-    let made = with_progress("allocating", client.create_endpoint(&args.network, &request)).await?;
+    let made = args.connection.client().create_endpoint(&args.network, &request).await?;
     print_endpoint(&made, &args.output)
 }
 
@@ -61,15 +58,13 @@ async fn join(args: EndpointJoinArgs) -> Result<(), Failure> {
     let request = EndpointJoin { netns: namespace(&args.sandbox)?, ifname: args.sandbox.ifname };
     let client = args.connection.client();
     let (network, endpoint) = locate(&client, &args.endpoint).await?;
-    let joined =
-        with_progress("joining", client.join_sandbox(&network, &endpoint, &request)).await?;
-    print_endpoint(&joined, &args.output)
+    print_endpoint(&client.join_sandbox(&network, &endpoint, &request).await?, &args.output)
 }
 
 async fn leave(args: EndpointLeaveArgs) -> Result<(), Failure> {
     let client = args.connection.client();
     let (network, endpoint) = locate(&client, &args.endpoint).await?;
-    with_progress("leaving", client.leave_sandbox(&network, &endpoint, None)).await?;
+    client.leave_sandbox(&network, &endpoint, None).await?;
     output::say(&format!("`{}` has left its namespace and keeps its addresses", args.endpoint));
     Ok(())
 }
@@ -77,7 +72,7 @@ async fn leave(args: EndpointLeaveArgs) -> Result<(), Failure> {
 async fn remove(args: EndpointRmArgs) -> Result<(), Failure> {
     let client = args.connection.client();
     let (network, endpoint) = locate(&client, &args.endpoint).await?;
-    with_progress("releasing", client.delete_endpoint(&network, &endpoint)).await?;
+    client.delete_endpoint(&network, &endpoint).await?;
     output::say(&format!("removed `{}`", args.endpoint));
     Ok(())
 }

@@ -3,12 +3,12 @@
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use weft_agent_client::failure::Failure;
+use weft_agent_client::progress::with_progress;
 use weft_agent_client::views::{Event, Views};
 use weft_api::control::EventQuery;
 
 use crate::cli::EventsArgs;
 use crate::commands::output::{self, or_dash, printable};
-use crate::commands::progress::with_progress;
 
 /// The length of an id in listings.
 const SHORT_ID: usize = 8;

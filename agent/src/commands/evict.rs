@@ -1,11 +1,11 @@
 //! `weft evict`.
 
 use weft_agent_client::failure::Failure;
+use weft_agent_client::progress::with_progress;
 use weft_api::control::{ForgetRequest, MemberState};
 
 use crate::cli::EvictArgs;
 use crate::commands::output;
-use crate::commands::progress::with_progress;
 
 pub(crate) async fn exec(args: EvictArgs) -> Result<(), Failure> {
     let client = args.connection.client();

@@ -2,9 +2,10 @@
 
 use weft_agent_client::access::{Access, ExposeRequest, ExposureResource};
 use weft_agent_client::failure::Failure;
+use weft_agent_client::progress::with_progress;
 
 use crate::cli::{ExposeArgs, UnexposeArgs};
-use crate::commands::{output, progress};
+use crate::commands::output;
 
 /// Makes a network reachable from this host's programs, or lists the networks that are exposed in
 /// this way.
@@ -15,7 +16,7 @@ pub(crate) async fn exec(args: ExposeArgs) -> Result<(), Failure> {
         return output::list(&args.output, &all, &["NETWORK", "NODE", "KUBERNETES", "STATE"], row);
     };
     let exposing = Access(&client).expose(&network, ExposeRequest::default());
-    let exposure = progress::with_progress("checking all nodes", exposing).await?;
+    let exposure = with_progress("checking all nodes", exposing).await?;
     if args.output.json {
         return output::json(&exposure);
     }

@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use weft_agent_client::failure::Failure;
 use weft_agent_client::policy::{Flow, FlowQuery, MissingNode, Policies};
+use weft_agent_client::progress::with_progress;
 use weft_collections::{SharedSort, SortedMap};
 
 use crate::cli::FlowsArgs;
 use crate::commands::output::{self, printable};
-use crate::commands::progress::with_progress;
 use crate::commands::{events, ps};
 
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);

@@ -5,12 +5,12 @@ use std::time::Duration;
 use weft_agent_client::client::{Called, Client, ClientError};
 use weft_agent_client::failed_nodes::{BATCH, FailedNode};
 use weft_agent_client::failure::Failure;
+use weft_agent_client::progress::with_progress;
 use weft_agent_client::views::Views;
 use weft_api::control::{ErrorKind, ForgetRequest, MemberResource};
 
 use crate::cli::{ForgetArgs, ForgetFailed};
 use crate::commands::output;
-use crate::commands::progress::with_progress;
 
 const KEY_NOTE: &str =
     "a removed host still has the key and can join again; `weft evict` prevents that";

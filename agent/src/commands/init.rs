@@ -6,7 +6,6 @@ use weft_agent_client::failure::Failure;
 use weft_api::control::InitRequest;
 
 use crate::cli::{InitArgs, InitEncryption};
-use crate::commands::progress::with_progress;
 use crate::commands::{advertised, output, plaintext};
 
 /// Creates a cluster, and prints its id and instructions for joining.
@@ -20,8 +19,7 @@ pub(crate) async fn exec(args: InitArgs, flags: InitEncryption) -> Result<(), Fa
         vni_last: args.vni_last,
     };
     let client = args.connection.client();
-    let created = Encryption(&client).init(&request, flags.encrypted);
-    let cluster = with_progress("creating a cluster", created).await?;
+    let cluster = Encryption(&client).init(&request, flags.encrypted).await?;
     plaintext::warn_after_init(&client).await;
     if args.output.json {
         return output::json(&cluster);

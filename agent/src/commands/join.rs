@@ -6,6 +6,7 @@ use std::time::Duration;
 use weft_agent_client::client::Client;
 use weft_agent_client::encryption::Encryption;
 use weft_agent_client::failure::Failure;
+use weft_agent_client::progress::with_progress;
 use weft_agent_client::token::{TokenSource, read_credential};
 use weft_agent_client::{firewall, runtime_info};
 use weft_api::control::{
@@ -13,7 +14,6 @@ use weft_api::control::{
 };
 
 use crate::cli::JoinArgs;
-use crate::commands::progress::with_progress;
 use crate::commands::{advertised, output, plaintext};
 
 const RESTART_POLL: Duration = Duration::from_millis(50);
@@ -60,9 +60,7 @@ pub(crate) async fn exec(args: JoinArgs) -> Result<(), Failure> {
     advertised::print_if_ambiguous(cluster.advertise.ip());
     // Ignore a failure to list the members, because the join itself has already succeeded.
     let members = client.members().await.unwrap_or_default();
-    for warning in members.iter().filter_map(|peer| name_warning(&cluster, peer)) {
-        output::say(&format!("warning: {warning}"));
-    }
+    members.iter().filter_map(|peer| name_warning(&cluster, peer)).for_each(output::warn);
     check_tunnel(&client).await;
     Ok(())
 }

@@ -1,11 +1,11 @@
 //! `weft key`.
 
 use weft_agent_client::failure::Failure;
+use weft_agent_client::progress::with_progress;
 use weft_api::control::{KeyQuery, KeyResource, KeyRole, RotateRequest};
 
 use crate::cli::{KeyCommand, KeyLsArgs, KeyRmArgs, KeyRotateArgs};
 use crate::commands::output::{self, or_dash};
-use crate::commands::progress::with_progress;
 
 /// Shows, rotates and removes keys.
 pub(crate) async fn exec(command: KeyCommand) -> Result<(), Failure> {
@@ -42,8 +42,7 @@ async fn rotate(args: KeyRotateArgs) -> Result<(), Failure> {
 }
 
 async fn remove(args: KeyRmArgs) -> Result<(), Failure> {
-    let client = args.connection.client();
-    client.retire_key(&args.key, &KeyQuery { force: args.force }).await?;
+    args.connection.client().retire_key(&args.key, &KeyQuery { force: args.force }).await?;
     output::say("removed the key; nodes no longer accept it or tokens that contain it");
     Ok(())
 }

@@ -1,11 +1,11 @@
 //! `weft leave`.
 
 use weft_agent_client::failure::Failure;
+use weft_agent_client::progress::with_progress;
 use weft_api::control::LeaveRequest;
 
 use crate::cli::LeaveArgs;
 use crate::commands::output;
-use crate::commands::progress::with_progress;
 
 /// Leaves the cluster.
 pub(crate) async fn exec(args: LeaveArgs) -> Result<(), Failure> {

@@ -2,10 +2,10 @@
 
 use weft_agent_client::client::ClientError;
 use weft_agent_client::failure::Failure;
+use weft_agent_client::progress::with_progress;
 use weft_agent_client::views::Listing;
 
 use crate::commands::output;
-use crate::commands::progress::with_progress;
 
 /// Waits for a listing, and warns of each network whose containers are unknown.
 pub(super) async fn gather<T>(

@@ -5,11 +5,11 @@ use weft_api::control::MemberResource;
 
 use crate::cli::{MemberAddresses, MembersArgs};
 use crate::commands::output::{self, or_dash};
-use crate::commands::{progress::with_progress, tunnel};
+use crate::commands::tunnel;
 
 /// Lists the nodes. The table omits departed nodes unless `--all` is set; JSON includes them.
 pub(crate) async fn exec(args: MembersArgs, flags: MemberAddresses) -> Result<(), Failure> {
-    let members = with_progress("querying the agent", args.connection.client().members()).await?;
+    let members = args.connection.client().members().await?;
     if args.output.json {
         return output::json(&members);
     }

@@ -15,6 +15,7 @@ use weft_agent_client::docker_networks::{
 use weft_agent_client::failure::Failure;
 use weft_agent_client::network_options;
 use weft_agent_client::policy::Policies;
+use weft_agent_client::progress::with_progress;
 use weft_api::Definition;
 use weft_api::control::{
     ControlError, ListFilter, NetworkCreate, NetworkDetail, NetworkOverlap, NetworkResource,
@@ -23,7 +24,6 @@ use weft_api::control::{
 use weft_datapath::routing::egress::stands_for_default;
 
 use super::output::{self, list_or_dash, or_dash};
-use super::progress::with_progress;
 use super::{endpoint, plaintext, tunnel};
 use crate::cli::{
     Extended, KeyValue, NetworkCreateArgs, NetworkInspectArgs, NetworkInvocation, NetworkLsArgs,

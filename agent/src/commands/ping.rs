@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use serde::Serialize;
 use weft_agent_client::failure::Failure;
+use weft_agent_client::progress::with_progress;
 use weft_agent_client::views::Destination;
 use weft_api::control::{PingRequest, PingResource};
 
 use crate::cli::PingArgs;
 use crate::commands::output::{self, printable};
-use crate::commands::progress::with_progress;
 
 /// The delay between a reply and the next packet.
 const PAUSE: Duration = Duration::from_millis(200);

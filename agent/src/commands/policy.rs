@@ -9,6 +9,7 @@ use weft_agent_client::failure::Failure;
 use weft_agent_client::policy::{
     Applied, ApplyRequest, CheckRequest, LearnRequest, Policies, PolicySummary, file,
 };
+use weft_agent_client::progress::with_progress;
 use weft_agent_client::text;
 use weft_collections::SortedSet;
 use weft_policy::{Mode, Policy, Prediction, ScopedPolicy, Verdict};
@@ -19,7 +20,6 @@ use crate::cli::{
 };
 use crate::commands::flows;
 use crate::commands::output::{self, printable};
-use crate::commands::progress::with_progress;
 
 /// Runs a subcommand of `weft policy`.
 pub(crate) async fn exec(command: PolicyCommand) -> Result<(), Failure> {

@@ -1,11 +1,11 @@
 //! `weft quorum`.
 
 use weft_agent_client::failure::Failure;
+use weft_agent_client::progress::with_progress;
 use weft_agent_client::quorum::{PAUSED, Quorum, QuorumNode};
 
 use crate::cli::QuorumCommand;
 use crate::commands::output::{self, or_dash};
-use crate::commands::progress::with_progress;
 
 const HEADER: [&str; 6] = ["NAME", "ID", "STATE", "VOTER", "FORGET AFTER", "SWARM NODE"];
 

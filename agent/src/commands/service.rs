@@ -7,6 +7,7 @@ use tokio::time::Instant;
 use weft_agent_client::access::{Access, Locality, ServiceSpec};
 use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
+use weft_agent_client::progress::with_progress;
 use weft_agent_client::text::listed;
 use weft_agent_client::views::{ServiceView, Views};
 use weft_api::access::Publication;
@@ -17,8 +18,8 @@ use crate::cli::{
     Extended, LocalScope, ServiceCreateArgs, ServiceInspectArgs, ServiceInvocation, ServiceLsArgs,
     ServiceOptions, ServiceRmArgs,
 };
+use crate::commands::listing;
 use crate::commands::output::{self, list_or_dash, or_dash};
-use crate::commands::{listing, progress};
 
 /// How long to wait for the hosts to report their backends.
 const BACKENDS_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -59,7 +60,7 @@ async fn create(args: ServiceCreateArgs, options: ServiceOptions) -> Result<(), 
         client.create_service(&service).await?
     } else {
         let spec = ServiceSpec { service, addresses: options.ip, published };
-        progress::with_progress("checking all nodes", Access(&client).create_service(&spec)).await?
+        with_progress("checking all nodes", Access(&client).create_service(&spec)).await?
     };
     // Without a value, `--prefer-local` for published ports leaves the virtual IP unchanged.
     if scope == Some(LocalScope::Vip) || options.prefer_local.flatten().is_some() {

@@ -29,7 +29,7 @@ struct Report {
 /// Prints this node's status.
 pub(crate) async fn exec(args: StatusArgs) -> Result<(), Failure> {
     let client = args.connection.client();
-    let status = super::progress::with_progress("querying the agent", client.status()).await?;
+    let status = client.status().await?;
     // An agent of an earlier release lacks the route.
     let failed_nodes =
         if status.members.failed > 0 { Views(&client).failed_nodes().await.ok() } else { None };

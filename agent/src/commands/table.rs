@@ -64,27 +64,23 @@ async fn watch(args: TableWatchArgs) -> Result<(), Failure> {
 
 async fn create(args: TableWriteArgs) -> Result<(), Failure> {
     let request = EntryCreate { key: args.key, value: read_value(&args.value)? };
-    let client = args.connection.client();
-    client.create_entry(&args.network, &args.table, &request).await?;
+    args.connection.client().create_entry(&args.network, &args.table, &request).await?;
     Ok(())
 }
 
 async fn update(args: TableWriteArgs) -> Result<(), Failure> {
     let request = EntryUpdate { value: read_value(&args.value)? };
-    let client = args.connection.client();
-    client.update_entry(&args.network, &args.table, &args.key, &request).await?;
+    args.connection.client().update_entry(&args.network, &args.table, &args.key, &request).await?;
     Ok(())
 }
 
 async fn delete(args: TableDeleteArgs) -> Result<(), Failure> {
-    let client = args.connection.client();
-    client.delete_entry(&args.network, &args.table, &args.key).await?;
+    args.connection.client().delete_entry(&args.network, &args.table, &args.key).await?;
     Ok(())
 }
 
 async fn get(args: TableGetArgs) -> Result<(), Failure> {
-    let client = args.connection.client();
-    let entry = client.entry(&args.network, &args.table, &args.key).await?;
+    let entry = args.connection.client().entry(&args.network, &args.table, &args.key).await?;
     if args.output.json {
         return output::json(&entry);
     }

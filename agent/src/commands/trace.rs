@@ -7,6 +7,7 @@ use anyhow::Context;
 use tokio::time::timeout;
 use weft_agent_client::client::{Client, ClientError};
 use weft_agent_client::failure::Failure;
+use weft_agent_client::progress::with_progress;
 use weft_agent_client::runtime_info::RuntimeInfo;
 use weft_agent_client::views::{Backend, Destination, Trace, TraceStatus, Views};
 use weft_agent_daemon::diagnostics::OfflineTracer;
@@ -16,7 +17,6 @@ use weft_api::control::{ControlError, HopState, TraceHop, TraceRequest};
 use crate::cli::{TraceArgs, TraceDetail};
 use crate::commands::output::{self, printable};
 use crate::commands::paint;
-use crate::commands::progress::with_progress;
 
 /// Timeout for the agent's trace; many times its usual duration.
 const TRACE_TIMEOUT: Duration = Duration::from_secs(20);

@@ -6,15 +6,13 @@ use weft_api::control::TrafficFlow;
 
 use crate::cli::TrafficArgs;
 use crate::commands::output;
-use crate::commands::progress::with_progress;
 
 /// Maximum number of host names in the message about hosts that did not report their traffic.
 const NAMED_MAX: usize = 12;
 
 /// Shows the rate of container traffic between each pair of hosts.
 pub(crate) async fn exec(args: TrafficArgs) -> Result<(), Failure> {
-    let client = args.connection.client();
-    let report = with_progress("counting", client.traffic()).await?;
+    let report = args.connection.client().traffic().await?;
     if args.output.json {
         return output::json(&report);
     }

@@ -17,6 +17,7 @@ use tokio::net::UnixStream;
 use weft_api::control::{ControlError, ListFilter};
 
 use crate::client::{Called, Client, ClientError, WatchStream};
+use crate::progress::{REQUEST_PROGRESS, with_progress};
 
 /// Maximum size of a response. A table of 100,000 entries fits.
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
@@ -164,7 +165,12 @@ impl Client {
             request = request.header(header::CONTENT_TYPE, "application/json");
         }
         let request = request.body(Full::new(body)).map_err(|error| self.broken(error))?;
-        let response = exchange(self.socket(), request).await.map_err(|error| match error {
+        let pending = exchange(self.socket(), request);
+        let response = match REQUEST_PROGRESS.try_get() {
+            Ok(true) => with_progress("waiting for the agent", pending).await,
+            Ok(false) | Err(_) => pending.await,
+        };
+        let response = response.map_err(|error| match error {
             ExchangeError::Socket(source) => {
                 ClientError::Socket { path: self.socket().to_owned(), source }
             }

@@ -4,6 +4,7 @@ use cni::libcni::{Cni as _, CniConfig, NetworkConfigList, RuntimeConf};
 use cni::types::CniResult;
 use cni::types::v100::{Interface, IpConfig, Result as Added};
 use weft_agent_client::failure::Failure;
+use weft_agent_client::progress::with_progress;
 use weft_agent_lab::interrupted;
 use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::error::NetlinkError;
@@ -14,7 +15,6 @@ use crate::cli::PodAddArgs;
 use crate::commands::output;
 use crate::commands::pod::attachment::{self, Target};
 use crate::commands::pod::{configuration, refusal, runtime, waiting};
-use crate::commands::progress::with_progress;
 
 /// The interface that every namespace has.
 const LOOPBACK: &str = "lo";

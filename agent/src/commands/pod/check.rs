@@ -2,13 +2,13 @@
 
 use cni::libcni::Cni as _;
 use weft_agent_client::failure::Failure;
+use weft_agent_client::progress::with_progress;
 
 use crate::cli::PodCheckArgs;
 use crate::commands::output;
 use crate::commands::pod::attachment::Resolved;
 use crate::commands::pod::verdict::{self, PluginCall};
 use crate::commands::pod::{runtime, waiting};
-use crate::commands::progress::with_progress;
 
 /// Runs CHECK to verify that an attachment is intact.
 pub(super) async fn exec(args: PodCheckArgs) -> Result<(), Failure> {

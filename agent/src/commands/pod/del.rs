@@ -2,12 +2,12 @@
 
 use cni::libcni::Cni as _;
 use weft_agent_client::failure::Failure;
+use weft_agent_client::progress::with_progress;
 
 use crate::cli::PodDelArgs;
 use crate::commands::output;
 use crate::commands::pod::attachment::{Presence, Resolved};
 use crate::commands::pod::{refusal, runtime, waiting};
-use crate::commands::progress::with_progress;
 
 /// Detaches a namespace from a network.
 pub(super) async fn exec(args: PodDelArgs) -> Result<(), Failure> {

@@ -8,13 +8,13 @@ use cni::libcni::{Cni as _, CniConfig, GcArgs, NetworkAttachment, NetworkConfigL
 use cni::types::GcAttachment;
 use serde::Serialize;
 use weft_agent_client::failure::Failure;
+use weft_agent_client::progress::with_progress;
 
 use crate::cli::{PodGcArgs, PodNetworkArgs};
 use crate::commands::output;
 use crate::commands::pod::attachment::{self, Presence};
 use crate::commands::pod::ls::{HEADER, Listed};
 use crate::commands::pod::{configuration, refusal, runtime, waiting};
-use crate::commands::progress::with_progress;
 
 /// The name prefix of a cache entry that is being written.
 const UNFINISHED: char = '.';

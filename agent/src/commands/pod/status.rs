@@ -3,12 +3,12 @@
 use cni::libcni::{Cni as _, CniConfig, NetworkConfigList};
 use cni::version::greater_than_or_equal_to;
 use weft_agent_client::failure::Failure;
+use weft_agent_client::progress::with_progress;
 
 use crate::cli::PodStatusArgs;
 use crate::commands::output;
 use crate::commands::pod::verdict::{self, PluginCall};
 use crate::commands::pod::{configuration, waiting};
-use crate::commands::progress::with_progress;
 
 /// The CNI version that introduced STATUS.
 const SINCE: &str = "1.1.0";
