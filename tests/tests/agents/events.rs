@@ -63,6 +63,17 @@ async fn remote_repairs_and_lost_containers_are_listed_under_their_network() {
 mod tier_long {
     use super::*;
 
+    #[tokio::test]
+    async fn following_events_fails_if_the_agent_never_responds() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let socket = directory.path().join("weft.sock");
+        let _stalled = std::os::unix::net::UnixListener::bind(&socket).expect("a socket");
+        let (client, query) = (weft_agent::client::Client::new(socket), EventQuery::default());
+        let result = tokio::time::timeout(Duration::from_secs(200), client.follow_events(&query));
+        let error = result.await.expect("the client's own timeout").expect_err("no response");
+        assert!(error.to_string().contains("timed out after"), "{error}");
+    }
+
     #[tokio::test(flavor = "multi_thread")]
     async fn a_long_journal_of_another_host_is_returned_completely() {
         let testbed = Testbed::cluster(2).await;

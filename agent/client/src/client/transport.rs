@@ -134,22 +134,21 @@ impl Client {
         &self,
         target: Target,
     ) -> Called<WatchStream<T>> {
-        let response = self.request(Method::GET, target, Bytes::new()).await?;
+        let response = self.with_timeout(self.request(Method::GET, target, Bytes::new())).await?;
         Ok(WatchStream::new(self.socket().to_owned(), response.into_body()))
     }
 
     /// The future is boxed, so that it is compiled here and not in each calling crate.
     fn call(&self, method: Method, target: Target, body: Bytes) -> Call<'_> {
-        let whole = async move {
+        Box::pin(self.with_timeout(async move {
             let response = self.request(method, target, body).await?;
             self.collect(response.into_body()).await
-        };
-        Box::pin(async move {
-            match tokio::time::timeout(CALL_TIMEOUT, whole).await {
-                Ok(called) => called,
-                Err(_) => Err(self.broken(format!("timed out after {} s", CALL_TIMEOUT.as_secs()))),
-            }
-        })
+        }))
+    }
+
+    async fn with_timeout<T>(&self, work: impl Future<Output = Called<T>>) -> Called<T> {
+        let result = tokio::time::timeout(CALL_TIMEOUT, work).await;
+        result.map_err(|_| self.broken(format!("timed out after {} s", CALL_TIMEOUT.as_secs())))?
     }
 
     /// Sends a request. A response whose status is not a success becomes an error.
