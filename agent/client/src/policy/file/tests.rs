@@ -135,8 +135,10 @@ fn files_past_a_limit_are_refused() {
     let levels = (1..30).map(|n| format!("a{n}: &a{n} [*a{0}, *a{0}, *a{0}]\n", n - 1));
     let rules = "  - {from: all, to: all}\n".repeat(10_001);
     let ports = format!("{{from: all, to: all, ports: '{}'}}", ["80"; 1000].join(","));
+    let padded = format!("{:>3000}", 80);
     for (text, words) in [
-        (format!("deny: [&a {ports}{}]", ", *a".repeat(500)), "more than 500000 values"),
+        (format!("deny: [&a {ports}{}]", ", *a".repeat(1000)), "more than 500000 values"),
+        (format!("deny: {{ports: &a '{padded}'{}}}", ", *a ".repeat(1000)), "500000 values"),
         (format!("a0: &a0 x\n{}", levels.collect::<String>()), "more than 500000 values"),
         (format!("allow: {}", "- ".repeat(100_000)).replace(": ", ":\n"), "levels of nesting"),
         ("allow: &a [*a]".to_owned(), "inside its anchor"),

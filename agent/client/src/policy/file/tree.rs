@@ -8,7 +8,7 @@ use weft_collections::SortedMap;
 use super::FileError;
 
 const DEPTH_MAX: usize = 8;
-/// The maximum number of values after aliases are expanded. Each port in `80,443` counts.
+/// The maximum number of values after aliases are expanded. A text counts once per four bytes.
 const VALUES_MAX: usize = 500_000;
 
 #[derive(Debug, Clone)]
@@ -74,10 +74,10 @@ pub(super) fn parse(text: &str) -> Result<Node, FileError> {
             }
             Event::Scalar(text, style, anchor, _) => {
                 let is_null = style == ScalarStyle::Plain && ["", "~", "null"].contains(&&*text);
-                let commas = text.matches(',').count();
+                let weight = text.len() / 4;
                 let value = if is_null { Value::Null } else { Value::Text(text.into_owned()) };
-                values += commas;
-                (Node { line, value: Rc::new(value) }, anchor, values - commas)
+                values += weight;
+                (Node { line, value: Rc::new(value) }, anchor, values - weight)
             }
             Event::Alias(anchor) => {
                 let recursive = || FileError::at(line, "an alias cannot be used inside its anchor");
