@@ -105,9 +105,7 @@ impl LocalNode {
         let managers = self.engine.host().await?.swarm.other_managers();
         if managers.is_empty() && token.needs_seed() {
             return Err(Failure::failed("the Swarm has no other manager to join through")
-                .with_hint(
-                    "run `weft join ADDR` with a member's address, then repeat this command",
-                ));
+                .with_hint("use the output of `weft invite`, which contains a member's address"));
         }
         let seeds = managers.into_iter().map(|address| SocketAddr::new(address, port)).collect();
         self.agent.join(&JoinRequest { token: Secret::new(token.to_text()), seeds }).await?;
