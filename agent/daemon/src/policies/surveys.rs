@@ -299,7 +299,12 @@ impl Surveys {
         self.enforcer.update().await;
         let current = self.enforcer.networks().remove(&network.id);
         let site = self.survey_cluster(network, SurveyDepth::Members).await?.site;
-        let to = self.publishing_node((&to, port), &site).await?.unwrap_or(to);
+        let at = |ip: IpAddr| Selector::Cidr(ip.into());
+        let is_published = |ip: &IpAddr| {
+            site.perimeter.ports_at(*ip).any(|it| it.1.binding.target_of(port).is_some())
+        };
+        let from = self.node_address(&from, &site).await?.map_or(from, at);
+        let to = self.node_address(&to, &site).await?.filter(is_published).map_or(to, at);
         compiling(move || {
             let policies = current.iter().flat_map(|it| it.scoped()).collect();
             let predictor = Predictor::new(policies, Cow::Borrowed(&site), [&from, &to].into())?;
@@ -314,22 +319,14 @@ impl Surveys {
         .await
     }
 
-    /// Returns a node's address if `to` names no container, but a node that publishes the port.
-    async fn publishing_node(
-        &self,
-        (to, port): (&Selector, Port),
-        site: &Site,
-    ) -> Answer<Option<Selector>> {
-        let Selector::Service(name) = to.clone() else { return Ok(None) };
+    /// Returns a node's address if `selector` has that node's name, and matches no container.
+    async fn node_address(&self, selector: &Selector, site: &Site) -> Answer<Option<IpAddr>> {
+        let Selector::Service(name) = selector.clone() else { return Ok(None) };
         let address = self.core.with_node(move |node, _| {
             let mut members = node.db().members().filter(|it| !it.state.is_gone());
             members.find(|it| it.name.eq_ignore_ascii_case(&name)).map(|it| it.addr.ip())
         });
-        let is_published = |ip: &IpAddr| {
-            site.perimeter.ports_at(*ip).any(|it| it.1.binding.target_of(port).is_some())
-        };
-        let address = address.await?.filter(|_| !Unmatched::among([to], &site.topology).is_empty());
-        Ok(address.filter(is_published).map(|ip| Selector::Cidr(ip.into())))
+        Ok(address.await?.filter(|_| !Unmatched::among([selector], &site.topology).is_empty()))
     }
 
     /// Waits until an edit is in force on all live nodes, and returns the nodes where it is not.

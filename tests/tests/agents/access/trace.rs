@@ -68,6 +68,9 @@ async fn a_policy_hides_neither_a_missing_exposure_nor_a_nodes_published_port() 
     let by_name = check("h1:8080");
     assert!(by_name.code == 0 && !by_name.stdout.contains("uncertain"), "{by_name:?}");
     assert!(check("h1:22").stdout.contains("`service:h1` matches no running container"));
+    reporter::reaches(&fixture.nodes()[2].namespace, fixture.entrances()[0]).await;
+    let from_node = weft(host, "policy check h3 h1:8080");
+    assert!(from_node.code == 0 && !from_node.stdout.contains("uncertain"), "{from_node:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
