@@ -243,7 +243,7 @@ pub struct DoctorArgs {
 // replace the command's help text.
 #[derive(Debug, Args)]
 pub(crate) struct DoctorScope {
-    /// Check this node instead of the local one: its name, ID or ID prefix
+    /// Check this node instead of the local one: its name, address, ID or ID prefix
     #[arg(value_parser = super::value::name)]
     pub(crate) node: Option<String>,
     /// Check all nodes, and merge equal results

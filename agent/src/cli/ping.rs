@@ -32,7 +32,7 @@ pub struct PingArgs {
     #[arg(long, short, value_name = "BYTES",
           value_parser = clap::value_parser!(u32).range(64..=65_000))]
     pub size: Option<u32>,
-    /// Node to ping: name, ID or ID prefix; a trailing :PORT is ignored
+    /// Node to ping: name, address, ID or ID prefix; a trailing :PORT is ignored
     #[arg(value_name = "NODE")]
     pub node: String,
 }

@@ -31,6 +31,9 @@ async fn ping_reports_round_trip_times_and_refuses_invalid_targets() {
     testbed.hosts[0].weft(&["ping", "h1"]).fails(1, "`h1` is this node");
     let with_port = testbed.hosts[0].weft(&["ping", "h2:8080", "--count", "3"]);
     assert!(with_port.code == 0 && with_port.stderr.contains("port is ignored"), "{with_port:?}");
+    let listed = format!("{}:7950", testbed.hosts[1].address());
+    let by_address = testbed.hosts[0].weft(&["ping", &listed, "--count", "3", "--json"]);
+    assert_eq!(by_address.json::<serde_json::Value>()["name"], "h2");
     let report = testbed.hosts[0].doctor();
     let port = report.checks.iter().find(|check| check.check == "port vxlan").expect("a check");
     assert_eq!(port.status, CheckStatus::Ok);

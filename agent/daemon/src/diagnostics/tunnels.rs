@@ -328,14 +328,17 @@ impl Prober {
     }
 }
 
-/// Finds a member that has not left, by name, id or id prefix.
+/// Finds a member that has not left, by name, id or id prefix, or a live one by address.
 pub(super) async fn find_member(cluster: &Cluster, member: &str) -> Answer<MemberResource> {
     let members = cluster.members().await?;
     let describe = |member: &MemberResource| (member.id.to_string(), member.name.clone());
     let present = members.iter().filter(|member| !member.state.is_gone());
     // Prefer a live member, because a reinstalled host has the same name as its failed former
     // node.
+    let has_address =
+        |it: &&MemberResource| it.state.is_live() && member.parse() == Ok(it.address.ip());
     let live = crate::cluster::only_named(member, &members, MemberState::is_live);
+    let live = live.or_else(|| members.iter().find(has_address));
     let member = live.map_or_else(|| member.to_owned(), |live| live.id.to_string());
     resolve("member", &member, present.cloned(), describe).map_err(|error| {
         if error.kind == ErrorKind::NotFound {
