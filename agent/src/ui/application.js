@@ -4,7 +4,7 @@ import { contains, isAddress } from "./addresses.js";
 import { markOutages } from "./outages.js";
 import { byName, count, unique } from "./text.js";
 import { FINISHED, JOB, REMOVED, ensureWorkload, findWorkloads } from "./workloads.js";
-import { nameIn, nameKey, networkGroup } from "./workloads.js";
+import { UNIDENTIFIED, nameIn, nameKey, networkGroup } from "./workloads.js";
 
 /** @import { Cluster, Flow, Policy, Verdict } from "./api.js" */
 /** @import { Data } from "./cluster.js" */
@@ -57,7 +57,7 @@ function resolver({ networks }, { all, stopped }, tasks) {
         return outside();
       // An earlier container may have had the address.
       const owner = found.find((task) => (task.since_s ?? 0) * 1000 <= flow.last_ms);
-      return owner?.workload ?? ensureWorkload(all, "(unidentified)", group, REMOVED);
+      return owner?.workload ?? ensureWorkload(all, UNIDENTIFIED, group, REMOVED);
     }
     const exact = found.filter((task) => task.selector === selector);
     const owners = unique((exact.length ? exact : found).map((task) => task.workload));

@@ -4,7 +4,7 @@ import { badge, faint, html, link, redraw } from "./dom.js";
 import { serviceLink } from "./links.js";
 import { urlOf } from "./route.js";
 import { count, few, unique } from "./text.js";
-import { REMOVED, isDown, networksOf } from "./workloads.js";
+import { REMOVED, UNIDENTIFIED, isDown, networksOf } from "./workloads.js";
 
 /** @import { Finding } from "./api.js" */
 /** @import { Application } from "./application.js" */
@@ -47,6 +47,24 @@ function causeOf({ tasks, stopped }) {
 }
 
 /**
+ * Marks the servers that have vanished from their clients while an engine cannot list its stopped
+ * containers. Such a server may not have been removed.
+ * @type {(application: Application, findings: Finding[]) => void}
+ */
+function markVanishedServers(application, findings) {
+  const warnings = findings.filter((one) => one.check === "docker names" && one.status !== "ok");
+  const hosts = unique(warnings.flatMap((one) => one.nodes));
+  if (!hosts.length) return;
+  const cause = `not running, and Docker does not respond on ${few(hosts, 3)}`;
+  for (const workload of application.workloads) {
+    if (workload.note !== REMOVED || workload.name === UNIDENTIFIED) continue;
+    const clients = clientsOf(application, workload);
+    if (!clients.length) continue;
+    Object.assign(workload, { note: undefined, isLeftover: false, outage: { cause, clients } });
+  }
+}
+
+/**
  * Sets `outage` and `isLeftover`. A service that Docker no longer has was removed on purpose.
  * @type {(application: Application, findings: Finding[]) => void}
  */
@@ -71,6 +89,7 @@ export function markOutages(application, findings) {
       workload.isLeftover = !mayHaveClients || group.kind === "network" || !active.has(group.name);
     }
   }
+  markVanishedServers(application, findings);
 }
 
 /** @param {Workload} workload */

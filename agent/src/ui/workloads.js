@@ -21,6 +21,8 @@ import { byName, unique } from "./text.js";
 
 /** The notes of a container that no longer exists, and of the jobs of `docker compose run`. */
 export const [REMOVED, FINISHED] = ["not running", "finished"];
+/** The name of the workload for addresses whose container is unknown. */
+export const UNIDENTIFIED = "(unidentified)";
 /** Matches the selector of a Compose service's jobs. */
 export const JOB = /^label:com\.docker\.compose\.service=(.+)/;
 

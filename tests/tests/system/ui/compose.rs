@@ -1,6 +1,8 @@
 //! A Compose project on two Docker Engines. `WEFT_SCREENSHOT=FILE` saves the README's screenshot,
 //! and `WEFT_SCREENSHOTS=DIRECTORY` saves the views of an outage.
 
+use std::path::PathBuf;
+
 use serde_json::json;
 use weft_tests::testbed::web::hostname_at;
 use weft_tests::testbed::{Browser, COMPOSE_5, Docker, Page, eventually};
@@ -20,6 +22,18 @@ const EDGES: [&str; 11] = [
     "worker → db 5432/tcp (allowed)",
     "worker → queue 5672/tcp (allowed)",
 ];
+
+/// Creates the network, runs one Compose command on each host, and returns the project's directory.
+fn deploy(docker: &Docker, commands: [&str; 2]) -> PathBuf {
+    let directory = docker.testbed.path("shop");
+    docker.testbed.hosts[0].weft(&["network", "create", "shop", "--docker"]).line();
+    std::fs::create_dir(&directory).unwrap();
+    std::fs::write(directory.join("docker-compose.yml"), include_str!("shop.yml")).unwrap();
+    for (engine, line) in docker.engines.iter().zip(commands).rev() {
+        engine.cli.compose_with(COMPOSE_5, &directory, &Vec::from_iter(line.split(' '))).done();
+    }
+    directory
+}
 
 /// Runs jobs, stops the database, and finally removes it. `compose` runs a command on `h2`.
 fn only_a_stopped_server_is_an_outage(browser: &mut Browser, compose: impl Fn(&[&str])) {
@@ -64,13 +78,8 @@ mod tier_long {
     async fn the_map_shows_a_project_and_its_ports_and_after_an_audit_its_connections() {
         let mut docker = Docker::cluster(2).await;
         let clients = [docker.testbed.add_host().await, docker.testbed.add_host().await];
-        let (hosts, directory) = (&docker.testbed.hosts, docker.testbed.path("shop"));
-        hosts[0].weft(&["network", "create", "shop", "--docker"]).line();
-        std::fs::create_dir(&directory).unwrap();
-        std::fs::write(directory.join("docker-compose.yml"), include_str!("shop.yml")).unwrap();
-        for (engine, line) in docker.engines.iter().zip(["up -d proxy web api", "up -d"]).rev() {
-            engine.cli.compose_with(COMPOSE_5, &directory, &Vec::from_iter(line.split(' '))).done();
-        }
+        let directory = deploy(&docker, ["up -d proxy web api", "up -d"]);
+        let hosts = &docker.testbed.hosts;
         let (page, browser) = (Page::of(&hosts[0]), &mut Browser::start());
         let screen =
             json!({ "width": 1200, "height": 450, "deviceScaleFactor": 2, "mobile": false });
@@ -104,5 +113,27 @@ mod tier_long {
         only_a_stopped_server_is_an_outage(browser, |arguments| {
             docker.engines[1].cli.compose_with(COMPOSE_5, &directory, arguments).done();
         });
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_server_that_stops_with_its_engine_is_an_outage() {
+        let mut docker = Docker::cluster(2).await;
+        deploy(&docker, ["up -d worker queue", "up -d db"]);
+        docker.testbed.hosts[0].weft(&["policy", "audit", "shop"]).done();
+        let (page, browser) = (Page::of(&docker.testbed.hosts[0]), &mut Browser::start());
+        browser.open(&page.address());
+        let edges = ["worker → db 5432/tcp (allowed)", "worker → queue 5672/tcp (allowed)"];
+        lists(browser, ".edge[data-to^=shop]", &edges);
+
+        docker.engines[1].stop();
+        let cause = "not running, and Docker does not respond on h2";
+        browser.shows(&format!("db is down: {cause}. Affected clients: shop/worker."));
+        lists(browser, ".card.down strong", &["db"]);
+        save(browser, "outage-engine");
+        click(browser, "#outages strong a");
+        browser.until(&format!("details.innerText.includes('down: {cause}')"));
+
+        docker.engines[1].start(&[]);
+        browser.shows("shop/db is down: stopped on h2. Affected clients: shop/worker.");
     }
 }
