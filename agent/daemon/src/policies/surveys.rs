@@ -303,7 +303,10 @@ impl Surveys {
         let is_published = |ip: &IpAddr| {
             site.perimeter.ports_at(*ip).any(|it| it.1.binding.target_of(port).is_some())
         };
-        let from = self.node_address(&from, &site).await?.map_or(from, at);
+        let client = self.node_address(&from, &site).await?;
+        // A stopped service can have the node's name, and a node behind NAT has another address.
+        let doubt = client.map(|ip| format!("`{from}` is taken to be the node at {ip}"));
+        let from = client.map_or(from, at);
         let to = self.node_address(&to, &site).await?.filter(is_published).map_or(to, at);
         compiling(move || {
             let policies = current.iter().flat_map(|it| it.scoped()).collect();
@@ -311,8 +314,9 @@ impl Surveys {
             let verdicts = [Verdict::Denied, Verdict::WouldDeny, Verdict::Allowed].into_iter();
             let rows = |it| predictor.with_verdict((&from, &to), port, it).take(PREDICTIONS_MAX);
             let mut rows = Vec::from_iter(verdicts.flat_map(rows));
-            for unmatched in Unmatched::among([&from, &to], &site.topology) {
-                rows.iter_mut().for_each(|row| row.add_doubt(&unmatched.text));
+            let unmatched = Unmatched::among([&from, &to], &site.topology);
+            for doubt in unmatched.into_iter().map(|it| it.text).chain(doubt) {
+                rows.iter_mut().for_each(|row| row.add_doubt(&doubt));
             }
             Ok(rows)
         })
@@ -323,8 +327,9 @@ impl Surveys {
     async fn node_address(&self, selector: &Selector, site: &Site) -> Answer<Option<IpAddr>> {
         let Selector::Service(name) = selector.clone() else { return Ok(None) };
         let address = self.core.with_node(move |node, _| {
-            let mut members = node.db().members().filter(|it| !it.state.is_gone());
-            members.find(|it| it.name.eq_ignore_ascii_case(&name)).map(|it| it.addr.ip())
+            let named = node.db().members().filter(|it| it.name.eq_ignore_ascii_case(&name));
+            let present = named.filter(|it| !it.state.is_gone());
+            present.min_by_key(|it| !it.state.is_live()).map(|it| it.addr.ip())
         });
         Ok(address.await?.filter(|_| !Unmatched::among([selector], &site.topology).is_empty()))
     }

@@ -70,7 +70,8 @@ async fn a_policy_hides_neither_a_missing_exposure_nor_a_nodes_published_port() 
     assert!(check("h1:22").stdout.contains("`service:h1` matches no running container"));
     reporter::reaches(&fixture.nodes()[2].namespace, fixture.entrances()[0]).await;
     let from_node = weft(host, "policy check h3 h1:8080");
-    assert!(from_node.code == 0 && !from_node.stdout.contains("uncertain"), "{from_node:?}");
+    let doubt = format!("`service:h3` is taken to be the node at {}", fixture.nodes()[2].address());
+    assert!(from_node.code == 0 && from_node.stdout.contains(&doubt), "{from_node:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
