@@ -47,15 +47,18 @@ function causeOf({ tasks, stopped }) {
 }
 
 /**
- * Marks the servers that have vanished from their clients while an engine cannot list its stopped
- * containers. Such a server may not have been removed.
+ * Marks the servers that have clients but no container, if an engine is stopped. That engine cannot
+ * list its containers, so such a server may not have been removed.
  * @type {(application: Application, findings: Finding[]) => void}
  */
 function markVanishedServers(application, findings) {
-  const warnings = findings.filter((one) => one.check === "docker names" && one.status !== "ok");
+  // The check also warns of an engine that runs but is unreadable, which can be permanent.
+  const warnings = findings.filter(
+    (one) => one.check === "docker names" && one.detail.includes("the engine is stopped"),
+  );
   const hosts = unique(warnings.flatMap((one) => one.nodes));
   if (!hosts.length) return;
-  const cause = `not running, and Docker does not respond on ${few(hosts, 3)}`;
+  const cause = `not running, and Docker is stopped on ${few(hosts, 3)}`;
   for (const workload of application.workloads) {
     if (workload.note !== REMOVED || workload.name === UNIDENTIFIED) continue;
     const clients = clientsOf(application, workload);

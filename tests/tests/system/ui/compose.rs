@@ -126,7 +126,7 @@ mod tier_long {
         lists(browser, ".edge[data-to^=shop]", &edges);
 
         docker.engines[1].stop();
-        let cause = "not running, and Docker does not respond on h2";
+        let cause = "not running, and Docker is stopped on h2";
         browser.shows(&format!("db is down: {cause}. Affected clients: shop/worker."));
         lists(browser, ".card.down strong", &["db"]);
         save(browser, "outage-engine");
