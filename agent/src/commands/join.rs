@@ -35,9 +35,7 @@ pub(crate) async fn exec(args: JoinArgs) -> Result<(), Failure> {
         }
         read => read?,
     };
-    if let Some(warning) = warning {
-        output::say(&format!("warning: {warning}"));
-    }
+    warning.inspect(|warning| output::say(&format!("warning: {warning}")));
     let mut seeds = Vec::new();
     for seed in &args.seeds {
         seeds.extend(with_progress(&format!("resolving {seed}"), seed.resolve()).await?);
