@@ -27,8 +27,8 @@ const EDGES: [&str; 11] = [
 fn deploy(docker: &Docker, commands: [&str; 2]) -> PathBuf {
     let directory = docker.testbed.path("shop");
     docker.testbed.hosts[0].weft(&["network", "create", "shop", "--docker"]).line();
-    std::fs::create_dir(&directory).unwrap();
-    std::fs::write(directory.join("docker-compose.yml"), include_str!("shop.yml")).unwrap();
+    std::fs::create_dir(&directory).expect("a directory");
+    std::fs::write(directory.join("docker-compose.yml"), include_str!("shop.yml")).expect("a file");
     for (engine, line) in docker.engines.iter().zip(commands).rev() {
         engine.cli.compose_with(COMPOSE_5, &directory, &Vec::from_iter(line.split(' '))).done();
     }
