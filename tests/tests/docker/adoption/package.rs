@@ -332,6 +332,13 @@ mod tier_long {
             stack::listed_vip(&docker, 1).filter(|vip| *vip != old)
         })
         .await;
+        // The demoted node reconnects with a backoff. If it returns during the update, the Swarm
+        // ends its new task early, and pauses the update.
+        eventually_within(FAILOVER, "both nodes are ready", async || {
+            let states = leader.docker(&["node", "ls", "--format={{.Status}}"]).stdout;
+            (states == "Ready\nReady\n").then_some(())
+        })
+        .await;
         leader.docker(&["service", "update", "--quiet", "--force", SERVICE]).done();
         stack::runs(&docker, NETWORK, 2).await;
         assert_eq!(client.resolve().await, new, "only the engine keeps the old address");
