@@ -6,6 +6,7 @@
 //! falls back to the older routes.
 
 mod event;
+mod subject;
 mod trace;
 
 use std::collections::BTreeSet;
@@ -25,6 +26,7 @@ use crate::client::{Called, Client, ClientError, Target, WatchStream, events_tar
 use crate::failed_nodes::FailedNodes;
 
 pub use event::{Event, Severity, Topic};
+pub use subject::{Subject, SubjectKind};
 pub use trace::{Backend, Destination, Outcome, Port, Protocol, Trace, TraceStatus};
 
 /// A wrapper of the client that requests cluster-wide data from one agent.
