@@ -12,6 +12,7 @@ pub mod docker_names;
 pub mod docker_networks;
 pub mod encryption;
 pub mod engine;
+pub mod error;
 pub mod exit_reason;
 pub mod failed_nodes;
 pub mod failure;
@@ -31,5 +32,4 @@ pub mod text;
 pub mod token;
 pub mod views;
 
-/// The result of a control API operation.
-pub type Answer<T> = Result<T, weft_api::control::ControlError>;
+pub use error::Answer;

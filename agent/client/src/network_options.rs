@@ -7,10 +7,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weft_api::Definition;
-use weft_api::control::{ControlError, NetworkCreate, SubnetRequest};
+use weft_api::control::{NetworkCreate, SubnetRequest};
 use weft_collections::SortedSet;
 
 use crate::Answer;
+use crate::error::AgentError;
 use crate::text::nearest;
 
 /// VNI of each subnet, comma-separated: the IPv4 subnets first, then the IPv6 ones.
@@ -64,8 +65,8 @@ pub enum EncryptionRequest {
 }
 
 /// Returns the error for an option whose value is not the `expected` one.
-pub fn invalid_value(key: &str, value: &str, expected: &str) -> ControlError {
-    ControlError::invalid(format!("option `{key}` is `{value}`"))
+pub fn invalid_value(key: &str, value: &str, expected: &str) -> AgentError {
+    AgentError::invalid(format!("option `{key}` is `{value}`"))
         .with_hint(format!("it must be {expected}"))
 }
 
@@ -102,7 +103,7 @@ pub fn encryption_of(options: &BTreeMap<String, String>) -> Answer<Option<bool>>
             EncryptionRequest::Unclear => return Err(unclear(key, value)),
         };
         if found.replace(parsed).is_some_and(|before| before != parsed) {
-            return Err(ControlError::invalid(
+            return Err(AgentError::invalid(
                 "one option enables encryption, and another disables it",
             )
             .with_hint("remove one of them"));
@@ -128,7 +129,7 @@ pub fn settle_encryption(request: &mut NetworkCreate) -> Answer<Option<bool>> {
     if by_driver && parsed == Some(false) {
         let error =
             format!("driver `{}` encrypts, but an option disables encryption", request.driver);
-        return Err(ControlError::invalid(error).with_hint("remove one of them"));
+        return Err(AgentError::invalid(error).with_hint("remove one of them"));
     }
     if by_driver || parsed == Some(true) {
         Definition::ENCRYPTED_OVERLAY.clone_into(&mut request.driver);
@@ -150,7 +151,7 @@ fn normalise_booleans(options: &mut BTreeMap<String, String>) -> Answer<()> {
         if is_true(&value) {
             options.insert(switch.to_owned(), "true".to_owned());
         } else if !is_false(&value) {
-            return Err(ControlError::invalid(format!("option `{switch}` is `{value}`"))
+            return Err(AgentError::invalid(format!("option `{switch}` is `{value}`"))
                 .with_hint("set the option to `true`, or remove it"));
         }
     }
@@ -158,8 +159,8 @@ fn normalise_booleans(options: &mut BTreeMap<String, String>) -> Answer<()> {
 }
 
 /// Returns the error for an ambiguous encryption option.
-pub fn unclear(key: &str, value: &str) -> ControlError {
-    ControlError::invalid(format!("option `{key}` is `{value}`")).with_hint(format!(
+pub fn unclear(key: &str, value: &str) -> AgentError {
+    AgentError::invalid(format!("option `{key}` is `{value}`")).with_hint(format!(
         "to encrypt traffic, use `{ENCRYPTED}=true`; otherwise remove the option"
     ))
 }
@@ -173,7 +174,7 @@ pub fn check(options: &BTreeMap<String, String>) -> Answer<()> {
         bridge::check(key, value)?;
         let meant = misspelt(key);
         if meant.unwrap_or(key) == INTERNAL && !is_false(value) {
-            return Err(ControlError::invalid(format!("`{key}` cannot be set as an option"))
+            return Err(AgentError::invalid(format!("`{key}` cannot be set as an option"))
                 .with_hint("to create a network without egress, use --internal"));
         }
         if let Some(right) = meant {
@@ -201,8 +202,8 @@ pub fn is_read(key: &str) -> bool {
 }
 
 /// Returns the error for an unknown option, with the correct name as the hint.
-pub fn no_such(key: &str, right: &str) -> ControlError {
-    ControlError::invalid(format!("there is no option `{key}`"))
+pub fn no_such(key: &str, right: &str) -> AgentError {
+    AgentError::invalid(format!("there is no option `{key}`"))
         .with_hint(format!("did you mean `{right}`?"))
 }
 
@@ -221,26 +222,26 @@ pub(super) fn is_false(value: &str) -> bool {
 pub fn validate_subnet(subnet: &SubnetRequest) -> Answer<()> {
     let pool = subnet.pool;
     if pool.ip() != pool.network() {
-        return Err(ControlError::invalid(format!("subnet `{pool}` has host bits set"))
+        return Err(AgentError::invalid(format!("subnet `{pool}` has host bits set"))
             .with_hint(format!("did you mean {}/{}?", pool.network(), pool.prefix())));
     }
-    crate::text::refuse_mapped(pool).map_err(ControlError::invalid)?;
+    crate::text::refuse_mapped(pool).map_err(AgentError::invalid)?;
     let longest = if pool.is_ipv4() { 30 } else { 126 };
     let shortest = if pool.is_ipv4() { 8 } else { 48 };
     if pool.prefix() > longest || pool.prefix() < shortest {
-        return Err(ControlError::invalid(format!("subnet `{pool}` is too small or too large"))
+        return Err(AgentError::invalid(format!("subnet `{pool}` is too small or too large"))
             .with_hint(format!("use a prefix length from {shortest} to {longest}")));
     }
     let first = pool.network();
     if first.is_multicast() || first.is_loopback() || first.is_unspecified() {
-        return Err(ControlError::invalid(format!(
+        return Err(AgentError::invalid(format!(
             "subnet `{pool}` is in a multicast, loopback or reserved range"
         )));
     }
     let host = |what: &str, address: IpAddr| {
         let broadcast = pool.is_ipv4() && address == pool.broadcast();
         if !pool.contains(address) || address == pool.network() || broadcast {
-            return Err(ControlError::invalid(format!(
+            return Err(AgentError::invalid(format!(
                 "{what} `{address}` is not a host address of subnet `{pool}`"
             )));
         }
@@ -253,7 +254,7 @@ pub fn validate_subnet(subnet: &SubnetRequest) -> Answer<()> {
     for (name, address) in &subnet.auxiliary {
         host(&format!("auxiliary address `{name}`"), *address)?;
         if Some(*address) == subnet.gateway || !taken.insert(*address) {
-            return Err(ControlError::invalid(format!(
+            return Err(AgentError::invalid(format!(
                 "auxiliary address `{name}` (`{address}`) duplicates the gateway or another \
                  auxiliary address"
             )));
@@ -265,7 +266,7 @@ pub fn validate_subnet(subnet: &SubnetRequest) -> Answer<()> {
                 || range.prefix() < pool.prefix()
                 || !pool.contains(range.ip()) =>
         {
-            Err(ControlError::invalid(format!("range `{range}` is not inside subnet `{pool}`")))
+            Err(AgentError::invalid(format!("range `{range}` is not inside subnet `{pool}`")))
         }
         Some(_) | None => Ok(()),
     }
@@ -317,7 +318,7 @@ mod tests {
             }
             let refused = parsed(key, "aes").unwrap_err();
             assert!(
-                refused.error.contains(key) && refused.hint.unwrap().contains("encrypted=true")
+                refused.message.contains(key) && refused.hint.unwrap().contains("encrypted=true")
             );
         }
         assert!(parsed("encypted", "true").is_err());

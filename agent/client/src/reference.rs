@@ -3,7 +3,8 @@
 use std::fmt;
 
 use serde::Deserialize;
-use weft_api::control::ControlError;
+
+use crate::error::AgentError;
 
 /// Defines a newtype for one kind of reference, so that it cannot be confused with other strings.
 macro_rules! reference {
@@ -64,7 +65,7 @@ pub fn resolve<T>(
     wanted: &str,
     candidates: impl IntoIterator<Item = T>,
     describe: impl Fn(&T) -> (String, String),
-) -> Result<T, ControlError> {
+) -> Result<T, AgentError> {
     let mut named = Vec::new();
     let mut prefixed = Vec::new();
     for candidate in candidates {
@@ -90,14 +91,14 @@ pub fn resolve<T>(
                 .take(3)
                 .map(|each| format!("`{}`", describe(each).0))
                 .collect();
-            return Err(ControlError::conflict(format!(
+            return Err(AgentError::conflict(format!(
                 "`{wanted}` matches {count} {subject}s, including {}",
                 ids.join(", ")
             ))
             .with_hint(format!("use the full id of the {subject}")));
         }
     }
-    Err(ControlError::not_found(format!("{subject} `{wanted}` does not exist"))
+    Err(AgentError::not_found(format!("{subject} `{wanted}` does not exist"))
         .with_hint(format!("`weft {subject} ls` lists the {subject}s this node knows")))
 }
 
@@ -111,7 +112,7 @@ mod tests {
         let all = [("abc1", "web"), ("abc2", "db"), ("def3", "abc1"), ("fff4", "web")];
         resolve("network", wanted, all, |(id, name)| ((*id).to_owned(), (*name).to_owned()))
             .map(|(id, _)| id)
-            .map_err(|error| error.kind)
+            .map_err(|error| error.kind())
     }
 
     #[test]

@@ -2,8 +2,7 @@
 //!
 //! These are the API routes below `/cluster`, which `weft ps`, `service ls`, `doctor`, `trace`,
 //! `events` and the web UI use. Each response has the JSON fields of the corresponding older route,
-//! and additional fields. An agent of release 0.2.0 lacks the `/cluster` routes, so the client then
-//! falls back to the older routes.
+//! and additional fields.
 
 mod event;
 mod subject;
@@ -37,32 +36,28 @@ impl Views<'_> {
     /// Lists the containers of all networks, or of one.
     pub async fn containers(self, query: &ContainerQuery) -> Called<Listing<ContainerView>> {
         let target = Target::new("/cluster/containers").optional("network", &query.network);
-        let released = async {
-            let view = |container| ContainerView { container, reachable: true };
-            let items = self.0.containers(query).await?.into_iter().map(view).collect();
-            Ok(Listing { items, unknown: Vec::new() })
-        };
-        or_released(self.0.get(target.optional("name", &query.name)).await, released).await
+        self.0.get(target.optional("name", &query.name)).await
     }
 
     /// Lists the services of all networks, or of one.
     pub async fn services(self, query: &ServiceQuery) -> Called<Listing<ServiceView>> {
-        let released = async {
-            let view = |service| ServiceView { service, unhealthy: None, published: None };
-            let items = self.0.services(query).await?.into_iter().map(view).collect();
-            Ok(Listing { items, unknown: Vec::new() })
-        };
         let target = Target::new("/cluster/services").optional("network", &query.network);
-        or_released(self.0.get(target).await, released).await
+        self.0.get(target).await
     }
 
     /// Lists the services with one name, ignoring case.
     pub async fn service(self, name: &str, query: &ServiceQuery) -> Called<Listing<ServiceView>> {
         let target = Target::new(format!("/cluster/services/{}", segment(name)));
-        let response = self.0.get(target.optional("network", &query.network)).await;
-        let mut listing = or_released(response, self.services(query)).await?;
-        listing.items.retain(|one| one.service.name.eq_ignore_ascii_case(name));
-        Ok(listing)
+        match self.0.get(target.optional("network", &query.network)).await {
+            // An agent of release 0.4.0 lacks the route. If the network does not exist, the second
+            // request fails in the same way.
+            Err(ClientError::Refused(error)) if error.kind == ErrorKind::NotFound => {
+                let mut listing = self.services(query).await?;
+                listing.items.retain(|one| one.service.name.eq_ignore_ascii_case(name));
+                Ok(listing)
+            }
+            response => response,
+        }
     }
 
     /// Lists the other nodes' stopped standalone containers in a Docker network, with their nodes.
@@ -97,36 +92,17 @@ impl Views<'_> {
 
     /// Traces a path or a connection.
     pub async fn trace(self, request: &TraceRequest) -> Called<Trace> {
-        let response = self.0.send(Method::POST, Target::new("/cluster/trace"), request).await;
-        or_released(response, async { self.0.trace(request).await.map(Trace::from) }).await
+        self.0.send(Method::POST, Target::new("/cluster/trace"), request).await
     }
 
     /// Lists the events of all nodes.
     pub async fn events(self, query: &EventQuery) -> Called<Vec<Event>> {
-        let get = |path| self.0.get(events_target(path, query));
-        or_released(get("/cluster/events").await, get("/events")).await
+        self.0.get(events_target("/cluster/events", query)).await
     }
 
     /// Streams the past events that match `query`, then new ones.
     pub async fn follow_events(self, query: &EventQuery) -> Called<WatchStream<Event>> {
-        let open = |path| self.0.open_watch(events_target(path, query));
-        or_released(open("/cluster/events/follow").await, open("/events/follow")).await
-    }
-}
-
-/// Returns `response`, unless it shows that the agent is too old to have the requested route. In
-/// that case, awaits `released`, the equivalent request that older agents support.
-async fn or_released<T>(
-    response: Called<T>,
-    released: impl Future<Output = Called<T>>,
-) -> Called<T> {
-    match response {
-        Err(ClientError::Refused(error))
-            if error.kind == ErrorKind::NotFound && error.error.ends_with("of the control API") =>
-        {
-            released.await
-        }
-        response => response,
+        self.0.open_watch(events_target("/cluster/events/follow", query)).await
     }
 }
 

@@ -16,8 +16,8 @@ pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<(), PluginError> {
     let attachment = configuration.attachment(args)?;
     let attached = match configuration.agent()?.attachment(&attachment) {
         Ok(attached) => attached,
-        Err(CallError::Refused(error)) if error.kind == ErrorKind::NotFound => {
-            return Err(mismatch("the container is not attached", error.error));
+        Err(CallError::Refused(error)) if error.kind() == ErrorKind::NotFound => {
+            return Err(mismatch("the container is not attached", error.message));
         }
         Err(error) => return Err(errors::of(error)),
     };

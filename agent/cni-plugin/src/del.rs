@@ -31,9 +31,9 @@ pub(super) fn detach(agent: &Agent, attachment: &AttachmentRef) -> Result<(), Pl
         Ok(()) => return Ok(()),
         Err(CallError::Absent(reason) | CallError::Lost(reason)) => reason,
         Err(CallError::Refused(refused))
-            if matches!(refused.kind, ErrorKind::Unavailable | ErrorKind::Timeout) =>
+            if matches!(refused.kind(), ErrorKind::Unavailable | ErrorKind::Timeout) =>
         {
-            refused.error
+            refused.message
         }
         Err(error) => return Err(errors::of(error)),
     };

@@ -1,7 +1,8 @@
 //! Converts agent errors to CNI error objects.
 
 use cni::types::{Code, PluginError};
-use weft_api::control::{ControlError, ErrorKind};
+use weft_agent_client::error::AgentError;
+use weft_api::control::ErrorKind;
 
 use super::socket::CallError;
 
@@ -13,15 +14,15 @@ pub(super) const CONFLICT: Code = Code(101);
 pub(super) const GC_INCOMPLETE: Code = Code(102);
 
 /// Converts an error response from the agent.
-pub(super) fn refused(error: ControlError) -> PluginError {
-    let code = match error.kind {
+pub(super) fn refused(error: AgentError) -> PluginError {
+    let code = match error.kind() {
         ErrorKind::InvalidParameter | ErrorKind::NotFound => Code::INVALID_NETWORK_CONFIG,
         ErrorKind::Forbidden | ErrorKind::Conflict => CONFLICT,
         ErrorKind::NotImplemented => Code::UNSUPPORTED_FIELD,
         ErrorKind::Unavailable | ErrorKind::Timeout => Code::TRY_AGAIN_LATER,
         ErrorKind::Internal => Code::INTERNAL,
     };
-    PluginError::new(code, error.error).with_details(error.hint.unwrap_or_default())
+    PluginError::new(code, error.message).with_details(error.hint.unwrap_or_default())
 }
 
 /// Converts a failed call to the agent into a CNI error.

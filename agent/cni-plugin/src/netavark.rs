@@ -15,19 +15,17 @@ use std::process::ExitCode;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
+use weft_agent_client::error::{AgentError, ErrorCode};
 use weft_agent_client::ports::PortMapping;
 use weft_api::control::{
-    AttachmentAdd, AttachmentAddresses, AttachmentKey, AttachmentRef, ControlError,
-    EndpointResource, NamedAttachmentAdd,
+    AttachmentAdd, AttachmentAddresses, AttachmentKey, AttachmentRef, EndpointResource,
+    NamedAttachmentAdd,
 };
 use weft_api::id::Mac;
 
 use crate::socket::CallError;
 use crate::{RESOLVER, del};
 use network::Network;
-
-/// The last words of the agent's error message for a host port that is already in use.
-const PORT_IN_USE: &str = "of this host is in use";
 
 /// The directory name that all of podman's default plugin directories end in.
 const DIRECTORY: &str = "netavark";
@@ -54,15 +52,15 @@ pub fn run() -> ExitCode {
     let (output, code) = match dispatch(&arguments) {
         Ok(None) => return ExitCode::SUCCESS,
         Ok(Some(output)) => (output, ExitCode::SUCCESS),
-        Err(ControlError { error, hint, .. }) => {
+        Err(AgentError { message, hint, .. }) => {
             let hint = hint.map(|hint| format!("; {hint}")).unwrap_or_default();
-            (json!({"error": error + &hint}), ExitCode::FAILURE)
+            (json!({"error": message + &hint}), ExitCode::FAILURE)
         }
     };
     writeln!(io::stdout(), "{output}").map_or(ExitCode::FAILURE, |()| code)
 }
 
-fn dispatch(arguments: &[&str]) -> Result<Option<Value>, ControlError> {
+fn dispatch(arguments: &[&str]) -> Result<Option<Value>, AgentError> {
     match arguments {
         ["info"] => {
             Ok(Some(json!({"version": env!("CARGO_PKG_VERSION"), "api_version": API_VERSION})))
@@ -70,13 +68,13 @@ fn dispatch(arguments: &[&str]) -> Result<Option<Value>, ControlError> {
         ["create"] | ["setup", _] if is_rootless() => {
             // Read the input, so that the caller reports this error instead of a broken pipe.
             drop(input());
-            Err(ControlError::forbidden("Weft networks do not support rootless podman")
+            Err(AgentError::forbidden("Weft networks do not support rootless podman")
                 .with_hint("run podman as root"))
         }
         ["create"] => network::create(input()?).map(Some),
         ["setup", netns] => setup(&decode(&input()?)?, netns).map(Some),
         ["teardown", _] => teardown(&decode(&input()?)?).map(|()| None),
-        _ => Err(ControlError::invalid("this is Weft's netavark plugin, which podman runs")
+        _ => Err(AgentError::invalid("this is Weft's netavark plugin, which podman runs")
             .with_hint("its commands are `info`, `create`, `setup NETNS` and `teardown NETNS`")),
     }
 }
@@ -86,24 +84,24 @@ fn is_rootless() -> bool {
     !nix::unistd::geteuid().is_root() || real_user.is_some_and(|uid| uid != 0)
 }
 
-fn input() -> Result<Value, ControlError> {
+fn input() -> Result<Value, AgentError> {
     serde_json::from_reader(io::stdin().lock().take(STDIN_MAX)).map_err(invalid_input)
 }
 
-fn decode<'a, T: Deserialize<'a>>(input: &'a Value) -> Result<T, ControlError> {
+fn decode<'a, T: Deserialize<'a>>(input: &'a Value) -> Result<T, AgentError> {
     T::deserialize(input).map_err(invalid_input)
 }
 
-fn invalid_input(error: serde_json::Error) -> ControlError {
-    ControlError::invalid(format!("invalid input for the netavark plugin: {error}"))
+fn invalid_input(error: serde_json::Error) -> AgentError {
+    AgentError::invalid(format!("invalid input for the netavark plugin: {error}"))
 }
 
 /// Converts the error of a failed call to the agent into the error that is reported to podman.
-fn call_error(error: CallError) -> ControlError {
+fn call_error(error: CallError) -> AgentError {
     match error {
         CallError::Refused(error) => error,
         CallError::Absent(reason) | CallError::Lost(reason) | CallError::Unusable(reason) => {
-            ControlError::unavailable(format!("cannot reach the Weft agent: {reason}"))
+            AgentError::unavailable(format!("cannot reach the Weft agent: {reason}"))
                 .with_hint("check the agent with `weft status`")
         }
     }
@@ -140,7 +138,7 @@ struct Ports {
 }
 
 /// Attaches the container, and returns netavark's status block.
-fn setup(container: &Container, netns: &str) -> Result<Value, ControlError> {
+fn setup(container: &Container, netns: &str) -> Result<Value, AgentError> {
     let Container { container_name, network, network_options: interface, .. } = container;
     let AttachmentRef { configuration, key, .. } = container.reference();
     let attachment = AttachmentAdd {
@@ -168,9 +166,9 @@ fn setup(container: &Container, netns: &str) -> Result<Value, ControlError> {
 }
 
 /// Detaches the container. If the agent is down, queues the deletion.
-fn teardown(container: &Container) -> Result<(), ControlError> {
+fn teardown(container: &Container) -> Result<(), AgentError> {
     del::detach(&container.network.agent()?, &container.reference())
-        .map_err(|error| ControlError::internal(error.to_string()))
+        .map_err(|error| AgentError::internal(error.to_string()))
 }
 
 impl Container {
@@ -187,14 +185,14 @@ impl Container {
         }
     }
 
-    fn ports(&self) -> Result<Vec<PortMapping>, ControlError> {
+    fn ports(&self) -> Result<Vec<PortMapping>, AgentError> {
         let mut mappings = Vec::new();
         for ports in self.port_mappings.iter().flatten() {
             let Ports { protocol, host_ip, host_port, container_port, range } = ports;
             for protocol in protocol.split(',') {
                 let mut mapping =
                     PortMapping::parse(protocol, host_ip, *host_port, *container_port)
-                        .map_err(ControlError::invalid)?;
+                        .map_err(AgentError::invalid)?;
                 mapping.count = (*range).max(1);
                 mappings.push(mapping);
             }
@@ -205,8 +203,8 @@ impl Container {
 
 /// Adds a hint to a port-in-use error. By default podman itself reserves each published port, so
 /// the agent cannot reserve the same port.
-fn with_reservation_hint(error: ControlError) -> ControlError {
-    if !error.error.contains(PORT_IN_USE) {
+fn with_reservation_hint(error: AgentError) -> AgentError {
+    if error.code != ErrorCode::PortInUse {
         return error;
     }
     error.with_hint(

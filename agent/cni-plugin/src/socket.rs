@@ -10,11 +10,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use socket2::{Domain, SockAddr, Socket, Type};
 use weft_agent_client::client::{attachment_target, segment};
+use weft_agent_client::error::AgentError;
 use weft_agent_client::ports::{PortMapping, PublishedAttachmentAdd};
 use weft_agent_client::runtime_info::{EXPECTED_FOR, is_expected};
 use weft_api::control::{
-    AttachmentGc, AttachmentRef, AttachmentResource, AttachmentStatus, AttachmentsGone,
-    ControlError, ErrorKind, NamedAttachmentAdd, NetworkCreate, NetworkResource,
+    AttachmentGc, AttachmentRef, AttachmentResource, AttachmentStatus, AttachmentsGone, ErrorKind,
+    NamedAttachmentAdd, NetworkCreate, NetworkResource,
 };
 
 /// Maximum size of the status line and headers, in bytes.
@@ -51,7 +52,7 @@ pub(super) enum CallError {
     /// The socket is inaccessible, or does not belong to an agent.
     Unusable(String),
     /// The agent returned an error.
-    Refused(ControlError),
+    Refused(AgentError),
 }
 
 type CallResult<T> = Result<T, CallError>;
@@ -70,7 +71,7 @@ impl Agent {
             match self.across_restart(|| self.post("/attachments/named", request)) {
                 // An agent of release 0.1.0 lacks this route, so fall back to attaching without DNS
                 // names.
-                Err(CallError::Refused(error)) if error.kind == ErrorKind::NotFound => {}
+                Err(CallError::Refused(error)) if error.kind() == ErrorKind::NotFound => {}
                 ended => return ended,
             }
         }
@@ -118,10 +119,10 @@ impl Agent {
                 CallError::Lost(_) if is_restarting || next < STARTUP_GRACE && lost.is_none() => {
                     lost = Some(error);
                 }
-                CallError::Refused(no) if is_restarting && no.kind == ErrorKind::Unavailable => {}
+                CallError::Refused(no) if is_restarting && no.kind() == ErrorKind::Unavailable => {}
                 // If an earlier attempt lost its response, that attempt may have succeeded and
                 // caused this conflict. Report the lost response in that case.
-                CallError::Refused(ref no) if no.kind == ErrorKind::Conflict => {
+                CallError::Refused(ref no) if no.kind() == ErrorKind::Conflict => {
                     return Err(lost.unwrap_or(error));
                 }
                 CallError::Absent(_)
@@ -215,8 +216,10 @@ impl Agent {
 /// Adds an upgrade hint to a "not found" error. An agent of release 0.2.0 or earlier returns this
 /// error because it lacks the requested API route.
 fn if_outdated(mut error: CallError) -> CallError {
-    if let CallError::Refused(ControlError { kind: ErrorKind::NotFound, hint, .. }) = &mut error {
-        hint.get_or_insert_with(|| "upgrade the agent to the plugin's version".to_owned());
+    if let CallError::Refused(refused) = &mut error
+        && refused.kind() == ErrorKind::NotFound
+    {
+        refused.hint.get_or_insert_with(|| "upgrade the agent to the plugin's version".to_owned());
     }
     error
 }

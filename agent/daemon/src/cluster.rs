@@ -7,12 +7,13 @@ use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
 use weft_agent_client::encryption::is_encrypted_cluster;
+use weft_agent_client::error::AgentError;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::quorum::QuorumStatus;
 use weft_agent_client::token::{Credential, Token};
 use weft_api::control::{
-    ClusterResource, ClusterState, ControlError, InitRequest, IpamPool, IpamShare, JoinRequest,
-    LeaveRequest, MemberCounts, MemberResource, MemberState, Secret, StatusResource, TokenResponse,
+    ClusterResource, ClusterState, InitRequest, IpamPool, IpamShare, JoinRequest, LeaveRequest,
+    MemberCounts, MemberResource, MemberState, Secret, StatusResource, TokenResponse,
 };
 use weft_api::{ClusterId, EndpointId};
 use weft_collections::{SharedSort, SortedMap};
@@ -118,7 +119,7 @@ impl Cluster {
                  cluster, {cluster}",
                 own.cluster
             );
-            Err(ControlError::conflict(error)
+            Err(AgentError::conflict(error)
                 .with_hint("to move this node, run `weft leave`, then repeat this command"))
         });
         checked.await?
@@ -132,7 +133,7 @@ impl Cluster {
             return Ok(());
         }
         if seeds.is_empty() {
-            return Err(ControlError::invalid("no member address was given")
+            return Err(AgentError::invalid("no member address was given")
                 .with_hint("give the address of at least one member"));
         }
         self.core
@@ -147,13 +148,13 @@ impl Cluster {
     pub(crate) async fn leave(&self, request: LeaveRequest) -> Answer<()> {
         let names = self.core.with_endpoints(|all| container_names(all.all())).await?;
         if !names.is_empty() && !request.force {
-            return Err(ControlError::forbidden(format!("this node has containers: {names}"))
+            return Err(AgentError::forbidden(format!("this node has containers: {names}"))
                 .with_hint(
                     "stop them or run `weft detach`; `weft leave --force` disconnects them",
                 ));
         }
         if !request.force && self.core.with_node(|node, _| node.is_cut_off()).await? {
-            return Err(ControlError::unavailable(
+            return Err(AgentError::unavailable(
                 "no peer is reachable, so data that only this node has would be lost",
             )
             .with_hint("wait for a peer (`weft members`), or run `weft leave --force`"));
@@ -161,7 +162,7 @@ impl Cluster {
         let closed =
             self.core.with_node(|node, _| (!node.endpoints().is_closed()).then(|| node.close()));
         let endpoints = closed.await?.ok_or_else(|| {
-            ControlError::conflict("this node is already leaving")
+            AgentError::conflict("this node is already leaving")
                 .with_hint("`weft status` shows the progress")
         })?;
         let left = self.delete_endpoints_and_leave(endpoints).await;
@@ -325,7 +326,7 @@ impl Cluster {
         if self.core.wait_until(ENABLE_TIMEOUT, |node, _| quorum::status(node).enabled).await? {
             return self.quorum_status().await;
         }
-        Err(ControlError::unavailable(
+        Err(AgentError::unavailable(
             "the quorum is not enabled yet, because not all members have agreed",
         )
         .with_hint("`weft doctor` names unreachable peers; it is safe to repeat this command"))
@@ -402,7 +403,7 @@ fn merge_pools(configured: &ClusterPools, request: &InitRequest) -> Answer<Clust
         default6: block(&configured.default6, request.default6, request.default6_prefix),
     };
     let refused = |what: String| {
-        Err(ControlError::invalid(what).with_hint("omit the option to use the default"))
+        Err(AgentError::invalid(what).with_hint("omit the option to use the default"))
     };
     if pools.vnis.is_empty() || *pools.vnis.start() == 0 || *pools.vnis.end() > weft_api::Vni::MAX {
         return refused(format!(
@@ -425,23 +426,23 @@ fn merge_pools(configured: &ClusterPools, request: &InitRequest) -> Answer<Clust
     Ok(pools)
 }
 
-fn invalid_credential(failure: Failure) -> ControlError {
-    ControlError::invalid(failure.to_string()).with_hint(failure.hint().unwrap_or_default())
+fn invalid_credential(failure: Failure) -> AgentError {
+    AgentError::invalid(failure.to_string()).with_hint(failure.hint().unwrap_or_default())
 }
 
-fn membership_error(error: MembershipError) -> ControlError {
+fn membership_error(error: MembershipError) -> AgentError {
     use weft_networkdb::JoinRefusal;
     let text = error.to_string();
     match error {
-        MembershipError::Member(_) => ControlError::conflict(text).with_hint(
+        MembershipError::Member(_) => AgentError::conflict(text).with_hint(
             "`weft members` lists its nodes; to create or join a cluster, run `weft leave` first",
         ),
         MembershipError::NoCluster => no_cluster(),
-        MembershipError::Busy => ControlError::conflict(text)
+        MembershipError::Busy => AgentError::conflict(text)
             .with_hint("wait for it to finish; `weft status` shows the progress"),
         MembershipError::Refused(refusal) => {
             if let Some(reason) = refusal.dial_back_failure() {
-                return ControlError::unavailable(reason).with_hint(
+                return AgentError::unavailable(reason).with_hint(
                     "in this host's firewall, open the gossip port (TCP and UDP) only to the \
                      addresses that `weft members --addresses` prints on a member; behind NAT, \
                      forward Weft's ports to this host and set `advertise` and `local_address`",
@@ -471,9 +472,9 @@ fn membership_error(error: MembershipError) -> ControlError {
                     (ErrorKind::Forbidden, "join again; the node will get a new id")
                 }
             };
-            ControlError::new(kind, text).with_hint(hint)
+            AgentError::new(kind, text).with_hint(hint)
         }
-        MembershipError::System(_) => ControlError::internal(text),
+        MembershipError::System(_) => AgentError::internal(text),
     }
 }
 
@@ -486,11 +487,11 @@ fn propose(node: &mut Node, now: Instant) -> Answer<()> {
     if let Some(names) = status.names(|one| !one.state.is_live()) {
         let hint = format!("all members must agree, so start them; {}", failed_nodes::remedy(node));
         let error = refusal(format!("no answer from {names}"));
-        return Err(ControlError::unavailable(error).with_hint(hint));
+        return Err(AgentError::unavailable(error).with_hint(hint));
     }
     if let Some(names) = status.names(|one| one.older_release) {
         let error = refusal(format!("release 0.3.0 or earlier runs on {names}"));
-        return Err(ControlError::forbidden(error).with_hint("upgrade all nodes first"));
+        return Err(AgentError::forbidden(error).with_hint("upgrade all nodes first"));
     }
-    node.enable_quorum(now).map_err(|cause| ControlError::conflict(refusal(cause.to_string())))
+    node.enable_quorum(now).map_err(|cause| AgentError::conflict(refusal(cause.to_string())))
 }

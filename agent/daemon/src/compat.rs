@@ -8,7 +8,7 @@ use tokio::sync::{broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::config;
 use weft_agent_client::views::Event;
-use weft_api::control::{EventKind, EventQuery, EventResource};
+use weft_api::control::{ControlError, EventKind, EventQuery, EventResource};
 use weft_ipam::ClusterPools;
 
 use crate::app::api::{HandlerSource, Handlers};
@@ -173,4 +173,19 @@ fn released_events(mut events: broadcast::Receiver<Event>) -> broadcast::Receive
         while events.blocking_recv().is_ok_and(|event| sender.send(event.into()).is_ok()) {}
     });
     receiver
+}
+
+/// Selects the candidate that `wanted` refers to. `describe` returns a candidate's id and name. A
+/// full id takes precedence over a name, and a name over an id prefix.
+///
+/// # Errors
+/// Not found if no candidate matches; a conflict if several do. `subject` is the singular noun for
+/// the message ("network").
+pub fn resolve<T>(
+    subject: &str,
+    wanted: &str,
+    candidates: impl IntoIterator<Item = T>,
+    describe: impl Fn(&T) -> (String, String),
+) -> Result<T, ControlError> {
+    Ok(weft_agent_client::reference::resolve(subject, wanted, candidates, describe)?)
 }

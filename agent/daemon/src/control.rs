@@ -32,12 +32,14 @@ pub(crate) use access::{Owner, Peer, is_authorized};
 pub use listening::{Bounds, Listening, drive, serve_each};
 pub use respond::{Refusal, Reply};
 pub use server::{Context, Server, ServerLimits};
+pub(crate) use weft_agent_client::Answer;
 pub use weft_agent_client::client::{Detail, HeldByEngine};
-pub use weft_agent_client::reference::{EndpointRef, NetworkRef, resolve};
+pub(crate) use weft_agent_client::reference::resolve;
+pub use weft_agent_client::reference::{EndpointRef, NetworkRef};
 pub use weft_api::control::{ControlError, ErrorKind};
 
 /// The result of a control operation.
-pub type Answer<T> = Result<T, ControlError>;
+pub type ApiResult<T> = Result<T, ControlError>;
 
 /// The operations behind the control socket.
 ///
@@ -52,81 +54,84 @@ pub trait ControlApi: Send + Sync + 'static {
     }
 
     /// Creates a single-node cluster. Fails with a conflict if the node is already in a cluster.
-    async fn init(&self, request: InitRequest) -> Answer<ClusterResource>;
+    async fn init(&self, request: InitRequest) -> ApiResult<ClusterResource>;
     /// Joins a cluster, and returns once this node is a member.
-    async fn join(&self, request: JoinRequest) -> Answer<ClusterResource>;
+    async fn join(&self, request: JoinRequest) -> ApiResult<ClusterResource>;
     /// Leaves the cluster permanently. Returns once this node has handed over its address ranges.
-    async fn leave(&self, request: LeaveRequest) -> Answer<()>;
+    async fn leave(&self, request: LeaveRequest) -> ApiResult<()>;
     /// Removes permanently stopped members and returns them. This node takes over their addresses.
-    async fn forget(&self, request: ForgetRequest) -> Answer<Vec<MemberResource>>;
+    async fn forget(&self, request: ForgetRequest) -> ApiResult<Vec<MemberResource>>;
     /// Evicts nodes and replaces the cluster key. Returns the evicted nodes, and the unreachable
     /// nodes that are locked out because they did not receive the new key.
-    async fn evict(&self, _request: ForgetRequest) -> Answer<Vec<MemberResource>> {
+    async fn evict(&self, _request: ForgetRequest) -> ApiResult<Vec<MemberResource>> {
         Err(ControlError::new(ErrorKind::NotImplemented, "this agent cannot evict nodes"))
     }
     /// Lists the cluster's keys by their fingerprints.
-    async fn keys(&self) -> Answer<Vec<KeyResource>>;
+    async fn keys(&self) -> ApiResult<Vec<KeyResource>>;
     /// Switches all members to a new key, and returns once they all have it.
-    async fn rotate_key(&self, request: RotateRequest) -> Answer<Vec<KeyResource>>;
+    async fn rotate_key(&self, request: RotateRequest) -> ApiResult<Vec<KeyResource>>;
     /// Retires a key that is no longer used to encrypt. `key` is a fingerprint or a prefix of one.
-    async fn retire_key(&self, key: String, query: KeyQuery) -> Answer<()>;
+    async fn retire_key(&self, key: String, query: KeyQuery) -> ApiResult<()>;
     /// Returns the join token.
-    async fn token(&self) -> Answer<TokenResponse>;
+    async fn token(&self) -> ApiResult<TokenResponse>;
     /// Lists the members.
-    async fn members(&self) -> Answer<Vec<MemberResource>>;
+    async fn members(&self) -> ApiResult<Vec<MemberResource>>;
     /// Sends a packet through the tunnel to a member, selected by name, id or id prefix.
-    async fn ping(&self, member: String, _request: PingRequest) -> Answer<PingResource> {
+    async fn ping(&self, member: String, _request: PingRequest) -> ApiResult<PingResource> {
         Err(ControlError::new(
             ErrorKind::NotImplemented,
             format!("this agent cannot ping `{member}`"),
         ))
     }
     /// Traces a packet's path from a container to another container or an external address.
-    async fn trace(&self, request: TraceRequest) -> Answer<TraceReport> {
+    async fn trace(&self, request: TraceRequest) -> ApiResult<TraceReport> {
         let error = format!("this agent cannot trace the path from `{}`", request.from);
         Err(ControlError::new(ErrorKind::NotImplemented, error))
     }
     /// Returns this node's status.
-    async fn status(&self) -> Answer<StatusResource>;
+    async fn status(&self) -> ApiResult<StatusResource>;
     /// Runs the diagnostic checks.
-    async fn doctor(&self) -> Answer<DoctorReport>;
+    async fn doctor(&self) -> ApiResult<DoctorReport>;
     /// Lists the address pools, and the part of each pool that each node owns.
-    async fn ipam(&self) -> Answer<Vec<IpamPool>>;
+    async fn ipam(&self) -> ApiResult<Vec<IpamPool>>;
 
     /// Lists the networks.
-    async fn networks(&self, filter: ListFilter) -> Answer<Vec<NetworkResource>>;
+    async fn networks(&self, filter: ListFilter) -> ApiResult<Vec<NetworkResource>>;
     /// Creates a network, or returns a compatible existing network of the same name.
-    async fn create_network(&self, request: NetworkCreate) -> Answer<NetworkResource>;
+    async fn create_network(&self, request: NetworkCreate) -> ApiResult<NetworkResource>;
     /// Creates a network even if a subnet overlaps a directly connected network of a member.
-    async fn create_overlapping_network(&self, request: NetworkCreate) -> Answer<NetworkResource> {
+    async fn create_overlapping_network(
+        &self,
+        request: NetworkCreate,
+    ) -> ApiResult<NetworkResource> {
         self.create_network(request).await
     }
     /// Lists overlaps between host routes and a network's subnets.
-    async fn network_overlaps(&self, network: NetworkRef) -> Answer<Vec<NetworkOverlap>> {
+    async fn network_overlaps(&self, network: NetworkRef) -> ApiResult<Vec<NetworkOverlap>> {
         self.network(network, Detail::Plain).await.map(|_| Vec::new())
     }
     /// Returns one network.
-    async fn network(&self, network: NetworkRef, detail: Detail) -> Answer<NetworkResource>;
+    async fn network(&self, network: NetworkRef, detail: Detail) -> ApiResult<NetworkResource>;
     /// Deletes a network cluster-wide. Fails as forbidden if the network has endpoints.
-    async fn delete_network(&self, network: NetworkRef, held: HeldByEngine) -> Answer<()>;
+    async fn delete_network(&self, network: NetworkRef, held: HeldByEngine) -> ApiResult<()>;
 
     /// Lists the containers of networks, on all hosts.
-    async fn containers(&self, query: ContainerQuery) -> Answer<Vec<ContainerResource>> {
+    async fn containers(&self, query: ContainerQuery) -> ApiResult<Vec<ContainerResource>> {
         drop(query);
         Err(ControlError::new(ErrorKind::NotImplemented, "this agent cannot list containers"))
     }
     /// Lists the services of one network, or of all.
-    async fn services(&self, query: ServiceQuery) -> Answer<Vec<ServiceResource>> {
+    async fn services(&self, query: ServiceQuery) -> ApiResult<Vec<ServiceResource>> {
         let ServiceQuery { network: _ } = query;
         Err(ControlError::new(ErrorKind::NotImplemented, "this agent has no services"))
     }
     /// Creates a service, or returns an identical existing one.
-    async fn create_service(&self, request: ServiceCreate) -> Answer<ServiceResource> {
+    async fn create_service(&self, request: ServiceCreate) -> ApiResult<ServiceResource> {
         let text = format!("this agent cannot create service `{}`", request.name);
         Err(ControlError::new(ErrorKind::NotImplemented, text))
     }
     /// Removes a service without affecting its containers.
-    async fn delete_service(&self, network: NetworkRef, service: String) -> Answer<()> {
+    async fn delete_service(&self, network: NetworkRef, service: String) -> ApiResult<()> {
         let text = format!("this agent has no service `{service}` of `{network}`");
         Err(ControlError::new(ErrorKind::NotImplemented, text))
     }
@@ -135,28 +140,28 @@ pub trait ControlApi: Send + Sync + 'static {
         &self,
         network: Option<NetworkRef>,
         filter: ListFilter,
-    ) -> Answer<Vec<EndpointResource>>;
+    ) -> ApiResult<Vec<EndpointResource>>;
     /// Creates an endpoint without joining it to a sandbox.
     async fn create_endpoint(
         &self,
         network: NetworkRef,
         request: EndpointCreate,
-    ) -> Answer<EndpointResource>;
+    ) -> ApiResult<EndpointResource>;
     /// Returns an endpoint of `network`, or of any network if `network` is `None`.
     async fn endpoint(
         &self,
         network: Option<NetworkRef>,
         endpoint: EndpointRef,
-    ) -> Answer<EndpointResource>;
+    ) -> ApiResult<EndpointResource>;
     /// Deletes an endpoint and releases its addresses. Fails as forbidden if it is joined.
-    async fn delete_endpoint(&self, network: NetworkRef, endpoint: EndpointRef) -> Answer<()>;
+    async fn delete_endpoint(&self, network: NetworkRef, endpoint: EndpointRef) -> ApiResult<()>;
     /// Joins an endpoint to the namespace's sandbox, creating the sandbox if needed.
     async fn join_sandbox(
         &self,
         network: NetworkRef,
         endpoint: EndpointRef,
         request: EndpointJoin,
-    ) -> Answer<EndpointResource>;
+    ) -> ApiResult<EndpointResource>;
     /// Removes an endpoint from its sandbox, which must match `sandbox` if that is given. The
     /// endpoint keeps its addresses.
     async fn leave_sandbox(
@@ -164,49 +169,57 @@ pub trait ControlApi: Send + Sync + 'static {
         network: NetworkRef,
         endpoint: EndpointRef,
         sandbox: Option<SandboxId>,
-    ) -> Answer<()>;
+    ) -> ApiResult<()>;
     /// Creates an endpoint and joins it to a sandbox. Rolls back if either step fails.
-    async fn attach(&self, request: AttachRequest) -> Answer<EndpointResource>;
+    async fn attach(&self, request: AttachRequest) -> ApiResult<EndpointResource>;
     /// Leaves the sandbox, if there is one, and deletes the endpoint.
-    async fn detach(&self, request: DetachRequest) -> Answer<()>;
+    async fn detach(&self, request: DetachRequest) -> ApiResult<()>;
 
     /// Attaches a CNI container to a network, creating the network if needed. Rolls back on
     /// failure. Fails with a conflict if the attachment exists and is intact.
-    async fn add_attachment(&self, request: AttachmentAdd) -> Answer<AttachmentResource>;
+    async fn add_attachment(&self, request: AttachmentAdd) -> ApiResult<AttachmentResource>;
     /// Like `add_attachment`, for a container with DNS names.
     async fn add_named_attachment(
         &self,
         request: NamedAttachmentAdd,
-    ) -> Answer<AttachmentResource> {
+    ) -> ApiResult<AttachmentResource> {
         self.add_attachment(request.attachment).await
     }
     /// Like `add_named_attachment`, for a container with published ports.
     async fn add_published_attachment(
         &self,
         _request: PublishedAttachmentAdd,
-    ) -> Answer<AttachmentResource> {
+    ) -> ApiResult<AttachmentResource> {
         Err(ControlError::new(ErrorKind::NotImplemented, "this agent cannot publish ports"))
+    }
+    /// Like [`Self::add_published_attachment`], but keeps the error's code for podman's plugin.
+    #[doc(hidden)]
+    async fn add_attachment_with_error_code(
+        &self,
+        request: PublishedAttachmentAdd,
+    ) -> Answer<AttachmentResource> {
+        Ok(self.add_published_attachment(request).await?)
     }
     /// Finds or creates a network as `add_attachment` does. A setting that the request omits
     /// matches any value in an existing network.
-    async fn ensure_network(&self, request: NetworkCreate) -> Answer<NetworkResource> {
+    async fn ensure_network(&self, request: NetworkCreate) -> ApiResult<NetworkResource> {
         self.create_network(request).await
     }
     /// Lists this node's attachments to one network, or to all.
-    async fn attachments(&self, network: Option<String>) -> Answer<Vec<AttachmentResource>>;
+    async fn attachments(&self, network: Option<String>) -> ApiResult<Vec<AttachmentResource>>;
     /// Returns one attachment, including any drift in its kernel state.
-    async fn attachment(&self, of: AttachmentRef) -> Answer<AttachmentResource>;
+    async fn attachment(&self, of: AttachmentRef) -> ApiResult<AttachmentResource>;
     /// Deletes an attachment. Succeeds if the attachment or its network does not exist.
-    async fn delete_attachment(&self, of: AttachmentRef) -> Answer<()>;
+    async fn delete_attachment(&self, of: AttachmentRef) -> ApiResult<()>;
     /// Deletes this node's attachments that the runtime does not list as valid.
-    async fn collect_attachments(&self, request: AttachmentGc) -> Answer<AttachmentsGone>;
+    async fn collect_attachments(&self, request: AttachmentGc) -> ApiResult<AttachmentsGone>;
     /// Returns whether a container could be attached now.
-    async fn attachment_status(&self, network: Option<String>) -> Answer<AttachmentStatus>;
+    async fn attachment_status(&self, network: Option<String>) -> ApiResult<AttachmentStatus>;
 
     /// Lists the tables of a network.
-    async fn tables(&self, network: NetworkRef) -> Answer<Vec<TableResource>>;
+    async fn tables(&self, network: NetworkRef) -> ApiResult<Vec<TableResource>>;
     /// Lists the entries of a table.
-    async fn entries(&self, network: NetworkRef, table: String) -> Answer<Vec<EntryResource>>;
+    async fn entries(&self, network: NetworkRef, table: String) -> ApiResult<Vec<EntryResource>>;
     /// Creates an entry. Fails with a conflict if the key exists, and as forbidden in a driver's
     /// table.
     async fn create_entry(
@@ -214,10 +227,14 @@ pub trait ControlApi: Send + Sync + 'static {
         network: NetworkRef,
         table: String,
         request: EntryCreate,
-    ) -> Answer<EntryResource>;
+    ) -> ApiResult<EntryResource>;
     /// Returns one entry.
-    async fn entry(&self, network: NetworkRef, table: String, key: String)
-    -> Answer<EntryResource>;
+    async fn entry(
+        &self,
+        network: NetworkRef,
+        table: String,
+        key: String,
+    ) -> ApiResult<EntryResource>;
     /// Updates an entry.
     async fn update_entry(
         &self,
@@ -225,15 +242,15 @@ pub trait ControlApi: Send + Sync + 'static {
         table: String,
         key: String,
         request: EntryUpdate,
-    ) -> Answer<EntryResource>;
+    ) -> ApiResult<EntryResource>;
     /// Deletes an entry.
-    async fn delete_entry(&self, network: NetworkRef, table: String, key: String) -> Answer<()>;
+    async fn delete_entry(&self, network: NetworkRef, table: String, key: String) -> ApiResult<()>;
     /// Reports traffic per source and destination.
-    async fn traffic(&self) -> Answer<TrafficReport> {
+    async fn traffic(&self) -> ApiResult<TrafficReport> {
         Err(ControlError::new(ErrorKind::NotImplemented, "this agent cannot report traffic"))
     }
     /// Lists past events.
-    async fn events(&self, query: EventQuery) -> Answer<Vec<EventResource>> {
+    async fn events(&self, query: EventQuery) -> ApiResult<Vec<EventResource>> {
         drop(query);
         Err(ControlError::new(ErrorKind::NotImplemented, "this agent cannot list events"))
     }
@@ -241,7 +258,7 @@ pub trait ControlApi: Send + Sync + 'static {
     async fn follow_events(
         &self,
         query: EventQuery,
-    ) -> Answer<mpsc::Receiver<WatchLine<EventResource>>> {
+    ) -> ApiResult<mpsc::Receiver<WatchLine<EventResource>>> {
         drop(query);
         Err(ControlError::new(ErrorKind::NotImplemented, "this agent cannot follow events"))
     }
@@ -253,7 +270,7 @@ pub trait ControlApi: Send + Sync + 'static {
         &self,
         network: NetworkRef,
         query: WatchQuery,
-    ) -> Answer<mpsc::Receiver<WatchLine>>;
+    ) -> ApiResult<mpsc::Receiver<WatchLine>>;
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use weft_api::{Definition, NetworkId, NodeId, Space, Write};
 use weft_collections::SortedMap;
 use weft_networkdb::{ClaimId, MemberEvent, StreamId, StreamInput, TableEvent, WatchId};
-use weft_node::endpoints::{Answer, Call};
+use weft_node::endpoints::Call;
 use weft_node::voting::note_wall_clock;
 use weft_node::{Effect, Node};
 
@@ -150,7 +150,7 @@ pub struct Core {
     tickets: SortedMap<u64, oneshot::Sender<Result<weft_ipam::Granted, weft_ipam::Error>>>,
     claims: SortedMap<ClaimId, oneshot::Sender<Decision>>,
     /// Callers that wait for the node's reply to an endpoint request.
-    answers: SortedMap<Call, oneshot::Sender<Answer>>,
+    answers: SortedMap<Call, calls::Caller>,
     operations: OperationQueue,
     /// Identifies the node's current cluster membership. Incremented when a membership ends, so
     /// that late results of that membership's driver operations are ignored.

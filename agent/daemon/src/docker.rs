@@ -43,10 +43,10 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 use weft_agent_client::config;
 use weft_agent_client::docker_names::{SWARM_PLUGIN, is_swarm_network};
+use weft_agent_client::error::AgentError;
 use weft_agent_docker::engine::ImageTrust;
 use weft_agent_docker::orphans::Orphans;
 use weft_agent_docker::provisioning::Drivers;
-use weft_api::control::ControlError;
 use weft_api::driver::Scope;
 
 use crate::control::Answer;
@@ -276,11 +276,11 @@ impl Plugin {
     ///
     /// # Errors
     /// A record cannot be decoded, or the agent is stopping.
-    pub async fn restore(&self) -> Answer<()> {
+    pub async fn restore(&self) -> crate::control::ApiResult<()> {
         let records = self.core.records(records::PREFIX).await?;
         let restored = self.state.records().restore(&records);
         restored.and_then(|()| self.state.granted().restore(&records)).map_err(|error| {
-            ControlError::internal(format!("cannot decode a record of the Docker plugin: {error}"))
+            AgentError::internal(format!("cannot decode a record of the Docker plugin: {error}"))
         })?;
         let unjoined = self.engine_endpoints.unjoined().await?;
         self.state.orphans().restore(&unjoined, Instant::now());
@@ -308,10 +308,10 @@ impl Plugin {
 fn checked_id<'a>(member: &str, id: &'a str) -> Answer<&'a str> {
     let fits = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
     if id.is_empty() {
-        return Err(ControlError::invalid(format!("`{member}` is missing in the request")));
+        return Err(AgentError::invalid(format!("`{member}` is missing in the request")));
     }
     if id.len() > ID_BYTES_MAX || !id.chars().all(fits) {
-        return Err(ControlError::invalid(format!("`{member}` is not a valid Docker id")));
+        return Err(AgentError::invalid(format!("`{member}` is not a valid Docker id")));
     }
     Ok(id)
 }

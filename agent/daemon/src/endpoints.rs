@@ -7,10 +7,11 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
+use weft_agent_client::error::AgentError;
 use weft_agent_client::network_options::has_resolver;
 use weft_api::control::{
-    AttachRequest, ControlError, DetachRequest, EndpointCreate, EndpointJoin, EndpointResource,
-    ListFilter, SandboxId,
+    AttachRequest, DetachRequest, EndpointCreate, EndpointJoin, EndpointResource, ListFilter,
+    SandboxId,
 };
 use weft_api::{Definition, EndpointId, Mac};
 use weft_collections::SharedSort;
@@ -122,7 +123,7 @@ impl Endpoints {
                 // Endpoint names and ids take precedence over container names.
                 let called = here().filter(|e| e.hostnames().contains(&name));
                 let found = match named {
-                    Err(error) if error.kind == ErrorKind::NotFound => {
+                    Err(error) if error.kind() == ErrorKind::NotFound => {
                         resolve("endpoint", &name, called, |e| (e.id.to_string(), name.clone()))
                     }
                     named => named,
@@ -133,7 +134,7 @@ impl Endpoints {
                         && (e.name == name || e.id.to_string() == name)
                 };
                 match found {
-                    Err(error) if error.kind == ErrorKind::NotFound => {
+                    Err(error) if error.kind() == ErrorKind::NotFound => {
                         all.all().find(is_meant).cloned().ok_or(error)
                     }
                     found => found.cloned(),
@@ -173,7 +174,7 @@ impl Endpoints {
             && !mac.is_unicast()
         {
             let what = format!("MAC address `{mac}` is not a unicast address");
-            return Err(ControlError::invalid(what));
+            return Err(AgentError::invalid(what));
         }
         request.name.as_deref().map_or(Ok(()), check_name)?;
         // Validate the sandbox before an address is allocated.
@@ -204,7 +205,7 @@ impl Endpoints {
 
     pub(crate) async fn join(&self, endpoint: Endpoint, request: EndpointJoin) -> Answer<Endpoint> {
         if let Some(sandbox) = &endpoint.sandbox {
-            return Err(ControlError::forbidden(format!(
+            return Err(AgentError::forbidden(format!(
                 "endpoint `{}` is already joined to sandbox `{}`",
                 endpoint.name, sandbox.key
             ))
@@ -319,7 +320,7 @@ impl Endpoints {
 fn check_name(name: &str) -> Answer<()> {
     let fits = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
     if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.chars().all(fits) {
-        return Err(ControlError::invalid(format!("endpoint name `{name}` is not allowed"))
+        return Err(AgentError::invalid(format!("endpoint name `{name}` is not allowed"))
             .with_hint(format!("use 1 to {NAME_BYTES_MAX} letters, digits, `_`, `.` and `-`")));
     }
     Ok(())
@@ -329,7 +330,7 @@ fn check_name(name: &str) -> Answer<()> {
 async fn is_routed(namespace: &Namespace) -> Answer<bool> {
     let is_routed = async { route::has_default(&mut Connection::open(namespace).await?).await };
     is_routed.await.map_err(|error| {
-        ControlError::internal(format!("cannot read the namespace's routes: {error}"))
+        AgentError::internal(format!("cannot read the namespace's routes: {error}"))
     })
 }
 
@@ -351,23 +352,23 @@ fn resolve_parent(path: &str) -> String {
 /// The agent lacks the resources to find out.
 pub(crate) fn find(path: &str) -> Answer<Result<Namespace, NetlinkError>> {
     match Namespace::open(path) {
-        Err(error) if is_shortage(error.errno()) => Err(ControlError::internal(error.to_string())),
+        Err(error) if is_shortage(error.errno()) => Err(AgentError::internal(error.to_string())),
         opened => Ok(opened),
     }
 }
 
 pub(crate) fn open(path: &str) -> Answer<Namespace> {
     if !path.starts_with('/') {
-        return Err(ControlError::invalid(format!("namespace path `{path}` is not absolute"))
+        return Err(AgentError::invalid(format!("namespace path `{path}` is not absolute"))
             .with_hint("give a path such as /run/netns/web or /proc/42/ns/net"));
     }
     let namespace = find(path)?.map_err(|error| {
-        ControlError::not_found(error.to_string()).with_hint(
+        AgentError::not_found(error.to_string()).with_hint(
             "`ip netns add NAME` creates one under /run/netns; --pid uses a process's namespace",
         )
     })?;
     if is_host(&namespace) {
-        return Err(ControlError::forbidden(format!(
+        return Err(AgentError::forbidden(format!(
             "namespace `{path}` is the host's own; attaching it would change the host's routes"
         ))
         .with_hint("use a container's namespace, or create one with `ip netns add NAME`"));
@@ -387,7 +388,7 @@ pub(crate) async fn interfaces(namespace: &Namespace) -> Answer<Vec<String>> {
 async fn links(namespace: &Namespace) -> Answer<Vec<Link>> {
     let read = async { link::list(&mut Connection::open(namespace).await?).await };
     read.await.map_err(|error| {
-        ControlError::internal(format!("cannot list the namespace's interfaces: {error}"))
+        AgentError::internal(format!("cannot list the namespace's interfaces: {error}"))
     })
 }
 
@@ -401,11 +402,11 @@ async fn checked_ifname(namespace: &Namespace, name: String) -> Answer<String> {
     let fits = |c: char| c.is_ascii_graphic() && c != '/' && c != ':';
     if name.is_empty() || name.len() > 15 || !name.chars().all(fits) || name == "." || name == ".."
     {
-        return Err(ControlError::invalid(format!("`{name}` is not a valid interface name"))
+        return Err(AgentError::invalid(format!("`{name}` is not a valid interface name"))
             .with_hint("use 1 to 15 letters or digits, such as eth0"));
     }
     if interfaces(namespace).await?.contains(&name) {
-        return Err(ControlError::conflict(format!(
+        return Err(AgentError::conflict(format!(
             "interface `{name}` already exists in that namespace"
         ))
         .with_hint("choose another --ifname, or omit it to use the first free name"));
@@ -418,5 +419,5 @@ async fn free_ifname(namespace: &Namespace) -> Answer<String> {
     (0..INTERFACES_MAX)
         .map(|number| format!("eth{number}"))
         .find(|name| !taken.contains(name))
-        .ok_or_else(|| ControlError::unavailable("no interface name is left in that namespace"))
+        .ok_or_else(|| AgentError::unavailable("no interface name is left in that namespace"))
 }

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weft_agent_client::docker_networks::{DOCKER_OPTION, is_provisioned};
+use weft_agent_client::error::{AgentError, ErrorCode};
 use weft_agent_client::network_options::{self, bridge, validate_subnet};
 use weft_agent_diagnostics::doctor::overlap;
 use weft_agent_docker::provisioning::with_docker_flag;
 use weft_api::control::{
-    AttachedNode, ControlError, ListFilter, NetworkCreate, NetworkDetail, NetworkPeer,
-    NetworkResource,
+    AttachedNode, ListFilter, NetworkCreate, NetworkDetail, NetworkPeer, NetworkResource,
 };
 use weft_api::driver::Scope;
 use weft_api::{Definition, NetworkId, Vni};
@@ -31,7 +31,7 @@ use crate::drivers::overlay_driver::options::VXLAN_IDS;
 use crate::drivers::registry::IpamDriver;
 use crate::drivers::third_party::{self, ThirdParty};
 use crate::host::{HostRouting, Uplink, WireGuard};
-use crate::runtime::errors::{record_error, transient};
+use crate::runtime::errors::record_error;
 use crate::runtime::settings::Settings;
 
 pub(crate) mod addresses;
@@ -111,7 +111,7 @@ impl Networks {
         match self.define_with_pools(request.clone(), &ipam, scope).await {
             // A peer created the same network concurrently. Retry once, so that this node uses the
             // pools that the IPAM plugin allocated to the peer.
-            Err(error) if error.kind == ErrorKind::Conflict && !ipam.driver.is_built_in() => {
+            Err(error) if error.kind() == ErrorKind::Conflict && !ipam.driver.is_built_in() => {
                 self.define_with_pools(request, &ipam, scope).await
             }
             settled => settled,
@@ -165,7 +165,7 @@ impl Networks {
             node.define_network(id, request, vnis, call, now);
         };
         let Reply::Network(definition) = requests::submit(&self.core, define).await? else {
-            return Err(ControlError::internal("unexpected reply to a network request"));
+            return Err(AgentError::internal("unexpected reply to a network request"));
         };
         if definition.id == id {
             tracing::info!(network = %id, name = definition.name, "network created");
@@ -184,12 +184,16 @@ impl Networks {
         let is_encrypted = request.driver == Definition::ENCRYPTED_OVERLAY;
         let overhead = if is_encrypted { "VXLAN and WireGuard" } else { "VXLAN" };
         match request.mtu {
-            Some(mtu) if mtu > maximum => Err(ControlError::invalid(format!(
-                "MTU `{mtu}` is too large for this host's uplink with the overhead of {overhead}"
-            ))
-            .with_hint(format!("use at most {maximum}, or omit --mtu"))),
+            Some(mtu) if mtu > maximum => {
+                let message = format!(
+                    "MTU `{mtu}` is too large for this host's uplink with the overhead of \
+                     {overhead}"
+                );
+                Err(AgentError::with_code(ErrorCode::MtuTooLarge { maximum }, message)
+                    .with_hint(format!("use at most {maximum}, or omit --mtu")))
+            }
             Some(mtu) if mtu < 68 => {
-                Err(ControlError::invalid(format!("MTU `{mtu}` is too small for IPv4"))
+                Err(AgentError::invalid(format!("MTU `{mtu}` is too small for IPv4"))
                     .with_hint("use at least 68, or 1280 with IPv6"))
             }
             Some(_) | None => Ok(()),
@@ -223,13 +227,13 @@ impl Networks {
                 {
                     let error = format!("network `{name}` has the published service `{service}`");
                     let hint = format!("run `weft service rm {service} --network {name}` first");
-                    return Err(ControlError::forbidden(error).with_hint(hint));
+                    return Err(AgentError::forbidden(error).with_hint(hint));
                 }
                 if let Some((_, host)) = access::exposures(node).keys().find(|key| key.0 == id) {
                     let error =
                         format!("network `{name}` is exposed on `{}`", node.member_name(*host));
                     let hint = format!("run `weft unexpose {name}` on that node first");
-                    return Err(ControlError::forbidden(error).with_hint(hint));
+                    return Err(AgentError::forbidden(error).with_hint(hint));
                 }
                 Ok(())
             })
@@ -251,7 +255,7 @@ impl Networks {
     /// Deletes a network that the Swarm has removed, even if nodes have endpoints in it.
     pub(crate) async fn delete_removed(&self, definition: &Definition) -> Answer<()> {
         match self.propose_deletion(definition).await {
-            Err(error) if error.kind == ErrorKind::NotFound => Ok(()),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             outcome => outcome,
         }
     }
@@ -270,10 +274,9 @@ impl Networks {
     /// Creates a network, or returns the existing one with the same name and matching settings.
     pub(crate) async fn get_or_create(&self, request: NetworkCreate) -> Answer<Definition> {
         let made = self.create(request).await?;
-        self.definitions
-            .get(made.id)
-            .await?
-            .ok_or_else(|| transient(format!("network `{}` was deleted concurrently", made.name)))
+        self.definitions.get(made.id).await?.ok_or_else(|| {
+            AgentError::transient(format!("network `{}` was deleted concurrently", made.name))
+        })
     }
 
     /// Deletes an unused network. Returns `false` if any node still uses the network. For a Swarm
@@ -305,8 +308,8 @@ impl Networks {
         };
         match deletion.await {
             Ok(()) => Ok(true),
-            Err(error) if error.kind == ErrorKind::NotFound => Ok(true),
-            Err(error) if error.kind == ErrorKind::Forbidden => Ok(false),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(true),
+            Err(error) if error.kind() == ErrorKind::Forbidden => Ok(false),
             Err(error) => Err(error),
         }
     }
@@ -325,7 +328,7 @@ impl Networks {
                 "network `{}` already exists and is {is}, which cannot be changed",
                 existing.name
             );
-            return Err(ControlError::conflict(error)
+            return Err(AgentError::conflict(error)
                 .with_hint("choose another name, or remove that network first"));
         }
         let by_default = self.wireguard.encrypts_by_default().await?;
@@ -358,7 +361,7 @@ impl Networks {
             access::waiting::remove(node, &network, |_| true, now).map(drop)
         });
         removed.await?.map_err(|error| {
-            ControlError::internal(format!(
+            AgentError::internal(format!(
                 "network `{name}` was removed, but its policies or exposures remain: {error}"
             ))
         })
@@ -368,15 +371,12 @@ impl Networks {
 /// Validates the syntax of a network's name.
 pub(crate) fn check_network_name(name: &str) -> Answer<()> {
     if name.is_empty() || name.len() > NAME_BYTES_MAX {
-        return Err(ControlError::invalid(format!(
-            "network name `{name}` has {} bytes",
-            name.len()
-        ))
-        .with_hint(format!("use 1 to {NAME_BYTES_MAX} bytes")));
+        return Err(AgentError::invalid(format!("network name `{name}` has {} bytes", name.len()))
+            .with_hint(format!("use 1 to {NAME_BYTES_MAX} bytes")));
     }
     let fits = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
     if !name.chars().all(fits) || !name.starts_with(|c: char| c.is_ascii_alphanumeric()) {
-        return Err(ControlError::invalid(format!("network name `{name}` is not allowed"))
+        return Err(AgentError::invalid(format!("network name `{name}` is not allowed"))
             .with_hint("use letters, digits, `_`, `.` and `-`, and begin with a letter or digit"));
     }
     Ok(())
@@ -390,7 +390,7 @@ fn validate(request: &NetworkCreate) -> Answer<()> {
         network_options::check(&request.options)?;
     }
     if request.options.contains_key(third_party::CHOICE) {
-        return Err(ControlError::invalid(format!(
+        return Err(AgentError::invalid(format!(
             "option `{}` is reserved for the agent",
             third_party::CHOICE
         ))
@@ -401,7 +401,7 @@ fn validate(request: &NetworkCreate) -> Answer<()> {
         let mut before = request.subnets[..index].iter();
         let overlapping = before.find(|other| overlap(other.pool, subnet.pool));
         if let Some(other) = overlapping {
-            return Err(ControlError::invalid(format!(
+            return Err(AgentError::invalid(format!(
                 "subnets `{}` and `{}` overlap",
                 other.pool, subnet.pool
             )));
@@ -414,7 +414,7 @@ fn explicit_vnis(options: &BTreeMap<String, String>) -> Answer<Vec<Vni>> {
     let Some(list) = options.get(VXLAN_IDS) else { return Ok(Vec::new()) };
     let parse = |part: &str| {
         part.trim().parse::<u32>().ok().and_then(|number| Vni::new(number).ok()).ok_or_else(|| {
-            ControlError::invalid(format!("option `{VXLAN_IDS}` has an invalid VNI `{part}`"))
+            AgentError::invalid(format!("option `{VXLAN_IDS}` has an invalid VNI `{part}`"))
                 .with_hint("use numbers from 1 to 16777215, separated by commas")
         })
     };

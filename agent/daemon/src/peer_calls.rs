@@ -12,11 +12,11 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
+use weft_agent_client::error::AgentError;
 use weft_agent_diagnostics::peer_messages::{
     CHUNKS_MAX, Call, PeerMessage, Reassembler, WINDOW, chunks,
 };
 use weft_api::NodeId;
-use weft_api::control::ControlError;
 use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::MemberState;
 
@@ -72,7 +72,7 @@ pub(crate) enum RequestError {
     Failed(String),
 }
 
-impl From<RequestError> for ControlError {
+impl From<RequestError> for AgentError {
     fn from(error: RequestError) -> Self {
         match error {
             RequestError::Silent => Self::new(
@@ -100,21 +100,21 @@ enum Reply {
 pub(crate) struct Responses<T> {
     pub(crate) received: Vec<(String, T)>,
     /// The live nodes that did not respond, or responded with an error.
-    pub(crate) errors: Vec<(String, ControlError)>,
+    pub(crate) errors: Vec<(String, AgentError)>,
     pub(crate) failed_nodes: Vec<String>,
 }
 
 /// Combines the first [`NODES_LISTED_MAX`] errors of nodes into one.
-pub(crate) fn combine(errors: &[(String, ControlError)]) -> Answer<()> {
+pub(crate) fn combine(errors: &[(String, AgentError)]) -> Answer<()> {
     let Some((_, first)) = errors.first() else { return Ok(()) };
     let listed = errors.iter().take(NODES_LISTED_MAX);
     let listed = Vec::from_iter(listed.map(|(name, error)| format!("node `{name}`: {error}")));
-    let hint = first.hint.as_deref().unwrap_or(if first.kind == ErrorKind::Timeout {
+    let hint = first.hint.as_deref().unwrap_or(if first.kind() == ErrorKind::Timeout {
         "upgrade that node, or try again once `weft members` lists it as failed"
     } else {
         "run `weft doctor` on that node"
     });
-    Err(ControlError::new(first.kind, listed.join("; ")).with_hint(hint))
+    Err(AgentError { message: listed.join("; "), ..first.clone() }.with_hint(hint))
 }
 
 /// A peer, and the id of its request.
@@ -203,7 +203,7 @@ impl PeerCalls {
         if self.core.with_node(move |own, _| own.id() == node).await? {
             let handler = self.handler.upgrade().ok_or_else(stopping)?;
             let response = serde_json::from_value(handler.serve_call(call).await?);
-            return response.map_err(|error| ControlError::internal(error.to_string()));
+            return response.map_err(|error| AgentError::internal(error.to_string()));
         }
         let message = |request_id| PeerMessage::Call { request_id, call: call.clone() };
         self.request::<Answer<T>>(node, timeouts, message).await?

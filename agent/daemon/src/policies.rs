@@ -11,12 +11,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use tokio::sync::{Mutex, watch};
+use weft_agent_client::error::AgentError;
 use weft_agent_client::policy::{
     Applied, ApplyRequest, CheckRequest, FlowQuery, Flows, LearnRequest, Learned, PolicySummary,
 };
 use weft_agent_client::text::nearest;
 use weft_agent_diagnostics::peer_messages::SurveyDepth;
-use weft_api::control::ControlError;
 use weft_api::{Definition, NetworkId};
 use weft_collections::{SharedSort, SortedSet};
 use weft_node::Node;
@@ -114,7 +114,7 @@ impl Policies {
     }
 
     /// Returns the error for a policy that does not exist.
-    async fn no_such(&self, network: &Definition, name: &str) -> ControlError {
+    async fn no_such(&self, network: &Definition, name: &str) -> AgentError {
         let current = self.current(network.id).await;
         let all = current.as_ref().map(|one| one.policies()).unwrap_or_default();
         let meant = nearest(name, all.iter().map(|policy| policy.name.as_str()));
@@ -123,7 +123,7 @@ impl Policies {
             |meant| format!("did you mean `{meant}`?"),
         );
         let error = format!("network `{}` has no policy `{name}`", network.name);
-        ControlError::not_found(error).with_hint(hint)
+        AgentError::not_found(error).with_hint(hint)
     }
 
     /// Lists the waiting and the lost policies of a network name.
@@ -147,7 +147,7 @@ impl Policies {
         check_network_name(network)?;
         check_name(name)?;
         if let Some(member) = self.older_member().await? {
-            return Err(ControlError::forbidden(format!(
+            return Err(AgentError::forbidden(format!(
                 "policy `{name}` cannot wait for network `{network}`, because node `{member}` \
                  runs release 0.3.0 or earlier"
             ))
@@ -233,7 +233,7 @@ impl Policies {
             let gap = missing.first().map(|it| (&it.node, &it.reason));
             error.extend(gap.map(|(node, why)| format!(", but cannot query node `{node}`: {why}")));
             let hint = "run `weft policy audit NETWORK`, and use the application for a while";
-            return Err(ControlError::not_found(error).with_hint(hint));
+            return Err(AgentError::not_found(error).with_hint(hint));
         };
         let all = || vec![Selector::All];
         let isolate =
@@ -302,7 +302,7 @@ fn summary(node: &Node, policy: &ScopedPolicy, version: &Version) -> PolicySumma
 fn decode(policy: &Unbound) -> Answer<ScopedPolicy> {
     ScopedPolicy::from_record(&policy.json).map_err(|error| {
         let name = &policy.name;
-        ControlError::internal(format!("this release cannot read policy `{name}`: {error}"))
+        AgentError::internal(format!("this release cannot read policy `{name}`: {error}"))
     })
 }
 

@@ -14,8 +14,8 @@ mod syntax;
 
 use std::time::{Duration, Instant};
 
+use weft_agent_client::error::AgentError;
 use weft_api::EndpointId;
-use weft_api::control::ControlError;
 use weft_collections::SortedMap;
 use weft_node::Node;
 
@@ -49,7 +49,7 @@ struct Attempt {
     goal: Goal,
     /// `None` while the goal is met.
     due: Option<Instant>,
-    error: Option<ControlError>,
+    error: Option<AgentError>,
     /// How often a node has refused the ports of the goal's deployment.
     refusals: u8,
 }
@@ -115,14 +115,14 @@ impl Labels {
     }
 
     /// Handles the result of applying a goal.
-    pub fn handle_result(&mut self, goal: &Goal, result: Result<(), ControlError>, now: Instant) {
+    pub fn handle_result(&mut self, goal: &Goal, result: Result<(), AgentError>, now: Instant) {
         if let Some(attempt) = self.attempt(goal) {
             (attempt.error, attempt.due) = (result.err(), Some(now + RETRY_DELAY));
         }
     }
 
     /// Handles a goal that failed because a program on some node uses one of its ports.
-    pub fn handle_refusal(&mut self, goal: &Goal, error: ControlError, now: Instant) {
+    pub fn handle_refusal(&mut self, goal: &Goal, error: AgentError, now: Instant) {
         self.handle_result(goal, Err(error), now);
         if let Some(attempt) = self.attempt(goal).filter(|_| goal.refusal.is_none()) {
             attempt.refusals = attempt.refusals.saturating_add(1);
@@ -138,12 +138,13 @@ impl Labels {
         {
             let Attempt { goal, error: Some(error), refusals, .. } = attempt else { continue };
             let advice = error.hint.as_deref().unwrap_or("use another port");
-            let error = ControlError::conflict(format!(
+            let error = AgentError::conflict(format!(
                 "a node refused the ports at the last deployment: {}",
-                error.error
+                error.message
             ))
             .with_hint(format!("{advice}; to try again, restart or redeploy the container"));
-            if goal.deployment.as_ref().is_none_or(|it| it.refuse(node, error, now).is_ok()) {
+            if goal.deployment.as_ref().is_none_or(|it| it.refuse(node, error.into(), now).is_ok())
+            {
                 *refusals = 0;
             }
         }
@@ -253,7 +254,7 @@ fn image_labels((container, _): &reader::Inspected) -> Option<Subject> {
         let error = format!("the label {effect} the image has it too, or cannot be read");
         let hint = "set the label on the container and not in its image, or set \
                     `trust_image_labels = true`";
-        Problem::of_error(key, Cause::Syntax, ControlError::invalid(error).with_hint(hint))
+        Problem::of_error(key, Cause::Syntax, AgentError::invalid(error).with_hint(hint))
     });
     let (name, problems) = (container.name.clone(), problems.collect());
     Some(Subject { noun: "container", name, network: None, labels, problems })

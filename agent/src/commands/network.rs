@@ -12,14 +12,14 @@ use weft_agent_client::docker_networks::{
     DOCKER_OPTION, DockerNetwork, EngineState, GATEWAY_OPTION, NodeEngine, is_provisioned,
     serves_docker,
 };
+use weft_agent_client::error::AgentError;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::network_options;
 use weft_agent_client::policy::Policies;
 use weft_agent_client::progress::with_progress;
 use weft_api::Definition;
 use weft_api::control::{
-    ControlError, ListFilter, NetworkCreate, NetworkDetail, NetworkOverlap, NetworkResource,
-    SubnetRequest,
+    ListFilter, NetworkCreate, NetworkDetail, NetworkOverlap, NetworkResource, SubnetRequest,
 };
 use weft_datapath::routing::egress::stands_for_default;
 
@@ -147,8 +147,8 @@ async fn warn_of_surprises(client: &Client, network: &NetworkResource) {
     }
 }
 
-fn usage_error(error: ControlError) -> Failure {
-    let failure = Failure::usage(error.error);
+fn usage_error(error: AgentError) -> Failure {
+    let failure = Failure::usage(error.message);
     match error.hint {
         Some(hint) => failure.with_hint(hint),
         None => failure,

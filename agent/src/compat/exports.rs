@@ -29,9 +29,10 @@ pub mod config {
 /// The control API and its server.
 pub mod control {
     pub use weft_agent_client::ports::{PortMapping, PublishedAttachmentAdd};
+    pub use weft_agent_daemon::compat::resolve;
     pub use weft_agent_daemon::control::{
-        Answer, BindError, ControlApi, ControlError, Detail, EndpointRef, ErrorKind, HeldByEngine,
-        NetworkRef, Server, ServerLimits, resolve,
+        ApiResult as Answer, BindError, ControlApi, ControlError, Detail, EndpointRef, ErrorKind,
+        HeldByEngine, NetworkRef, Server, ServerLimits,
     };
 }
 

@@ -4,9 +4,8 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use weft_api::control::ControlError;
-
 use crate::Answer;
+use crate::error::AgentError;
 
 use super::{LABELS, is_false, is_true};
 
@@ -30,7 +29,7 @@ pub fn check(key: &str, value: &str) -> Answer<()> {
     let is_address = value.trim().parse().is_ok_and(|address: IpAddr| !address.is_unspecified());
     let alternative = match bare(key) {
         "enable_icc" | "icc" if !is_true(value) && !is_false(value) => {
-            return Err(ControlError::invalid(format!("option `{key}` is `{value}`"))
+            return Err(AgentError::invalid(format!("option `{key}` is `{value}`"))
                 .with_hint("set the option to `true` or `false`"));
         }
         "enable_ip_masquerade" if !is_true(value) => "to block egress, use `--internal`",
@@ -45,6 +44,6 @@ pub fn check(key: &str, value: &str) -> Answer<()> {
         "trusted_host_interfaces" if !value.is_empty() => "publish ports with `-p`",
         _ => return Ok(()),
     };
-    Err(ControlError::invalid(format!("Weft does not support the bridge option `{key}={value}`"))
+    Err(AgentError::invalid(format!("Weft does not support the bridge option `{key}={value}`"))
         .with_hint(format!("remove the option; {alternative}")))
 }

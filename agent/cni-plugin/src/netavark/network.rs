@@ -8,8 +8,9 @@ use ipnetwork::IpNetwork;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use weft_agent_client::client::DEFAULT_SOCKET;
+use weft_agent_client::error::AgentError;
 use weft_agent_client::network_options::{self, EncryptionRequest, invalid_value};
-use weft_api::control::{ControlError, NetworkCreate, SubnetRequest};
+use weft_api::control::{NetworkCreate, SubnetRequest};
 
 use super::{call_error, decode};
 use crate::socket::Agent;
@@ -57,7 +58,7 @@ struct LeaseRange {
 }
 
 /// Finds or creates the Weft network, and returns the network definition for podman to store.
-pub(super) fn create(mut definition: Value) -> Result<Value, ControlError> {
+pub(super) fn create(mut definition: Value) -> Result<Value, AgentError> {
     let network: Network = decode(&definition)?;
     network.refuse_unsupported()?;
     network.ranges()?;
@@ -82,7 +83,7 @@ impl Network {
     }
 
     /// Returns a client for the local agent.
-    pub(super) fn agent(&self) -> Result<Agent, ControlError> {
+    pub(super) fn agent(&self) -> Result<Agent, AgentError> {
         let socket = self.option(SOCKET).unwrap_or(DEFAULT_SOCKET);
         if !socket.starts_with('/') {
             return Err(invalid_value(SOCKET, socket, "an absolute path"));
@@ -91,13 +92,13 @@ impl Network {
     }
 
     /// Returns whether containers use Weft's resolver.
-    pub(super) fn has_dns(&self) -> Result<bool, ControlError> {
+    pub(super) fn has_dns(&self) -> Result<bool, AgentError> {
         let value = self.option(DNS).unwrap_or("true");
         value.parse().map_err(|_| invalid_value(DNS, value, "`true` or `false`"))
     }
 
     /// Builds the request that finds or creates the cluster's network.
-    pub(super) fn request(&self) -> Result<NetworkCreate, ControlError> {
+    pub(super) fn request(&self) -> Result<NetworkCreate, AgentError> {
         let subnets = self.subnets.iter().flatten();
         let subnets = subnets
             .map(|own| SubnetRequest { gateway: own.gateway, ..SubnetRequest::of(own.subnet) });
@@ -123,7 +124,7 @@ impl Network {
                 && network_options::encryption(key, value) == EncryptionRequest::Unsaid
         });
         if let Some((key, _)) = unknown {
-            return Err(ControlError::invalid(format!("Weft networks have no option `{key}`"))
+            return Err(AgentError::invalid(format!("Weft networks have no option `{key}`"))
                 .with_hint("use network, mtu, encrypted, multicast, floating, dns or socket"));
         }
         network_options::settle_encryption(&mut request)?;
@@ -131,12 +132,12 @@ impl Network {
     }
 
     /// Returns the ranges of `--ip-range`, which apply to this host's containers only.
-    pub(super) fn ranges(&self) -> Result<Vec<IpNetwork>, ControlError> {
+    pub(super) fn ranges(&self) -> Result<Vec<IpNetwork>, AgentError> {
         let subnets = self.subnets.iter().flatten();
         subnets.filter_map(|own| Some(own.lease_range.as_ref()?.block(own.subnet))).collect()
     }
 
-    fn refuse_unsupported(&self) -> Result<(), ControlError> {
+    fn refuse_unsupported(&self) -> Result<(), AgentError> {
         let ipam = self.ipam_options.as_ref().and_then(|options| options.get("driver"));
         let flags = [
             ("--ipam-driver", ipam.is_some_and(|driver| !driver.is_empty() && driver != NO_IPAM)),
@@ -145,7 +146,7 @@ impl Network {
             ("--route", self.routes.iter().any(|routes| !routes.is_empty())),
         ];
         let Some((flag, _)) = flags.iter().find(|(_, is_given)| *is_given) else { return Ok(()) };
-        Err(ControlError::invalid(format!("Weft networks do not support `{flag}`"))
+        Err(AgentError::invalid(format!("Weft networks do not support `{flag}`"))
             .with_hint("create the network without it"))
     }
 
@@ -157,7 +158,7 @@ impl Network {
 impl LeaseRange {
     /// Converts the range to a CIDR block. The range may start at the block's second address,
     /// because podman leaves out the network address when it converts `--ip-range` to a range.
-    fn block(&self, subnet: IpNetwork) -> Result<IpNetwork, ControlError> {
+    fn block(&self, subnet: IpNetwork) -> Result<IpNetwork, AgentError> {
         let start = self.start_ip.unwrap_or_else(|| subnet.network());
         let end = self.end_ip.unwrap_or_else(|| subnet.broadcast());
         let longest = if start.is_ipv4() { 32 } else { 128 };
@@ -166,7 +167,7 @@ impl LeaseRange {
             .filter_map(|block| IpNetwork::new(block.network(), block.prefix()).ok())
             .find(|block| block.broadcast() == end && block.iter().take(2).any(|ip| ip == start));
         block.filter(|block| subnet.contains(block.ip())).ok_or_else(|| {
-            ControlError::invalid(format!("range `{start}-{end}` is not a CIDR block in {subnet}"))
+            AgentError::invalid(format!("range `{start}-{end}` is not a CIDR block in {subnet}"))
                 .with_hint("pass a CIDR block to --ip-range")
         })
     }

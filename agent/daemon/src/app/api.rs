@@ -11,6 +11,7 @@ use axum::Router;
 use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 use weft_agent_client::docker_networks::{EngineState, SWARM_OPTION, is_provisioned};
+use weft_agent_client::error::AgentError;
 use weft_agent_client::ports::PublishedAttachmentAdd;
 use weft_agent_client::views::ContainerView;
 use weft_agent_diagnostics::peer_messages::DoctorDepth;
@@ -19,9 +20,9 @@ use weft_api::Definition;
 use weft_api::control::{
     AttachRequest, AttachmentAdd, AttachmentGc, AttachmentRef, AttachmentResource,
     AttachmentStatus, AttachmentsGone, ClusterResource, ContainerQuery, ContainerResource,
-    ControlError, DetachRequest, DoctorReport, EndpointCreate, EndpointJoin, EndpointResource,
-    EntryCreate, EntryResource, EntryUpdate, EventQuery, EventResource, ForgetRequest, InitRequest,
-    IpamPool, JoinRequest, KeyQuery, KeyResource, LeaveRequest, ListFilter, MemberResource,
+    DetachRequest, DoctorReport, EndpointCreate, EndpointJoin, EndpointResource, EntryCreate,
+    EntryResource, EntryUpdate, EventQuery, EventResource, ForgetRequest, InitRequest, IpamPool,
+    JoinRequest, KeyQuery, KeyResource, LeaveRequest, ListFilter, MemberResource,
     NamedAttachmentAdd, NetworkCreate, NetworkOverlap, NetworkResource, PingRequest, PingResource,
     RotateRequest, SandboxId, ServiceCreate, ServiceQuery, ServiceResource, StatusResource,
     TableResource, TokenResponse, TraceReport, TraceRequest, TrafficReport, WatchLine, WatchQuery,
@@ -35,7 +36,8 @@ use weft_node::swarm::swarm_network_id;
 use crate::cluster::Cluster;
 use crate::control::metrics::Calls;
 use crate::control::{
-    Answer, Context, ControlApi, Detail, EndpointRef, ErrorKind, HeldByEngine, NetworkRef,
+    Answer, ApiResult, Context, ControlApi, Detail, EndpointRef, ErrorKind, HeldByEngine,
+    NetworkRef,
 };
 use crate::core::CoreHandle;
 use crate::core::containers::list_containers;
@@ -134,149 +136,160 @@ impl<S: HandlerSource> ControlApi for S {
         routes::cluster(&api).merge(more)
     }
 
-    async fn init(&self, request: InitRequest) -> Answer<ClusterResource> {
-        self.run(|api| async move { api.cluster.init(request, false).await }).await
+    async fn init(&self, request: InitRequest) -> ApiResult<ClusterResource> {
+        Ok(self.run(|api| async move { api.cluster.init(request, false).await }).await?)
     }
 
-    async fn join(&self, request: JoinRequest) -> Answer<ClusterResource> {
-        self.run(|api| async move { api.cluster.join(request).await }).await
+    async fn join(&self, request: JoinRequest) -> ApiResult<ClusterResource> {
+        Ok(self.run(|api| async move { api.cluster.join(request).await }).await?)
     }
 
-    async fn leave(&self, request: LeaveRequest) -> Answer<()> {
-        self.run(|api| async move { api.cluster.leave(request).await }).await
+    async fn leave(&self, request: LeaveRequest) -> ApiResult<()> {
+        Ok(self.run(|api| async move { api.cluster.leave(request).await }).await?)
     }
 
-    async fn forget(&self, request: ForgetRequest) -> Answer<Vec<MemberResource>> {
-        self.run(|api| async move { api.cluster.forget(request).await }).await
+    async fn forget(&self, request: ForgetRequest) -> ApiResult<Vec<MemberResource>> {
+        Ok(self.run(|api| async move { api.cluster.forget(request).await }).await?)
     }
 
-    async fn evict(&self, request: ForgetRequest) -> Answer<Vec<MemberResource>> {
-        self.run(|api| async move { api.cluster.evict(request).await }).await
+    async fn evict(&self, request: ForgetRequest) -> ApiResult<Vec<MemberResource>> {
+        Ok(self.run(|api| async move { api.cluster.evict(request).await }).await?)
     }
 
-    async fn keys(&self) -> Answer<Vec<KeyResource>> {
-        self.handlers().cluster.list_keys().await
+    async fn keys(&self) -> ApiResult<Vec<KeyResource>> {
+        Ok(self.handlers().cluster.list_keys().await?)
     }
 
-    async fn rotate_key(&self, request: RotateRequest) -> Answer<Vec<KeyResource>> {
-        self.run(|api| async move { api.cluster.rotate_key(request).await }).await
+    async fn rotate_key(&self, request: RotateRequest) -> ApiResult<Vec<KeyResource>> {
+        Ok(self.run(|api| async move { api.cluster.rotate_key(request).await }).await?)
     }
 
-    async fn retire_key(&self, key: String, query: KeyQuery) -> Answer<()> {
-        self.run(|api| async move { api.cluster.retire_key(key, query).await }).await
+    async fn retire_key(&self, key: String, query: KeyQuery) -> ApiResult<()> {
+        Ok(self.run(|api| async move { api.cluster.retire_key(key, query).await }).await?)
     }
 
-    async fn token(&self) -> Answer<TokenResponse> {
-        self.handlers().cluster.join_token().await
+    async fn token(&self) -> ApiResult<TokenResponse> {
+        Ok(self.handlers().cluster.join_token().await?)
     }
 
-    async fn members(&self) -> Answer<Vec<MemberResource>> {
+    async fn members(&self) -> ApiResult<Vec<MemberResource>> {
         let mut members = self.handlers().cluster.members().await?;
         let mut tunnels = self.handlers().wireguard.tunnels().await;
         members.iter_mut().for_each(|member| member.encrypted = tunnels.remove(&member.id));
         Ok(members)
     }
 
-    async fn status(&self) -> Answer<StatusResource> {
+    async fn status(&self) -> ApiResult<StatusResource> {
         let mut status = self.handlers().cluster.status().await?;
         self.handlers().failures.add_counter(&mut status);
         Ok(status)
     }
 
-    async fn ping(&self, member: String, request: PingRequest) -> Answer<PingResource> {
-        self.run(|api| async move { api.prober.ping(&member, request).await }).await
+    async fn ping(&self, member: String, request: PingRequest) -> ApiResult<PingResource> {
+        Ok(self.run(|api| async move { api.prober.ping(&member, request).await }).await?)
     }
 
-    async fn trace(&self, request: TraceRequest) -> Answer<TraceReport> {
-        self.handlers().tracer.trace(request).await.map(|trace| trace.report)
+    async fn trace(&self, request: TraceRequest) -> ApiResult<TraceReport> {
+        Ok(self.handlers().tracer.trace(request).await.map(|trace| trace.report)?)
     }
 
-    async fn doctor(&self) -> Answer<DoctorReport> {
+    async fn doctor(&self) -> ApiResult<DoctorReport> {
         Ok(DoctorReport { checks: self.handlers().doctor.diagnose(DoctorDepth::Full).await? })
     }
 
-    async fn ipam(&self) -> Answer<Vec<IpamPool>> {
-        self.handlers().cluster.list_ipam().await
+    async fn ipam(&self) -> ApiResult<Vec<IpamPool>> {
+        Ok(self.handlers().cluster.list_ipam().await?)
     }
 
-    async fn networks(&self, filter: ListFilter) -> Answer<Vec<NetworkResource>> {
-        self.handlers().networks.list(filter).await
+    async fn networks(&self, filter: ListFilter) -> ApiResult<Vec<NetworkResource>> {
+        Ok(self.handlers().networks.list(filter).await?)
     }
 
-    async fn create_network(&self, request: NetworkCreate) -> Answer<NetworkResource> {
-        self.run(|api| async move {
-            let request = api.admit(request).await?;
-            api.await_allocation(api.networks.create(request).await?).await
-        })
-        .await
-    }
-
-    async fn create_overlapping_network(&self, request: NetworkCreate) -> Answer<NetworkResource> {
-        self.run(|api| async move {
-            let request = api.admit(request).await?;
-            api.await_allocation(api.networks.create_overlapping(request).await?).await
-        })
-        .await
-    }
-
-    async fn network_overlaps(&self, network: NetworkRef) -> Answer<Vec<NetworkOverlap>> {
-        self.handlers().routing.overlaps_of(&network).await
-    }
-
-    async fn network(&self, network: NetworkRef, detail: Detail) -> Answer<NetworkResource> {
-        self.handlers().networks.inspect(&network, detail).await
-    }
-
-    async fn delete_network(&self, network: NetworkRef, held: HeldByEngine) -> Answer<()> {
-        self.run(|api| async move {
-            let definition = api.definitions.resolve(&network).await?;
-            let old = definition.clone();
-            let is_abandoned = api.core.with_node(move |node, _| is_abandoned(node, &old)).await?;
-            // A lost Swarm never withdraws its services, ports and failed nodes from the network.
-            if is_abandoned && swarm_network_id(&definition).is_some() {
-                api.check_no_containers(&definition, |one| one.reachable).await?;
-                api.networks.delete_removed(&definition).await?;
-                return api.networks.remove_waiting(&definition.name).await;
-            }
-            if held == HeldByEngine::Refuse {
-                api.await_unused(&definition).await?;
-                return api.networks.delete(&network).await;
-            }
-            api.holds.force_release(&network).await?;
-            api.networks.delete(&network).await.map_err(|mut error| {
-                if error.kind == ErrorKind::Forbidden {
-                    error.error.push_str(
-                        "; the Docker Engine on this host has been detached from the network",
-                    );
-                }
-                error
+    async fn create_network(&self, request: NetworkCreate) -> ApiResult<NetworkResource> {
+        Ok(self
+            .run(|api| async move {
+                let request = api.admit(request).await?;
+                api.await_allocation(api.networks.create(request).await?).await
             })
-        })
-        .await
+            .await?)
     }
 
-    async fn containers(&self, query: ContainerQuery) -> Answer<Vec<ContainerResource>> {
+    async fn create_overlapping_network(
+        &self,
+        request: NetworkCreate,
+    ) -> ApiResult<NetworkResource> {
+        Ok(self
+            .run(|api| async move {
+                let request = api.admit(request).await?;
+                api.await_allocation(api.networks.create_overlapping(request).await?).await
+            })
+            .await?)
+    }
+
+    async fn network_overlaps(&self, network: NetworkRef) -> ApiResult<Vec<NetworkOverlap>> {
+        Ok(self.handlers().routing.overlaps_of(&network).await?)
+    }
+
+    async fn network(&self, network: NetworkRef, detail: Detail) -> ApiResult<NetworkResource> {
+        Ok(self.handlers().networks.inspect(&network, detail).await?)
+    }
+
+    async fn delete_network(&self, network: NetworkRef, held: HeldByEngine) -> ApiResult<()> {
+        Ok(self
+            .run(|api| async move {
+                let definition = api.definitions.resolve(&network).await?;
+                let old = definition.clone();
+                let is_abandoned =
+                    api.core.with_node(move |node, _| is_abandoned(node, &old)).await?;
+                // A lost Swarm never withdraws its services, ports and failed nodes from the network.
+                if is_abandoned && swarm_network_id(&definition).is_some() {
+                    api.check_no_containers(&definition, |one| one.reachable).await?;
+                    api.networks.delete_removed(&definition).await?;
+                    return api.networks.remove_waiting(&definition.name).await;
+                }
+                if held == HeldByEngine::Refuse {
+                    api.await_unused(&definition).await?;
+                    return api.networks.delete(&network).await;
+                }
+                api.holds.force_release(&network).await?;
+                api.networks.delete(&network).await.map_err(|mut error| {
+                    if error.kind() == ErrorKind::Forbidden {
+                        error.message.push_str(
+                            "; the Docker Engine on this host has been detached from the network",
+                        );
+                    }
+                    error
+                })
+            })
+            .await?)
+    }
+
+    async fn containers(&self, query: ContainerQuery) -> ApiResult<Vec<ContainerResource>> {
         let api = self.handlers();
-        list_containers(&api.core, &api.definitions, query).await
+        Ok(list_containers(&api.core, &api.definitions, query).await?)
     }
 
-    async fn services(&self, query: ServiceQuery) -> Answer<Vec<ServiceResource>> {
-        self.handlers().services.list_services(query).await
+    async fn services(&self, query: ServiceQuery) -> ApiResult<Vec<ServiceResource>> {
+        Ok(self.handlers().services.list_services(query).await?)
     }
 
-    async fn create_service(&self, request: ServiceCreate) -> Answer<ServiceResource> {
-        self.run(|api| async move { api.services.create_service_at(request, &[]).await }).await
+    async fn create_service(&self, request: ServiceCreate) -> ApiResult<ServiceResource> {
+        Ok(self
+            .run(|api| async move { api.services.create_service_at(request, &[]).await })
+            .await?)
     }
 
-    async fn delete_service(&self, network: NetworkRef, service: String) -> Answer<()> {
-        self.run(|api| async move { api.services.delete_service(&network, &service).await }).await
+    async fn delete_service(&self, network: NetworkRef, service: String) -> ApiResult<()> {
+        Ok(self
+            .run(|api| async move { api.services.delete_service(&network, &service).await })
+            .await?)
     }
 
     async fn endpoints(
         &self,
         network: Option<NetworkRef>,
         filter: ListFilter,
-    ) -> Answer<Vec<EndpointResource>> {
+    ) -> ApiResult<Vec<EndpointResource>> {
         let endpoints = &self.handlers().endpoints;
         Ok(endpoints.with_container_ids(endpoints.list(network, filter).await?).await)
     }
@@ -285,18 +298,19 @@ impl<S: HandlerSource> ControlApi for S {
         &self,
         network: NetworkRef,
         request: EndpointCreate,
-    ) -> Answer<EndpointResource> {
-        self.run(|api| async move {
-            api.endpoints.create(&network, request).await.map(|endpoint| endpoint.resource())
-        })
-        .await
+    ) -> ApiResult<EndpointResource> {
+        Ok(self
+            .run(|api| async move {
+                api.endpoints.create(&network, request).await.map(|endpoint| endpoint.resource())
+            })
+            .await?)
     }
 
     async fn endpoint(
         &self,
         network: Option<NetworkRef>,
         endpoint: EndpointRef,
-    ) -> Answer<EndpointResource> {
+    ) -> ApiResult<EndpointResource> {
         let found = self.handlers().endpoints.find(network.as_ref(), &endpoint).await?;
         let added = self.handlers().doctor.added_to(&found).await?;
         let found = EndpointResource { added, ..found.resource() };
@@ -304,12 +318,13 @@ impl<S: HandlerSource> ControlApi for S {
         Ok(named.into_iter().next().unwrap_or(found))
     }
 
-    async fn delete_endpoint(&self, network: NetworkRef, endpoint: EndpointRef) -> Answer<()> {
-        self.run(|api| async move {
-            let found = api.endpoints.find(Some(&network), &endpoint).await?;
-            api.endpoints.delete(found.id).await
-        })
-        .await
+    async fn delete_endpoint(&self, network: NetworkRef, endpoint: EndpointRef) -> ApiResult<()> {
+        Ok(self
+            .run(|api| async move {
+                let found = api.endpoints.find(Some(&network), &endpoint).await?;
+                api.endpoints.delete(found.id).await
+            })
+            .await?)
     }
 
     async fn join_sandbox(
@@ -317,12 +332,13 @@ impl<S: HandlerSource> ControlApi for S {
         network: NetworkRef,
         endpoint: EndpointRef,
         request: EndpointJoin,
-    ) -> Answer<EndpointResource> {
-        self.run(|api| async move {
-            let found: Endpoint = api.endpoints.find(Some(&network), &endpoint).await?;
-            api.endpoints.join(found, request).await.map(|joined| joined.resource())
-        })
-        .await
+    ) -> ApiResult<EndpointResource> {
+        Ok(self
+            .run(|api| async move {
+                let found: Endpoint = api.endpoints.find(Some(&network), &endpoint).await?;
+                api.endpoints.join(found, request).await.map(|joined| joined.resource())
+            })
+            .await?)
     }
 
     async fn leave_sandbox(
@@ -330,23 +346,24 @@ impl<S: HandlerSource> ControlApi for S {
         network: NetworkRef,
         endpoint: EndpointRef,
         sandbox: Option<SandboxId>,
-    ) -> Answer<()> {
-        self.run(|api| async move {
-            let found = api.endpoints.find(Some(&network), &endpoint).await?;
-            api.endpoints.leave(found.id, sandbox).await
-        })
-        .await
+    ) -> ApiResult<()> {
+        Ok(self
+            .run(|api| async move {
+                let found = api.endpoints.find(Some(&network), &endpoint).await?;
+                api.endpoints.leave(found.id, sandbox).await
+            })
+            .await?)
     }
 
-    async fn attach(&self, request: AttachRequest) -> Answer<EndpointResource> {
-        self.run(|api| async move { api.endpoints.attach(request).await }).await
+    async fn attach(&self, request: AttachRequest) -> ApiResult<EndpointResource> {
+        Ok(self.run(|api| async move { api.endpoints.attach(request).await }).await?)
     }
 
-    async fn detach(&self, request: DetachRequest) -> Answer<()> {
-        self.run(|api| async move { api.endpoints.detach(request).await }).await
+    async fn detach(&self, request: DetachRequest) -> ApiResult<()> {
+        Ok(self.run(|api| async move { api.endpoints.detach(request).await }).await?)
     }
 
-    async fn add_attachment(&self, request: AttachmentAdd) -> Answer<AttachmentResource> {
+    async fn add_attachment(&self, request: AttachmentAdd) -> ApiResult<AttachmentResource> {
         let named = NamedAttachmentAdd { attachment: request, names: Vec::new() };
         self.add_named_attachment(named).await
     }
@@ -354,11 +371,18 @@ impl<S: HandlerSource> ControlApi for S {
     async fn add_named_attachment(
         &self,
         request: NamedAttachmentAdd,
-    ) -> Answer<AttachmentResource> {
+    ) -> ApiResult<AttachmentResource> {
         self.add_published_attachment(PublishedAttachmentAdd::new(request, Vec::new())).await
     }
 
     async fn add_published_attachment(
+        &self,
+        request: PublishedAttachmentAdd,
+    ) -> ApiResult<AttachmentResource> {
+        Ok(self.add_attachment_with_error_code(request).await?)
+    }
+
+    async fn add_attachment_with_error_code(
         &self,
         request: PublishedAttachmentAdd,
     ) -> Answer<AttachmentResource> {
@@ -366,41 +390,45 @@ impl<S: HandlerSource> ControlApi for S {
         self.handlers().calls.cni("add", added).await
     }
 
-    async fn ensure_network(&self, request: NetworkCreate) -> Answer<NetworkResource> {
+    async fn ensure_network(&self, request: NetworkCreate) -> ApiResult<NetworkResource> {
         let id =
             self.run(|api| async move { api.attachments.network_for(request).await }).await?.id;
-        self.handlers().networks.inspect(&NetworkRef::new(id.to_string()), Detail::Plain).await
+        Ok(self
+            .handlers()
+            .networks
+            .inspect(&NetworkRef::new(id.to_string()), Detail::Plain)
+            .await?)
     }
 
-    async fn attachments(&self, network: Option<String>) -> Answer<Vec<AttachmentResource>> {
-        self.handlers().attachments.list(network).await
+    async fn attachments(&self, network: Option<String>) -> ApiResult<Vec<AttachmentResource>> {
+        Ok(self.handlers().attachments.list(network).await?)
     }
 
-    async fn attachment(&self, of: AttachmentRef) -> Answer<AttachmentResource> {
-        self.handlers().calls.cni("check", self.handlers().attachments.inspect(&of)).await
+    async fn attachment(&self, of: AttachmentRef) -> ApiResult<AttachmentResource> {
+        Ok(self.handlers().calls.cni("check", self.handlers().attachments.inspect(&of)).await?)
     }
 
-    async fn delete_attachment(&self, of: AttachmentRef) -> Answer<()> {
+    async fn delete_attachment(&self, of: AttachmentRef) -> ApiResult<()> {
         let ended = self.run(|api| async move { api.attachments.delete(&of).await });
-        self.handlers().calls.cni("del", ended).await
+        Ok(self.handlers().calls.cni("del", ended).await?)
     }
 
-    async fn collect_attachments(&self, request: AttachmentGc) -> Answer<AttachmentsGone> {
+    async fn collect_attachments(&self, request: AttachmentGc) -> ApiResult<AttachmentsGone> {
         let collected =
             self.run(|api| async move { api.attachments.collect_garbage(request).await });
-        self.handlers().calls.cni("gc", collected).await
+        Ok(self.handlers().calls.cni("gc", collected).await?)
     }
 
-    async fn attachment_status(&self, network: Option<String>) -> Answer<AttachmentStatus> {
-        self.handlers().calls.cni("status", self.handlers().attachments.status(network)).await
+    async fn attachment_status(&self, network: Option<String>) -> ApiResult<AttachmentStatus> {
+        Ok(self.handlers().calls.cni("status", self.handlers().attachments.status(network)).await?)
     }
 
-    async fn tables(&self, network: NetworkRef) -> Answer<Vec<TableResource>> {
-        self.handlers().tables.list(&network).await
+    async fn tables(&self, network: NetworkRef) -> ApiResult<Vec<TableResource>> {
+        Ok(self.handlers().tables.list(&network).await?)
     }
 
-    async fn entries(&self, network: NetworkRef, table: String) -> Answer<Vec<EntryResource>> {
-        self.handlers().tables.list_entries(&network, table).await
+    async fn entries(&self, network: NetworkRef, table: String) -> ApiResult<Vec<EntryResource>> {
+        Ok(self.handlers().tables.list_entries(&network, table).await?)
     }
 
     async fn create_entry(
@@ -408,8 +436,10 @@ impl<S: HandlerSource> ControlApi for S {
         network: NetworkRef,
         table: String,
         request: EntryCreate,
-    ) -> Answer<EntryResource> {
-        self.run(|api| async move { api.tables.create_entry(&network, table, request).await }).await
+    ) -> ApiResult<EntryResource> {
+        Ok(self
+            .run(|api| async move { api.tables.create_entry(&network, table, request).await })
+            .await?)
     }
 
     async fn entry(
@@ -417,8 +447,8 @@ impl<S: HandlerSource> ControlApi for S {
         network: NetworkRef,
         table: String,
         key: String,
-    ) -> Answer<EntryResource> {
-        self.handlers().tables.read_entry(&network, table, key).await
+    ) -> ApiResult<EntryResource> {
+        Ok(self.handlers().tables.read_entry(&network, table, key).await?)
     }
 
     async fn update_entry(
@@ -427,20 +457,23 @@ impl<S: HandlerSource> ControlApi for S {
         table: String,
         key: String,
         request: EntryUpdate,
-    ) -> Answer<EntryResource> {
-        self.run(|api| async move { api.tables.update_entry(&network, table, key, request).await })
-            .await
+    ) -> ApiResult<EntryResource> {
+        Ok(self
+            .run(|api| async move { api.tables.update_entry(&network, table, key, request).await })
+            .await?)
     }
 
-    async fn delete_entry(&self, network: NetworkRef, table: String, key: String) -> Answer<()> {
-        self.run(|api| async move { api.tables.delete_entry(&network, table, key).await }).await
+    async fn delete_entry(&self, network: NetworkRef, table: String, key: String) -> ApiResult<()> {
+        Ok(self
+            .run(|api| async move { api.tables.delete_entry(&network, table, key).await })
+            .await?)
     }
 
-    async fn traffic(&self) -> Answer<TrafficReport> {
-        self.handlers().traffic.read_traffic().await
+    async fn traffic(&self) -> ApiResult<TrafficReport> {
+        Ok(self.handlers().traffic.read_traffic().await?)
     }
 
-    async fn events(&self, query: EventQuery) -> Answer<Vec<EventResource>> {
+    async fn events(&self, query: EventQuery) -> ApiResult<Vec<EventResource>> {
         let events = self.handlers().events.list_events(query).await;
         Ok(events.into_iter().map(Into::into).collect())
     }
@@ -448,18 +481,18 @@ impl<S: HandlerSource> ControlApi for S {
     async fn follow_events(
         &self,
         query: EventQuery,
-    ) -> Answer<mpsc::Receiver<WatchLine<EventResource>>> {
-        self.handlers().events.clone().watch_events(query).await
+    ) -> ApiResult<mpsc::Receiver<WatchLine<EventResource>>> {
+        Ok(self.handlers().events.clone().watch_events(query).await?)
     }
 
     async fn watch(
         &self,
         network: NetworkRef,
         query: WatchQuery,
-    ) -> Answer<mpsc::Receiver<WatchLine>> {
+    ) -> ApiResult<mpsc::Receiver<WatchLine>> {
         // Run on a separate task, so that a client that disconnects during setup does not leak a
         // watch.
-        self.run(|api| async move { api.tables.clone().watch(&network, query).await }).await
+        Ok(self.run(|api| async move { api.tables.clone().watch(&network, query).await }).await?)
     }
 }
 
@@ -487,7 +520,7 @@ impl Handlers {
         if let EngineState::Pending(reason) =
             plugin.provisioner.await_provisioned(name, ALLOCATION_TIMEOUT).await
         {
-            return Err(ControlError::unavailable(format!("`{name}` is not ready: {reason}"))
+            return Err(AgentError::unavailable(format!("`{name}` is not ready: {reason}"))
                 .with_hint("run `weft doctor` on the Swarm's leader, then repeat this command"));
         }
         self.networks.inspect(&NetworkRef::new(name), Detail::Plain).await
@@ -516,7 +549,7 @@ impl Handlers {
         let services = self.core.with_node(|node, _| swarm_services::all(node)).await?;
         if let Some((_, service)) = services.keys().find(|key| key.0 == *id) {
             let error = format!("network `{name}` is in use by the Swarm service `{service}`");
-            return Err(ControlError::forbidden(error).with_hint(
+            return Err(AgentError::forbidden(error).with_hint(
                 "run `docker stack rm` or `docker service rm` first; if the Swarm no longer \
                  exists, add --force",
             ));
@@ -540,7 +573,7 @@ impl Handlers {
             && !live.is_empty()
         {
             let error = format!("network `{name}` may be in use: {}", unknown.reason);
-            return Err(crate::runtime::errors::transient(error));
+            return Err(AgentError::transient(error));
         }
         // A live node's containers count even if this host's tunnel to the node is down.
         let containers = listing.items.into_iter();
@@ -550,7 +583,7 @@ impl Handlers {
             return Ok(());
         }
         let hosts = Vec::from_iter(hosts).join("`, `");
-        Err(ControlError::forbidden(format!("network `{name}` is in use on `{hosts}`")).with_hint(
+        Err(AgentError::forbidden(format!("network `{name}` is in use on `{hosts}`")).with_hint(
             "stop its containers, or wait until they have stopped; `weft ps` lists them",
         ))
     }

@@ -16,7 +16,6 @@ use crate::app::dispatch::EventRouter;
 use crate::app::operations::Operations;
 use crate::app::restore::Restorer;
 use crate::cluster::Cluster;
-use crate::control::Answer;
 use crate::control::metrics::Calls;
 use crate::core::CoreHandle;
 use crate::core::definitions::Definitions;
@@ -199,8 +198,8 @@ impl Controller {
     ///
     /// # Errors
     /// The state file cannot be decoded, or the agent is stopping.
-    pub async fn restore(&self) -> Answer<RestoreOutcome> {
-        self.restorer.restore().await
+    pub async fn restore(&self) -> crate::control::ApiResult<RestoreOutcome> {
+        Ok(self.restorer.restore().await?)
     }
 
     /// Enables reconciliation of the data path. Call this once the restore is complete.

@@ -9,12 +9,12 @@ use serde_json::Value;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use weft_agent_client::backoff::Backoff;
+use weft_agent_client::error::{AgentError, ErrorCode};
 use weft_agent_client::views::Severity;
 use weft_agent_diagnostics::doctor::encryption;
-use weft_api::control::ControlError;
-use weft_api::driver::{DriverError, TableEntry};
-use weft_api::{Definition, EndpointId, Kind, NetworkId};
-use weft_node::endpoints::{Done, Endpoint, Operation, Outcome, PlacedBy, Sandbox, SetupMode};
+use weft_api::driver::TableEntry;
+use weft_api::{Definition, EndpointId, NetworkId};
+use weft_node::endpoints::{Done, Endpoint, Operation, PlacedBy, Sandbox, SetupMode};
 use weft_planner::{Addresses, ContainerEnd, DefaultRoute, HandOver, PEER_TABLE, names};
 
 use crate::control::Answer;
@@ -71,7 +71,7 @@ impl Operations {
                     running.spawn(async move {
                         let outcome = this.clone().perform_isolated(*work).await;
                         let report = move |core: &mut crate::core::Core, now| {
-                            core.worked(membership, id, outcome, now);
+                            core.finish_operation(membership, id, outcome, now);
                         };
                         // This fails only while the agent stops. The result is then lost, and the
                         // agent recovers the state at its next start.
@@ -94,14 +94,14 @@ impl Operations {
 
     /// Runs a driver operation on its own task. Returns an error outcome if that task is aborted,
     /// because the node's state machine waits for an outcome.
-    async fn perform_isolated(self: Arc<Self>, work: Operation) -> Outcome {
+    async fn perform_isolated(self: Arc<Self>, work: Operation) -> Answer<Done> {
         let mut one = JoinSet::new();
         one.spawn(async move { self.perform(work).await });
         let ended = one.join_next().await.and_then(Result::ok);
-        ended.unwrap_or_else(|| Err(ControlError::internal("the driver operation was aborted")))
+        ended.unwrap_or_else(|| Err(AgentError::internal("the driver operation was aborted")))
     }
 
-    async fn perform(&self, work: Operation) -> Outcome {
+    async fn perform(&self, work: Operation) -> Answer<Done> {
         match work {
             Operation::MakeNetwork(definition) => self.create_network(definition).await?,
             Operation::EndNetwork(network) => self.delete_network(network).await,
@@ -188,7 +188,7 @@ impl Operations {
     async fn create_overlay_endpoint(&self, endpoint: &Endpoint) -> Answer<()> {
         let Endpoint { id, network, address: v4, address_ipv6: v6, stamp, .. } = endpoint;
         let mac = endpoint.mac.ok_or_else(|| {
-            ControlError::internal(format!("endpoint `{}` has no MAC address", endpoint.name))
+            AgentError::internal(format!("endpoint `{}` has no MAC address", endpoint.name))
         })?;
         let limits = limits_of(&endpoint.options).map_err(|error| driver_error(error.into()))?;
         let replaces = weft_node::swarm::replaced_stamp(endpoint);
@@ -204,7 +204,7 @@ impl Operations {
         endpoint: &Endpoint,
         mut sandbox: Sandbox,
         taken: SetupMode,
-    ) -> Outcome {
+    ) -> Answer<Done> {
         let is_ours = sandbox.placed_by == PlacedBy::Driver;
         if taken == SetupMode::First && is_ours {
             default_routes::choose(definition, endpoint, &mut sandbox).await?;
@@ -213,7 +213,7 @@ impl Operations {
         let mut backoff = JOIN_BACKOFF;
         let value = loop {
             let (key, end) = (sandbox.key.clone(), container_end(&sandbox, taken));
-            let entered = self.overlay.join_sandbox(endpoint.network, endpoint.id, key, end).await;
+            let entered = self.overlay.join_endpoint(endpoint.network, endpoint.id, key, end).await;
             left -= 1;
             match entered {
                 Ok(record) => break record,
@@ -224,7 +224,7 @@ impl Operations {
                     );
                     backoff.wait().await;
                 }
-                Err(error) => return Err(join_error(definition, error)),
+                Err(error) => return Err(with_encryption_hint(error.into())),
             }
         };
         if let Err(error) = ports::publish(&self.overlay, endpoint, &sandbox).await {
@@ -271,10 +271,10 @@ impl Operations {
     }
 
     /// Publishes ports, and returns the resulting bindings.
-    async fn publish(&self, endpoint: &Endpoint, ports: Value) -> Outcome {
+    async fn publish(&self, endpoint: &Endpoint, ports: Value) -> Answer<Done> {
         let (network, id) = (endpoint.network, endpoint.id);
         let bindings = portmap::bindings_of(&ports).map_err(|error| driver_error(error.into()))?;
-        self.overlay.publish(network, id, bindings).await.map_err(driver_error)?;
+        self.overlay.publish_ports(network, id, bindings).await?;
         let published = self.overlay.published(network, id).await.map_err(driver_error)?;
         let settled = if published.is_empty() { ports } else { portmap::to_value(&published) };
         Ok(Done::Published(settled))
@@ -293,12 +293,13 @@ impl Operations {
     }
 }
 
-/// Converts a driver error, and adds a hint if this host cannot encrypt.
-fn join_error(definition: &Definition, error: DriverError) -> ControlError {
-    let lacks = definition.is_encrypted() && error.kind() == Kind::Forbidden;
-    let control = driver_error(error);
-    let hint = lacks.then(|| encryption::remedy(&control.error, &kernel_release()));
-    ControlError { hint: hint.or(control.hint), ..control }
+/// Adds a hint if this host cannot encrypt.
+fn with_encryption_hint(error: AgentError) -> AgentError {
+    if !matches!(error.code, ErrorCode::WireguardMissing | ErrorCode::WireguardPortInUse) {
+        return error;
+    }
+    let hint = encryption::remedy(&error.message, &kernel_release());
+    error.with_hint(hint)
 }
 
 fn container_end(sandbox: &Sandbox, taken: SetupMode) -> ContainerEnd {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use weft_api::control::ControlError;
+use weft_agent_client::error::AgentError;
 use weft_api::{EndpointId, NodeId};
 use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::error::NetlinkError;
@@ -68,7 +68,7 @@ impl Restorer {
             self.core.with_endpoints(|all| all.all().cloned().collect()).await?;
         self.attachments.spool_earlier_boot(&endpoints).await;
         let lost = self.lost_sandboxes(&endpoints).await.map_err(|error| {
-            ControlError::internal(format!("cannot check the containers' namespaces: {error}"))
+            AgentError::internal(format!("cannot check the containers' namespaces: {error}"))
         })?;
         let resumed =
             requests::submit(&self.core, move |node, call, now| node.resume(&lost, call, now))

@@ -10,8 +10,9 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::backoff::Backoff;
 use weft_agent_client::config::StartUp;
+use weft_agent_client::error::AgentError;
 use weft_agent_client::token::{TokenSource, read_credential};
-use weft_api::control::{ControlError, InitRequest, JoinRequest, Secret};
+use weft_api::control::{InitRequest, JoinRequest, Secret};
 
 use super::{Cluster, invalid_credential};
 use crate::control::ErrorKind;
@@ -94,7 +95,7 @@ pub(crate) async fn start_up(
                 tracing::info!(cluster = %cluster.id, "created or joined the configured cluster");
                 return;
             }
-            Err(error) if error.kind == ErrorKind::Conflict => return,
+            Err(error) if error.kind() == ErrorKind::Conflict => return,
             Err(error) => {
                 let retry_s = backoff.delay().as_secs();
                 tracing::warn!(%error, hint = error.hint, retry_s, "start-up action failed");
@@ -124,7 +125,7 @@ async fn join_at_start(
     token_file: &Path,
 ) -> crate::control::Answer<weft_api::control::ClusterResource> {
     if cluster.core.is_member().await {
-        return Err(ControlError::conflict("this node is already in a cluster"));
+        return Err(AgentError::conflict("this node is already in a cluster"));
     }
     let (addresses, errors) = bootstrap.resolve(seeds).await;
     for error in errors {
@@ -133,7 +134,7 @@ async fn join_at_start(
     let credential = read_credential(&TokenSource::File(token_file.to_owned()));
     let needs_seed = credential.as_ref().is_ok_and(|(credential, _)| credential.needs_seed());
     if needs_seed && addresses.is_empty() && seeds.is_empty() {
-        return Err(ControlError::unavailable("cannot join a cluster: no other node is known yet")
+        return Err(AgentError::unavailable("cannot join a cluster: no other node is known yet")
             .with_hint(
                 "name a member with --join, or wait for the Docker Engine to report its Swarm's \
                  nodes",

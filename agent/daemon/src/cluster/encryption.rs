@@ -3,9 +3,9 @@
 use std::sync::atomic::Ordering;
 
 use weft_agent_client::encryption::{EncryptionStatus, is_public};
+use weft_agent_client::error::AgentError;
 use weft_agent_diagnostics::doctor::encryption::remedy;
 use weft_api::Definition;
-use weft_api::control::ControlError;
 use weft_collections::SortedSet;
 
 use super::Cluster;
@@ -19,7 +19,7 @@ impl Cluster {
             return Ok(());
         }
         self.wireguard.try_encryption().await.map_err(|error| {
-            ControlError::forbidden(format!("cannot {action} an encrypted cluster: {error}"))
+            AgentError::forbidden(format!("cannot {action} an encrypted cluster: {error}"))
                 .with_hint(remedy(&error, &kernel_release()))
         })
     }

@@ -8,9 +8,10 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use weft_agent_client::backoff::Backoff;
+use weft_agent_client::error::AgentError;
 use weft_api::NodeId;
 use weft_api::control::{
-    ControlError, ForgetRequest, KeyQuery, KeyRole, MemberResource, MemberState, RotateRequest,
+    ForgetRequest, KeyQuery, KeyRole, MemberResource, MemberState, RotateRequest,
 };
 use weft_networkdb::{ClaimError, Eviction, EvictionStep, Member, Outcome};
 use weft_node::Node;
@@ -39,10 +40,8 @@ impl Cluster {
         let members = self.members().await?;
         let victims = named(&request.nodes, &members)?;
         if !self.core.with_node(|node, _| node.ipam().knows_owners()).await? {
-            return Err(ControlError::unavailable(
-                "this node has not synced address ownership yet",
-            )
-            .with_hint("try again when `weft status` shows `ready`, or on another member"));
+            return Err(AgentError::unavailable("this node has not synced address ownership yet")
+                .with_hint("try again when `weft status` shows `ready`, or on another member"));
         }
         let reach = reach(request.force);
         let named: Vec<NodeId> = victims.iter().copied().collect();
@@ -71,18 +70,17 @@ impl Cluster {
     /// they did not receive the new cluster key.
     pub(crate) async fn evict(&self, request: ForgetRequest) -> Answer<Vec<MemberResource>> {
         let _exclusive = self.evicting.try_lock().map_err(|_| {
-            ControlError::conflict("an eviction is already running on this node")
+            AgentError::conflict("an eviction is already running on this node")
                 .with_hint("wait for that eviction; `weft doctor` shows whether it is finished")
         })?;
         let (plan, excluded) = self.prepare_eviction(&request).await?;
         self.run_eviction(&plan, request.force).await.map_err(|error| {
             let ids: Vec<String> = plan.evicted().iter().map(|node| node.short()).collect();
-            ControlError::new(error.kind, format!("the eviction is not finished: {}", error.error))
-                .with_hint(format!(
-                    "no node can join until `weft evict {}{}` succeeds",
-                    ids.join(" "),
-                    if request.force { " --force" } else { "" }
-                ))
+            error.with_context("the eviction is not finished").with_hint(format!(
+                "no node can join until `weft evict {}{}` succeeds",
+                ids.join(" "),
+                if request.force { " --force" } else { "" }
+            ))
         })?;
         let mut members = self.members().await?;
         members.retain(|member| excluded.contains(&member.id));
@@ -96,9 +94,7 @@ impl Cluster {
         request: &ForgetRequest,
     ) -> Answer<(Eviction, BTreeSet<NodeId>)> {
         if request.nodes.is_empty() {
-            return Err(
-                ControlError::invalid("no node was specified").with_hint("name at least one")
-            );
+            return Err(AgentError::invalid("no node was specified").with_hint("name at least one"));
         }
         self.definitions.wait_for_sync().await?;
         let members = self.members().await?;
@@ -152,7 +148,7 @@ impl Cluster {
         loop {
             let nodes = nodes.iter().map(ToString::to_string).collect();
             match self.forget(ForgetRequest { nodes, force }).await {
-                Err(error) if error.kind == ErrorKind::Conflict && Instant::now() < deadline => {
+                Err(error) if error.kind() == ErrorKind::Conflict && Instant::now() < deadline => {
                     backoff.wait().await;
                 }
                 result => return result.map(drop),
@@ -181,7 +177,7 @@ impl Cluster {
             return Ok(());
         }
         let nodes = listed(silent, &self.core.node_names().await);
-        Err(ControlError::unavailable(format!("no answer from {nodes}")))
+        Err(AgentError::unavailable(format!("no answer from {nodes}")))
     }
 }
 
@@ -189,7 +185,7 @@ impl Cluster {
 /// of them has failed, the name selects the failed node.
 fn named(wanted: &[String], members: &[MemberResource]) -> Answer<BTreeSet<NodeId>> {
     if wanted.is_empty() {
-        return Err(ControlError::invalid("no member was specified").with_hint("name at least one"));
+        return Err(AgentError::invalid("no member was specified").with_hint("name at least one"));
     }
     let find = |text: &String| match only_named(text, members, |state| state == MemberState::Failed)
     {
@@ -215,7 +211,7 @@ pub(super) fn find_member(text: &str, members: &[MemberResource]) -> Answer<Node
     let describe = |member: &&MemberResource| (member.id.to_string(), member.name.clone());
     let present = members.iter().filter(|member| !member.state.is_gone());
     let found = match resolve("member", text, present, describe) {
-        Err(error) if error.kind == ErrorKind::NotFound => {
+        Err(error) if error.kind() == ErrorKind::NotFound => {
             resolve("member", text, members, describe)
         }
         found => found,
@@ -224,7 +220,7 @@ pub(super) fn find_member(text: &str, members: &[MemberResource]) -> Answer<Node
         error.with_hint("`weft members` lists the members this node knows, with their ids")
     })?;
     if member.this {
-        return Err(ControlError::invalid(format!("`{text}` is this node"))
+        return Err(AgentError::invalid(format!("`{text}` is this node"))
             .with_hint("run `weft leave` to remove this node from the cluster"));
     }
     Ok(member.id)
@@ -236,13 +232,13 @@ fn refused_by_voters(
     targets: &BTreeSet<NodeId>,
     error: &ClaimError,
     names: &Names,
-) -> Option<ControlError> {
+) -> Option<AgentError> {
     let is_target = |member: &Member| targets.contains(&member.id);
     let voters = node.quorum_status().voters?;
     let refusal = if let ClaimError::Half { named, members } = error
         && (quorum::decides(node, is_target) || quorum::lacks_voters(node, is_target))
     {
-        ControlError::forbidden(format!(
+        AgentError::forbidden(format!(
             "cannot forget {named} of {members} members: a removal needs three voters and must \
              leave a majority of them, but {} of {} would remain",
             voters.difference(targets).count(),
@@ -251,7 +247,7 @@ fn refused_by_voters(
     } else if let ClaimError::Unanswered { members } = error
         && quorum::decides(node, is_target)
     {
-        ControlError::unavailable(format!(
+        AgentError::unavailable(format!(
             "the removal is not confirmed: no answer from {}, and a majority of the voters must \
              agree; it may still take effect",
             listed(members, names)
@@ -267,13 +263,13 @@ fn refused_by_voters(
     Some(refusal.with_hint(format!("{remedy} and try again, {FORCE}")))
 }
 
-fn refused(error: &ClaimError, names: &Names) -> ControlError {
+fn refused(error: &ClaimError, names: &Names) -> AgentError {
     match error {
         ClaimError::Answers { nodes } => {
-            ControlError::conflict(format!("member {} is still reachable", listed(nodes, names)))
+            AgentError::conflict(format!("member {} is still reachable", listed(nodes, names)))
                 .with_hint("run `weft leave` there, or stop its agent and wait a few seconds")
         }
-        ClaimError::Unanswered { members } => ControlError::unavailable(format!(
+        ClaimError::Unanswered { members } => AgentError::unavailable(format!(
             "cannot forget: no answer from {}; all remaining members must confirm the removal",
             listed(members, names)
         ))
@@ -281,19 +277,19 @@ fn refused(error: &ClaimError, names: &Names) -> ControlError {
             "start the unreachable node and try again; if it is permanently gone, remove it too \
              (`weft forget --failed --dry-run` shows how); {FORCE}"
         )),
-        ClaimError::Half { named, members } => ControlError::forbidden(format!(
+        ClaimError::Half { named, members } => AgentError::forbidden(format!(
             "cannot forget {named} of {members} members: if the network is only partitioned, \
              those members could also remove the remaining nodes"
         ))
         .with_hint(format!("start some of the unreachable members and try again, {FORCE}")),
-        ClaimError::Contended { node, .. } => ControlError::conflict(format!(
+        ClaimError::Contended { node, .. } => AgentError::conflict(format!(
             "{} is already running `weft forget` for one of these members",
             listed(&[*node], names)
         ))
         .with_hint("try again in a few seconds; if that node has failed, start it or forget it"),
-        ClaimError::NoSuchMember(_) => ControlError::not_found(error.to_string())
+        ClaimError::NoSuchMember(_) => AgentError::not_found(error.to_string())
             .with_hint("`weft members` lists the members this node knows"),
-        ClaimError::Named { .. } => ControlError::invalid(error.to_string()),
+        ClaimError::Named { .. } => AgentError::invalid(error.to_string()),
         ClaimError::NameTaken { .. }
         | ClaimError::PoolOverlap { .. }
         | ClaimError::VniTaken { .. }
@@ -306,7 +302,7 @@ fn refused(error: &ClaimError, names: &Names) -> ControlError {
         | ClaimError::Rotating
         | ClaimError::Full
         | ClaimError::Leaving => {
-            ControlError::conflict(error.to_string()).with_hint("try again in a few seconds")
+            AgentError::conflict(error.to_string()).with_hint("try again in a few seconds")
         }
     }
 }
@@ -321,7 +317,7 @@ fn check_safety(plan: &Eviction, members: &[MemberResource]) -> Answer<()> {
     for old in members.iter().filter(is_evicted) {
         if let Some(new) = others.iter().find(|other| other.address == old.address) {
             let (old, new) = (describe(old), describe(new));
-            return Err(ControlError::conflict(format!("{old} has the same address as {new}"))
+            return Err(AgentError::conflict(format!("{old} has the same address as {new}"))
                 .with_hint(
                     "if both nodes are the same host, pass both ids to `weft evict`; otherwise \
                      add --force",
@@ -332,7 +328,7 @@ fn check_safety(plan: &Eviction, members: &[MemberResource]) -> Answer<()> {
     let absent: Vec<String> = absent.map(|member| describe(member)).collect();
     if !absent.is_empty() {
         let error = format!("unreachable nodes would be locked out: {}", absent.join(", "));
-        return Err(ControlError::forbidden(error).with_hint(
+        return Err(AgentError::forbidden(error).with_hint(
             "start the unreachable nodes first; or add --force, and later run `weft join` with a \
              new token on each of them",
         ));
@@ -340,7 +336,7 @@ fn check_safety(plan: &Eviction, members: &[MemberResource]) -> Answer<()> {
     if evicted.len() >= others.len() {
         let total = evicted.len() + others.len();
         let error = format!("{} of {total} nodes would be evicted", evicted.len());
-        return Err(ControlError::forbidden(error)
+        return Err(AgentError::forbidden(error)
             .with_hint("to evict half of the cluster or more, add --force"));
     }
     Ok(())
@@ -351,7 +347,7 @@ fn check_voters(node: &Node, evicted: &BTreeSet<NodeId>) -> Answer<()> {
     let is_target = |member: &Member| evicted.contains(&member.id) && !member.state.is_gone();
     if node.db().members().any(is_target) && quorum::lacks_voters(node, is_target) {
         let error = "an eviction needs three voters, and must leave a majority of them";
-        return Err(ControlError::forbidden(error)
+        return Err(AgentError::forbidden(error)
             .with_hint("evict fewer voters at a time (`weft quorum status`), or add --force"));
     }
     Ok(())
@@ -386,7 +382,7 @@ mod tests {
     fn name_prefers_current_member_and_id_selects_any() {
         let ids = |wanted: &[&str]| {
             let wanted: Vec<String> = wanted.iter().map(|text| (*text).to_owned()).collect();
-            let found = named(&wanted, &members()).map_err(|error| error.kind)?;
+            let found = named(&wanted, &members()).map_err(|error| error.kind())?;
             Ok(found.into_iter().map(|id| id.as_bytes()[0]).collect::<Vec<_>>())
         };
         assert_eq!(ids(&["b"]), Ok(vec![3]));
@@ -402,8 +398,8 @@ mod tests {
         let unreachable = vec![NodeId::from_bytes([3; 16])];
         let names = members().into_iter().map(|member| (member.id, member.name)).collect();
         let error = refused(&ClaimError::Unanswered { members: unreachable }, &names);
-        assert!(error.error.contains("no answer from `b`"), "{error:?}");
-        let hint = |error: ControlError| error.hint.unwrap();
+        assert!(error.message.contains("no answer from `b`"), "{error:?}");
+        let hint = |error: AgentError| error.hint.unwrap();
         assert!(hint(error).contains("--force"));
         let half = ClaimError::Half { named: 1, members: 2 };
         assert!(hint(refused(&half, &names)).contains("--force"));

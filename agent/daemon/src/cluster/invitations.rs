@@ -12,11 +12,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use weft_agent_client::atomic_file;
 use weft_agent_client::backoff::Backoff;
+use weft_agent_client::error::AgentError;
 use weft_agent_client::invitations::{InvitationResource, InviteRequest, InviteResponse};
 use weft_agent_client::token::{Invitation, InvitationId, Token};
 use weft_agent_client::views::{Severity, Topic};
 use weft_agent_diagnostics::host_probe::connect_from;
-use weft_api::control::{ClusterState, ControlError, Secret};
+use weft_api::control::{ClusterState, Secret};
 use weft_networkdb::Key;
 
 use super::{Cluster, is_connected, membership_error, state_of};
@@ -104,7 +105,7 @@ impl Cluster {
         let (directory, fresh) = (self.settings.data_dir.join(NONCES), random_id()?);
         let nonce = tokio::task::block_in_place(|| stored_nonce(&directory, invitation.id, fresh));
         let nonce = nonce.map_err(|error| {
-            ControlError::internal(format!("cannot write to `{}`: {error}", directory.display()))
+            AgentError::internal(format!("cannot write to `{}`: {error}", directory.display()))
                 .with_hint("free some space or repair the disk, then repeat the command")
         })?;
         let key = redeem(invitation, &nonce, self.settings.local_address, &mut seeds).await;
@@ -135,7 +136,7 @@ impl Cluster {
         let issued = self.core.with_core(move |core, _| -> Answer<InviteResponse> {
             let cluster = core.identity().ok_or_else(no_cluster)?.cluster;
             let key = available_key(core).map_err(|refusal| {
-                ControlError::unavailable(format!("cannot create an invitation: {refusal}"))
+                AgentError::unavailable(format!("cannot create an invitation: {refusal}"))
             })?;
             let invitation = Invitation { cluster, id, secret, issuer: core.settings().advertise };
             Ok(InviteResponse {
@@ -219,31 +220,31 @@ async fn exchange(
     invitee.finish(&response)
 }
 
-fn refused(id: InvitationId, refusal: Refusal) -> ControlError {
+fn refused(id: InvitationId, refusal: Refusal) -> AgentError {
     let text = format!("cannot join with invitation `{id}`: {refusal}");
     match refusal {
         Refusal::Used | Refusal::Expired | Refusal::Revoked | Refusal::Rotated => {
-            ControlError::forbidden(text).with_hint(INVITE_AGAIN)
+            AgentError::forbidden(text).with_hint(INVITE_AGAIN)
         }
-        Refusal::Evicting => ControlError::unavailable(text)
+        Refusal::Evicting => AgentError::unavailable(text)
             .with_hint(format!("once `weft evict` has finished, {INVITE_AGAIN}")),
-        Refusal::NotReady => ControlError::unavailable(text)
+        Refusal::NotReady => AgentError::unavailable(text)
             .with_hint("repeat the command once `weft status` on the issuer shows `ready`"),
     }
 }
 
-fn unanswered(Invitation { id, issuer, .. }: &Invitation, error: &NoiseError) -> ControlError {
+fn unanswered(Invitation { id, issuer, .. }: &Invitation, error: &NoiseError) -> AgentError {
     if matches!(error, NoiseError::WrongKey) {
-        ControlError::forbidden(format!(
+        AgentError::forbidden(format!(
             "the agent at `{issuer}` does not know invitation `{id}`: the invitation has ended, or \
              its issuer has left the cluster"
         ))
         .with_hint(INVITE_AGAIN)
     } else if matches!(error, NoiseError::OtherVersion) {
-        ControlError::forbidden(format!("the agent at `{issuer}` does not support invitations"))
+        AgentError::forbidden(format!("the agent at `{issuer}` does not support invitations"))
             .with_hint("upgrade that node, or join with the output of `weft token`")
     } else {
-        ControlError::unavailable(format!(
+        AgentError::unavailable(format!(
             "cannot reach `{issuer}`, the issuer of invitation `{id}`: {error}"
         ))
         .with_hint(format!(

@@ -1,6 +1,7 @@
 //! Lists, rotates and retires cluster keys.
 
-use weft_api::control::{ControlError, KeyQuery, KeyResource, KeyRole, RotateRequest};
+use weft_agent_client::error::AgentError;
+use weft_api::control::{KeyQuery, KeyResource, KeyRole, RotateRequest};
 use weft_networkdb::{ClaimError, Key, KeyStatus, Outcome, Reach, RetireError};
 use weft_node::Node;
 
@@ -64,9 +65,9 @@ fn resource(key: KeyStatus, names: &Names) -> KeyResource {
     }
 }
 
-fn refused(error: &ClaimError, names: &Names) -> ControlError {
+fn refused(error: &ClaimError, names: &Names) -> AgentError {
     match error {
-        ClaimError::Unanswered { members } => ControlError::new(
+        ClaimError::Unanswered { members } => AgentError::new(
             ErrorKind::Unavailable,
             format!("cannot rotate the key: no answer from {}", listed(members, names)),
         )
@@ -77,17 +78,17 @@ fn refused(error: &ClaimError, names: &Names) -> ControlError {
              removal of the old key",
         ),
         ClaimError::Contended { node, .. } => {
-            ControlError::conflict(format!("{} is also rotating the key", listed(&[*node], names)))
+            AgentError::conflict(format!("{} is also rotating the key", listed(&[*node], names)))
                 .with_hint(
                     "`weft key ls` shows that rotation; if that node is unreachable, the rotation \
                      ends when the node returns or is removed with `weft forget`",
                 )
         }
-        ClaimError::Rotated => ControlError::conflict(
+        ClaimError::Rotated => AgentError::conflict(
             "another node rotated the key at the same time, so this rotation was not applied",
         )
         .with_hint("`weft key ls` shows the new key; rotate again if necessary"),
-        ClaimError::Rotating => ControlError::conflict(error.to_string())
+        ClaimError::Rotating => AgentError::conflict(error.to_string())
             .with_hint("wait for the rotation to finish; `weft key ls` shows the pending nodes"),
         ClaimError::NameTaken { .. }
         | ClaimError::PoolOverlap { .. }
@@ -103,24 +104,24 @@ fn refused(error: &ClaimError, names: &Names) -> ControlError {
         | ClaimError::Named { .. }
         | ClaimError::Full
         | ClaimError::Leaving => {
-            ControlError::unavailable(error.to_string()).with_hint("try again in a few seconds")
+            AgentError::unavailable(error.to_string()).with_hint("try again in a few seconds")
         }
     }
 }
 
-fn not_retired(error: &RetireError, names: &Names) -> ControlError {
+fn not_retired(error: &RetireError, names: &Names) -> AgentError {
     match error {
-        RetireError::Unknown(_) => ControlError::not_found(error.to_string())
+        RetireError::Unknown(_) => AgentError::not_found(error.to_string())
             .with_hint("`weft key ls` lists the keys this node knows"),
         RetireError::Primary(key) => {
-            ControlError::forbidden(format!("key `{key}` is the cluster's primary key"))
+            AgentError::forbidden(format!("key `{key}` is the cluster's primary key"))
                 .with_hint("run `weft key rotate` first, then remove the key")
         }
-        RetireError::Pending(key) => ControlError::conflict(format!(
+        RetireError::Pending(key) => AgentError::conflict(format!(
             "key `{key}` is still being distributed"
         ))
         .with_hint("wait for the rotation to finish; `weft key ls` shows which node started it"),
-        RetireError::Unconfirmed(nodes) => ControlError::forbidden(format!(
+        RetireError::Unconfirmed(nodes) => AgentError::forbidden(format!(
             "{} would be cut off from the cluster: receipt of a newer key is not confirmed",
             listed(nodes, names)
         ))
@@ -148,10 +149,10 @@ mod tests {
     fn refusals_name_pending_members_and_suggest_force() {
         let unreachable = vec![NodeId::from_bytes([3; 16])];
         let error = refused(&ClaimError::Unanswered { members: unreachable.clone() }, &names());
-        assert!(error.error.contains("no answer from `b`"), "{error:?}");
+        assert!(error.message.contains("no answer from `b`"), "{error:?}");
         assert!(error.hint.unwrap().contains("--force"));
         let error = not_retired(&RetireError::Unconfirmed(unreachable), &names());
-        assert!(error.error.contains("`b` would be cut off"), "{error:?}");
+        assert!(error.message.contains("`b` would be cut off"), "{error:?}");
         assert!(error.hint.unwrap().contains("--force"));
     }
 

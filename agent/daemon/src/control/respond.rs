@@ -9,23 +9,33 @@ use axum::response::{IntoResponse, Response};
 use futures_util::stream;
 use serde::Serialize;
 use tokio::sync::mpsc;
+use weft_agent_client::error::{AgentError, ErrorCode};
 use weft_api::control::{ControlError, ErrorKind, WatchLine};
 
-use crate::control::Answer;
 use crate::control::server::Context;
 
-/// An error response: a [`ControlError`] and an HTTP status. The status follows from the error's
-/// kind unless HTTP has a more specific one (415, 413, 405).
+/// An error response: an HTTP status, and a [`ControlError`] with the error's code if it has a
+/// specific one. The status follows from the error's kind unless HTTP has a more specific one (415,
+/// 413, 405).
 #[derive(Debug)]
 pub struct Refusal {
     status: StatusCode,
     error: ControlError,
+    code: Option<ErrorCode>,
+}
+
+#[derive(Serialize)]
+struct ErrorBody {
+    #[serde(flatten)]
+    error: ControlError,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    code: Option<ErrorCode>,
 }
 
 impl Refusal {
     /// Uses this HTTP status instead of the default for the error.
     pub const fn with_status(status: StatusCode, error: ControlError) -> Self {
-        Self { status, error }
+        Self { status, error, code: None }
     }
 }
 
@@ -33,13 +43,19 @@ impl From<ControlError> for Refusal {
     fn from(error: ControlError) -> Self {
         let status =
             StatusCode::from_u16(error.kind.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        Self { status, error }
+        Self { status, error, code: None }
+    }
+}
+
+impl From<AgentError> for Refusal {
+    fn from(error: AgentError) -> Self {
+        Self { code: error.specific_code(), ..ControlError::from(error).into() }
     }
 }
 
 impl IntoResponse for Refusal {
     fn into_response(self) -> Response {
-        (self.status, Json(self.error)).into_response()
+        (self.status, Json(ErrorBody { error: self.error, code: self.code })).into_response()
     }
 }
 
@@ -49,10 +65,10 @@ pub type Reply = Result<Response, Refusal>;
 /// Runs an operation with the operation timeout.
 async fn bounded<T>(
     context: &Context,
-    operation: impl Future<Output = Answer<T>>,
+    operation: impl Future<Output = Result<T, impl Into<Refusal>>>,
 ) -> Result<T, Refusal> {
     match tokio::time::timeout(context.limits.operation, operation).await {
-        Ok(answer) => Ok(answer?),
+        Ok(answer) => answer.map_err(Into::into),
         Err(_) => Err(ControlError::new(
             ErrorKind::Timeout,
             format!("the operation took longer than {} s", context.limits.operation.as_secs()),
@@ -65,7 +81,7 @@ async fn bounded<T>(
 /// Responds with 200 and the operation's result.
 pub(crate) async fn found<T: Serialize>(
     context: &Context,
-    operation: impl Future<Output = Answer<T>>,
+    operation: impl Future<Output = Result<T, impl Into<Refusal>>>,
 ) -> Reply {
     bounded(context, operation).await.map(|value| Json(value).into_response())
 }
@@ -73,7 +89,7 @@ pub(crate) async fn found<T: Serialize>(
 /// Responds with 201 and the created resource.
 pub(crate) async fn created<T: Serialize>(
     context: &Context,
-    operation: impl Future<Output = Answer<T>>,
+    operation: impl Future<Output = Result<T, impl Into<Refusal>>>,
 ) -> Reply {
     bounded(context, operation)
         .await
@@ -81,14 +97,17 @@ pub(crate) async fn created<T: Serialize>(
 }
 
 /// Responds with 204.
-pub(crate) async fn done(context: &Context, operation: impl Future<Output = Answer<()>>) -> Reply {
+pub(crate) async fn done(
+    context: &Context,
+    operation: impl Future<Output = Result<(), impl Into<Refusal>>>,
+) -> Reply {
     bounded(context, operation).await.map(|()| StatusCode::NO_CONTENT.into_response())
 }
 
 /// Streams lines as they arrive, until the channel closes or the agent stops.
 pub(crate) async fn streamed<T: Serialize + Send + 'static>(
     context: &Context,
-    operation: impl Future<Output = Answer<mpsc::Receiver<WatchLine<T>>>>,
+    operation: impl Future<Output = Result<mpsc::Receiver<WatchLine<T>>, impl Into<Refusal>>>,
 ) -> Reply {
     let lines = bounded(context, operation).await?;
     let body = stream::unfold(Some((lines, context.stop.clone())), |state| async move {

@@ -190,7 +190,8 @@ fn attachments(api: &Arc<dyn ControlApi>) -> Router<Context> {
         DELETE "/attachments/{network}/{container}/{ifname}" (Path(path), Query(query))
             => done(api.delete_attachment(named(path, query)));
         POST "/attachments/named" (Body(body)) => created(api.add_named_attachment(body));
-        POST "/attachments/published" (Body(body)) => created(api.add_published_attachment(body));
+        POST "/attachments/published" (Body(body))
+            => created(api.add_attachment_with_error_code(body));
         POST "/attachments/network" (Body(body)) => found(api.ensure_network(body));
         GET "/attachments/status" (Query(AttachmentQuery { network }))
             => found(api.attachment_status(network));

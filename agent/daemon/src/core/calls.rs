@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use tokio::sync::{mpsc, oneshot};
+use weft_agent_client::error::AgentError;
 use weft_api::{NodeId, Space};
 use weft_ipam::{BlockWant, Granted, Request, Ticket};
 use weft_networkdb::{ClaimId, TableEvent, WatchFilter, WatchId};
-use weft_node::endpoints::{Answer, Call, OperationId, Outcome};
+use weft_node::endpoints::{Answer, Call, Done, OperationId, Outcome};
 use weft_node::{AGENTS_CHANNEL, Node};
 
 use super::{Core, PEER_MESSAGES_QUEUED_MAX, WATCH_QUEUED_MAX};
@@ -24,6 +25,15 @@ pub struct Decision {
     pub outcome: weft_networkdb::Outcome,
     /// Whether peers were asked to accept the proposed change.
     pub asked: bool,
+}
+
+/// A component that awaits the node's reply to a request.
+#[derive(Debug)]
+pub(crate) struct Caller {
+    pub(crate) answer: oneshot::Sender<Answer>,
+    /// Receives the error of the first driver operation that fails for the request. The node's
+    /// reply has only the error's released shape, without its code and retry.
+    pub(crate) driver_error: Option<oneshot::Sender<AgentError>>,
 }
 
 impl Core {
@@ -94,11 +104,42 @@ impl Core {
         answer: oneshot::Sender<Answer>,
         now: Instant,
     ) {
+        self.submit(ask, Caller { answer, driver_error: None }, now);
+    }
+
+    /// Like [`Self::ask`], for a caller that also receives a driver's error.
+    pub(crate) fn submit(
+        &mut self,
+        request: impl FnOnce(&mut Node, Call, Instant),
+        caller: Caller,
+        now: Instant,
+    ) {
         self.next_ticket += 1;
         let call = Call(self.next_ticket);
         let Some(node) = &mut self.node else { return };
-        self.answers.insert(call, answer);
-        ask(node, call, now);
+        self.answers.insert(call, caller);
+        request(node, call, now);
+    }
+
+    /// Like [`Self::worked`]. An error also goes directly to the callers that await the operation.
+    pub(crate) fn finish_operation(
+        &mut self,
+        membership: u64,
+        id: OperationId,
+        result: Result<Done, AgentError>,
+        now: Instant,
+    ) {
+        let node = self.node.as_ref().filter(|_| membership == self.membership);
+        if let (Some(node), Err(error)) = (node, &result) {
+            for call in node.calls_awaiting(id) {
+                let caller = self.answers.get_mut(&call);
+                if let Some(sender) = caller.and_then(|caller| caller.driver_error.take()) {
+                    // The caller may have gone away.
+                    drop(sender.send(error.clone()));
+                }
+            }
+        }
+        self.worked(membership, id, result.map_err(Into::into), now);
     }
 
     /// Passes a driver operation's result to the `Node`. Discards the result if this node has left

@@ -5,8 +5,8 @@ use std::time::Duration;
 use ipnetwork::IpNetwork;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
+use weft_agent_client::error::AgentError;
 use weft_agent_docker::provisioning::has_docker_flag;
-use weft_api::control::ControlError;
 use weft_api::{Definition, NetworkId, NodeId};
 use weft_node::{Node, conflicts};
 
@@ -100,7 +100,7 @@ impl Definitions {
     /// been created while this node was down, or by a peer a moment ago.
     pub(crate) async fn resolve(&self, network: &NetworkRef) -> Answer<Definition> {
         let is_unknown =
-            |found: &Answer<_>| matches!(found, Err(error) if error.kind == ErrorKind::NotFound);
+            |found: &Answer<_>| matches!(found, Err(error) if error.kind() == ErrorKind::NotFound);
         let found = self.resolve_now(network).await;
         if !is_unknown(&found) {
             return found;
@@ -125,7 +125,7 @@ impl Definitions {
         if self.core.with_node(move |node, _| node.db().is_attached(id)).await? {
             return Ok(definition);
         }
-        Err(ControlError::forbidden(format!(
+        Err(AgentError::forbidden(format!(
             "this node is not attached to network `{}`, so it has none of its tables",
             definition.name
         ))

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot};
 use weft_agent_client::Answer;
-use weft_api::control::ControlError;
+use weft_agent_client::error::AgentError;
 use weft_api::{NodeId, Space, Write};
 use weft_node::Node;
 use weft_node::endpoints::Endpoints;
@@ -68,7 +68,7 @@ impl CoreHandle {
         receiver.await.map_err(|_| Stopped)
     }
 
-    /// Like [`CoreHandle::call`], but returns a failure as a `ControlError`.
+    /// Like [`CoreHandle::call`], but returns a failure as a `AgentError`.
     pub(crate) fn with_core<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Core, Instant) -> T + Send + 'static,
@@ -195,7 +195,7 @@ impl CoreHandle {
         let records = self
             .with_core(|core, _| core.load(Space::Controller))
             .await?
-            .map_err(|error| ControlError::internal(error.to_string()))?;
+            .map_err(|error| AgentError::internal(error.to_string()))?;
         Ok(records.into_iter().filter(|(key, _)| key.starts_with(prefix)).collect())
     }
 }

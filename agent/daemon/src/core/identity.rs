@@ -4,7 +4,7 @@
 use bincode::config::standard;
 use serde::{Deserialize, Serialize};
 use weft_agent_client::encryption::{encrypted_cluster_id, is_encrypted_cluster};
-use weft_api::control::ControlError;
+use weft_agent_client::error::AgentError;
 use weft_api::{Boot, ClusterId, EndpointId, NodeId, Space, Write};
 use weft_node::release::{boot_nonce, mark_encrypting};
 
@@ -119,13 +119,13 @@ pub fn random<const N: usize>() -> Result<[u8; N], getrandom::Error> {
     Ok(bytes)
 }
 
-/// Like [`random`], but returns a failure as a `ControlError`.
-pub(crate) fn random_id<const N: usize>() -> Result<[u8; N], ControlError> {
-    random().map_err(|error| ControlError::internal(error.to_string()))
+/// Like [`random`], but returns a failure as a `AgentError`.
+pub(crate) fn random_id<const N: usize>() -> Result<[u8; N], AgentError> {
+    random().map_err(|error| AgentError::internal(error.to_string()))
 }
 
 /// Generates a random endpoint id.
-pub(crate) fn random_endpoint_id() -> Result<EndpointId, ControlError> {
+pub(crate) fn random_endpoint_id() -> Result<EndpointId, AgentError> {
     random_id().map(EndpointId::from_bytes)
 }
 

@@ -3,11 +3,11 @@
 use bincode::config::standard;
 use serde::{Deserialize, Serialize};
 use weft_agent_client::Answer;
+use weft_agent_client::error::AgentError;
 use weft_agent_client::invitations::{
     InvitationResource, InvitationState, InviteRequest, TTL_SECONDS_MAX, USES_MAX,
 };
 use weft_agent_client::token::{Invitation, InvitationId};
-use weft_api::control::ControlError;
 use weft_api::{Space, Write};
 use weft_collections::{SharedSort, SortedMap, SortedSet};
 use weft_networkdb::{Fingerprint, Key};
@@ -120,7 +120,7 @@ impl Ledger {
         if !(1..=TTL_SECONDS_MAX).contains(&request.ttl_seconds)
             || !(1..=USES_MAX).contains(&request.uses)
         {
-            return Err(ControlError::invalid(format!(
+            return Err(AgentError::invalid(format!(
                 "an invitation lasts from 1 second to 90 days, and has 1 to {USES_MAX} uses"
             )));
         }
@@ -148,7 +148,7 @@ impl Ledger {
         let inactive = self.records.values().filter(|one| one.state != InvitationState::Active);
         let oldest = inactive.min_by_key(|one| (!one.is_final(), one.created_s));
         let id = oldest.map(|record| record.id).ok_or_else(|| {
-            ControlError::conflict(format!("this node already has {STORED_MAX} active invitations"))
+            AgentError::conflict(format!("this node already has {STORED_MAX} active invitations"))
                 .with_hint("revoke one with `weft invite rm`; `--uses` admits several hosts")
         })?;
         self.records.remove(&id);
@@ -177,11 +177,11 @@ impl Ledger {
                 Ok(record.id)
             }
             (Some(_), Some(_)) => {
-                Err(ControlError::invalid(format!("several invitations start with `{prefix}`"))
+                Err(AgentError::invalid(format!("several invitations start with `{prefix}`"))
                     .with_hint("give the whole ID from `weft invite ls`"))
             }
             (None, _) => {
-                Err(ControlError::not_found(format!("this node has no invitation `{prefix}`"))
+                Err(AgentError::not_found(format!("this node has no invitation `{prefix}`"))
                     .with_hint("run `weft invite ls` on the node that created the invitation"))
             }
         }

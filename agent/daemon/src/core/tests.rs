@@ -122,10 +122,10 @@ impl Fixture {
     }
 
     /// Runs a call to completion. Returns its result and the number of core iterations it took.
-    pub(crate) async fn rounds<T: Send + 'static>(
+    pub(crate) async fn rounds<T: Send + 'static, E: Send + 'static>(
         &mut self,
-        call: impl Future<Output = Answer<T>> + Send + 'static,
-    ) -> (Answer<T>, usize) {
+        call: impl Future<Output = Result<T, E>> + Send + 'static,
+    ) -> (Result<T, E>, usize) {
         let mut call = tokio::spawn(call);
         let mut rounds = 0;
         loop {
@@ -184,8 +184,9 @@ async fn a_wait_ends_when_its_condition_holds_or_at_its_timeout_as_root() {
             let before = core.wait_until(Duration::ZERO, has_entry).await?;
             let entry = EntryCreate { key: "k".to_owned(), value: TableValue::Text("v".into()) };
             let create = api.create_entry(NetworkRef::new("blue"), "t".to_owned(), entry);
-            let (during, _) = tokio::try_join!(core.wait_until(Duration::MAX, has_entry), create)?;
-            Ok([before, during, core.wait_until(Duration::ZERO, has_entry).await?])
+            let (during, created) = tokio::join!(core.wait_until(Duration::MAX, has_entry), create);
+            created?;
+            Answer::Ok([before, during?, core.wait_until(Duration::ZERO, has_entry).await?])
         })
         .await;
     assert_eq!(waits, Ok([false, true, true]));

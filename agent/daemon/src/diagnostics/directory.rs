@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::{self, FuturesUnordered};
+use weft_agent_client::error::AgentError;
 use weft_agent_client::views::{
     ContainerView, Inventory, InventoryItem, Listing, ServiceView, UnknownNetwork,
 };
 use weft_agent_diagnostics::health;
 use weft_agent_diagnostics::peer_messages::{Call, Survey, SurveyDepth};
-use weft_api::control::{ContainerQuery, ContainerResource, ControlError, ServiceQuery};
+use weft_api::control::{ContainerQuery, ContainerResource, ServiceQuery};
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SharedSort, SortedMap, SortedSet};
 use weft_networkdb::MemberState;
@@ -169,7 +170,7 @@ impl Listings {
             requests.push(async move {
                 tokio::time::sleep(NEXT_SOURCE_DELAY * position).await;
                 let response = self.peers.call(id, TIMEOUTS, Call::Containers(network)).await;
-                response.map_err(|error| format!("`{name}`: {}", error.error))
+                response.map_err(|error| format!("`{name}`: {}", error.message))
             });
         }
         while let Some(response) = requests.next().await {
@@ -192,9 +193,9 @@ impl Listings {
             let is_complete = db.is_ready() && db.is_attached(id) && !db.is_fetching(id, now);
             Some(containers(node, db.definition(id).filter(|_| is_complete)?))
         });
-        listed.await?.ok_or_else(|| {
-            ControlError::unavailable("the node has not synced this network's state")
-        })
+        listed
+            .await?
+            .ok_or_else(|| AgentError::unavailable("the node has not synced this network's state"))
     }
 
     pub(crate) async fn inventory(&self) -> Answer<Inventory> {

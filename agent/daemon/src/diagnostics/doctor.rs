@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt, stream};
 use ipnetwork::IpNetwork;
 use weft_agent_client::config::SystemHost;
+use weft_agent_client::error::AgentError;
 use weft_agent_client::views::{Finding, Findings};
 use weft_agent_diagnostics::doctor::merge::{merge, missing};
 use weft_agent_diagnostics::doctor::{self, PortHolder, membership};
@@ -20,9 +21,7 @@ use weft_agent_diagnostics::health::conflicts::{OpenConflict, open};
 use weft_agent_diagnostics::peer_messages::{Call, DoctorDepth};
 use weft_agent_diagnostics::stall::StallDetector;
 use weft_api::EndpointId;
-use weft_api::control::{
-    Check, CheckStatus, ControlError, ListFilter, MemberResource, MemberState,
-};
+use weft_api::control::{Check, CheckStatus, ListFilter, MemberResource, MemberState};
 use weft_collections::SharedSort;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_datapath::kernel::neighbour_tables;
@@ -265,8 +264,8 @@ impl Doctor {
         if let Some(name) = only {
             let member = find_member(&self.cluster, &name).await?;
             let checks = self.checks_of(&member, DoctorDepth::Full).await.map_err(|error| {
-                let text = format!("cannot run the checks on `{}`: {}", member.name, error.error);
-                ControlError::new(error.kind, text).with_hint("run `weft doctor` on that host")
+                let text = format!("cannot run the checks on `{}`: {}", member.name, error.message);
+                AgentError::new(error.kind(), text).with_hint("run `weft doctor` on that host")
             })?;
             let finding = |check| Finding { check, nodes: vec![member.name.clone()] };
             let mut checks: Vec<Finding> = checks.into_iter().map(finding).collect();
@@ -281,7 +280,7 @@ impl Doctor {
         members.retain(|member| !member.state.is_gone());
         let results = stream::iter(members).map(|member| async move {
             let checks = self.checks_of(&member, DoctorDepth::Quick).await;
-            let checks = checks.unwrap_or_else(|error| vec![missing(&member.name, &error.error)]);
+            let checks = checks.unwrap_or_else(|error| vec![missing(&member.name, &error.message)]);
             (member.name, checks)
         });
         Ok(merge(results.buffer_unordered(CONCURRENT_REQUESTS_MAX).collect().await))
@@ -289,7 +288,7 @@ impl Doctor {
 
     async fn checks_of(&self, member: &MemberResource, depth: DoctorDepth) -> Answer<Vec<Check>> {
         if member.state == MemberState::Failed {
-            return Err(ControlError::new(ErrorKind::Unavailable, "the node is unreachable"));
+            return Err(AgentError::new(ErrorKind::Unavailable, "the node is unreachable"));
         }
         self.peers.call(member.id, TIMEOUTS, Call::Doctor(depth)).await
     }
@@ -438,7 +437,7 @@ fn closed_ports(node: &Node, own_ports: OwnPorts) -> Vec<Check> {
         let lost = access::lost_ports::closed(node, &key, &published);
         for port in &published.publication.ports {
             let (cause, hint) = match own_ports.check(port) {
-                Err(error) => (error.error, error.hint.unwrap_or_default()),
+                Err(error) => (error.message, error.hint.unwrap_or_default()),
                 Ok(()) if lost.contains(port) => (
                     "another program had it first".to_owned(),
                     format!(

@@ -7,6 +7,7 @@ use futures_util::{StreamExt, stream};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, interval_at};
+use weft_agent_client::error::AgentError;
 use weft_agent_client::views::{Event, Severity, Topic};
 use weft_agent_diagnostics::peer_messages::{EventPage, PeerMessage};
 use weft_api::NodeId;
@@ -126,7 +127,7 @@ impl Events {
         let mut live = self
             .journal
             .subscribe()
-            .ok_or_else(|| ControlError::unavailable("this agent has no event journal"))?;
+            .ok_or_else(|| AgentError::unavailable("this agent has no event journal"))?;
         self.subscribe_to_peers().await;
         let before = self.gather_events(query.clone(), Instant::now()).await;
         let (sender, lines) = mpsc::channel(LINES_QUEUED_MAX);

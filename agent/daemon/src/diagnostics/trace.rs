@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use weft_agent_client::error::AgentError;
 use weft_agent_client::views::{Destination, Port, Protocol, Trace, TraceStatus};
 use weft_agent_diagnostics::doctor::unserved;
 use weft_agent_diagnostics::peer_messages::{Call, FarEnd, PathRequest, PeerMessage};
@@ -32,9 +33,7 @@ use weft_agent_diagnostics::trace::summary::{Parts, Tested};
 use weft_agent_diagnostics::tunnels::Peer;
 use weft_agent_diagnostics::tunnels::ends::ports;
 use weft_api::NodeId;
-use weft_api::control::{
-    ContainerResource, ControlError, HopState, TraceHop, TraceReport, TraceRequest,
-};
+use weft_api::control::{ContainerResource, HopState, TraceHop, TraceReport, TraceRequest};
 use weft_networkdb::MemberState;
 
 use self::ends::{End, Pair, Paired, Resolved, describe, end, matching, pair, single};
@@ -161,9 +160,7 @@ impl Tracer {
         let Some(port) = destination.port else {
             if from.is_err() && find_member(&self.cluster, &request.from).await.is_ok() {
                 let error = format!("a trace from node `{}` needs a port", request.from);
-                return Err(
-                    ControlError::invalid(error).with_hint("add `:PORT` to the destination")
-                );
+                return Err(AgentError::invalid(error).with_hint("add `:PORT` to the destination"));
             }
             let trace = self.trace_paths(&directory, &request, from?).await?;
             return Ok(self.explain_lost_pings(trace).await);
@@ -189,7 +186,9 @@ impl Tracer {
         };
         let call = Call::Connect(endpoint, destination);
         let error = match self.peers.call(node, CONNECT_TIMEOUTS, call).await {
-            Err(error) if endpoint.is_some() && error.kind != ErrorKind::InvalidParameter => error,
+            Err(error) if endpoint.is_some() && error.kind() != ErrorKind::InvalidParameter => {
+                error
+            }
             Ok(trace) if lacks_a_host(&trace) => {
                 // The source's node got no response from an agent on the path. Trace the path from
                 // this node instead: this node may reach both the source's and the destination's
@@ -217,7 +216,7 @@ impl Tracer {
         if has_port && trace.report.fault.is_none() {
             let from = &request.from;
             trace.report.verdict =
-                format!("`{from}` could not attempt a connection: {}", error.error);
+                format!("`{from}` could not attempt a connection: {}", error.message);
             (trace.status, trace.report.passes) = (TraceStatus::Unknown, None);
         }
         Ok(trace)
@@ -259,7 +258,7 @@ impl Tracer {
                 && backends.is_empty()
             {
                 let hint = check.hint.unwrap_or_default();
-                return Err(ControlError::not_found(check.detail).with_hint(hint));
+                return Err(AgentError::not_found(check.detail).with_hint(hint));
             }
             if backends.len() > 1 || request.to.parse::<IpAddr>().is_ok() {
                 return self.trace_each(request, &sources, &backends, name).await;
@@ -359,7 +358,9 @@ impl Tracer {
                 name::judge(&source.host, &expected, &found),
                 name::is_usable(&expected, &found),
             ),
-            Err(error) if error.kind == ErrorKind::Timeout => NameCheck::Unanswered(expected.name),
+            Err(error) if error.kind() == ErrorKind::Timeout => {
+                NameCheck::Unanswered(expected.name)
+            }
             Ok(None) | Err(_) => NameCheck::Skipped,
         }
     }
@@ -405,7 +406,8 @@ impl Tracer {
         };
         if host == own {
             let side = self.side(request).await;
-            return side.map_or_else(|error| HostResult::Failed(error.error), HostResult::Observed);
+            return side
+                .map_or_else(|error| HostResult::Failed(error.message), HostResult::Observed);
         }
         let message =
             |request_id| PeerMessage::PathRequest { request_id, request: request.clone() };

@@ -6,13 +6,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use weft_agent_client::error::AgentError;
 use weft_agent_diagnostics::doctor::tunnels::{self, Outcome, PeerProbe, ProbeSettings};
 use weft_agent_diagnostics::doctor::{encryption, rejected_senders};
 use weft_agent_diagnostics::peer_messages::{Call, DoctorDepth};
 use weft_agent_diagnostics::tunnels::{Path, Peer, Tunnels, ends};
 use weft_api::control::{
-    Check, CheckStatus, ControlError, MemberResource, MemberState, NetworkResource, PingRequest,
-    PingResource,
+    Check, CheckStatus, MemberResource, MemberState, NetworkResource, PingRequest, PingResource,
 };
 use weft_api::{Definition, NodeId};
 use weft_collections::{SharedSort, SortedMap};
@@ -283,11 +283,11 @@ impl Prober {
         let member = find_member(&self.cluster, member).await?;
         if member.this {
             let error = format!("`{}` is this node, so there is no tunnel to it", member.name);
-            return Err(ControlError::invalid(error).with_hint("`weft members` lists the peers"));
+            return Err(AgentError::invalid(error).with_hint("`weft members` lists the peers"));
         }
         if let Some(why) = self.receiver_error().await {
             let error = format!("this node cannot receive probes: {why}");
-            return Err(ControlError::unavailable(error).with_hint("run `weft doctor` for details"));
+            return Err(AgentError::unavailable(error).with_hint("run `weft doctor` for details"));
         }
         let (asker, ports) = self.core.with_node(|node, _| (node.id(), ends::ports(node))).await?;
         let size = match request.size {
@@ -300,7 +300,7 @@ impl Prober {
         if size > SIZE_MAX {
             let error = format!("a probe of {size} bytes does not fit in an IP packet");
             return Err(
-                ControlError::invalid(error).with_hint(format!("use a size of at most {SIZE_MAX}"))
+                AgentError::invalid(error).with_hint(format!("use a size of at most {SIZE_MAX}"))
             );
         }
         let peer = Peer { asker, address: member.address.ip() };
@@ -341,7 +341,7 @@ pub(super) async fn find_member(cluster: &Cluster, member: &str) -> Answer<Membe
     let live = live.or_else(|| members.iter().find(has_address));
     let member = live.map_or_else(|| member.to_owned(), |live| live.id.to_string());
     resolve("member", &member, present.cloned(), describe).map_err(|error| {
-        if error.kind == ErrorKind::NotFound {
+        if error.kind() == ErrorKind::NotFound {
             return error.with_hint("`weft members` lists the members");
         }
         error

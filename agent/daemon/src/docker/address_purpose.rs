@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use weft_agent_client::error::AgentError;
 use weft_api::Mac;
-use weft_api::control::ControlError;
 use weft_api::ipam::{ALLOC_SERIAL_PREFIX, GATEWAY, REQUEST_ADDRESS_TYPE};
 
 use super::pool_id::AddressSpace;
@@ -37,7 +37,7 @@ pub(super) fn infer(
     if let Some(text) = options.get(MAC_ADDRESS).filter(|text| !text.is_empty()) {
         let mac: Mac = text
             .parse()
-            .map_err(|_| ControlError::invalid(format!("`{text}` is not a valid MAC address")))?;
+            .map_err(|_| AgentError::invalid(format!("`{text}` is not a valid MAC address")))?;
         return Ok(Purpose::Endpoint(Some(mac)));
     }
     Ok(match (space, address) {

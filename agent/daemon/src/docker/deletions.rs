@@ -11,8 +11,8 @@ use futures_util::{StreamExt, stream};
 use ipnetwork::IpNetwork;
 use weft_agent_client::backoff::Backoff;
 use weft_agent_client::docker_networks::is_provisioned;
+use weft_agent_client::error::AgentError;
 use weft_agent_docker::swarm::Remnants;
-use weft_api::control::ControlError;
 use weft_api::plugin::network::NetworkRequest;
 use weft_api::{Definition, NetworkId};
 use weft_collections::SortedMap;
@@ -141,7 +141,7 @@ impl Deletions {
         match self.networks.delete_if_unused(network).await {
             Ok(deleted) => deleted || is_last,
             // The network does not exist, for example because this node has left its cluster.
-            Err(error) if error.kind == ErrorKind::NotFound => true,
+            Err(error) if error.kind() == ErrorKind::NotFound => true,
             // An unresponsive member may or may not use the network, so retry until it responds.
             Err(error) => {
                 tracing::debug!(%network, %error, "network not deleted yet");
@@ -212,7 +212,7 @@ impl Deletions {
         // Either would block the deletion, although the Swarm has already removed the network.
         let network = definition.id;
         let withdrawn = self.core.with_node(move |node, now| withdraw_all(node, network, now));
-        withdrawn.await?.map_err(|error| ControlError::internal(error.to_string()))?;
+        withdrawn.await?.map_err(|error| AgentError::internal(error.to_string()))?;
         self.retire(definition.id, RetryPolicy::Always).await
     }
 
@@ -254,7 +254,7 @@ impl Deletions {
             user.filter(|_| weft_node::policies::versions(node).contains_key(&network))
         });
         let Some(user) = older.await? else { return Ok(()) };
-        Err(ControlError::unavailable(format!(
+        Err(AgentError::unavailable(format!(
             "removed network `{}` has policies, and is still in use on `{user}`, which runs an \
              earlier release",
             definition.name

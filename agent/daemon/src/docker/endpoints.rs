@@ -7,9 +7,9 @@ use std::time::Instant;
 
 use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
+use weft_agent_client::error::AgentError;
 use weft_agent_dns::open_namespace;
 use weft_agent_docker::orphans::Orphans;
-use weft_api::control::ControlError;
 use weft_api::driver::Options;
 use weft_api::plugin::network::{
     CreateEndpointRequest, CreateEndpointResponse, EndpointInterface, EndpointOperInfoResponse,
@@ -59,12 +59,12 @@ impl EndpointDriver {
         let asked = &request.interface;
         let mac = match asked.mac_address.as_str() {
             "" => None,
-            text => Some(
-                text.parse::<Mac>().map_err(|error| ControlError::invalid(error.to_string()))?,
-            ),
+            text => {
+                Some(text.parse::<Mac>().map_err(|error| AgentError::invalid(error.to_string()))?)
+            }
         };
         if mac.is_some_and(|mac| !mac.is_unicast()) {
-            return Err(ControlError::invalid(format!(
+            return Err(AgentError::invalid(format!(
                 "MAC address `{}` is not a unicast address",
                 asked.mac_address
             )));
@@ -73,9 +73,7 @@ impl EndpointDriver {
         for text in [&asked.address, &asked.address_ipv6] {
             if !text.is_empty() {
                 let address: IpNetwork = text.parse().map_err(|_| {
-                    ControlError::invalid(format!(
-                        "`{text}` is not an address with a prefix length"
-                    ))
+                    AgentError::invalid(format!("`{text}` is not an address with a prefix length"))
                 })?;
                 addresses.push(address.ip());
             }
@@ -133,7 +131,7 @@ impl EndpointDriver {
     pub(super) async fn join(&self, request: JoinRequest) -> Answer<JoinResponse> {
         let (hold, definition) = self.held(&request.network_id).await?;
         if request.sandbox_key.is_empty() {
-            return Err(ControlError::invalid("`SandboxKey` is missing in the request"));
+            return Err(AgentError::invalid("`SandboxKey` is missing in the request"));
         }
         let endpoint = self.endpoint(&request.network_id, &request.endpoint_id).await?;
         self.endpoint_called(&request.endpoint_id).await;
@@ -231,11 +229,11 @@ impl EndpointDriver {
     async fn held(&self, network_id: &str) -> Answer<(Hold, Definition)> {
         let id = checked_id("NetworkID", network_id)?;
         let hold = self.holds.find(id).await?.ok_or_else(|| {
-            ControlError::not_found(format!("no network ({id}) exists"))
+            AgentError::not_found(format!("no network ({id}) exists"))
                 .with_hint("the agent does not know this network; remove and recreate it")
         })?;
         let definition = self.definitions.get(hold.network).await?.ok_or_else(|| {
-            ControlError::not_found(format!(
+            AgentError::not_found(format!(
                 "the Weft network that Docker network ({id}) uses has been deleted"
             ))
             .with_hint("remove and recreate the network")
@@ -247,7 +245,7 @@ impl EndpointDriver {
         checked_id("NetworkID", network_id)?;
         let id = checked_id("EndpointID", endpoint_id)?;
         self.engine_endpoints.find(id).await?.ok_or_else(|| {
-            ControlError::not_found(format!("no endpoint ({id}) exists"))
+            AgentError::not_found(format!("no endpoint ({id}) exists"))
                 .with_hint("start the container again")
         })
     }
@@ -294,7 +292,7 @@ fn user_options(options: &Options) -> BTreeMap<String, String> {
 /// family, but the container's routes are already in place.
 async fn own_ports(endpoint: &Endpoint, definition: &Definition, ports: Value) -> Answer<Value> {
     let routes = default_routes(endpoint).await.map_err(|error| {
-        ControlError::internal(format!("cannot read the container's routes: {error}"))
+        AgentError::internal(format!("cannot read the container's routes: {error}"))
     })?;
     let Some(any) = only_family(&routes, definition) else { return Ok(ports) };
     // The overlay driver reports malformed bindings.

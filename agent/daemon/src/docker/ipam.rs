@@ -7,8 +7,8 @@ use std::time::Instant;
 
 use ipnetwork::IpNetwork;
 use weft_agent_client::docker_names::SWARM_PLUGIN;
+use weft_agent_client::error::AgentError;
 use weft_api::Definition;
-use weft_api::control::ControlError;
 use weft_api::driver::Scope;
 use weft_api::ipam::PoolRequest;
 use weft_api::plugin::ipam::{
@@ -79,12 +79,12 @@ impl IpamDriver {
         let asked = PoolRequest::parse(&request.address_space, &request.pool, &request.sub_pool)
             .map_err(|error| {
                 let (pool, sub) = (&request.pool, &request.sub_pool);
-                ControlError::invalid(format!("{error}: `{pool}`, range `{sub}`"))
+                AgentError::invalid(format!("{error}: `{pool}`, range `{sub}`"))
             })?;
         let network = match named_network(&request.options) {
             Err(refused) if self.is_swarm_pool(asked.pool).await? => {
                 tracing::warn!(
-                    error = refused.error,
+                    error = refused.message,
                     "ignoring invalid option of existing network"
                 );
                 request.options.get(NETWORK).filter(|name| !name.is_empty()).cloned()
@@ -133,7 +133,7 @@ impl IpamDriver {
         if let Some(sub) = asked.sub_pool
             && asked.pool.is_none()
         {
-            return Err(ControlError::invalid(format!("range `{sub}` needs a --subnet")));
+            return Err(AgentError::invalid(format!("range `{sub}` needs a --subnet")));
         }
         let node = self.core.node_id().await?.short();
         let id = PoolId { space, node, network, pool, sub_pool: asked.sub_pool };
@@ -218,7 +218,7 @@ impl IpamDriver {
     pub(super) async fn release_address(&self, request: ReleaseAddressRequest) -> Answer<()> {
         let id = PoolId::from_str(&request.pool_id)?;
         let Some(address) = address_in(&id, &request.address)? else {
-            return Err(ControlError::invalid("`Address` is missing in the request"));
+            return Err(AgentError::invalid("`Address` is missing in the request"));
         };
         // There is nothing to release if no network has this pool: the network was deleted, or was
         // never created.
@@ -250,7 +250,7 @@ impl IpamDriver {
         if let Some(address) = named
             && !self.state.granted().grant(id.pool, address)
         {
-            return Err(ControlError::forbidden(format!(
+            return Err(AgentError::forbidden(format!(
                 "address `{address}` of network `{}`: Address already in use: allocated to the \
                  Swarm",
                 definition.name
@@ -282,7 +282,7 @@ impl IpamDriver {
         if self.scope == Scope::Local && self.state.serves_swarm() {
             let error = format!("IPAM driver `{}` serves only local networks", self.name);
             let hint = format!("omit --ipam-driver, or use `--ipam-driver {SWARM_PLUGIN}`");
-            return Err(ControlError::invalid(error).with_hint(hint));
+            return Err(AgentError::invalid(error).with_hint(hint));
         }
         Ok(())
     }
@@ -308,7 +308,7 @@ impl IpamDriver {
             {
                 self.reserved_gateway(id, Some(asked)).await
             }
-            Some(asked) if asked != theirs => Err(ControlError::conflict(format!(
+            Some(asked) if asked != theirs => Err(AgentError::conflict(format!(
                 "gateway `{asked}` does not match network `{}`, which uses `{theirs}` on every \
                  host",
                 definition.name
@@ -340,7 +340,7 @@ impl IpamDriver {
         // try them in the same order, so all get the same gateway.
         for address in last_hosts(pool).take(SPARE_GATEWAYS) {
             match &taken {
-                Err(error) if error.kind == ErrorKind::Forbidden => {
+                Err(error) if error.kind() == ErrorKind::Forbidden => {
                     taken = take(Want::Exact(address)).await;
                 }
                 Ok(_) | Err(_) => break,
@@ -366,7 +366,7 @@ impl IpamDriver {
     /// so all engines that request the address share one reservation.
     async fn auxiliary(&self, id: &PoolId, address: Option<IpAddr>) -> Answer<IpNetwork> {
         let address =
-            address.ok_or_else(|| ControlError::invalid("`Address` is missing in the request"))?;
+            address.ok_or_else(|| AgentError::invalid("`Address` is missing in the request"))?;
         let Some(definition) = self.definitions.with_subnet(id.pool).await? else {
             // The network does not exist yet, so only check that its pool is reserved. The address
             // is reserved when the network is created.
@@ -386,7 +386,7 @@ impl IpamDriver {
         want: Want,
     ) -> Answer<IpNetwork> {
         let (Want::Exact(address) | Want::Replay(address)) = want else {
-            return Err(ControlError::internal("no auxiliary address specified"));
+            return Err(AgentError::internal("no auxiliary address specified"));
         };
         let subnet = definition.subnets.iter().find(|subnet| subnet.pool == pool);
         if subnet.is_some_and(|subnet| subnet.auxiliary.values().any(|one| *one == address)) {
@@ -444,7 +444,7 @@ impl IpamDriver {
             return Ok(definition);
         }
         if self.state.records().reservation(id.pool).is_some() && id.space == AddressSpace::Local {
-            return Err(ControlError::forbidden(format!(
+            return Err(AgentError::forbidden(format!(
                 "cannot allocate an endpoint address: subnet `{}` has no network yet",
                 id.pool
             )));
@@ -455,8 +455,8 @@ impl IpamDriver {
 
 /// Builds the error for a Swarm network with `--ipv6` but no IPv6 subnet. The Swarm leader does not
 /// request a subnet in that case, so each node would pick a different one.
-fn missing_ipv6_subnet() -> ControlError {
-    ControlError::invalid(
+fn missing_ipv6_subnet() -> AgentError {
+    AgentError::invalid(
         "the network was created with --ipv6 but no IPv6 subnet, and Swarm does not allocate one",
     )
     .with_hint("recreate the network with an IPv4 and an IPv6 --subnet, or without --ipv6")
@@ -478,10 +478,10 @@ fn address_in(id: &PoolId, text: &str) -> Answer<Option<IpAddr>> {
         return Ok(None);
     }
     let address: IpAddr = text.parse().map_err(|_| {
-        ControlError::invalid(format!("`{text}` is not an address without a prefix length"))
+        AgentError::invalid(format!("`{text}` is not an address without a prefix length"))
     })?;
     if !id.pool.contains(address) {
-        return Err(ControlError::invalid(format!(
+        return Err(AgentError::invalid(format!(
             "requested address is out of range: `{address}` is not in subnet `{}`",
             id.pool
         )));
@@ -491,11 +491,11 @@ fn address_in(id: &PoolId, text: &str) -> Answer<Option<IpAddr>> {
 
 fn with_prefix(address: IpAddr, pool: IpNetwork) -> Answer<IpNetwork> {
     IpNetwork::new(address, pool.prefix())
-        .map_err(|error| ControlError::internal(format!("address `{address}`: {error}")))
+        .map_err(|error| AgentError::internal(format!("address `{address}`: {error}")))
 }
 
-fn unknown_pool(id: &PoolId) -> ControlError {
-    ControlError::not_found(format!(
+fn unknown_pool(id: &PoolId) -> AgentError {
+    AgentError::not_found(format!(
         "address space does not contain specified address pool: no network has subnet `{}`",
         id.pool
     ))

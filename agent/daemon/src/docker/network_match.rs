@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 
 use ipnetwork::IpNetwork;
 use weft_agent_client::docker_networks::{GATEWAY_OPTION, is_provisioned};
+use weft_agent_client::error::AgentError;
 use weft_agent_client::network_options::{self, bridge};
 use weft_agent_diagnostics::doctor::overlap;
 pub(super) use weft_agent_docker::provisioning::{DOCKER, is_created_by_docker};
 use weft_api::Definition;
-use weft_api::control::{ControlError, NetworkCreate, SubnetRequest};
+use weft_api::control::{NetworkCreate, SubnetRequest};
 use weft_api::driver::IpamData;
 use weft_node::endpoints::EgressProvider;
 use weft_node::swarm::SWARM_IPAM_OPTION;
@@ -169,9 +170,9 @@ pub(super) fn has_name_or_subnet(
 
 /// Builds the error for an existing Weft network whose settings differ from those that Docker
 /// requested.
-pub(super) fn mismatch_error(definition: &Definition, contradictions: &[String]) -> ControlError {
+pub(super) fn mismatch_error(definition: &Definition, contradictions: &[String]) -> AgentError {
     let name = &definition.name;
-    ControlError::conflict(format!(
+    AgentError::conflict(format!(
         "network `{name}` exists with different settings: {}",
         contradictions.join("; ")
     ))

@@ -6,8 +6,8 @@ use std::time::Instant;
 use serde_json::Value;
 use weft_agent_client::docker_names::{LOCAL_PREFIX, SHORT_ID_LENGTH, is_engine_local};
 use weft_agent_client::docker_networks::is_provisioned;
+use weft_agent_client::error::AgentError;
 use weft_api::Definition;
-use weft_api::control::ControlError;
 use weft_api::driver::{IpamData, Scope};
 use weft_api::plugin::network::{Capabilities, CreateNetworkRequest, NetworkRequest};
 use weft_ipam::Want;
@@ -62,7 +62,7 @@ impl Plugin {
             settings: Settings::of_network(&request.options)?,
         };
         let options = serde_json::to_value(&request.options)
-            .map_err(|error| ControlError::internal(error.to_string()))?;
+            .map_err(|error| AgentError::internal(error.to_string()))?;
         if let Some(hold) = self.holds.find(&id).await?
             && let Some(definition) = self.definitions.get(hold.network).await?
         {
@@ -72,7 +72,7 @@ impl Plugin {
             spec.settings.check()?;
         }
         if spec.data.is_empty() && options[ENABLE_IPV4] == Value::Bool(false) {
-            return Err(ControlError::invalid("a network needs IPv4 or IPv6, and both are off")
+            return Err(AgentError::invalid("a network needs IPv4 or IPv6, and both are off")
                 .with_hint("omit --ipv4=false, or add --ipv6"));
         }
         let (definition, from) = self.resolve_network(&id, &spec).await?;
@@ -126,7 +126,7 @@ impl Plugin {
             found.extend(spec.settings.changes_since(&before));
         }
         if !found.is_empty() {
-            return Err(ControlError::conflict(format!(
+            return Err(AgentError::conflict(format!(
                 "network `{}` already exists with different settings: {}",
                 hold.engine_network,
                 found.join("; ")
@@ -164,14 +164,14 @@ impl Plugin {
     fn check_mode(&self, id: &str) -> Answer<()> {
         match (self.scope, is_swarm_network(id)) {
             (Scope::Local, false) | (Scope::Global, true) => Ok(()),
-            (Scope::Global, false) => Err(ControlError::forbidden(
+            (Scope::Global, false) => Err(AgentError::forbidden(
                 "the plugin has scope `global`, which is for Swarm, but the network is local",
             )
             .with_hint(
                 "for this engine set docker_scope = \"local\" (WEFT_DOCKER_SCOPE=local) and \
                  restart the agent; in a Swarm, create the network on a manager",
             )),
-            (Scope::Local, true) => Err(ControlError::forbidden(
+            (Scope::Local, true) => Err(AgentError::forbidden(
                 "the plugin has scope `local`, but the network is a Swarm network",
             )
             .with_hint(
@@ -191,14 +191,14 @@ impl Plugin {
         if let Some(cluster) = spec.settings.cluster_network {
             if self.core.with_node(move |node, _| node.db().is_deleted(cluster)).await? {
                 let error = format!("the Weft network of Swarm network `{id}` has been deleted");
-                return Err(ControlError::invalid(error).with_hint("create the network again"));
+                return Err(AgentError::invalid(error).with_hint("create the network again"));
             }
             let definition = self
                 .definitions
                 .wait_for(DEFINITION_TIMEOUT, move |definition| definition.id == cluster)
                 .await?;
             let definition = definition.ok_or_else(|| {
-                ControlError::not_found(format!(
+                AgentError::not_found(format!(
                     "Swarm network `{cluster}` is not known on this node"
                 ))
                 .with_hint("check this node with `weft doctor`, and retry when it is ready")
@@ -231,7 +231,7 @@ impl Plugin {
             match reserved {
                 Some(Origin::Named(name)) => {
                     if let Some(asked) = asked.as_ref().filter(|asked| **asked != name) {
-                        return Err(ControlError::invalid(format!(
+                        return Err(AgentError::invalid(format!(
                             "--ipam-opt {NETWORK}={name} and -o {NETWORK}={asked} name different \
                              networks"
                         ))
@@ -268,7 +268,7 @@ impl Plugin {
         let pools: Vec<_> = definition.subnets.iter().map(|s| s.pool.to_string()).collect();
         let subnet = pools.first().map_or("", String::as_str);
         let written = format!("ipam: {{driver: {}, config: [{{subnet: {subnet}}}]}}", self.name);
-        Err(ControlError::conflict(format!(
+        Err(AgentError::conflict(format!(
             "network `{name}` exists, and `{pool}` is not one of its subnets ({})",
             pools.join(", ")
         ))
@@ -315,7 +315,7 @@ impl Plugin {
                 Ok(definition) => return require_match(definition, spec),
                 // Another node created the network first. The next attempt compares that network
                 // with `spec`.
-                Err(error) if error.kind == ErrorKind::Conflict => refused = Some(error),
+                Err(error) if error.kind() == ErrorKind::Conflict => refused = Some(error),
                 Err(error) => return Err(error),
             }
         }
@@ -363,7 +363,7 @@ fn require_match(definition: Definition, spec: &NetworkSpec) -> Answer<Definitio
 /// Fails if the Weft network belongs to a Swarm network other than `swarm`.
 pub(super) fn check_swarm_owner(definition: &Definition, swarm: Option<&str>) -> Answer<()> {
     match (swarm, swarm_network_id(definition)) {
-        (Some(id), Some(theirs)) if id != theirs => Err(ControlError::unavailable(format!(
+        (Some(id), Some(theirs)) if id != theirs => Err(AgentError::unavailable(format!(
             "network `{}` belongs to Swarm network `{theirs}`",
             definition.name
         ))
@@ -376,7 +376,7 @@ pub(super) fn check_swarm_owner(definition: &Definition, swarm: Option<&str>) ->
 
 fn pools_from(spec: &NetworkSpec, plugin: &str, scope: Scope) -> Answer<PoolsFrom> {
     if spec.data.is_empty() {
-        return Err(ControlError::invalid("a Weft network needs a subnet")
+        return Err(AgentError::invalid("a Weft network needs a subnet")
             .with_hint(format!("replace --ipam-driver null with --ipam-driver {plugin}")));
     }
     let mut from = PoolsFrom::Weft;
@@ -386,9 +386,7 @@ fn pools_from(spec: &NetworkSpec, plugin: &str, scope: Scope) -> Answer<PoolsFro
             return Err(builtin_ipam_error(spec, data, plugin, scope));
         }
         if data.pool.is_none() {
-            return Err(ControlError::invalid(
-                "a subnet of the network has no address range (CIDR)",
-            ));
+            return Err(AgentError::invalid("a subnet of the network has no address range (CIDR)"));
         }
         from = match space {
             LOCAL_SPACE | GLOBAL_SPACE | "" => PoolsFrom::Weft,
@@ -407,12 +405,12 @@ fn builtin_ipam_error(
     data: &IpamData,
     plugin: &str,
     scope: Scope,
-) -> ControlError {
+) -> AgentError {
     let unaware_of = match scope {
         Scope::Local => "other hosts",
         Scope::Global => "the addresses that Weft allocates in this network",
     };
-    ControlError::invalid(format!(
+    AgentError::invalid(format!(
         "the network's addresses come from the engine's own IPAM driver (`{}`), which is \
          unaware of {unaware_of}",
         if data.address_space.is_empty() { "null" } else { &data.address_space }
@@ -430,7 +428,7 @@ pub(super) fn create_hint(plugin: &str, network: Option<&str>) -> String {
     )
 }
 
-fn subnet_in_use(theirs: &Definition, pool: ipnetwork::IpNetwork) -> ControlError {
+fn subnet_in_use(theirs: &Definition, pool: ipnetwork::IpNetwork) -> AgentError {
     let name = &theirs.name;
     let hint = if is_engine_local(name) {
         format!(
@@ -444,7 +442,7 @@ fn subnet_in_use(theirs: &Definition, pool: ipnetwork::IpNetwork) -> ControlErro
              join it, or choose another subnet"
         )
     };
-    ControlError::conflict(format!("subnet `{pool}` belongs to network `{name}`")).with_hint(hint)
+    AgentError::conflict(format!("subnet `{pool}` belongs to network `{name}`")).with_hint(hint)
 }
 
 #[cfg(test)]

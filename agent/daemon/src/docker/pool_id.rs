@@ -5,7 +5,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use ipnetwork::IpNetwork;
-use weft_api::control::ControlError;
+use weft_agent_client::error::AgentError;
 
 use crate::drivers::ipam_driver::{GLOBAL_SPACE, LOCAL_SPACE};
 
@@ -28,13 +28,13 @@ impl AddressSpace {
 }
 
 impl FromStr for AddressSpace {
-    type Err = ControlError;
+    type Err = AgentError;
 
-    fn from_str(text: &str) -> Result<Self, ControlError> {
+    fn from_str(text: &str) -> Result<Self, AgentError> {
         match text {
             LOCAL_SPACE => Ok(Self::Local),
             GLOBAL_SPACE => Ok(Self::Global),
-            _ => Err(ControlError::invalid(format!("invalid address space `{text}`"))
+            _ => Err(AgentError::invalid(format!("invalid address space `{text}`"))
                 .with_hint(format!("use `{LOCAL_SPACE}` or `{GLOBAL_SPACE}`"))),
         }
     }
@@ -64,11 +64,11 @@ impl fmt::Display for PoolId {
 }
 
 impl FromStr for PoolId {
-    type Err = ControlError;
+    type Err = AgentError;
 
-    fn from_str(text: &str) -> Result<Self, ControlError> {
+    fn from_str(text: &str) -> Result<Self, AgentError> {
         parse(text).ok_or_else(|| {
-            ControlError::invalid(format!("`{text}` is not a Weft pool id"))
+            AgentError::invalid(format!("`{text}` is not a Weft pool id"))
                 .with_hint("remove and recreate the Docker network")
         })
     }

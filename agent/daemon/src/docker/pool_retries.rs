@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
-use weft_api::control::ControlError;
+use weft_agent_client::error::AgentError;
 use weft_collections::SortedMap;
 
 use super::pool_id::PoolId;
@@ -45,7 +45,7 @@ impl PoolRetries {
             || "every offered subnet".to_owned(),
             |network| format!("the subnet of network `{network}`"),
         );
-        Err(ControlError::conflict(format!(
+        Err(AgentError::conflict(format!(
             "the engine rejects {what}: it detects an overlap with a route or DNS server of \
              this host"
         ))
@@ -78,7 +78,7 @@ mod tests {
             pool_retries.count(Some("blue"), false, start).unwrap();
         }
         let refused = pool_retries.count(Some("blue"), false, start).unwrap_err();
-        assert!(refused.error.contains("`blue`"), "{refused}");
+        assert!(refused.message.contains("`blue`"), "{refused}");
         pool_retries
             .count(Some("blue"), false, start + 2 * CONSECUTIVE_GAP_MAX)
             .expect("a later try");

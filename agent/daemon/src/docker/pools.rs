@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
 use weft_agent_client::docker_networks::is_provisioned;
+use weft_agent_client::error::AgentError;
 use weft_agent_client::network_options::validate_subnet;
 use weft_agent_diagnostics::doctor::overlap;
 use weft_api::Definition;
-use weft_api::control::{ControlError, NetworkCreate, SubnetRequest};
+use weft_api::control::{NetworkCreate, SubnetRequest};
 use weft_api::driver::Scope;
 use weft_ipam::BlockWant;
 use weft_node::swarm::swarm_network_id;
@@ -147,7 +148,9 @@ impl Pools {
                         Ok(definition) => definition,
                         // Another engine created the network first, with different settings. The
                         // next attempt looks up that network.
-                        Err(error) if error.kind == crate::control::ErrorKind::Conflict => continue,
+                        Err(error) if error.kind() == crate::control::ErrorKind::Conflict => {
+                            continue;
+                        }
                         Err(error) => return Err(error),
                     }
                 }
@@ -167,7 +170,7 @@ impl Pools {
             }
             match self.networks.get_or_create(grown).await {
                 Ok(_) => {}
-                Err(error) if error.kind == crate::control::ErrorKind::Conflict => {}
+                Err(error) if error.kind() == crate::control::ErrorKind::Conflict => {}
                 Err(error) => return Err(error),
             }
         }
@@ -188,11 +191,11 @@ impl Pools {
             return Ok(pool);
         }
         let routes = host_routes::try_read().await.map_err(|error| {
-            ControlError::unavailable(format!("cannot read this host's routes: {error}"))
+            AgentError::unavailable(format!("cannot read this host's routes: {error}"))
         })?;
         match routes.into_iter().find(|route| overlap(*route, pool)) {
             None => Ok(pool),
-            Some(route) => Err(ControlError::conflict(format!(
+            Some(route) => Err(AgentError::conflict(format!(
                 "subnet `{pool}` of network `{}` overlaps `{route}`, a route or DNS server of \
                  this host",
                 definition.name
@@ -303,7 +306,7 @@ impl Pools {
         }
         match subnets.find(|(_, theirs)| overlap(*theirs, pool)) {
             None => Ok(Origin::Asked),
-            Some((name, theirs)) => Err(ControlError::forbidden(format!(
+            Some((name, theirs)) => Err(AgentError::forbidden(format!(
                 "Pool overlaps with other one on this address space: `{pool}` and `{theirs}` of \
                  network `{name}`"
             ))
@@ -342,7 +345,7 @@ pub(super) fn request_of(definition: &Definition) -> NetworkCreate {
     }
 }
 
-fn no_such_subnet(definition: &Definition, wanted: &PoolSpec) -> ControlError {
+fn no_such_subnet(definition: &Definition, wanted: &PoolSpec) -> AgentError {
     let name = &definition.name;
     let pools: Vec<_> = definition.subnets.iter().map(|s| s.pool.to_string()).collect();
     let what = match (wanted.pool, wanted.v6) {
@@ -350,7 +353,7 @@ fn no_such_subnet(definition: &Definition, wanted: &PoolSpec) -> ControlError {
         (None, true) => "no IPv6 subnet".to_owned(),
         (None, false) => "no IPv4 subnet".to_owned(),
     };
-    ControlError::conflict(format!("network `{name}` exists and has {what}")).with_hint(format!(
+    AgentError::conflict(format!("network `{name}` exists and has {what}")).with_hint(format!(
         "its subnets are {}; use one of them, or choose another name",
         pools.join(", ")
     ))

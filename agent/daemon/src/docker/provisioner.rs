@@ -15,9 +15,10 @@ use weft_agent_client::backoff::Backoff;
 use weft_agent_client::client::segment;
 use weft_agent_client::docker_networks::EngineState;
 use weft_agent_client::engine::EngineError;
+use weft_agent_client::error::AgentError;
 use weft_agent_docker::engine::{Failure, FailureKind, Part};
 use weft_agent_docker::provisioning::{self, ClusterView, Drivers, EngineView, Step, SwarmRole};
-use weft_api::control::{Check, ControlError};
+use weft_api::control::Check;
 use weft_collections::SortedMap;
 
 pub(crate) use self::admission::admit;
@@ -142,7 +143,7 @@ impl Provisioner {
         let view =
             self.core.with_core(move |core, _| EngineView::of(&listed, &drivers, core.node()));
         let stopping =
-            |error: ControlError| Failure { kind: FailureKind::Stopped, reason: error.error };
+            |error: AgentError| Failure { kind: FailureKind::Stopped, reason: error.message };
         let mut view = view.await.map_err(stopping)?;
         if view.needs_role(cluster) {
             view.swarm = self.read_role().await?;

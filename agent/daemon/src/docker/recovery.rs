@@ -17,6 +17,7 @@ use serde::de::IgnoredAny;
 use weft_agent_client::backoff::Backoff;
 use weft_agent_client::client::segment;
 use weft_agent_client::docker_names::SWARM_PLUGIN;
+use weft_agent_client::engine::start_error::StartError;
 use weft_agent_client::engine::{Engine, EngineError};
 use weft_agent_client::views::{Severity, Topic};
 use weft_collections::SortedMap;
@@ -51,7 +52,7 @@ struct Container {
 #[serde(rename_all = "PascalCase", default)]
 struct ContainerState {
     /// Why the last start failed. A successful start clears it.
-    error: String,
+    error: StartError,
 }
 
 #[derive(Default, Deserialize)]
@@ -69,17 +70,6 @@ struct RestartPolicy {
 impl Container {
     fn name(&self) -> &str {
         self.name.trim_start_matches('/')
-    }
-
-    fn lacked_driver(&self, driver: &str) -> bool {
-        let error = &self.state.error;
-        error.contains(driver) && (error.contains("driver") || error.contains("plugin"))
-    }
-
-    /// Returns whether the start failed for lack of `other`, as with `--network container:OTHER`.
-    fn lacked(&self, other: &Self) -> bool {
-        let mut words = self.state.error.split_whitespace();
-        words.any(|word| word == other.id || word.trim_start_matches('/') == other.name())
     }
 }
 
@@ -126,12 +116,15 @@ impl Recovery {
     }
 
     async fn start_in_order(&self, engine: &Engine, mut failed: Vec<Container>) {
-        let mut due: Vec<_> = failed.extract_if(.., |one| one.lacked_driver(&self.name)).collect();
+        let mut due: Vec<_> =
+            failed.extract_if(.., |one| one.state.error.names_driver(&self.name)).collect();
         while let Some(container) = due.pop() {
             let path = format!("/containers/{}/start", segment(&container.id));
             let (severity, text) = match engine.post(&path).await {
                 Ok(()) => {
-                    due.extend(failed.extract_if(.., |one| one.lacked(&container)));
+                    due.extend(failed.extract_if(.., |one| {
+                        one.state.error.names_container(&container.id, container.name())
+                    }));
                     (Severity::Info, "started, because Docker could not without Weft".to_owned())
                 }
                 Err(error) => (Severity::Warning, format!("cannot be started: {error}")),
@@ -153,7 +146,7 @@ async fn failed_restarts(engine: &Engine) -> Result<Vec<Container>, EngineError>
             let found = engine.find(&format!("/containers/{}/json", segment(&id))).await?;
             failed.extend(found.filter(|one: &Container| {
                 let policy = one.host_config.restart_policy.name.as_str();
-                !["", "no"].contains(&policy) && !one.state.error.is_empty()
+                !["", "no"].contains(&policy) && one.state.error.is_set()
             }));
         }
     }

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use weft_agent_client::engine::swarm::text;
+use weft_agent_client::error::AgentError;
 use weft_agent_client::views::{Severity, Topic};
 use weft_agent_diagnostics::doctor::swarm::{Refusal, Refused};
-use weft_api::control::ControlError;
 use weft_api::ipam::{GATEWAY, REQUEST_ADDRESS_TYPE};
 
 use super::swarm::ENGINE_TIMEOUT;
@@ -50,7 +50,7 @@ impl Refusals {
 
     /// Stores a refusal. Returns `false` if an identical refusal was already stored.
     fn add(&self, refusal: Refusal) -> bool {
-        let is_valid = refusal.error.kind != ErrorKind::InvalidParameter;
+        let is_valid = refusal.error.kind() != ErrorKind::InvalidParameter;
         self.has_retriable.fetch_or(is_valid, Ordering::Relaxed);
         let mut all = self.recent();
         let earlier = all.iter().position(|(_, other)| *other == refusal);
@@ -83,7 +83,7 @@ impl Plugin {
 
     /// Records a refused call for `weft doctor`, if it is a Swarm leader's. Also records an event,
     /// unless the leader is retrying a call that was already refused.
-    pub(super) async fn report_refusal(&self, path: &str, body: &[u8], error: &ControlError) {
+    pub(super) async fn report_refusal(&self, path: &str, body: &[u8], error: &AgentError) {
         let Some(refused) = self.allocated_by(path, body).await else { return };
         let network = match &refused {
             Refused::Network(name) => Some(name.clone()),

@@ -21,7 +21,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
 use tokio_util::sync::CancellationToken;
-use weft_api::control::ControlError;
+use weft_agent_client::error::{AgentError, ErrorCode};
 use weft_api::driver::NETWORK_PLUGIN_ENDPOINT_TYPE;
 use weft_api::ipam::PLUGIN_ENDPOINT_TYPE;
 use weft_api::plugin::{ACTIVATE, Empty, MEDIA_TYPE, Manifest, ipam, network};
@@ -192,9 +192,9 @@ enum Outcome {
     /// The JSON response.
     Done(Vec<u8>),
     /// The call was valid but failed.
-    Failed(ControlError),
+    Failed(AgentError),
     /// The body cannot be decoded.
-    Malformed(ControlError),
+    Malformed(AgentError),
     /// There is no such call.
     NotACall,
 }
@@ -289,9 +289,8 @@ async fn dispatch_ipam(driver: &IpamDriver, call: &str, path: &str, body: &[u8])
 /// decoded as `{}`.
 fn decode<T: DeserializeOwned>(path: &str, body: &[u8]) -> Answer<T> {
     let body = if body.iter().all(u8::is_ascii_whitespace) { b"{}" } else { body };
-    serde_json::from_slice(body).map_err(|error| {
-        ControlError::invalid(format!("invalid request body for `{path}`: {error}"))
-    })
+    serde_json::from_slice(body)
+        .map_err(|error| AgentError::invalid(format!("invalid request body for `{path}`: {error}")))
 }
 
 fn done<T: Serialize>(answer: Answer<T>) -> Outcome {
@@ -309,13 +308,16 @@ fn encode(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).expect("messages have text keys only")
 }
 
-/// Formats an error as one line for the engine, replacing `weft` options with Docker's.
-fn in_one_line(error: &ControlError) -> String {
-    match &error.hint {
-        Some(hint) => {
-            format!("{} (hint: {})", error.error, hint.replace("--mtu", DOCKER_MTU_OPTION))
-        }
-        None => error.error.clone(),
+/// Formats an error as one line for the engine. The hint names Docker's options.
+fn in_one_line(error: &AgentError) -> String {
+    let hint = if let ErrorCode::MtuTooLarge { maximum } = error.code {
+        Some(format!("use at most {maximum}, or omit {DOCKER_MTU_OPTION}"))
+    } else {
+        error.hint.clone()
+    };
+    match hint {
+        Some(hint) => format!("{} (hint: {hint})", error.message),
+        None => error.message.clone(),
     }
 }
 

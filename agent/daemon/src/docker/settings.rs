@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 pub(super) use weft_agent_client::docker_networks::CLUSTER_NETWORK_OPTION as CLUSTER_NETWORK;
 use weft_agent_client::docker_networks::GATEWAY_OPTION as GATEWAY;
+use weft_agent_client::error::AgentError;
 use weft_agent_client::network_options::{self, EncryptionRequest, bridge, invalid_value};
 use weft_agent_client::text::nearest;
 use weft_api::NetworkId;
-use weft_api::control::ControlError;
 use weft_api::driver::Options;
 use weft_node::endpoints::EgressProvider;
 
@@ -56,7 +56,7 @@ impl Settings {
                 map.iter().map(|(key, value)| (key.clone(), text(value))).collect()
             }
             Some(Value::Bool(_) | Value::Number(_) | Value::String(_) | Value::Array(_)) => {
-                return Err(ControlError::invalid(format!("`{GENERIC}` is not a set of options")));
+                return Err(AgentError::invalid(format!("`{GENERIC}` is not a set of options")));
             }
         };
         let mut settings = Self::of_driver(&generic)?;
@@ -167,7 +167,7 @@ pub(super) fn named_network(options: &BTreeMap<String, String>) -> Answer<Option
     for (key, value) in options.iter().filter(|(key, _)| *key != NETWORK) {
         let is_encryption = network_options::encryption(key, value) != EncryptionRequest::Unsaid;
         if is_encryption || [GATEWAY, MTU, VXLAN_IDS].contains(&key.as_str()) {
-            return Err(ControlError::invalid(format!("there is no `--ipam-opt {key}`"))
+            return Err(AgentError::invalid(format!("there is no `--ipam-opt {key}`"))
                 .with_hint(format!("use `-o {key}={value}`: it is a network driver option")));
         }
         if key.starts_with(LABELS) {
@@ -189,8 +189,8 @@ fn is_blank(name: &str) -> bool {
     name.trim().is_empty()
 }
 
-fn nameless(option: &str) -> ControlError {
-    ControlError::invalid(format!("`{option}` has no network name")).with_hint(
+fn nameless(option: &str) -> AgentError {
+    AgentError::invalid(format!("`{option}` has no network name")).with_hint(
         "specify the cluster network's name (in a compose file, check that the variable is \
          set), or omit the option for a network local to this engine",
     )
@@ -249,14 +249,14 @@ mod tests {
             (json!({GENERIC: 7}), GENERIC),
         ] {
             let error = read(options).unwrap_err();
-            assert!(error.error.contains(named), "{error}");
+            assert!(error.message.contains(named), "{error}");
         }
     }
     /// Returns the error for creating a network with this driver option, or an empty string.
     fn error_text(key: &str, value: &str) -> String {
         let checked = read(json!({GENERIC: {key: value}})).and_then(|settings| settings.check());
         checked.err().map_or_else(String::new, |error_text| {
-            format!("{} (hint: {})", error_text.error, error_text.hint.unwrap_or_default())
+            format!("{} (hint: {})", error_text.message, error_text.hint.unwrap_or_default())
         })
     }
 
@@ -325,6 +325,6 @@ mod tests {
             let hint = read(key, "blue").unwrap_err().hint.unwrap();
             assert!(hint.contains(word), "{key}: {hint}");
         }
-        assert!(read("network", "").unwrap_err().error.contains("has no network name"));
+        assert!(read("network", "").unwrap_err().message.contains("has no network name"));
     }
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use ipnetwork::IpNetwork;
 use weft_agent_client::docker_networks::{SWARM_OPTION, is_provisioned};
 use weft_agent_client::engine::{Engine, EngineError};
+use weft_agent_client::error::AgentError;
 use weft_api::Definition;
-use weft_api::control::ControlError;
 use weft_api::driver::Scope;
 use weft_api::plugin::network::{
     AllocateNetworkRequest, AllocateNetworkResponse, DiscoveryNotification,
@@ -51,7 +51,7 @@ impl Plugin {
         let id = checked_id("NetworkID", &request.network_id)?;
         self.engine.note_activity();
         if self.scope == Scope::Local {
-            return Err(ControlError::forbidden(
+            return Err(AgentError::forbidden(
                 "the plugin has scope `local`, but a Swarm network needs scope `global`",
             )
             .with_hint(
@@ -61,7 +61,7 @@ impl Plugin {
         }
         let data: Vec<_> = request.ipv4_data.into_iter().chain(request.ipv6_data).collect();
         if data.iter().all(|data| data.pool.is_none()) {
-            return Err(ControlError::invalid("a Weft network needs a subnet")
+            return Err(AgentError::invalid("a Weft network needs a subnet")
                 .with_hint(create_hint(&self.name, None)));
         }
         let spec = NetworkSpec { data, settings: Settings::of_driver(&request.options)? };
@@ -74,7 +74,7 @@ impl Plugin {
             // A new leader must not undo `weft network rm`, which also deleted the policies.
             self.definitions.wait_for_sync().await?;
             if self.core.with_node(move |node, _| node.db().is_deleted(known)).await? {
-                return Err(ControlError::forbidden("`weft network rm` has deleted the network")
+                return Err(AgentError::forbidden("`weft network rm` has deleted the network")
                     .with_hint("remove the Swarm services that still use the network"));
             }
         }
@@ -195,7 +195,7 @@ impl Plugin {
         if versions.iter().all(|(name, it)| name == Policy::ICC || it.digest.is_none()) {
             return Ok(());
         }
-        Err(ControlError::conflict(format!(
+        Err(AgentError::conflict(format!(
             "network `{}` belongs to another Swarm network, and has policies that would not apply \
              under another name",
             holder.name
@@ -222,7 +222,7 @@ impl Plugin {
         });
         let mut names = waiting.chain(removed.into_iter().map(|one| one.name));
         let Some(name) = names.next() else { return Ok(()) };
-        Err(ControlError::unavailable(format!(
+        Err(AgentError::unavailable(format!(
             "cannot read the network's name from the Docker Engine, and a policy is waiting for \
              network `{name}`"
         ))
@@ -269,7 +269,7 @@ fn other_node(notification: &DiscoveryNotification) -> Answer<Option<IpAddr>> {
     let text = &notification.discovery_data.address;
     text.parse()
         .map(Some)
-        .map_err(|_| ControlError::invalid(format!("`{text}` is not a valid Swarm node address")))
+        .map_err(|_| AgentError::invalid(format!("`{text}` is not a valid Swarm node address")))
 }
 
 #[cfg(test)]

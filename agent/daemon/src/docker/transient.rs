@@ -6,8 +6,9 @@ use std::time::Duration;
 use ipnetwork::IpNetwork;
 use tokio::time::Instant;
 use weft_agent_client::backoff::Backoff;
+use weft_agent_client::error::{AgentError, Retry};
 use weft_api::Definition;
-use weft_api::control::{ControlError, MemberState};
+use weft_api::control::MemberState;
 use weft_node::Node;
 use weft_node::access::declarations;
 use weft_node::services::{self, Service};
@@ -17,7 +18,6 @@ use super::Plugin;
 use super::deletions::Deletions;
 use super::network_match::{has_name_or_subnet, is_created_by_docker};
 use crate::control::ErrorKind;
-use crate::runtime::errors;
 
 /// No attempt starts later than this after the call arrived. An attempt can take ten seconds, and
 /// an engine may give up after thirty.
@@ -40,9 +40,29 @@ impl Plugin {
     }
 
     /// Returns whether the cause of an error may pass within seconds.
-    pub(super) async fn is_transient(&self, error: &ControlError) -> bool {
-        errors::is_transient(error)
-            || (error.kind != ErrorKind::InvalidParameter && self.is_settling().await)
+    pub(super) async fn is_transient(&self, error: &AgentError) -> bool {
+        match retry_condition(error) {
+            RetryCondition::Always => true,
+            RetryCondition::WhileSettling => self.is_settling().await,
+            RetryCondition::Never => false,
+        }
+    }
+}
+
+/// When a failed call is repeated.
+#[derive(Debug, PartialEq, Eq)]
+enum RetryCondition {
+    Always,
+    /// Only while this node's view of the cluster is about to change.
+    WhileSettling,
+    Never,
+}
+
+fn retry_condition(error: &AgentError) -> RetryCondition {
+    match error.retry {
+        Retry::Soon => RetryCondition::Always,
+        Retry::No if error.kind() == ErrorKind::InvalidParameter => RetryCondition::Never,
+        Retry::No => RetryCondition::WhileSettling,
     }
 }
 
@@ -53,9 +73,9 @@ impl Deletions {
     pub(super) async fn await_lingering_network(
         &self,
         (name, pool): (Option<&str>, Option<IpNetwork>),
-        error: ControlError,
-    ) -> ControlError {
-        if !matches!(error.kind, ErrorKind::Conflict | ErrorKind::Forbidden) {
+        error: AgentError,
+    ) -> AgentError {
+        if !matches!(error.kind(), ErrorKind::Conflict | ErrorKind::Forbidden) {
             return error;
         }
         let retiring = self.state.records().retiring();
@@ -97,6 +117,37 @@ fn may_linger(node: &Node, network: &Definition, is_retiring: bool) -> bool {
 }
 
 /// Builds the error for a network that another operation is creating or deleting.
-pub(super) fn concurrent_change(name: &str) -> ControlError {
-    errors::transient(format!("network `{name}` is being modified concurrently"))
+pub(super) fn concurrent_change(name: &str) -> AgentError {
+    AgentError::transient(format!("network `{name}` is being modified concurrently"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::peer_calls::{RequestError, combine};
+    use crate::runtime::errors::{cluster_full, stopping};
+
+    #[test]
+    fn the_wording_of_an_error_does_not_affect_its_retry() {
+        let of_peer = combine(&[("h2".to_owned(), concurrent_change("blue"))]).unwrap_err();
+        let transient_hint = concurrent_change("blue").hint.unwrap();
+        for (error, expected) in [
+            (concurrent_change("blue"), RetryCondition::Always),
+            (of_peer.with_context("cannot publish"), RetryCondition::Always),
+            (RequestError::Silent.into(), RetryCondition::Always),
+            (stopping(), RetryCondition::WhileSettling),
+            (cluster_full("the cluster is full".to_owned()), RetryCondition::WhileSettling),
+            (AgentError::invalid("there is no option `x`"), RetryCondition::Never),
+        ] {
+            let appended = AgentError {
+                message: format!("{} indeed", error.message),
+                hint: Some(format!("{} indeed", error.hint.as_deref().unwrap_or_default())),
+                ..error.clone()
+            };
+            let with_other_hint = error.clone().with_hint(&transient_hint);
+            for variant in [error, appended, with_other_hint] {
+                assert_eq!(retry_condition(&variant), expected, "{variant:?}");
+            }
+        }
+    }
 }

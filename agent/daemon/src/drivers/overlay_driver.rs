@@ -29,12 +29,14 @@ mod announcements;
 #[cfg(not(weft_program_only))]
 mod compat;
 mod contract;
+mod error;
 pub mod options;
 pub mod portmap;
 mod programs;
 mod status;
 pub mod task;
 
+use error::OverlayError;
 use portmap::PortBinding;
 use task::{Completion, netlink_error, refuse};
 pub use task::{DataPathStatus, OverlayTask, Vanished};
@@ -67,7 +69,7 @@ type Plan = Box<dyn FnOnce(&mut OverlayTask) -> Option<Completion> + Send>;
 
 type Run = Box<dyn FnOnce(&mut OverlayTask) -> BoxFuture<'_, ()> + Send>;
 
-type Reply<T> = oneshot::Sender<Result<T, DriverError>>;
+type Reply<T> = oneshot::Sender<Result<T, OverlayError>>;
 
 /// A handle to the overlay task. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -280,7 +282,18 @@ impl OverlayDriver {
         sandbox_key: String,
         far: ContainerEnd,
     ) -> Result<Vec<u8>, DriverError> {
-        self.ask(|answer| Request::Join { network, endpoint, sandbox_key, far, answer }).await
+        Ok(self.join_endpoint(network, endpoint, sandbox_key, far).await?)
+    }
+
+    /// Like [`Self::join_sandbox`], but the error keeps its code.
+    pub(crate) async fn join_endpoint(
+        &self,
+        network: NetworkId,
+        endpoint: EndpointId,
+        sandbox_key: String,
+        far: ContainerEnd,
+    ) -> Result<Vec<u8>, OverlayError> {
+        self.request(|answer| Request::Join { network, endpoint, sandbox_key, far, answer }).await
     }
 
     /// Sets the static routes of an endpoint that this driver has placed in its sandbox.
@@ -323,7 +336,17 @@ impl OverlayDriver {
         endpoint: EndpointId,
         bindings: Vec<PortBinding>,
     ) -> Result<(), DriverError> {
-        self.ask(|answer| {
+        Ok(self.publish_ports(network, endpoint, bindings).await?)
+    }
+
+    /// Like [`Self::publish`], but the error keeps its code.
+    pub(crate) async fn publish_ports(
+        &self,
+        network: NetworkId,
+        endpoint: EndpointId,
+        bindings: Vec<PortBinding>,
+    ) -> Result<(), OverlayError> {
+        self.request(|answer| {
             let plan =
                 move |task: &mut OverlayTask| task.plan_ports(network, endpoint, bindings, answer);
             Request::Plan(Box::new(plan))
@@ -420,6 +443,13 @@ impl OverlayDriver {
     }
 
     async fn ask<T>(&self, request: impl FnOnce(Reply<T>) -> Request) -> Result<T, DriverError> {
+        Ok(self.request(request).await?)
+    }
+
+    async fn request<T>(
+        &self,
+        request: impl FnOnce(Reply<T>) -> Request,
+    ) -> Result<T, OverlayError> {
         let (answer, result) = oneshot::channel();
         self.requests.send(request(answer)).await.map_err(|_| stopping())?;
         result.await.map_err(|_| stopping())?

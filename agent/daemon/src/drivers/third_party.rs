@@ -14,7 +14,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::sync::Notify;
-use weft_api::control::ControlError;
+use weft_agent_client::error::AgentError;
 use weft_api::discovery::{Discovery, NodeDiscoveryData};
 use weft_api::driver::{Driver, NetworkRegistration};
 use weft_api::error::Error;
@@ -87,9 +87,9 @@ impl ThirdParty {
     /// Loads the ledger of the previous run. Fails with `Unavailable` outside a cluster.
     pub(crate) async fn restore(&self) -> Answer<()> {
         let records = self.core.with_core(|core, _| core.load(Space::Controller)).await?;
-        let records = records.map_err(|error| ControlError::internal(error.to_string()))?;
+        let records = records.map_err(|error| AgentError::internal(error.to_string()))?;
         self.ledger().restore(&records).map_err(|error| {
-            ControlError::internal(format!("cannot decode a stored plugin resource: {error}"))
+            AgentError::internal(format!("cannot decode a stored plugin resource: {error}"))
         })?;
         let plugins = self.core.with_node(|node, _| {
             let ipams = node.db().definitions().map(|definition| definition.ipam.clone());
@@ -161,8 +161,8 @@ impl ThirdParty {
         self.locks.lock(LockKey::Resource(key)).await
     }
 
-    fn lookup_error(&self, error: &Error) -> ControlError {
-        let control = ControlError::new(kind_of(error.kind), error.to_string());
+    fn lookup_error(&self, error: &Error) -> AgentError {
+        let control = AgentError::new(kind_of(error.kind), error.to_string());
         match error.kind {
             Kind::NotFound => control.with_hint(format!(
                 "available drivers: {}; plugin discovery runs again on each call",
@@ -306,11 +306,11 @@ impl ThirdParty {
             let of = |definition: &&Definition| definition.ipam == ipam;
             node.db().definitions().filter(of).cloned().collect::<Vec<_>>()
         });
-        let definitions = definitions.await.map_err(|error| Error::unavailable(error.error))?;
+        let definitions = definitions.await.map_err(|error| Error::unavailable(error.message))?;
         let macs = self
             .core
             .with_endpoints(|all| all.all().map(|e| (e.id, e.mac)).collect::<SortedMap<_, _>>());
-        let macs = macs.await.map_err(|error| Error::unavailable(error.error))?;
+        let macs = macs.await.map_err(|error| Error::unavailable(error.message))?;
         let ledger = self.ledger();
         let replay_of = |definition: Definition| {
             let mut pools = IpamSettings::of(&definition).pools;

@@ -9,13 +9,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
+use weft_agent_client::error::{AgentError, ErrorCode};
 use weft_agent_client::network_options::{self, EncryptionRequest};
 use weft_agent_client::ports::PublishedAttachmentAdd;
 use weft_agent_client::quorum::PAUSED;
 use weft_api::control::{
     AttachmentAdd, AttachmentAddresses, AttachmentGc, AttachmentKey, AttachmentRef,
-    AttachmentResource, AttachmentStatus, AttachmentsGone, Bandwidth, ClusterState, ControlError,
-    EndpointCreate, EndpointJoin, NetworkCreate,
+    AttachmentResource, AttachmentStatus, AttachmentsGone, Bandwidth, ClusterState, EndpointCreate,
+    EndpointJoin, NetworkCreate,
 };
 use weft_api::{Definition, EndpointId, Mac, NetworkId};
 use weft_collections::{SharedSort, SortedSet};
@@ -110,7 +111,7 @@ impl Attachments {
         let spec = EndpointSpec { request, ranges, unasked, container: Some(container) };
         let joined = self.endpoints.create_from_spec(&definition, spec, Some(join)).await?;
         attachment_of(&joined)
-            .ok_or_else(|| ControlError::internal("the new attachment has no CNI container id"))
+            .ok_or_else(|| AgentError::internal("the new attachment has no CNI container id"))
     }
 
     /// Deletes stale attachments with this key. A live attachment is a conflict, because CNI
@@ -118,7 +119,7 @@ impl Attachments {
     async fn remove_stale(&self, own: &AttachmentRef, namespace: &Namespace) -> Answer<()> {
         for there in self.attached(own).await? {
             if is_present_in(&there, namespace).await? {
-                return Err(ControlError::conflict(format!(
+                return Err(AgentError::conflict(format!(
                     "container `{}` is already attached to network `{}` as `{}`",
                     own.key.container_id, there.network_name, own.key.ifname
                 ))
@@ -148,7 +149,7 @@ impl Attachments {
     async fn known_network(&self, request: &NetworkCreate) -> Answer<Option<Definition>> {
         let Some(known) = self.definitions.named(&request.name).await? else { return Ok(None) };
         if let Err(what) = check_matches(&known, request) {
-            return Err(ControlError::conflict(format!(
+            return Err(AgentError::conflict(format!(
                 "network `{}` already exists with a different {what}",
                 known.name
             ))
@@ -224,7 +225,7 @@ impl Attachments {
     pub(crate) async fn inspect(&self, of: &AttachmentRef) -> Answer<AttachmentResource> {
         let AttachmentRef { network, key, .. } = of;
         let absent = || {
-            ControlError::not_found(format!(
+            AgentError::not_found(format!(
                 "container `{}` is not attached to network `{network}` as `{}`",
                 key.container_id, key.ifname
             ))
@@ -303,7 +304,7 @@ impl Attachments {
         let mut faults = match find(&sandbox.key)? {
             Ok(namespace) => {
                 let seen = read_interface(&namespace, &sandbox.ifname).await.map_err(|error| {
-                    ControlError::internal(format!("cannot inspect the namespace: {error}"))
+                    AgentError::internal(format!("cannot inspect the namespace: {error}"))
                 })?;
                 match seen {
                     Some(seen) => differences(endpoint, sandbox, &seen),
@@ -367,9 +368,9 @@ async fn is_present_in(endpoint: &Endpoint, namespace: &Namespace) -> Answer<boo
 
 /// Changes the kind of a `NotFound` error to `InvalidParameter`. Used when a request refers to an
 /// object that does not exist, such as a namespace.
-fn as_invalid_request(error: ControlError) -> ControlError {
-    if error.kind == ErrorKind::NotFound {
-        return ControlError { kind: ErrorKind::InvalidParameter, ..error };
+fn as_invalid_request(error: AgentError) -> AgentError {
+    if error.kind() == ErrorKind::NotFound {
+        return AgentError { code: ErrorCode::General(ErrorKind::InvalidParameter), ..error };
     }
     error
 }
@@ -382,7 +383,7 @@ fn check_key(key: &AttachmentKey) -> Answer<()> {
     if begins && id.len() <= CONTAINER_BYTES_MAX && id.chars().all(fits) {
         return Ok(());
     }
-    Err(ControlError::invalid(format!("`{id}` is not a valid container id")).with_hint(format!(
+    Err(AgentError::invalid(format!("`{id}` is not a valid container id")).with_hint(format!(
         "use 1 to {CONTAINER_BYTES_MAX} letters, digits, `_`, `.` and `-`, and begin with a letter \
          or digit"
     )))

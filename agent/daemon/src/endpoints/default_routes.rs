@@ -8,9 +8,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use tokio::sync::watch;
+use weft_agent_client::error::AgentError;
 use weft_agent_client::views::Severity;
 use weft_api::cidr::default_prefix;
-use weft_api::control::ControlError;
 use weft_api::{Definition, EndpointId};
 use weft_collections::SharedSort;
 use weft_datapath::kernel::connection::Connection;
@@ -130,6 +130,6 @@ async fn has_default(path: &str, address: IpAddr) -> Answer<bool> {
     let read =
         async { route::has_default_for(&mut Connection::open(&namespace).await?, address).await };
     read.await.map_err(|error| {
-        ControlError::internal(format!("cannot read the routes of namespace `{path}`: {error}"))
+        AgentError::internal(format!("cannot read the routes of namespace `{path}`: {error}"))
     })
 }

@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
 use serde_json::Value;
+use weft_agent_client::error::AgentError;
 use weft_agent_docker::coordinator::deleted_swarm_networks;
-use weft_api::control::ControlError;
 use weft_api::plugin::network::{InterfaceName, JoinResponse, StaticRoute};
 use weft_api::{Definition, EndpointId, Mac, NetworkId, Subnet};
 use weft_collections::SortedSet;
@@ -129,7 +129,7 @@ impl EngineEndpoints {
         };
         let joined = requests::submit_for_endpoint(&self.core, request).await?;
         let sandbox = joined.sandbox.as_ref().ok_or_else(|| {
-            ControlError::unavailable(format!("endpoint `{}` has left its sandbox", joined.name))
+            AgentError::unavailable(format!("endpoint `{}` has left its sandbox", joined.name))
         })?;
         self.overlay.note_connected(&joined).await;
         if !ports.is_empty() && self.policies(definition.id).is_some() {
@@ -372,7 +372,7 @@ pub(crate) fn only_built_in(definition: &Definition) -> Answer<()> {
     ];
     match parts.into_iter().find(|(.., is_own)| !is_own) {
         None => Ok(()),
-        Some((what, name, _)) => Err(ControlError::forbidden(format!(
+        Some((what, name, _)) => Err(AgentError::forbidden(format!(
             "network `{}` uses third-party {what} driver `{name}`, so Docker cannot use it \
              through Weft",
             definition.name

@@ -10,10 +10,11 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use ipnetwork::IpNetwork;
 use weft_agent_client::docker_names::is_engine_local;
+use weft_agent_client::error::AgentError;
 use weft_agent_diagnostics::doctor::overlap;
 use weft_agent_dns::name_servers;
 use weft_api::Definition;
-use weft_api::control::{ControlError, NetworkCreate, NetworkOverlap};
+use weft_api::control::{NetworkCreate, NetworkOverlap};
 use weft_collections::SharedSort;
 use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::error::NetlinkError;
@@ -76,7 +77,7 @@ impl HostRouting {
         match overlaps(pools, &routes).into_iter().find(|overlap| overlap.on_link) {
             None => Ok(()),
             Some(NetworkOverlap { subnet, member, route, .. }) => {
-                Err(ControlError::forbidden(format!(
+                Err(AgentError::forbidden(format!(
                     "subnet `{subnet}` overlaps `{route}`, which is an on-link subnet or a name \
                      server of `{member}`"
                 ))

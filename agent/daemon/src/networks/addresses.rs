@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ipnetwork::IpNetwork;
 use tokio::sync::Notify;
-use weft_api::control::ControlError;
+use weft_agent_client::error::AgentError;
 use weft_api::{Mac, NetworkId};
 use weft_ipam::{Block, BlockWant, Purpose, Request, ReturnReason, Space, Want};
 use weft_node::endpoints::{AllocatedBy, Reply};
@@ -73,7 +73,7 @@ impl Addresses {
         .await?;
         self.wake_gc();
         let Reply::Address(address) = reply else {
-            return Err(ControlError::internal("unexpected reply to an address request"));
+            return Err(AgentError::internal("unexpected reply to an address request"));
         };
         Ok(address)
     }
@@ -142,7 +142,7 @@ impl Addresses {
     ) -> Answer<IpNetwork> {
         let reserve = move |node: &mut Node, call, now| node.reserve_pool(want, avoid, call, now);
         let Reply::Block(Block::Pool(pool)) = requests::submit(&self.core, reserve).await? else {
-            return Err(ControlError::internal("unexpected reply to a pool request"));
+            return Err(AgentError::internal("unexpected reply to a pool request"));
         };
         Ok(pool)
     }
@@ -179,7 +179,7 @@ impl Addresses {
             }
             (Err((error, None)), _) => Err(ipam_error(error)),
             (Err((error, Some(hint))), _) => {
-                Err(ControlError::unavailable(error.to_string()).with_hint(hint))
+                Err(AgentError::unavailable(error.to_string()).with_hint(hint))
             }
         }
     }

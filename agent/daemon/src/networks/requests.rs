@@ -4,23 +4,26 @@
 use std::net::IpAddr;
 use std::time::Instant;
 
+use tokio::sync::oneshot;
 use weft_agent_client::docker_networks::is_provisioned;
+use weft_agent_client::error::{AgentError, Retry};
 use weft_agent_client::quorum::{PAUSED, RECONNECT};
-use weft_api::control::{ControlError, MemberState};
+use weft_api::control::MemberState;
 use weft_api::ipam::IpamError;
 use weft_api::{Definition, EndpointId, NetworkId, NodeId, Subnet};
-use weft_ipam::{BlockWant, Purpose, Space};
+use weft_ipam::{BlockWant, Purpose, Shortage, Space};
 use weft_networkdb::{ClaimError, ClaimId, Outcome};
 use weft_node::endpoints::{Call, Endpoint, EndpointCommand, Refusal, Reply};
 use weft_node::services::ServiceName;
-use weft_node::{Node, holders};
+use weft_node::{Node, holders, limits};
 
 use crate::control::{Answer, ErrorKind};
 use crate::core::CoreHandle;
+use crate::core::calls::Caller;
 use crate::core::failed_nodes::{self, Pools, allocation_hint};
 use crate::runtime::errors::cluster_full;
 use crate::runtime::errors::{
-    Names, container_names, ipam_error, listed, no_cluster, stopping, table_error, transient,
+    Names, container_names, ipam_error, listed, no_cluster, stopping, table_error,
 };
 
 /// Proposes a cluster-wide change that peers must accept, and waits for its outcome. The inner
@@ -40,10 +43,14 @@ pub(crate) async fn submit(
     core: &CoreHandle,
     request: impl FnOnce(&mut Node, Call, Instant) + Send + 'static,
 ) -> Answer<Reply> {
-    let reply = core.call_later(move |core, answer, now| core.ask(request, answer, now));
-    match reply.await.map_err(|_| unanswered(core))? {
-        Ok(reply) => Ok(reply),
-        Err(refusal) => Err(explain(core, refusal).await),
+    let (errors, mut driver_error) = oneshot::channel();
+    let reply = core.call_later(move |core, answer, now| {
+        core.submit(request, Caller { answer, driver_error: Some(errors) }, now);
+    });
+    match (reply.await.map_err(|_| unanswered(core))?, driver_error.try_recv()) {
+        (Ok(reply), _) => Ok(reply),
+        (Err(Refusal::Driver(_)), Ok(error)) => Err(error),
+        (Err(refusal), _) => Err(explain(core, refusal).await),
     }
 }
 
@@ -62,12 +69,12 @@ pub(crate) async fn submit_for_endpoint(
     request: impl FnOnce(&mut Node, Call, Instant) + Send + 'static,
 ) -> Answer<Endpoint> {
     let Reply::Endpoint(endpoint) = submit(core, request).await? else {
-        return Err(ControlError::internal("unexpected reply to an endpoint request"));
+        return Err(AgentError::internal("unexpected reply to an endpoint request"));
     };
     Ok(*endpoint)
 }
 
-fn unanswered(core: &CoreHandle) -> ControlError {
+fn unanswered(core: &CoreHandle) -> AgentError {
     if core.has_ended() { stopping() } else { no_cluster() }
 }
 
@@ -84,21 +91,25 @@ async fn settings_summary(core: &CoreHandle, id: NetworkId) -> String {
     format!(": {}", subnets.chain(internal).chain(mtu).chain(docker).collect::<Vec<_>>().join(", "))
 }
 
-async fn silent_members(core: &CoreHandle, members: &[NodeId], names: &Names) -> ControlError {
+async fn silent_members(core: &CoreHandle, members: &[NodeId], names: &Names) -> AgentError {
     let first = members.first().copied();
     let port = core.with_node(move |node, _| Some(node.db().member(first?)?.addr.port())).await;
     let port = port.ok().flatten().unwrap_or(weft_agent_client::seed::DEFAULT_PORT);
-    ControlError::new(ErrorKind::Timeout, format!("no answer from {}", listed(members, names)))
+    AgentError::new(ErrorKind::Timeout, format!("no answer from {}", listed(members, names)))
         .with_hint(format!(
             "try again when those nodes respond, or when `weft members` lists them as failed; if \
              they stay alive, allow TCP and UDP port {port} between them and this host"
         ))
 }
 
-pub(crate) async fn proposal_error(core: &CoreHandle, error: ClaimError) -> ControlError {
+async fn is_cluster_full(core: &CoreHandle) -> bool {
+    core.with_node(|node, _| limits::check_room(node).is_err()).await == Ok(true)
+}
+
+pub(crate) async fn proposal_error(core: &CoreHandle, error: ClaimError) -> AgentError {
     let names = core.node_names().await;
     match error {
-        ClaimError::NameTaken { name, id } => ControlError::conflict(format!(
+        ClaimError::NameTaken { name, id } => AgentError::conflict(format!(
             "network `{name}` already exists with different settings{} (id {})",
             settings_summary(core, id).await,
             id.short()
@@ -107,15 +118,15 @@ pub(crate) async fn proposal_error(core: &CoreHandle, error: ClaimError) -> Cont
             "choose another name, or match the settings shown by `weft network inspect \
                  {name}`"
         )),
-        ClaimError::PoolOverlap { pool, other_pool, other } => ControlError::forbidden(format!(
+        ClaimError::PoolOverlap { pool, other_pool, other } => AgentError::forbidden(format!(
             "subnet `{pool}` overlaps `{other_pool}` of network `{other}`"
         ))
         .with_hint("`weft network ls` shows the pools in use; omit --subnet to get a free one"),
         error @ ClaimError::VniTaken { .. } => {
-            ControlError::forbidden(error.to_string()).with_hint("choose another VNI, or omit it")
+            AgentError::forbidden(error.to_string()).with_hint("choose another VNI, or omit it")
         }
         ClaimError::InUse { network, nodes } => {
-            let refused = ControlError::forbidden(format!(
+            let refused = AgentError::forbidden(format!(
                 "the network is in use on {}",
                 listed(&nodes, &names)
             ));
@@ -130,12 +141,12 @@ pub(crate) async fn proposal_error(core: &CoreHandle, error: ClaimError) -> Cont
         }
         ClaimError::Unanswered { members } => silent_members(core, &members, &names).await,
         ClaimError::NoSuchNetwork(id) => {
-            ControlError::not_found(format!("network `{id}` no longer exists"))
+            AgentError::not_found(format!("network `{id}` no longer exists"))
         }
-        ClaimError::Invalid { name, what: what @ weft_networkdb::RECORDS_FULL } => {
+        ClaimError::Invalid { name, what } if is_cluster_full(core).await => {
             cluster_full(format!("cannot create network `{name}`: {what}"))
         }
-        error @ ClaimError::Invalid { .. } => ControlError::invalid(error.to_string()),
+        error @ ClaimError::Invalid { .. } => AgentError::invalid(error.to_string()),
         error @ (ClaimError::Contended { .. }
         | ClaimError::IdUsed(_)
         | ClaimError::Answers { .. }
@@ -146,30 +157,32 @@ pub(crate) async fn proposal_error(core: &CoreHandle, error: ClaimError) -> Cont
         | ClaimError::Rotated
         | ClaimError::Rotating
         | ClaimError::Full
-        | ClaimError::Leaving) => transient(error.to_string()),
+        | ClaimError::Leaving) => AgentError::transient(error.to_string()),
     }
 }
 
 /// Converts a refusal into an API error.
-pub(crate) async fn explain(core: &CoreHandle, refusal: Refusal) -> ControlError {
+pub(crate) async fn explain(core: &CoreHandle, refusal: Refusal) -> AgentError {
     match refusal {
-        Refusal::Driver(error) => error,
+        Refusal::Driver(error) => error.into(),
         Refusal::Table(error) => table_error(error),
         Refusal::Claim(error) => proposal_error(core, error).await,
         Refusal::Block(want, error) => {
             if crate::core::quorum::is_pause(core, &error).await {
-                return ControlError::unavailable(PAUSED).with_hint(RECONNECT);
+                return AgentError::unavailable(PAUSED).with_hint(RECONNECT);
             }
             let hint = allocation_hint(core, &error, Pools::Blocks(want)).await;
             let refused = refused_block(want, &error);
-            ControlError { hint: hint.or(refused.hint), ..refused }
+            AgentError { hint: hint.or(refused.hint), ..refused }
         }
         Refusal::Address { network, asked, error } => {
             let hint = allocation_hint(core, &error, Pools::Network(network)).await;
             let hint = hint.or_else(|| exhaustion_hint(&error));
+            let is_full = is_pool_full(&error);
             let error = crate::drivers::ipam_driver::refused(core, error).await;
             let refused = allocation_error(core, network, asked, error).await;
-            ControlError { hint: hint.or(refused.hint), ..refused }
+            let retry = if is_full { Retry::No } else { refused.retry };
+            AgentError { retry, hint: hint.or(refused.hint), ..refused }
         }
         refusal @ (Refusal::Leaving
         | Refusal::NoNetwork(_)
@@ -195,15 +208,16 @@ pub(crate) async fn allocation_error(
     network: NetworkId,
     asked: Option<IpAddr>,
     error: IpamError,
-) -> ControlError {
+) -> AgentError {
     if let Some(address) = asked {
         return address_refused(core, network, address, error).await;
     }
-    let is_transient = error.kind() == weft_api::Kind::Unavailable;
-    let refused = ipam_error(error);
+    let is_transient =
+        error.kind() == weft_api::Kind::Unavailable && error != IpamError::NoAvailableIps;
+    let refused =
+        if is_transient { AgentError::transient(error.to_string()) } else { ipam_error(error) };
     let name = core.with_node(move |node, _| node.network_name(network)).await.unwrap_or_default();
-    let refused = ControlError { error: format!("network `{name}`: {}", refused.error), ..refused };
-    if is_transient && refused.hint.is_none() { transient(refused.error) } else { refused }
+    refused.with_context(&format!("network `{name}`"))
 }
 
 /// Explains why a specific address was refused.
@@ -212,7 +226,7 @@ pub(crate) async fn address_refused(
     network: NetworkId,
     address: IpAddr,
     error: IpamError,
-) -> ControlError {
+) -> AgentError {
     let is_taken = error == IpamError::IpAlreadyAllocated;
     let found = core.with_node(move |node, _| {
         let holder = is_taken.then(|| holder_of(node, network, address));
@@ -221,11 +235,10 @@ pub(crate) async fn address_refused(
     let (name, holder) = found.await.unwrap_or_default();
     let subject = format!("address `{address}` of network `{name}`");
     if let Some(Holder { what, hint }) = holder {
-        return ControlError::forbidden(format!("{subject}: {error}{what}")).with_hint(hint);
+        return AgentError::forbidden(format!("{subject}: {error}{what}")).with_hint(hint);
     }
     let is_unavailable = error.kind() == weft_api::Kind::Unavailable;
-    let refused = ipam_error(error);
-    let refused = ControlError { error: format!("{subject}: {}", refused.error), ..refused };
+    let refused = ipam_error(error).with_context(&subject);
     if is_unavailable && refused.hint.is_none() {
         return refused.with_hint(
             "`weft members` shows unreachable nodes; use another address until they return",
@@ -234,15 +247,19 @@ pub(crate) async fn address_refused(
     refused
 }
 
-/// Returns the hint for an error that a pool has no free address. Returns `None` for other errors,
-/// and if a retry may succeed.
+/// Returns whether every address of a pool is in use, so that a retry cannot help.
+fn is_pool_full(error: &weft_ipam::Error) -> bool {
+    matches!(error, weft_ipam::Error::NoAvailableIps(shortage) if *shortage == Shortage::default())
+}
+
+/// Returns the hint for an error that a pool has no free address.
 fn exhaustion_hint(error: &weft_ipam::Error) -> Option<String> {
     let weft_ipam::Error::NoAvailableIps(shortage) = error else { return None };
     if !shortage.away.is_empty() {
         return Some("`weft ipam ls` shows which nodes own the addresses".to_owned());
     }
     let full = "all addresses are in use; remove containers, or use a network with a larger subnet";
-    (shortage.silent.is_empty() && shortage.resting == 0).then(|| full.to_owned())
+    is_pool_full(error).then(|| full.to_owned())
 }
 
 /// Returns the remedy for a name that a local endpoint already has.
@@ -268,94 +285,93 @@ fn remote_name_conflict_hint(node: &Node, owner: NodeId) -> String {
 
 /// Converts a refused request into an API error, for the refusals that can be explained from the
 /// node's state alone.
-fn refusal_error(node: &Node, refusal: &Refusal) -> ControlError {
+fn refusal_error(node: &Node, refusal: &Refusal) -> AgentError {
     match refusal {
-        Refusal::Leaving => ControlError::unavailable("this node is leaving its cluster")
+        Refusal::Leaving => AgentError::unavailable("this node is leaving its cluster")
             .with_hint("do this on another node"),
         Refusal::NoNetwork(network) => {
             let name = node.network_name(*network);
-            ControlError::not_found(format!("network `{name}` no longer exists"))
+            AgentError::not_found(format!("network `{name}` no longer exists"))
         }
         Refusal::Frozen(network) => frozen(node, *network),
         Refusal::NoSubnet(network, pool) => {
             let name = node.network_name(*network);
-            ControlError::not_found(format!("network `{name}` has no subnet `{pool}`"))
+            AgentError::not_found(format!("network `{name}` has no subnet `{pool}`"))
         }
         Refusal::NoEndpoint(id) => {
-            ControlError::not_found(format!("endpoint `{id}` no longer exists"))
+            AgentError::not_found(format!("endpoint `{id}` no longer exists"))
         }
         Refusal::NameTaken(network, name, None) => {
-            ControlError::conflict(format!("endpoint `{name}` already exists in this network"))
+            AgentError::conflict(format!("endpoint `{name}` already exists in this network"))
                 .with_hint(name_conflict_hint(node, *network, name))
         }
-        Refusal::NameTaken(network, name, Some(owner)) => ControlError::conflict(format!(
+        Refusal::NameTaken(network, name, Some(owner)) => AgentError::conflict(format!(
             "endpoint `{name}` already exists in network `{}`, on node `{}`",
             node.network_name(*network),
             node.member_name(*owner)
         ))
         .with_hint(remote_name_conflict_hint(node, *owner)),
-        Refusal::Borrowed { network, address, holder } => ControlError::forbidden(format!(
+        Refusal::Borrowed { network, address, holder } => AgentError::forbidden(format!(
             "address `{address}` of network `{}`: Address already in use by an endpoint on \
              `{holder}`",
             node.network_name(*network)
         ))
         .with_hint("`weft ps` lists the containers and their addresses"),
-        Refusal::Mac { network, mac, holder } => ControlError::forbidden(format!(
+        Refusal::Mac { network, mac, holder } => AgentError::forbidden(format!(
             "MAC address `{mac}` of network `{}` is in use by {holder}",
             node.network_name(*network)
         ))
         .with_hint("choose another MAC address, or omit it to generate one"),
         Refusal::Joined(name, sandbox) => {
-            ControlError::forbidden(format!("endpoint `{name}` is joined to sandbox `{sandbox}`"))
+            AgentError::forbidden(format!("endpoint `{name}` is joined to sandbox `{sandbox}`"))
                 .with_hint(
                     "first run `weft endpoint leave ENDPOINT`, or use `weft detach ENDPOINT`",
                 )
         }
         Refusal::NotJoined(name) => {
-            ControlError::forbidden(format!("endpoint `{name}` is not joined to a sandbox"))
+            AgentError::forbidden(format!("endpoint `{name}` is not joined to a sandbox"))
         }
-        Refusal::Elsewhere(name, sandbox) => ControlError::not_found(format!(
-            "endpoint `{name}` is not joined to sandbox `{sandbox}`"
-        )),
-        Refusal::Differs(id) => ControlError::conflict(format!(
-            "endpoint `{id}` already exists with different addresses"
-        ))
-        .with_hint("delete it first; `weft endpoint ls` shows it"),
-        Refusal::InUse(network, endpoints) => ControlError::forbidden(format!(
+        Refusal::Elsewhere(name, sandbox) => {
+            AgentError::not_found(format!("endpoint `{name}` is not joined to sandbox `{sandbox}`"))
+        }
+        Refusal::Differs(id) => {
+            AgentError::conflict(format!("endpoint `{id}` already exists with different addresses"))
+                .with_hint("delete it first; `weft endpoint ls` shows it")
+        }
+        Refusal::InUse(network, endpoints) => AgentError::forbidden(format!(
             "network `{}` has {endpoints} endpoint(s) on this node: {}",
             node.network_name(*network),
             container_names(node.endpoints().of(*network))
         ))
         .with_hint("`weft endpoint ls` shows them; `weft detach` deletes one"),
         Refusal::Address { error, .. } | Refusal::Block(_, error) => {
-            ControlError::unavailable(error.to_string())
+            AgentError::unavailable(error.to_string())
         }
-        Refusal::Claim(error) => ControlError::conflict(error.to_string()),
+        Refusal::Claim(error) => AgentError::conflict(error.to_string()),
         Refusal::Table(error) => table_error(error.clone()),
-        Refusal::Driver(error) => error.clone(),
+        Refusal::Driver(error) => error.clone().into(),
     }
 }
 
-fn refused_block(want: BlockWant, error: &weft_ipam::Error) -> ControlError {
+fn refused_block(want: BlockWant, error: &weft_ipam::Error) -> AgentError {
     match (want, error) {
-        (BlockWant::ExactVni(vni), weft_ipam::Error::IpOutOfRange) => ControlError::invalid(
-            format!("VNI {vni} is outside this cluster's VNI range"),
-        )
+        (BlockWant::ExactVni(vni), weft_ipam::Error::IpOutOfRange) => AgentError::invalid(format!(
+            "VNI {vni} is outside this cluster's VNI range"
+        ))
         .with_hint(
             "`weft ipam ls` shows the range in the line `vni`; `vni_first` and `vni_last` set it",
         ),
         (BlockWant::ExactVni(vni), weft_ipam::Error::IpAlreadyAllocated) => {
-            ControlError::forbidden(format!("VNI {vni} is or was used by another network"))
-                .with_hint(
-                    "choose another VNI; VNIs are never reused, even if creating their network \
+            AgentError::forbidden(format!("VNI {vni} is or was used by another network")).with_hint(
+                "choose another VNI; VNIs are never reused, even if creating their network \
                      failed",
-                )
+            )
         }
         (BlockWant::Vni | BlockWant::ExactVni(_), error) => {
-            ControlError::unavailable(error.to_string()).with_hint("see `weft ipam ls`")
+            AgentError::unavailable(error.to_string()).with_hint("see `weft ipam ls`")
         }
         (BlockWant::Default4 | BlockWant::Default6, error) => {
-            ControlError::unavailable(error.to_string())
+            AgentError::unavailable(error.to_string())
                 .with_hint("name a pool with --subnet, or see `weft ipam ls`")
         }
     }
@@ -437,7 +453,7 @@ fn holder_by_purpose(purpose: &Purpose) -> Holder {
     Holder { what, hint: "choose another address in the subnet" }
 }
 
-fn frozen(node: &Node, network: weft_api::NetworkId) -> ControlError {
+fn frozen(node: &Node, network: weft_api::NetworkId) -> AgentError {
     let cause = match weft_node::conflicts::excluded_by(node, network) {
         Some((other, shared)) => format!(
             "cannot be set up on this host, where network `{}` ({}) uses {shared}",
@@ -448,6 +464,6 @@ fn frozen(node: &Node, network: weft_api::NetworkId) -> ControlError {
                  of a partition"
             .to_owned(),
     };
-    ControlError::forbidden(format!("network `{}` {cause}", node.network_name(network)))
+    AgentError::forbidden(format!("network `{}` {cause}", node.network_name(network)))
         .with_hint("use the other network, or delete one of the two; `weft doctor` names them")
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::mpsc;
+use weft_agent_client::error::AgentError;
 use weft_api::control::{
     ControlError, EntryCreate, EntryResource, EntryUpdate, TableEvent, TableEventKind,
     TableResource, TableValue, WatchLine, WatchQuery,
@@ -167,7 +168,7 @@ impl Tables {
             })
         };
         match attempt().await? {
-            Err(unknown) if unknown.kind == ErrorKind::NotFound => {
+            Err(unknown) if unknown.kind() == ErrorKind::NotFound => {
                 self.definitions.resolve(network).await?;
                 attempt().await??
             }
@@ -237,7 +238,7 @@ impl Tables {
     fn check_writable(&self, definition: &Definition, table: &str) -> Answer<()> {
         let fits = |c: char| c.is_ascii_graphic() && c != '/';
         if table.is_empty() || table.len() > TABLE_BYTES_MAX || !table.chars().all(fits) {
-            return Err(ControlError::invalid(format!("table name `{table}` is not allowed"))
+            return Err(AgentError::invalid(format!("table name `{table}` is not allowed"))
                 .with_hint(format!(
                     "use 1 to {TABLE_BYTES_MAX} printable characters, without a slash"
                 )));
@@ -247,11 +248,11 @@ impl Tables {
         if [weft_node::NAMES_TABLE, weft_node::HOSTNAMES_TABLE].contains(&table)
             || of_services.contains(&table)
         {
-            return Err(ControlError::forbidden(format!("table `{table}` belongs to Weft"))
+            return Err(AgentError::forbidden(format!("table `{table}` belongs to Weft"))
                 .with_hint("use another table name"));
         }
         if self.is_driver_table(definition.id, table) {
-            return Err(ControlError::forbidden(format!(
+            return Err(AgentError::forbidden(format!(
                 "table `{table}` belongs to network driver `{}`",
                 definition.driver
             ))
@@ -334,11 +335,11 @@ fn entry_resource(node: &Node, entry: &Entry) -> EntryResource {
 
 fn read(node: &Node, id: NetworkId, table: &str, key: &str) -> Answer<(EntryResource, Entry)> {
     let entry = node.db().entry(id, table, key).ok_or_else(|| {
-        ControlError::not_found(format!("entry `{key}` in table `{table}` does not exist"))
+        AgentError::not_found(format!("entry `{key}` in table `{table}` does not exist"))
     })?;
     Ok((entry_resource(node, &entry), entry))
 }
 
 fn bytes_of(value: &TableValue) -> Answer<Vec<u8>> {
-    value.to_bytes().map_err(|error| ControlError::invalid(error.to_string()))
+    value.to_bytes().map_err(|error| AgentError::invalid(error.to_string()))
 }

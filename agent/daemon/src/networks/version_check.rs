@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use weft_agent_client::error::AgentError;
 use weft_agent_client::network_options;
 use weft_agent_diagnostics::tunnels::ends;
 use weft_api::Definition;
-use weft_api::control::{ControlError, NetworkCreate};
+use weft_api::control::NetworkCreate;
 use weft_networkdb::MemberState;
 use weft_node::Node;
 
@@ -34,7 +35,7 @@ impl Networks {
         self.core.wait_until(PUBLISH_TIMEOUT, |node, _| of_first_release(node).is_none()).await?;
         if let Some(member) = self.core.with_node(|node, _| of_first_release(node)).await? {
             let error = format!("`{member}` runs 0.1.0, which does not support {option} networks");
-            return Err(ControlError::invalid(error).with_hint("upgrade all members first"));
+            return Err(AgentError::invalid(error).with_hint("upgrade all members first"));
         }
         Ok(())
     }

@@ -4,11 +4,12 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use weft_agent_client::error::AgentError;
 use weft_agent_client::policy::{Applied, ApplyRequest, Flow, FlowKey, FlowQuery};
 use weft_agent_client::views::{Severity, Topic};
 use weft_agent_diagnostics::doctor::policy::{Unmatched, describe_gaps};
 use weft_agent_diagnostics::peer_messages::{Connections, SurveyDepth};
-use weft_api::control::{ControlError, ErrorKind};
+use weft_api::control::ErrorKind;
 use weft_api::{Definition, NetworkId, Stamp};
 use weft_collections::{SortedMap, SortedSet};
 use weft_node::Node;
@@ -37,9 +38,9 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 impl Policies {
     pub(crate) async fn apply_policy(&self, request: ApplyRequest) -> Answer<Applied> {
         let ApplyRequest { mut policy, dry_run, before_network } = request;
-        policy.check().map_err(|error| ControlError::invalid(error.to_string()))?;
+        policy.check().map_err(|error| AgentError::invalid(error.to_string()))?;
         if let Some(member) = self.older_member().await?.filter(|_| policy.covers_all()) {
-            return Err(ControlError::forbidden(format!(
+            return Err(AgentError::forbidden(format!(
                 "policy `{}` has `interfaces: all`, but node `{member}` runs release 0.3.0 or \
                  earlier",
                 policy.name
@@ -118,7 +119,7 @@ impl Policies {
         let Some(member) = self.core.with_node(move |node, _| older(node)).await? else {
             return Ok(());
         };
-        Err(ControlError::forbidden(format!(
+        Err(AgentError::forbidden(format!(
             "policy `{name}` has `same` or a name prefix, but node `{member}` may run a release \
              before 0.5.0"
         ))
@@ -184,7 +185,7 @@ pub(super) async fn review_beside(
     let (name, network) = (policy.name.clone(), &policy.network);
     if others.len() >= POLICIES_MAX {
         let error = format!("network `{network}` has {POLICIES_MAX} policies, which is the limit");
-        return Err(ControlError::invalid(error).with_hint("merge some of the policies"));
+        return Err(AgentError::invalid(error).with_hint("merge some of the policies"));
     }
     let reviewed = compiling(move || {
         let mut review = run_tests((&policy, policy.interfaces), &others.iter().collect(), &site)?;
@@ -214,11 +215,11 @@ pub(super) async fn review_beside(
         return Ok(warnings);
     }
     let error = format!("policy `{name}` was not applied: {}", failures.join("\n"));
-    Err(ControlError::invalid(error).with_hint("correct the rules or the tests"))
+    Err(AgentError::invalid(error).with_hint("correct the rules or the tests"))
 }
 
-fn suggest_waiting(mut error: ControlError) -> ControlError {
-    if error.kind != ErrorKind::NotFound {
+fn suggest_waiting(mut error: AgentError) -> AgentError {
+    if error.kind() != ErrorKind::NotFound {
         return error;
     }
     let first = error.hint.take().map(|hint| format!("; otherwise, {hint}")).unwrap_or_default();
@@ -228,7 +229,7 @@ fn suggest_waiting(mut error: ControlError) -> ControlError {
 fn check_editable(network: &Definition, name: &str) -> Answer<()> {
     if !Definition::is_built_in(&network.driver) {
         let error = format!("network `{}` uses a third-party driver", network.name);
-        return Err(ControlError::invalid(error).with_hint("policies need Weft's built-in drivers"));
+        return Err(AgentError::invalid(error).with_hint("policies need Weft's built-in drivers"));
     }
     check_name(name)
 }
@@ -236,7 +237,7 @@ fn check_editable(network: &Definition, name: &str) -> Answer<()> {
 pub(super) fn check_name(name: &str) -> Answer<()> {
     if name == Policy::ICC {
         let error = format!("the policy name `{name}` is reserved for the network option");
-        return Err(ControlError::invalid(error)
+        return Err(AgentError::invalid(error)
             .with_hint("use another name; to change the option, create the network again"));
     }
     Ok(())

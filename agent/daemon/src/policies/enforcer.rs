@@ -14,9 +14,9 @@ use futures_util::future::OptionFuture;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use weft_agent_client::Answer;
+use weft_agent_client::error::AgentError;
 use weft_agent_client::policy::{Flow, FlowQuery};
 use weft_agent_client::views::{Severity, Topic};
-use weft_api::control::ControlError;
 use weft_api::{EndpointId, NetworkId, Stamp};
 use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::watch::Changes;
@@ -34,7 +34,6 @@ use crate::core::CoreHandle;
 use crate::core::catalog::CatalogHandle;
 use crate::drivers::overlay_driver::OverlayDriver;
 use crate::engine::EngineState;
-use crate::runtime::errors::transient;
 use crate::runtime::journal::{Journal, now_ms};
 
 pub(crate) use self::flow_log::{backends_at, selector_at};
@@ -363,7 +362,7 @@ impl Enforcer {
         if self.core.wait_until(EDIT_TIMEOUT, move |node, _| have_arrived(node)).await? {
             return Ok(());
         }
-        Err(transient(if_late))
+        Err(AgentError::transient(if_late))
     }
 
     /// Waits until the policies apply to a container that has just been announced, here and
@@ -392,12 +391,12 @@ impl Enforcer {
             version.is_some_and(|version| version.stamp >= stamp)
         };
         if timeout(EDIT_TIMEOUT, applied.wait_for(has_edit)).await.is_err() {
-            return Err(ControlError::unavailable("the change has not arrived yet"));
+            return Err(AgentError::unavailable("the change has not arrived yet"));
         }
         self.resolver.flush().await;
         let own_error = self.networks().get(&network).and_then(|one| one.error.clone());
         let error = own_error.or(self.overlay.policy_status().await.error);
-        error.map_or(Ok(()), |error| Err(ControlError::internal(error)))
+        error.map_or(Ok(()), |error| Err(AgentError::internal(error)))
     }
 
     /// Waits until the veths that Docker has created so far have their filters.

@@ -5,13 +5,14 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use weft_agent_client::error::AgentError;
 use weft_agent_client::policy::{Flow, FlowQuery, Flows, MissingNode};
 use weft_agent_diagnostics::doctor::policy::{self, Bypass, Loss, NetworkObservation, Unmatched};
 use weft_agent_diagnostics::peer_messages::{
     Call, Connections, Survey, SurveyDepth, SurveyedPaths,
 };
 use weft_agent_diagnostics::probe::sockets::tcp_connections;
-use weft_api::control::{Check, ControlError};
+use weft_api::control::Check;
 use weft_api::{Definition, Mac, NetworkId, NodeId, Stamp};
 use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::filters::engine_interfaces;
@@ -42,7 +43,7 @@ const STARTUP_S: u64 = 60;
 const PREDICTIONS_MAX: usize = 100;
 
 fn missing<T>(responses: &Responses<T>) -> Vec<MissingNode> {
-    let errors = responses.errors.iter().map(|(node, error)| (node, error.error.as_str()));
+    let errors = responses.errors.iter().map(|(node, error)| (node, error.message.as_str()));
     let all = errors.chain(responses.failed_nodes.iter().map(|node| (node, "it is unreachable")));
     all.map(|(node, why)| MissingNode { node: node.clone(), reason: why.to_owned() }).collect()
 }
@@ -58,16 +59,14 @@ pub(crate) struct ClusterSurvey {
     /// The nodes whose recorded flows are incomplete.
     pub(crate) lost_flows: Vec<String>,
     pub(crate) connections: Vec<(Via, Connections)>,
-    errors: Vec<(String, ControlError)>,
+    errors: Vec<(String, AgentError)>,
 }
 
 impl ClusterSurvey {
     /// Fails if a live node did not confirm that its release supports policies.
     pub(crate) fn check_complete(&self) -> Answer<()> {
-        combine(&self.errors).map_err(|mut error| {
-            error.error.insert_str(0, "not every node can enforce the policy: ");
-            error
-        })
+        combine(&self.errors)
+            .map_err(|error| error.with_context("not every node can enforce the policy"))
     }
 }
 

@@ -15,8 +15,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use weft_agent_client::Answer;
 use weft_agent_client::backoff::Backoff;
+use weft_agent_client::error::AgentError;
 use weft_agent_diagnostics::doctor::tasks::Restarts;
-use weft_api::control::{ControlError, StatusResource};
+use weft_api::control::StatusResource;
 use weft_collections::SortedMap;
 
 use crate::runtime::errors::stopping;
@@ -180,7 +181,7 @@ impl RequestTasks {
     fn run_boxed(&self, request: BoxFuture<'static, AnyValue>) -> BoxFuture<'_, Answer<AnyValue>> {
         Box::pin(async move {
             let result = self.spawn_boxed(request).await.map_err(|error| {
-                ControlError::internal(format!("the request failed unexpectedly: {error}"))
+                AgentError::internal(format!("the request failed unexpectedly: {error}"))
                     .with_hint("the agent's log has details; please report this bug")
             });
             result?.ok_or_else(stopping)

@@ -12,11 +12,12 @@ use std::sync::Arc;
 
 use tokio::sync::Mutex;
 use weft_agent_client::access::{ExposeRequest, ExposureResource, Locality, ServiceSpec};
+use weft_agent_client::error::AgentError;
 use weft_agent_diagnostics::doctor::access::missing_family;
 use weft_agent_diagnostics::peer_messages::Call;
 use weft_agent_docker::labels::check_gateway;
 use weft_api::access::{PortMapping, Publication};
-use weft_api::control::{ControlError, ServiceResource};
+use weft_api::control::ServiceResource;
 use weft_api::{Definition, EndpointId, NetworkId};
 use weft_collections::SharedSort;
 use weft_node::access::{self, Exposure, Published};
@@ -177,7 +178,7 @@ impl HostAccess {
         // Labels are exempt, so that their other ports open. `weft doctor` reports the closed one.
         let closed = publication.ports.iter().find_map(|port| missing_family(&definition, port));
         if let Some((error, hint)) = closed {
-            return Err(ControlError::invalid(error).with_hint(hint));
+            return Err(AgentError::invalid(error).with_hint(hint));
         }
         let _publishing = self.publishing.lock().await;
         self.check_publication(&definition, &service.name, &publication).await?;
@@ -213,7 +214,7 @@ impl HostAccess {
             } else {
                 format!("use another port, or run `weft service rm {name} --network {network}`")
             };
-            return Err(ControlError::conflict(error).with_hint(hint));
+            return Err(AgentError::conflict(error).with_hint(hint));
         }
         Ok(())
     }
@@ -230,7 +231,7 @@ impl HostAccess {
         let errors = self.peers.call_all::<()>(Call::CheckAccess(ports)).await?.errors;
         combine(&errors).map_err(|mut error| {
             let more = errors.len().saturating_sub(NODES_LISTED_MAX);
-            error.error.extend((more > 0).then(|| format!("; and {more} more nodes")));
+            error.message.extend((more > 0).then(|| format!("; and {more} more nodes")));
             error
         })
     }

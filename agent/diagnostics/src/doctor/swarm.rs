@@ -4,7 +4,8 @@ use std::fmt;
 
 use weft_agent_client::docker_names::SWARM_PLUGIN;
 use weft_agent_client::engine::swarm::{SwarmNetwork, SwarmNode};
-use weft_api::control::{Check, ControlError, ServiceResource};
+use weft_agent_client::error::AgentError;
+use weft_api::control::{Check, ServiceResource};
 
 use super::overlap;
 
@@ -35,7 +36,7 @@ pub struct Refusal {
     /// The requested object.
     pub refused: Refused,
     /// The reason.
-    pub error: ControlError,
+    pub error: AgentError,
 }
 
 /// Reports the Swarm leader's allocation requests that Weft refused, except for networks that have
@@ -58,7 +59,7 @@ pub fn allocations(refusals: &[Refusal], networks: Option<&[SwarmNetwork]>) -> V
             Refused::Address => "scale down, or use a larger subnet",
             Refused::Network(_) | Refused::Subnet => "remove the network, and create it again",
         });
-        checks.push(Check::warn(name, format!("{refused} refused: {}", error.error), hint));
+        checks.push(Check::warn(name, format!("{refused} refused: {}", error.message), hint));
     }
     checks.extend(waiting.into_iter().map(|network| {
         let hint = format!(
@@ -182,7 +183,7 @@ mod tests {
 
     #[test]
     fn a_refusal_is_reported_only_while_its_network_waits() {
-        let error = ControlError::invalid("there is no option `mtu`");
+        let error = AgentError::invalid("there is no option `mtu`");
         let refusals = [Refusal { refused: Refused::Network("blue".into()), error }];
         let waiting = [network("blue", "", "10.0.1.0/24"), network("red", "", "10.0.2.0/24")];
         let [blue, red] = <[Check; 2]>::try_from(allocations(&refusals, Some(&waiting))).unwrap();

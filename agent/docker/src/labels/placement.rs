@@ -1,6 +1,6 @@
 //! Selects the networks in which a container's labels apply.
 
-use weft_api::control::ControlError;
+use weft_agent_client::error::AgentError;
 use weft_api::{Definition, EndpointId};
 use weft_collections::SortedMap;
 use weft_node::access::declarations::Declaration;
@@ -12,7 +12,7 @@ use super::reports::{Cause, Problem};
 use super::syntax::{ADDRESS, LOCAL_VIP, PUBLISH, Request, SERVICE};
 use crate::engine::Details;
 
-type Answer<T> = Result<T, ControlError>;
+type Answer<T> = Result<T, AgentError>;
 
 /// A container's endpoint in a Weft network.
 pub(super) type Place<'n> = (&'n Endpoint, &'n Definition);
@@ -66,8 +66,8 @@ fn suitable(
     if found.is_empty() { errors } else { found }.into_iter().collect()
 }
 
-pub(super) fn no_network() -> ControlError {
-    ControlError::invalid("none of its networks is a Weft network")
+pub(super) fn no_network() -> AgentError {
+    AgentError::invalid("none of its networks is a Weft network")
         .with_hint("add a Weft network, or remove the label")
 }
 
@@ -93,7 +93,7 @@ fn declaration(
     let service = request.service.clone().into_iter().chain(implied).find(is_usable);
     let ServiceName { name, port } = service.ok_or_else(|| {
         let network = &network.name;
-        ControlError::invalid(format!("the container lacks the service's name in `{network}`"))
+        AgentError::invalid(format!("the container lacks the service's name in `{network}`"))
             .with_hint(
                 "set `weft.service` to one of the container's names or aliases, without dots",
             )
@@ -107,10 +107,10 @@ fn declaration(
 /// Checks that Weft can allocate and balance virtual IPs in a network.
 pub fn check_service_support(network: &Definition) -> Answer<()> {
     if !Definition::is_built_in(&network.driver) || network.ipam != weft_node::IPAM {
-        return Err(ControlError::invalid(format!("`{}` uses a third-party plugin", network.name))
+        return Err(AgentError::invalid(format!("`{}` uses a third-party plugin", network.name))
             .with_hint("services require a network with Weft's built-in drivers"));
     }
-    check_allocator(network)
+    Ok(check_allocator(network)?)
 }
 
 /// Checks that hosts can reach the network: it needs a built-in driver and a gateway, and must not
@@ -118,12 +118,12 @@ pub fn check_service_support(network: &Definition) -> Answer<()> {
 pub fn check_gateway(network: &Definition) -> Answer<()> {
     let name = &network.name;
     if !Definition::is_built_in(&network.driver) {
-        return Err(ControlError::invalid(format!("network `{name}` uses a third-party driver"))
+        return Err(AgentError::invalid(format!("network `{name}` uses a third-party driver"))
             .with_hint("hosts can reach only networks with Weft's built-in drivers"));
     }
     if network.internal || network.subnets.iter().all(|subnet| subnet.gateway.is_none()) {
         let error = format!("network `{name}` is internal, so hosts cannot reach it");
-        return Err(ControlError::invalid(error).with_hint("use a network without `--internal`"));
+        return Err(AgentError::invalid(error).with_hint("use a network without `--internal`"));
     }
     Ok(())
 }

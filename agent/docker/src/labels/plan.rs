@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Instant;
 
+use weft_agent_client::error::AgentError;
 use weft_api::access::Publication;
-use weft_api::control::ControlError;
 use weft_api::{EndpointId, NetworkId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::MemberState;
@@ -49,7 +49,7 @@ pub struct Goal {
     /// The containers that request the ports, until those are published.
     pub(super) deployment: Option<Deployment>,
     /// Why a node has refused the ports. Only the ports that are already open may be published.
-    pub refusal: Option<ControlError>,
+    pub refusal: Option<AgentError>,
 }
 
 impl Goal {
@@ -292,7 +292,7 @@ impl Group<'_> {
                 same.is_none().then(|| Deployment::of(self.key.0, first, self.declarers));
             plan.goals.push(Goal {
                 is_met: same.is_some_and(|record| record.labels_of == Some(first.endpoint)),
-                refusal: deployment.as_ref().and_then(|it| it.refusal(self.node)),
+                refusal: deployment.as_ref().and_then(|it| it.refusal(self.node).map(Into::into)),
                 deployment,
                 ..Goal::new(self.key.clone(), first.endpoint, PUBLISH, setting)
             });
@@ -331,16 +331,15 @@ impl Group<'_> {
         let (name, network) = (&self.key.1, self.node.network_name(self.key.0));
         let error = format!("`weft service create` has set the {setting} of service `{name}`");
         let hint = format!("to apply the labels, run `weft service rm {name} --network {network}`");
-        Problem::of_error(label, Cause::Conflict, ControlError::conflict(error).with_hint(hint))
+        Problem::of_error(label, Cause::Conflict, AgentError::conflict(error).with_hint(hint))
     }
 
     fn overridden(&self, label: &str, by: &Declarer) -> Problem {
         let other = self.node.catalog().container(self.key.0, by.endpoint);
         let other = other.cloned().unwrap_or_default();
         let (name, host) = (other.display_name(by.endpoint), self.node.member_name(other.node));
-        let error =
-            ControlError::conflict(format!("the labels of `{name}` on `{host}` override it"))
-                .with_hint("give all containers of the service the same labels");
+        let error = AgentError::conflict(format!("the labels of `{name}` on `{host}` override it"))
+            .with_hint("give all containers of the service the same labels");
         Problem::of_error(label, Cause::Pending, error)
     }
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use weft_agent_client::error::AgentError;
 use weft_api::EndpointId;
-use weft_api::control::ControlError;
 use weft_collections::{SharedSort, SortedMap, SortedSet};
 use weft_node::access::declarations::{self, Declaration, Settings};
 use weft_node::access::swarm_services::{self, SwarmService};
@@ -80,7 +80,7 @@ impl Reader {
             };
             if swarm_service.is_none() && !is_mixed && declared.values().any(opens_ports) {
                 declared.clear();
-                let error = ControlError::invalid("the service's `deploy.labels` are unknown")
+                let error = AgentError::invalid("the service's `deploy.labels` are unknown")
                     .with_hint("start the agent on a Swarm manager");
                 subject.problems.push(Problem::of_error(syntax::PUBLISH, Cause::Conflict, error));
             }
@@ -161,7 +161,7 @@ pub(super) fn unread_services(node: &Node) -> Vec<Subject> {
         }
         problems.iter_mut().for_each(|problem| problem.cause = Cause::Pending);
         if problems.is_empty() && !hosts.is_empty() {
-            let error = ControlError::invalid("its tasks run on nodes that ignore `deploy.labels`")
+            let error = AgentError::invalid("its tasks run on nodes that ignore `deploy.labels`")
                 .with_hint("upgrade the nodes that run release 0.3.0 or earlier");
             let ignored = |key: &String| Problem::of_error(key, Cause::Placement, error.clone());
             problems.extend(labels.keys().map(ignored));

@@ -2,8 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use weft_agent_client::error::AgentError;
 use weft_agent_client::views::Severity;
-use weft_api::control::{Check, ControlError, ErrorKind};
+use weft_api::control::{Check, ErrorKind};
 use weft_collections::SortedMap;
 
 use super::syntax::Labels;
@@ -51,10 +52,10 @@ impl Problem {
         Self { key: key.to_owned(), cause, reason: reason.into(), hint: None }
     }
 
-    pub(super) fn of_error(key: &str, cause: Cause, error: ControlError) -> Self {
-        let is_temporary = matches!(error.kind, ErrorKind::Timeout | ErrorKind::Unavailable);
+    pub(super) fn of_error(key: &str, cause: Cause, error: AgentError) -> Self {
+        let is_temporary = matches!(error.kind(), ErrorKind::Timeout | ErrorKind::Unavailable);
         let cause = if is_temporary { Cause::Pending } else { cause };
-        Self { hint: error.hint, ..Self::new(key, cause, error.error) }
+        Self { hint: error.hint, ..Self::new(key, cause, error.message) }
     }
 }
 

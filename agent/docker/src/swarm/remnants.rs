@@ -5,9 +5,9 @@
 
 use weft_agent_client::docker_networks::{SWARM_OPTION, is_provisioned};
 use weft_agent_client::engine::swarm::SwarmNode;
+use weft_agent_client::error::AgentError;
 use weft_agent_client::failed_nodes::abridged;
 use weft_api::Definition;
-use weft_api::control::ControlError;
 use weft_networkdb::Member;
 use weft_node::voting::EngineRole;
 use weft_node::{Node, release};
@@ -107,7 +107,7 @@ impl Remnants {
     ///
     /// # Errors
     /// The operator must decide. A new network under another name would evade the policies.
-    pub fn may_replace(&self, name: &str, forget: &str) -> Result<bool, ControlError> {
+    pub fn may_replace(&self, name: &str, forget: &str) -> Result<bool, AgentError> {
         if self.is_gone() || (self.has_live_manager && !self.is_replaced) {
             return Ok(self.is_gone());
         }
@@ -121,7 +121,7 @@ impl Remnants {
             );
             (format!("which still includes {hosts}"), hint)
         };
-        Err(ControlError::conflict(format!("network `{name}` belongs to another Swarm, {cause}"))
+        Err(AgentError::conflict(format!("network `{name}` belongs to another Swarm, {cause}"))
             .with_hint(format!("{hint}; otherwise use another name and subnet")))
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use weft_agent::control::Detail;
 use weft_tests::callers::{engine_id, plugins, start_again};
-use weft_tests::testbed::eventually;
+use weft_tests::testbed::{eventually, knows};
 
 use super::engine::{Engine, NetworkSpec, Version};
 
@@ -32,6 +32,31 @@ async fn an_engine_that_keeps_rejecting_a_pool_gets_an_error() {
     // Once the engine has released the pools that it rejected, the plugin treats the same pool
     // request as a new attempt, and grants it.
     callers[0].call(REQUEST, named);
+}
+
+/// The error of this request has a specific hint, which names the failed node.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_for_an_address_is_repeated_until_the_owner_of_the_range_returns() {
+    let (mut testbed, mut callers) = plugins(3, LOCAL, "").await;
+    testbed.hosts[1].weft(&["network", "create", "blue", "--subnet", "10.82.0.0/29"]).done();
+    knows(&testbed.hosts[0].client, "blue").await;
+    let caller = callers.remove(0);
+    let named = json!({"AddressSpace": "weft-local", "Options": {"network": "blue"}});
+    let request = json!({"PoolID": caller.call(REQUEST, named)["PoolID"], "Address": ""});
+    testbed.hosts[1].kill();
+    let client = &testbed.hosts[0].client;
+    let has_noticed = async || (client.status().await.ok()?.members.failed == 1).then_some(());
+    eventually("the peer is failed", has_noticed).await;
+
+    let requests = std::thread::spawn(move || {
+        // The subnet has five addresses besides its gateway.
+        for _ in 0..5 {
+            caller.call("IpamDriver.RequestAddress", request.clone());
+        }
+        caller.refused("IpamDriver.RequestAddress", request, &["all addresses are in use"]);
+    });
+    start_again(&mut testbed, 1, LOCAL).await;
+    requests.join().expect("every address of the subnet is granted");
 }
 
 #[tokio::test(flavor = "multi_thread")]

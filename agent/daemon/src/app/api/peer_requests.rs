@@ -6,9 +6,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use serde::Serialize;
 use serde_json::Value;
+use weft_agent_client::error::AgentError;
 use weft_agent_diagnostics::peer_messages::{Call, PeerMessage};
 use weft_api::NodeId;
-use weft_api::control::ControlError;
 use weft_node::Node;
 
 use super::Handlers;
@@ -95,5 +95,5 @@ impl Handler for Handlers {
 }
 
 fn json(response: Answer<impl Serialize>) -> Answer<Value> {
-    serde_json::to_value(response?).map_err(|error| ControlError::internal(error.to_string()))
+    serde_json::to_value(response?).map_err(|error| AgentError::internal(error.to_string()))
 }

@@ -7,9 +7,9 @@ use axum::Router;
 use weft_agent_client::views::{DoctorQuery, Event};
 
 use super::{HandlerSource, Handlers};
-use crate::control::Context;
 use crate::control::extract::{Body, PathParams as Path, QueryParams as Query};
 use crate::control::routes::routes;
+use crate::control::{Answer, Context};
 use crate::core::failed_nodes;
 
 /// Returns the routes that need no background tasks.
@@ -37,11 +37,11 @@ pub(super) fn cluster(api: &Arc<Handlers>) -> Router<Context> {
         GET "/cluster/failed" () => found(api.core.with_node(|node, _| failed_nodes::all(node)));
         POST "/cluster/trace" (Body(body)) => found(api.tracer.trace(body));
         GET "/cluster/events" (Query(query))
-            => found(async { Ok(api.events.list_events(query).await) });
+            => found(async { Answer::Ok(api.events.list_events(query).await) });
         GET "/cluster/events/follow" (Query(query))
             => streamed(api.events.clone().watch_events::<Event>(query));
-        GET "/status/docker" () => found(async { Ok(api.engines.serves_docker()) });
-        GET "/status/ebpf" () => found(async { Ok(api.overlay.ebpf_maps().await) });
+        GET "/status/docker" () => found(async { Answer::Ok(api.engines.serves_docker()) });
+        GET "/status/ebpf" () => found(async { Answer::Ok(api.overlay.ebpf_maps().await) });
     }
 }
 

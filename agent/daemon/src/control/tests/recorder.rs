@@ -19,7 +19,7 @@ use weft_api::control::{
 use weft_api::{ClusterId, EndpointId, NetworkId, NodeId};
 
 use crate::control::{
-    Answer, ControlApi, ControlError, Detail, EndpointRef, HeldByEngine, NetworkRef,
+    ApiResult, ControlApi, ControlError, Detail, EndpointRef, HeldByEngine, NetworkRef,
 };
 
 /// How the recorder responds.
@@ -49,7 +49,7 @@ impl Recorder {
         std::mem::take(&mut self.calls.lock().unwrap())
     }
 
-    async fn answer<T: Send>(&self, call: String, value: T) -> Answer<T> {
+    async fn answer<T: Send>(&self, call: String, value: T) -> ApiResult<T> {
         self.calls.lock().unwrap().push(call);
         match &self.behavior {
             Behavior::Succeeding => Ok(value),
@@ -166,36 +166,36 @@ fn status() -> StatusResource {
 
 #[async_trait]
 impl ControlApi for Recorder {
-    async fn init(&self, request: InitRequest) -> Answer<ClusterResource> {
+    async fn init(&self, request: InitRequest) -> ApiResult<ClusterResource> {
         self.answer(format!("init {:?}", request.default4_prefix), cluster()).await
     }
-    async fn join(&self, request: JoinRequest) -> Answer<ClusterResource> {
+    async fn join(&self, request: JoinRequest) -> ApiResult<ClusterResource> {
         let call = format!("join {} {:?}", request.token.reveal(), request.seeds);
         self.answer(call, cluster()).await
     }
-    async fn leave(&self, request: LeaveRequest) -> Answer<()> {
+    async fn leave(&self, request: LeaveRequest) -> ApiResult<()> {
         self.answer(format!("leave {}", request.force), ()).await
     }
-    async fn forget(&self, request: ForgetRequest) -> Answer<Vec<MemberResource>> {
+    async fn forget(&self, request: ForgetRequest) -> ApiResult<Vec<MemberResource>> {
         self.answer(format!("forget {:?} {}", request.nodes, request.force), Vec::new()).await
     }
-    async fn keys(&self) -> Answer<Vec<KeyResource>> {
+    async fn keys(&self) -> ApiResult<Vec<KeyResource>> {
         self.answer("keys".to_owned(), Vec::new()).await
     }
-    async fn rotate_key(&self, request: RotateRequest) -> Answer<Vec<KeyResource>> {
+    async fn rotate_key(&self, request: RotateRequest) -> ApiResult<Vec<KeyResource>> {
         self.answer(format!("rotate_key {}", request.force), Vec::new()).await
     }
-    async fn retire_key(&self, key: String, query: KeyQuery) -> Answer<()> {
+    async fn retire_key(&self, key: String, query: KeyQuery) -> ApiResult<()> {
         self.answer(format!("retire_key {key} {}", query.force), ()).await
     }
-    async fn token(&self) -> Answer<TokenResponse> {
+    async fn token(&self) -> ApiResult<TokenResponse> {
         let token = Secret::new("weft1-x".to_owned());
         self.answer("token".to_owned(), TokenResponse { token, seeds: vec![address()] }).await
     }
-    async fn members(&self) -> Answer<Vec<MemberResource>> {
+    async fn members(&self) -> ApiResult<Vec<MemberResource>> {
         self.answer("members".to_owned(), Vec::new()).await
     }
-    async fn ping(&self, member: String, request: PingRequest) -> Answer<PingResource> {
+    async fn ping(&self, member: String, request: PingRequest) -> ApiResult<PingResource> {
         let call = format!("ping {member} {:?} {}", request.size, request.explain);
         let ping = PingResource {
             node: NodeId::default(),
@@ -208,35 +208,35 @@ impl ControlApi for Recorder {
         };
         self.answer(call, ping).await
     }
-    async fn status(&self) -> Answer<StatusResource> {
+    async fn status(&self) -> ApiResult<StatusResource> {
         self.answer("status".to_owned(), status()).await
     }
-    async fn doctor(&self) -> Answer<DoctorReport> {
+    async fn doctor(&self) -> ApiResult<DoctorReport> {
         self.answer("doctor".to_owned(), DoctorReport::default()).await
     }
-    async fn ipam(&self) -> Answer<Vec<IpamPool>> {
+    async fn ipam(&self) -> ApiResult<Vec<IpamPool>> {
         self.answer("ipam".to_owned(), Vec::new()).await
     }
-    async fn networks(&self, filter: ListFilter) -> Answer<Vec<NetworkResource>> {
+    async fn networks(&self, filter: ListFilter) -> ApiResult<Vec<NetworkResource>> {
         let call = format!("networks {:?} {:?}", filter.name, filter.partial_id);
         self.answer(call, vec![network()]).await
     }
-    async fn create_network(&self, request: NetworkCreate) -> Answer<NetworkResource> {
+    async fn create_network(&self, request: NetworkCreate) -> ApiResult<NetworkResource> {
         self.answer(format!("create_network {}", request.name), network()).await
     }
-    async fn network(&self, wanted: NetworkRef, detail: Detail) -> Answer<NetworkResource> {
+    async fn network(&self, wanted: NetworkRef, detail: Detail) -> ApiResult<NetworkResource> {
         self.answer(format!("network {wanted} {detail:?}"), network()).await
     }
-    async fn delete_network(&self, network: NetworkRef, held: HeldByEngine) -> Answer<()> {
+    async fn delete_network(&self, network: NetworkRef, held: HeldByEngine) -> ApiResult<()> {
         self.answer(format!("delete_network {network} {held:?}"), ()).await
     }
-    async fn containers(&self, query: ContainerQuery) -> Answer<Vec<ContainerResource>> {
+    async fn containers(&self, query: ContainerQuery) -> ApiResult<Vec<ContainerResource>> {
         self.answer(format!("containers {:?} {:?}", query.network, query.name), Vec::new()).await
     }
-    async fn services(&self, query: ServiceQuery) -> Answer<Vec<ServiceResource>> {
+    async fn services(&self, query: ServiceQuery) -> ApiResult<Vec<ServiceResource>> {
         self.answer(format!("services {:?}", query.network), Vec::new()).await
     }
-    async fn create_service(&self, request: ServiceCreate) -> Answer<ServiceResource> {
+    async fn create_service(&self, request: ServiceCreate) -> ApiResult<ServiceResource> {
         let ServiceCreate { name, network, port } = request;
         let call = format!("create_service {network} {name} {port:?}");
         let service = ServiceResource {
@@ -249,14 +249,14 @@ impl ControlApi for Recorder {
         };
         self.answer(call, service).await
     }
-    async fn delete_service(&self, network: NetworkRef, service: String) -> Answer<()> {
+    async fn delete_service(&self, network: NetworkRef, service: String) -> ApiResult<()> {
         self.answer(format!("delete_service {network} {service}"), ()).await
     }
     async fn endpoints(
         &self,
         network: Option<NetworkRef>,
         filter: ListFilter,
-    ) -> Answer<Vec<EndpointResource>> {
+    ) -> ApiResult<Vec<EndpointResource>> {
         let network = network.map(|network| network.to_string());
         let call = format!("endpoints {network:?} {:?} {:?}", filter.name, filter.partial_id);
         self.answer(call, vec![endpoint()]).await
@@ -265,18 +265,18 @@ impl ControlApi for Recorder {
         &self,
         network: NetworkRef,
         request: EndpointCreate,
-    ) -> Answer<EndpointResource> {
+    ) -> ApiResult<EndpointResource> {
         self.answer(format!("create_endpoint {network} {:?}", request.name), endpoint()).await
     }
     async fn endpoint(
         &self,
         network: Option<NetworkRef>,
         wanted: EndpointRef,
-    ) -> Answer<EndpointResource> {
+    ) -> ApiResult<EndpointResource> {
         let network = network.map(|network| network.to_string());
         self.answer(format!("endpoint {network:?} {wanted}"), endpoint()).await
     }
-    async fn delete_endpoint(&self, network: NetworkRef, endpoint: EndpointRef) -> Answer<()> {
+    async fn delete_endpoint(&self, network: NetworkRef, endpoint: EndpointRef) -> ApiResult<()> {
         self.answer(format!("delete_endpoint {network} {endpoint}"), ()).await
     }
     async fn join_sandbox(
@@ -284,7 +284,7 @@ impl ControlApi for Recorder {
         network: NetworkRef,
         wanted: EndpointRef,
         request: EndpointJoin,
-    ) -> Answer<EndpointResource> {
+    ) -> ApiResult<EndpointResource> {
         let call = format!("join_sandbox {network} {wanted} {}", request.netns);
         self.answer(call, endpoint()).await
     }
@@ -293,50 +293,50 @@ impl ControlApi for Recorder {
         network: NetworkRef,
         endpoint: EndpointRef,
         sandbox: Option<SandboxId>,
-    ) -> Answer<()> {
+    ) -> ApiResult<()> {
         let sandbox = sandbox.map(|sandbox| sandbox.to_string());
         self.answer(format!("leave_sandbox {network} {endpoint} {sandbox:?}"), ()).await
     }
-    async fn attach(&self, request: AttachRequest) -> Answer<EndpointResource> {
+    async fn attach(&self, request: AttachRequest) -> ApiResult<EndpointResource> {
         self.answer(format!("attach {} {}", request.network, request.netns), endpoint()).await
     }
-    async fn detach(&self, request: DetachRequest) -> Answer<()> {
+    async fn detach(&self, request: DetachRequest) -> ApiResult<()> {
         self.answer(format!("detach {}", request.endpoint), ()).await
     }
-    async fn add_attachment(&self, request: AttachmentAdd) -> Answer<AttachmentResource> {
+    async fn add_attachment(&self, request: AttachmentAdd) -> ApiResult<AttachmentResource> {
         let call = format!("add_attachment {} {}", request.network.name, request.netns);
         self.answer(call, attachment()).await
     }
     async fn add_named_attachment(
         &self,
         request: NamedAttachmentAdd,
-    ) -> Answer<AttachmentResource> {
+    ) -> ApiResult<AttachmentResource> {
         let call = format!("add_named_attachment {:?}", request.names);
         self.answer(call, attachment()).await
     }
-    async fn attachments(&self, network: Option<String>) -> Answer<Vec<AttachmentResource>> {
+    async fn attachments(&self, network: Option<String>) -> ApiResult<Vec<AttachmentResource>> {
         self.answer(format!("attachments {network:?}"), vec![attachment()]).await
     }
-    async fn attachment(&self, of: AttachmentRef) -> Answer<AttachmentResource> {
+    async fn attachment(&self, of: AttachmentRef) -> ApiResult<AttachmentResource> {
         self.answer(format!("attachment {}", format_ref(&of)), attachment()).await
     }
-    async fn delete_attachment(&self, of: AttachmentRef) -> Answer<()> {
+    async fn delete_attachment(&self, of: AttachmentRef) -> ApiResult<()> {
         self.answer(format!("delete_attachment {}", format_ref(&of)), ()).await
     }
-    async fn collect_attachments(&self, request: AttachmentGc) -> Answer<AttachmentsGone> {
+    async fn collect_attachments(&self, request: AttachmentGc) -> ApiResult<AttachmentsGone> {
         let call = format!("collect_attachments {} {}", request.network, request.valid.len());
         self.answer(call, AttachmentsGone::default()).await
     }
-    async fn attachment_status(&self, network: Option<String>) -> Answer<AttachmentStatus> {
+    async fn attachment_status(&self, network: Option<String>) -> ApiResult<AttachmentStatus> {
         let call = format!("attachment_status {network:?}");
         let reason = String::new();
         let status = AttachmentStatus { ready: true, limited_connectivity: false, reason };
         self.answer(call, status).await
     }
-    async fn tables(&self, network: NetworkRef) -> Answer<Vec<TableResource>> {
+    async fn tables(&self, network: NetworkRef) -> ApiResult<Vec<TableResource>> {
         self.answer(format!("tables {network}"), Vec::new()).await
     }
-    async fn entries(&self, network: NetworkRef, table: String) -> Answer<Vec<EntryResource>> {
+    async fn entries(&self, network: NetworkRef, table: String) -> ApiResult<Vec<EntryResource>> {
         self.answer(format!("entries {network} {table}"), vec![entry()]).await
     }
     async fn create_entry(
@@ -344,7 +344,7 @@ impl ControlApi for Recorder {
         network: NetworkRef,
         table: String,
         request: EntryCreate,
-    ) -> Answer<EntryResource> {
+    ) -> ApiResult<EntryResource> {
         let call = format!("create_entry {network} {table} {} {:?}", request.key, request.value);
         self.answer(call, entry()).await
     }
@@ -353,7 +353,7 @@ impl ControlApi for Recorder {
         network: NetworkRef,
         table: String,
         key: String,
-    ) -> Answer<EntryResource> {
+    ) -> ApiResult<EntryResource> {
         self.answer(format!("entry {network} {table} {key}"), entry()).await
     }
     async fn update_entry(
@@ -362,23 +362,23 @@ impl ControlApi for Recorder {
         table: String,
         key: String,
         request: EntryUpdate,
-    ) -> Answer<EntryResource> {
+    ) -> ApiResult<EntryResource> {
         let call = format!("update_entry {network} {table} {key} {:?}", request.value);
         self.answer(call, entry()).await
     }
-    async fn delete_entry(&self, network: NetworkRef, table: String, key: String) -> Answer<()> {
+    async fn delete_entry(&self, network: NetworkRef, table: String, key: String) -> ApiResult<()> {
         self.answer(format!("delete_entry {network} {table} {key}"), ()).await
     }
-    async fn traffic(&self) -> Answer<TrafficReport> {
+    async fn traffic(&self) -> ApiResult<TrafficReport> {
         self.answer("traffic".to_owned(), TrafficReport::default()).await
     }
-    async fn events(&self, query: EventQuery) -> Answer<Vec<EventResource>> {
+    async fn events(&self, query: EventQuery) -> ApiResult<Vec<EventResource>> {
         self.answer(format!("events {} {:?}", query.since_ms, query.network), Vec::new()).await
     }
     async fn follow_events(
         &self,
         query: EventQuery,
-    ) -> Answer<mpsc::Receiver<WatchLine<EventResource>>> {
+    ) -> ApiResult<mpsc::Receiver<WatchLine<EventResource>>> {
         let (_, receiver) = mpsc::channel(1);
         self.answer(format!("follow_events {} {:?}", query.since_ms, query.network), receiver).await
     }
@@ -386,7 +386,7 @@ impl ControlApi for Recorder {
         &self,
         network: NetworkRef,
         query: WatchQuery,
-    ) -> Answer<mpsc::Receiver<WatchLine>> {
+    ) -> ApiResult<mpsc::Receiver<WatchLine>> {
         let (sender, receiver) = mpsc::channel(4);
         *self.watch.lock().unwrap() = Some(sender);
         self.answer(format!("watch {network} {:?}", query.table), receiver).await

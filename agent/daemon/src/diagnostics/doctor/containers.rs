@@ -7,11 +7,12 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::timeout;
 use weft_agent_client::engine::swarm::items;
+use weft_agent_client::error::AgentError;
 use weft_agent_client::views::{ExpectedService, ExpectedServices};
 use weft_agent_diagnostics::doctor::compose::{self, Volumes};
 use weft_agent_diagnostics::peer_messages::Call;
 use weft_agent_docker::engine::ContainerSummary;
-use weft_api::control::{Check, ContainerResource, ControlError, ServiceQuery};
+use weft_api::control::{Check, ContainerResource, ServiceQuery};
 use weft_collections::{SortedMap, SortedSet};
 use weft_node::access::swarm_services;
 
@@ -46,7 +47,7 @@ impl Doctor {
     pub(crate) async fn volumes(&self) -> Answer<Volumes> {
         let containers = self.engine.containers();
         if containers.is_loading || containers.is_unreadable {
-            return Err(ControlError::unavailable("cannot read Docker's containers"));
+            return Err(AgentError::unavailable("cannot read Docker's containers"));
         }
         // NFS and CIFS volumes are shared. Without the list, every volume counts as this host's.
         let is_used = containers.running().any(|(one, _)| !one.volumes.is_empty());
@@ -159,7 +160,7 @@ impl Doctor {
         };
         let read = async { docker.engine.client().await?.read("/containers/json?all=1").await };
         read.await.map_err(|error| {
-            ControlError::unavailable(format!("cannot read Docker's containers: {error}"))
+            AgentError::unavailable(format!("cannot read Docker's containers: {error}"))
         })
     }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 use weft_agent_client::config::SystemHost;
+use weft_agent_client::error::AgentError;
 use weft_agent_client::views::{Port, Protocol};
 use weft_agent_diagnostics::doctor::membership::lost_address;
 use weft_agent_diagnostics::doctor::tunnels::{Outcome, PeerProbe, congestion, lossy};
@@ -24,7 +25,7 @@ use weft_agent_diagnostics::trace::side::{
 };
 use weft_agent_diagnostics::trace::{Hops, HostPath, Side};
 use weft_agent_diagnostics::tunnels::{Path, Peer, ends};
-use weft_api::control::{Check, ContainerResource, ControlError, HopState, TraceHop};
+use weft_api::control::{Check, ContainerResource, HopState, TraceHop};
 use weft_api::driver::DriverError;
 use weft_api::{Definition, Mac, NetworkId, NodeId};
 use weft_collections::SortedMap;
@@ -95,12 +96,12 @@ impl Plan {
     fn of(node: &Node, question: PathRequest) -> Answer<Self> {
         let endpoint = node.endpoints().get(question.endpoint).cloned();
         let endpoint =
-            endpoint.ok_or_else(|| ControlError::not_found("the endpoint no longer exists"))?;
+            endpoint.ok_or_else(|| AgentError::not_found("the endpoint no longer exists"))?;
         let definition = node.db().definition(endpoint.network).cloned();
-        let definition = definition.ok_or_else(|| ControlError::not_found("no such network"))?;
+        let definition = definition.ok_or_else(|| AgentError::not_found("no such network"))?;
         if !Definition::is_built_in(&definition.driver) {
             let error = format!("network `{}` uses a third-party driver", definition.name);
-            return Err(ControlError::invalid(error));
+            return Err(AgentError::invalid(error));
         }
         let far = match question.far {
             None => Location::Outside,
@@ -141,7 +142,7 @@ impl RemoteEndpoint {
         let entry = entries.into_iter().find(|entry| *entry.key == key);
         let member = node.db().member(far.node);
         let member = member.ok_or_else(|| {
-            ControlError::not_found("the host of the remote container has left the cluster")
+            AgentError::not_found("the host of the remote container has left the cluster")
         })?;
         Ok(Self {
             node: far.node,
@@ -347,7 +348,7 @@ impl Tracer {
                     path.hops.extend(part.hops);
                     path.is_narrow |= part.is_narrow;
                 }
-                Err(error) => missing.push((host, error.error)),
+                Err(error) => missing.push((host, error.message)),
             }
         }
         for (host, cause) in missing {
@@ -385,7 +386,7 @@ impl Tracer {
             let far = (from != to.node).then(|| RemoteEndpoint::of(node, id, far));
             Some((node.member_name(node.id()), network.clone(), endpoint, far))
         });
-        let unknown = || ControlError::not_found("the container is in no Weft network");
+        let unknown = || AgentError::not_found("the container is in no Weft network");
         let (host, network, endpoint, far) = known.await?.ok_or_else(unknown)?;
         let kernel = self.overlay.inspect(id).await.ok();
         let far = far.transpose()?;

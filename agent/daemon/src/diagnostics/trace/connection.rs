@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::Instant;
+use weft_agent_client::error::AgentError;
 use weft_agent_client::views::{Destination, Outcome, Port, Trace, TraceStatus};
 use weft_agent_diagnostics::peer_messages::{Observations, WatchRequest};
 use weft_agent_diagnostics::probe::capture::{FLOWS_MAX, Flows};
@@ -18,7 +19,7 @@ use weft_agent_diagnostics::probe::observer::Role;
 use weft_agent_diagnostics::trace::name;
 use weft_agent_diagnostics::trace::report::no_common_network;
 use weft_agent_diagnostics::trace::summary::{Parts, Tested};
-use weft_api::control::{ContainerResource, ControlError, TraceEnd, TraceHop};
+use weft_api::control::{ContainerResource, TraceEnd, TraceHop};
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SharedSort, SortedMap, SortedSet};
 use weft_datapath::kernel::namespace::Namespace;
@@ -111,7 +112,7 @@ impl Tracer {
         from: Option<EndpointId>,
         destination: Destination,
     ) -> Answer<Trace> {
-        let port = destination.port.ok_or_else(|| ControlError::invalid("a port is required"))?;
+        let port = destination.port.ok_or_else(|| AgentError::invalid("a port is required"))?;
         let (namespace, _) = self.namespace_of(from).await?;
         let known =
             self.core.with_node(move |node, _| (Client::of(node, from), Directory::local(node)));
@@ -131,7 +132,7 @@ impl Tracer {
         unknown.retain(|one| matches!(one.server, Server::Outside));
         let unknown: Vec<_> = unknown.iter().map(|one| one.address).collect();
         self.find_owners(&mut hosts, &unknown).await;
-        let host = hosts.first().ok_or_else(|| ControlError::unavailable("this node has left"))?;
+        let host = hosts.first().ok_or_else(|| AgentError::unavailable("this node has left"))?;
         let mut targets = targets::at(&addresses, &directory, &client.endpoints, &hosts);
         let skipped = targets.len().saturating_sub(TARGETS_MAX);
         targets.truncate(TARGETS_MAX);

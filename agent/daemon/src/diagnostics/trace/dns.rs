@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use weft_agent_client::error::AgentError;
 use weft_agent_diagnostics::probe::expected::ExpectedProbes;
 use weft_agent_diagnostics::probe::processes::{application, read_below};
 use weft_agent_diagnostics::probe::resolver::{
@@ -10,7 +11,7 @@ use weft_agent_diagnostics::probe::resolver::{
 };
 use weft_agent_diagnostics::trace::name::Expected;
 use weft_api::EndpointId;
-use weft_api::control::{ControlError, HopState};
+use weft_api::control::HopState;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_node::endpoints::{PlacedBy, Sandbox};
 use weft_policy::{Port, Protocol};
@@ -41,7 +42,7 @@ impl Tracer {
             error.is_some() || sandbox.as_ref().is_some_and(|of| served.contains_key(&of.key));
         let read = tokio::task::spawn_blocking(move || (files(&namespace, sandbox), namespace));
         let (files, namespace) =
-            read.await.map_err(|error| ControlError::internal(error.to_string()))?;
+            read.await.map_err(|error| AgentError::internal(error.to_string()))?;
         if files.origin == FilesOrigin::NoProcess && !has_dns && !expected.addresses.is_empty() {
             return Ok(None);
         }
@@ -95,11 +96,11 @@ impl Tracer {
                 let sandbox = self.core.with_endpoints(move |all| all.get(id)?.sandbox.clone());
                 let sandbox = sandbox.await?;
                 let sandbox = sandbox
-                    .ok_or_else(|| ControlError::not_found("the endpoint has no container"))?;
+                    .ok_or_else(|| AgentError::not_found("the endpoint has no container"))?;
                 (Namespace::open(Path::new(&sandbox.key)), Some(sandbox))
             }
         };
-        Ok((opened.map_err(|error| ControlError::unavailable(error.to_string()))?, sandbox))
+        Ok((opened.map_err(|error| AgentError::unavailable(error.to_string()))?, sandbox))
     }
 }
 

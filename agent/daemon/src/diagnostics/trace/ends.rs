@@ -10,11 +10,12 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 use weft_agent_client::client::segment;
 use weft_agent_client::engine::EngineError;
+use weft_agent_client::error::AgentError;
 use weft_agent_diagnostics::peer_messages::Call;
 use weft_agent_diagnostics::trace::report::no_common_network;
 use weft_agent_docker::engine::Inspection;
 use weft_api::Definition;
-use weft_api::control::{ContainerResource, ControlError, TraceEnd, TraceReport, TraceRequest};
+use weft_api::control::{ContainerResource, TraceEnd, TraceReport, TraceRequest};
 use weft_api::definition::Subnet;
 use weft_node::Node;
 use weft_node::endpoints::Endpoint;
@@ -109,11 +110,11 @@ impl Tracer {
             return Ok(Resolved::Containers(found));
         }
         let unknown = |error: String| match directory.unknown.first() {
-            Some(one) => ControlError::not_found(format!(
+            Some(one) => AgentError::not_found(format!(
                 "{error}; the containers of `{}` are unknown: {}",
                 one.network, one.reason
             )),
-            None => ControlError::not_found(error),
+            None => AgentError::not_found(error),
         };
         if let Ok(ip) = text.parse::<IpAddr>() {
             let network = self.core.with_node(move |node, _| unused_in(node, ip)).await?;
@@ -149,7 +150,7 @@ impl Tracer {
                     .with_node(move |node, _| Resolved::Containers(vec![own(node, &endpoint)]))
                     .await
             }
-            Err(error) if error.kind == ErrorKind::NotFound => find_sidecar().await,
+            Err(error) if error.kind() == ErrorKind::NotFound => find_sidecar().await,
             Err(error) => Err(error),
         }
     }
@@ -162,7 +163,7 @@ pub(super) fn pair(request: &TraceRequest, from: Resolved, to: Resolved) -> Answ
     let (from, to) = match (from, to) {
         (Resolved::Outside(_), Resolved::Outside(_)) => {
             let error = "neither source nor destination is a container on a Weft network";
-            return Err(ControlError::invalid(error).with_hint(NOT_FOUND_HINT));
+            return Err(AgentError::invalid(error).with_hint(NOT_FOUND_HINT));
         }
         (Resolved::Containers(from), Resolved::Containers(to)) => {
             let pair = from.iter().flat_map(|one| to.iter().map(move |other| (one, other)));
@@ -182,7 +183,7 @@ pub(super) fn pair(request: &TraceRequest, from: Resolved, to: Resolved) -> Answ
             if pair.0.endpoint == pair.1.endpoint {
                 let error =
                     format!("`{}` and `{}` are the same container", request.from, request.to);
-                return Err(ControlError::invalid(error));
+                return Err(AgentError::invalid(error));
             }
             (End::Container(pair.0.clone()), End::Container(pair.1.clone()))
         }
@@ -196,7 +197,7 @@ pub(super) fn pair(request: &TraceRequest, from: Resolved, to: Resolved) -> Answ
     let pair = Pair::new(from, to, &only);
     if pair.to_addresses.is_empty() {
         let error = format!("`{}` and `{}` have no IP version in common", request.from, request.to);
-        return Err(ControlError::invalid(error)
+        return Err(AgentError::invalid(error)
             .with_hint("give the container an address of the other IP version too (`--ipv6`)"));
     }
     Ok(Paired::Connected(Box::new(pair)))
@@ -251,7 +252,7 @@ pub(super) fn single<'c>(
         )
     };
     let error = format!("`{text}` is ambiguous: {}, {}", shown(first), shown(other));
-    Err(ControlError::conflict(error).with_hint("specify the container by IP address"))
+    Err(AgentError::conflict(error).with_hint("specify the container by IP address"))
 }
 
 pub(super) fn describe(of: &End, addresses: &[IpAddr]) -> TraceEnd {
@@ -305,8 +306,8 @@ pub(crate) async fn local_endpoints(this: &Tracer, name: &str) -> Answer<Vec<Con
         return Ok(Vec::new());
     };
     let ids = timeout(ENGINE_TIMEOUT, shared_endpoints(engine, name)).await;
-    let ids = ids.map_err(|_| ControlError::unavailable("Docker does not respond"))?;
-    let ids = ids.map_err(|error| ControlError::unavailable(error.to_string()))?;
+    let ids = ids.map_err(|_| AgentError::unavailable("Docker does not respond"))?;
+    let ids = ids.map_err(|error| AgentError::unavailable(error.to_string()))?;
     let shared = this.core.with_node(move |node, _| {
         let shared = node.endpoints().all().filter(|endpoint| {
             endpoint.engine.as_ref().is_some_and(|it| ids.contains(&it.engine_endpoint))

@@ -6,13 +6,14 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use weft_agent_client::error::AgentError;
 use weft_agent_client::runtime_info::RuntimeInfo;
 use weft_agent_diagnostics::probe::resolver::{
     Files, FilesOrigin, LOCAL_TIMEOUT, QueryIds, resolve,
 };
 use weft_agent_diagnostics::trace::report::{HostResult, report, without_agent};
 use weft_agent_diagnostics::trace::side::{Elsewhere, Kernel, PeerLocation, Underlay};
-use weft_api::control::{ContainerResource, ControlError, TraceEnd, TraceReport, TraceRequest};
+use weft_api::control::{ContainerResource, TraceEnd, TraceReport, TraceRequest};
 use weft_api::{Definition, EndpointId, Mac, NetworkId, NodeId};
 use weft_collections::SortedMap;
 use weft_datapath::kernel::namespace::Namespace;
@@ -89,7 +90,7 @@ impl OfflineTracer {
             (true, false) => (self.remote(&to, &request.from).await?, Resolved::Containers(to)),
             (true, true) => {
                 let error = "neither source nor destination is a container on this host";
-                return Err(ControlError::not_found(error).with_hint(NOT_FOUND_HINT));
+                return Err(AgentError::not_found(error).with_hint(NOT_FOUND_HINT));
             }
         };
         let Pair { from, to, from_addresses, to_addresses } = match pair(request, from, to)? {
@@ -134,7 +135,7 @@ impl OfflineTracer {
                     "`{text}` is ambiguous: it resolves to several addresses, including {first}"
                 );
                 return Err(
-                    ControlError::conflict(error).with_hint("specify the container by IP address")
+                    AgentError::conflict(error).with_hint("specify the container by IP address")
                 );
             }
             let vtep = self.entries(network.id, *first).and_then(|(_, vtep)| vtep);
@@ -153,7 +154,7 @@ impl OfflineTracer {
             }]));
         }
         given.map(Resolved::Outside).ok_or_else(|| {
-            ControlError::not_found(format!("cannot resolve `{text}`")).with_hint(NOT_FOUND_HINT)
+            AgentError::not_found(format!("cannot resolve `{text}`")).with_hint(NOT_FOUND_HINT)
         })
     }
 

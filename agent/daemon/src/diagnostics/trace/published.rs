@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use futures_util::future::join_all;
+use weft_agent_client::error::AgentError;
 use weft_agent_client::text::listed;
 use weft_agent_client::views::{Destination, Outcome, Port, Protocol, Trace};
 use weft_agent_diagnostics::peer_messages::Observations;
@@ -20,7 +21,7 @@ use weft_agent_diagnostics::probe::observer::Role;
 use weft_agent_diagnostics::trace::summary::{Owner, Parts, Tested};
 use weft_agent_diagnostics::trace::{Hops, HostPath};
 use weft_api::access::PortMapping;
-use weft_api::control::{ContainerResource, ControlError, HopState, TraceEnd, TraceHop};
+use weft_api::control::{ContainerResource, HopState, TraceEnd, TraceHop};
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::SortedMap;
 use weft_node::{Node, access};
@@ -153,7 +154,7 @@ impl Tracer {
         from: IpAddr,
         (text, mut port): (&str, Port),
     ) -> Answer<Trace> {
-        let own = hosts.first().ok_or_else(|| ControlError::unavailable("this node has left"))?;
+        let own = hosts.first().ok_or_else(|| AgentError::unavailable("this node has left"))?;
         let access = self.core.with_node(|node, _| AccessRecords::of(node)).await?;
         let mut name = text.to_owned();
         let address = if let Ok(address) = text.parse() {
@@ -168,13 +169,11 @@ impl Tracer {
         } else {
             let error =
                 format!("`{text}` is neither a node nor a service that publishes this port");
-            return Err(ControlError::not_found(error).with_hint(HINT));
+            return Err(AgentError::not_found(error).with_hint(HINT));
         };
         if address.is_ipv4() != from.is_ipv4() {
             let error = format!("`{from}` and `{text}` have no IP version in common");
-            return Err(
-                ControlError::invalid(error).with_hint("specify the destination by address")
-            );
+            return Err(AgentError::invalid(error).with_hint("specify the destination by address"));
         }
         let client = describe(&End::Outside(from), &[]);
         let target = targets::at(&[address], directory, &[], hosts).first().copied();

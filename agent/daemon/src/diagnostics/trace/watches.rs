@@ -11,11 +11,12 @@ use futures_util::future::join_all;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 use tracing::info;
+use weft_agent_client::error::AgentError;
 use weft_agent_diagnostics::peer_messages::{Call, Observations, WatchRequest};
 use weft_agent_diagnostics::probe::capture::{FLOWS_MAX, Flows};
 use weft_agent_diagnostics::probe::expected::ExpectedProbes;
 use weft_agent_diagnostics::probe::observer::{Observer, Role};
-use weft_api::control::{ControlError, TraceHop};
+use weft_api::control::TraceHop;
 use weft_api::{EndpointId, Mac, NodeId};
 use weft_collections::SortedMap;
 use weft_datapath::firewall::drop_rules::{Packets, dropping_chain};
@@ -57,7 +58,7 @@ pub(super) fn requests(
     probes: ExpectedProbes,
 ) -> Answer<SortedMap<NodeId, WatchRequest>> {
     let id = crate::core::identity::random().map(u64::from_be_bytes);
-    let id = id.map_err(|error| ControlError::internal(error.to_string()))?;
+    let id = id.map_err(|error| AgentError::internal(error.to_string()))?;
     let empty = WatchRequest { id, flows, host: Role::Transit, endpoints: Vec::new(), probes };
     let mut all = SortedMap::new();
     for ((node, endpoint), role) in roles {
@@ -100,7 +101,7 @@ impl Tracer {
         let WatchRequest { id, flows, host, endpoints, probes } = request;
         if flows.source_ports.len().max(endpoints.len()).max(probes.source_ports.len()) > FLOWS_MAX
         {
-            return Err(ControlError::invalid("the trace has too many connections"));
+            return Err(AgentError::invalid("the trace has too many connections"));
         }
         self.expect_probes(id, probes).await;
         if flows.source_ports.is_empty() && endpoints.is_empty() {
@@ -108,7 +109,7 @@ impl Tracer {
         }
         self.watches.expire();
         if locked(&self.watches.0).len() >= WATCHES_MAX {
-            return Err(ControlError::unavailable("too many traces are running"));
+            return Err(AgentError::unavailable("too many traces are running"));
         }
         let vxlan_port = self.settings.vxlan_port;
         let start = |(endpoint, role)| {

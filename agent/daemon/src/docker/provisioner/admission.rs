@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use weft_agent_client::docker_networks::{GATEWAY_OPTION, SWARM_OPTION, is_provisioned};
+use weft_agent_client::error::AgentError;
 use weft_agent_client::network_options::VXLAN_IDS;
 use weft_agent_docker::engine::FailureKind;
 use weft_agent_docker::provisioning::SwarmRole;
 use weft_agent_docker::swarm::Remnants;
 use weft_api::Definition;
-use weft_api::control::{ControlError, NetworkCreate};
+use weft_api::control::NetworkCreate;
 use weft_networkdb::SWARM_NETWORK_OPTION;
 use weft_node::Node;
 use weft_node::release::older_members;
@@ -55,7 +56,7 @@ pub(crate) async fn admit(
         provisioner.core.with_node(|node, _| Some(older_members(node).next()?.name.clone()));
     if let Some(older) = older.await?.filter(|_| existing.is_none()) {
         let error = format!("in a Swarm, --docker needs this release on node `{older}` too");
-        return Err(ControlError::forbidden(error).with_hint("upgrade all nodes first"));
+        return Err(AgentError::forbidden(error).with_hint("upgrade all nodes first"));
     }
     // The leader replaces the network with what the Swarm sends, and the following would be lost.
     if request.options.contains_key(VXLAN_IDS)
@@ -63,7 +64,7 @@ pub(crate) async fn admit(
     {
         let error = "in a Swarm, --docker supports neither --ip-range nor a fixed VNI";
         let hint = format!("use `docker network create -d {}`", provisioner.drivers.swarm);
-        return Err(ControlError::invalid(error).with_hint(hint));
+        return Err(AgentError::invalid(error).with_hint(hint));
     }
     provisioner.routing.publish().await;
     let overlap = provisioner.routing.check_subnet_overlap(request).await;
@@ -114,12 +115,12 @@ async fn replace(
 
 fn check(request: &NetworkCreate) -> Answer<()> {
     if !Definition::is_built_in(&request.driver) || request.ipam != weft_node::IPAM {
-        return Err(ControlError::invalid("--docker needs Weft's own network and IPAM drivers")
+        return Err(AgentError::invalid("--docker needs Weft's own network and IPAM drivers")
             .with_hint("omit --driver and --ipam-driver"));
     }
     if RESERVED_NAMES.contains(&request.name.as_str()) {
         let error = format!("Docker reserves the network name `{}`", request.name);
-        return Err(ControlError::invalid(error).with_hint("choose another name"));
+        return Err(AgentError::invalid(error).with_hint("choose another name"));
     }
     Settings::of_driver(&request.options)?.check()
 }
@@ -138,7 +139,7 @@ fn check_same_kind(existing: &Definition, swarm: Option<&String>) -> Answer<()> 
         None => "for standalone engines, but this host is in a Swarm",
     };
     let name = &existing.name;
-    Err(ControlError::conflict(format!("network `{name}` already exists {how}"))
+    Err(AgentError::conflict(format!("network `{name}` already exists {how}"))
         .with_hint(format!("choose another name, or run `weft network rm {name}` first")))
 }
 
@@ -162,7 +163,7 @@ impl Provisioner {
     /// Returns the id of the engine's Swarm. Fails if this node cannot create networks in it.
     async fn managed_swarm(&self) -> Answer<Option<String>> {
         let unknown = |reason: &str| {
-            ControlError::unavailable(format!("cannot read this host's role in a Swarm: {reason}"))
+            AgentError::unavailable(format!("cannot read this host's role in a Swarm: {reason}"))
                 .with_hint("check Docker with `docker info`, or use another host")
         };
         let role = timeout(ENGINE_TIMEOUT, self.read_role()).await;
@@ -174,11 +175,11 @@ impl Provisioner {
             Err(failure) => Err(unknown(&failure.reason)),
             Ok(None) => Ok(None),
             Ok(Some(SwarmRole { manager_of: None, .. })) => {
-                Err(ControlError::forbidden("a Swarm worker cannot create a network with --docker")
+                Err(AgentError::forbidden("a Swarm worker cannot create a network with --docker")
                     .with_hint("run this command on a manager"))
             }
             Ok(Some(SwarmRole { has_plugin: false, .. })) => {
-                Err(ControlError::forbidden("this host is in a Swarm, but lacks Weft's plugin")
+                Err(AgentError::forbidden("this host is in a Swarm, but lacks Weft's plugin")
                     .with_hint("run `weft swarm setup` on every node"))
             }
             Ok(Some(role)) => Ok(role.manager_of),

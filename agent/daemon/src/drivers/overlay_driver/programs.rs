@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use weft_agent_client::error::AgentError;
 use weft_agent_client::views::EbpfMaps;
 use weft_api::access::PortMapping;
-use weft_api::control::ControlError;
 use weft_api::driver::DriverError;
 use weft_api::{EndpointId, Mac, NetworkId};
 use weft_collections::{SortedMap, SortedSet};
@@ -41,15 +41,15 @@ impl OverlayDriver {
 
     /// Checks that this host can load the eBPF programs that route replies, and can open these
     /// ports.
-    pub(crate) async fn check_access(&self, ports: Vec<PortMapping>) -> Result<(), ControlError> {
+    pub(crate) async fn check_access(&self, ports: Vec<PortMapping>) -> Result<(), AgentError> {
         let checked =
             self.query(|task| Box::pin(async move { task.executor.check_access(&ports).await }));
         checked.await.map_err(driver_error)?.map_err(|error| {
             if matches!(error, NetlinkError::PortTaken { .. }) {
-                return ControlError::conflict(error.to_string())
+                return AgentError::conflict(error.to_string())
                     .with_hint("use another port; `ss -lntup` on that node shows the program");
             }
-            ControlError::forbidden(error.to_string()).with_hint(
+            AgentError::forbidden(error.to_string()).with_hint(
                 "exposed networks and published services need eBPF on every node, and the agent \
                  needs permission to bind the published ports",
             )
@@ -130,10 +130,10 @@ impl OverlayDriver {
     }
 
     /// Checks that this host can load the policy filter, unless it has no eBPF at all.
-    pub(crate) async fn check_policies(&self) -> Result<PolicyStatus, ControlError> {
+    pub(crate) async fn check_policies(&self) -> Result<PolicyStatus, AgentError> {
         let checked = self.query(|task| Box::pin(task.executor.check_policies()));
         checked.await.map_err(driver_error)?.map_err(|error| {
-            ControlError::internal(error.to_string())
+            AgentError::internal(error.to_string())
                 .with_hint("fix the cause and try again; policies need Linux 5.10 or later")
         })
     }

@@ -13,7 +13,6 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::views::{Severity, Topic};
 use weft_agent_diagnostics::trace::side::Kernel;
-use weft_api::driver::DriverError;
 use weft_api::error::Error;
 use weft_api::{EndpointId, NetworkId, Vni};
 use weft_collections::{SharedSort, SortedMap, SortedSet};
@@ -27,6 +26,7 @@ use weft_planner::op::{KernelOp, Origin};
 use weft_planner::{ContainerEnd, HandOver, Planner, Subject, SyncState, names};
 
 use super::announcements::Announcements;
+use super::error::OverlayError;
 use super::portmap::PortBinding;
 use super::{Reply, Request, plan_error};
 use crate::engine::EngineState;
@@ -326,13 +326,15 @@ impl OverlayTask {
     }
 
     async fn answer(&mut self, then: Completion, failure: Option<&NetlinkError>) {
-        let outcome = failure.map_or(Ok(()), |error| Err(DriverError::from(netlink_error(error))));
+        let outcome = failure.map_or(Ok(()), |error| Err(OverlayError::from(error)));
         match then {
             Completion::Reply(answer) => drop(answer.send(outcome)),
             Completion::PublishAgain { network, endpoint, bindings, answer } => {
                 drop(answer.send(self.publish_again(network, endpoint, &bindings).await));
             }
-            Completion::Inspect(network, reply) => drop(reply.send(self.inspect(network).await)),
+            Completion::Inspect(network, reply) => {
+                drop(reply.send(self.inspect(network).await.map_err(Into::into)));
+            }
             Completion::Publish { network, endpoint, answer } => {
                 if outcome.is_err() {
                     self.unpublish(network, endpoint).await;
@@ -363,7 +365,7 @@ impl OverlayTask {
             Request::Join { network, endpoint, sandbox_key, far, answer } => {
                 if self.lacks_port(network, endpoint, &far).await {
                     let gone = NetlinkError::HandedGone(names::port(endpoint));
-                    return refuse(netlink_error(&gone).into(), answer);
+                    return refuse(&gone, answer);
                 }
                 self.join((network, endpoint), sandbox_key, far, answer)
             }
@@ -516,8 +518,8 @@ fn changes_links(operation: &KernelOp) -> bool {
     )
 }
 
-pub(super) fn refuse<T>(error: DriverError, answer: Reply<T>) -> Option<Completion> {
-    drop(answer.send(Err(error)));
+pub(super) fn refuse<T>(error: impl Into<OverlayError>, answer: Reply<T>) -> Option<Completion> {
+    drop(answer.send(Err(error.into())));
     None
 }
 

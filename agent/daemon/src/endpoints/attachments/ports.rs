@@ -6,17 +6,16 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use weft_agent_client::error::AgentError;
 use weft_agent_client::ports::PortMapping;
 use weft_api::Definition;
 use weft_api::cidr::unspecified;
-use weft_api::control::ControlError;
 use weft_node::endpoints::{Endpoint, Sandbox};
 use weft_planner::publish::PUBLISHED_MAX;
 
 use crate::control::Answer;
 use crate::drivers::overlay_driver::OverlayDriver;
 use crate::drivers::overlay_driver::portmap::PortBinding;
-use crate::runtime::errors::driver_error;
 
 /// Endpoint option with the port mappings as JSON.
 const PORTS: &str = "weft.endpoint.ports";
@@ -30,12 +29,12 @@ pub(crate) async fn publish(
     let stored = endpoint.options.get(PORTS).filter(|_| endpoint.container.is_some());
     let Some(stored) = stored else { return Ok(()) };
     let ports: Vec<PortMapping> = serde_json::from_str(stored)
-        .map_err(|error| ControlError::internal(format!("option `{PORTS}`: {error}")))?;
+        .map_err(|error| AgentError::internal(format!("option `{PORTS}`: {error}")))?;
     // Publish ports only in the address families for which this endpoint provides the
     // container's default route, because replies to clients follow the default route.
     let gateways = sandbox.gateway.iter().chain(&sandbox.gateway_ipv6);
     let bindings = gateways.flat_map(|gateway| bindings(&ports, *gateway)).collect();
-    overlay.publish(endpoint.network, endpoint.id, bindings).await.map_err(driver_error)
+    Ok(overlay.publish_ports(endpoint.network, endpoint.id, bindings).await?)
 }
 
 /// Validates port mappings, and encodes them as endpoint options.
@@ -47,14 +46,14 @@ pub(super) fn options(
         return Ok(BTreeMap::new());
     }
     if !Definition::is_built_in(&definition.driver) {
-        return Err(ControlError::invalid(format!(
+        return Err(AgentError::invalid(format!(
             "cannot publish ports in network `{}`, which uses the third-party driver `{}`",
             definition.name, definition.driver
         )));
     }
     let total: usize = ports.iter().map(|mapping| usize::from(mapping.count)).sum();
     if total > PUBLISHED_MAX {
-        return Err(ControlError::invalid(format!(
+        return Err(AgentError::invalid(format!(
             "cannot publish {total} ports: the limit is {PUBLISHED_MAX}"
         )));
     }
@@ -62,7 +61,7 @@ pub(super) fn options(
         // Reject port 0: the kernel would choose a different host port after each agent restart.
         let fits = |first: &u16| *first > 0 && *count > 0 && first.checked_add(count - 1).is_some();
         if !fits(host_port) || !fits(container_port) {
-            return Err(ControlError::invalid(format!(
+            return Err(AgentError::invalid(format!(
                 "cannot publish `{host_port}:{container_port}`: ports must be from 1 to 65535"
             )));
         }

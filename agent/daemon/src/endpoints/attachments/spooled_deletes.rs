@@ -7,8 +7,9 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::backoff::Backoff;
+use weft_agent_client::error::AgentError;
 use weft_agent_client::spool::{Listed, Spool};
-use weft_api::control::{AttachmentRef, ControlError};
+use weft_api::control::AttachmentRef;
 use weft_node::endpoints::Endpoint;
 
 use super::Attachments;
@@ -116,8 +117,8 @@ fn of_earlier_boot(endpoints: &[Endpoint], boot: Option<&str>) -> Vec<Attachment
     ended.collect()
 }
 
-fn internal(error: impl std::fmt::Display) -> ControlError {
-    ControlError::internal(format!("cannot access the queue of CNI DEL requests: {error}"))
+fn internal(error: impl std::fmt::Display) -> AgentError {
+    AgentError::internal(format!("cannot access the queue of CNI DEL requests: {error}"))
 }
 
 #[cfg(test)]

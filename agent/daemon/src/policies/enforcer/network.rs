@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock, Mutex};
 
 use weft_agent_client::Answer;
-use weft_api::control::ControlError;
+use weft_agent_client::error::AgentError;
 use weft_api::{EndpointId, Mac, NetworkId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_node::policies::perimeter::{HostAddresses, PerimeterSource};
@@ -328,8 +328,8 @@ pub(crate) async fn compiling<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, TooLarge> + Send + 'static,
 ) -> Answer<T> {
     let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|error| ControlError::internal(error.to_string()))?.map_err(|error| {
-        ControlError::invalid(error.to_string())
+    done.map_err(|error| AgentError::internal(error.to_string()))?.map_err(|error| {
+        AgentError::invalid(error.to_string())
             .with_hint("merge CIDRs, or replace long lists of selectors with one label")
     })
 }

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use weft_agent_client::error::AgentError;
 use weft_agent_client::views::Topic;
 use weft_agent_docker::labels::{Goal, Labels, ROUND_INTERVAL_MIN, Setting};
 use weft_api::Definition;
 use weft_api::access::{PortMapping, Publication};
-use weft_api::control::ControlError;
 use weft_node::access;
 
 use super::HostAccess;
@@ -60,7 +60,7 @@ pub(crate) async fn follow_labels(host: Arc<HostAccess>) -> Answer<()> {
 }
 
 /// Returns a node's refusal if a program on that node uses one of the goal's ports.
-async fn apply(host: &HostAccess, goal: &Goal) -> Answer<Option<ControlError>> {
+async fn apply(host: &HostAccess, goal: &Goal) -> Answer<Option<AgentError>> {
     let Goal { service, endpoint, setting, .. } = goal;
     let name = &service.1;
     let Some(network) = host.definitions.get(service.0).await? else { return Ok(None) };
@@ -110,13 +110,13 @@ async fn check(
     network: &Definition,
     goal: &Goal,
     publication: &Publication,
-) -> Answer<Option<ControlError>> {
+) -> Answer<Option<AgentError>> {
     if goal.refusal.is_some() {
         return Ok(goal.refusal.clone());
     }
     host.check_publication(network, &goal.service.1, publication).await?;
     match host.check_members(publication.ports.clone()).await {
-        Err(error) if error.kind == ErrorKind::Conflict => Ok(Some(error)),
+        Err(error) if error.kind() == ErrorKind::Conflict => Ok(Some(error)),
         checked => checked.map(|()| None),
     }
 }

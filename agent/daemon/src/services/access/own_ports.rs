@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 
+use weft_agent_client::error::AgentError;
 use weft_api::access::PortMapping;
-use weft_api::control::ControlError;
 
 use crate::control::Answer;
 use crate::runtime::settings::Settings;
@@ -39,7 +39,7 @@ impl OwnPorts {
             true | false => return Ok(()),
         };
         let hint = format!("use another port, or change `{setting}` in the agent's configuration");
-        Err(ControlError::conflict(format!("port {port} is Weft's {purpose} port")).with_hint(hint))
+        Err(AgentError::conflict(format!("port {port} is Weft's {purpose} port")).with_hint(hint))
     }
 }
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};
 use weft_agent_client::backoff::Backoff;
+use weft_agent_client::error::AgentError;
 use weft_agent_docker::engine::Containers;
-use weft_api::control::ControlError;
 use weft_api::{EndpointId, Mac, NetworkId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::routing::reply_routes::{self, ReplyRoutes};
@@ -172,7 +172,7 @@ impl AccessSync {
     pub(crate) async fn apply_and_wait(&self) -> Answer<()> {
         self.apply().await?;
         let is_ready = |core: &Core| core.node().is_none_or(|it| !it.endpoints().awaits_driver());
-        let late = || ControlError::unavailable("the network's devices are not ready yet");
+        let late = || AgentError::unavailable("the network's devices are not ready yet");
         self.core.wait_until_core(DRIVER_TIMEOUT, is_ready).await?.then_some(()).ok_or_else(late)
     }
 
@@ -187,10 +187,8 @@ impl AccessSync {
             self.overlay.access_status().await.and_then(|status| status.error)
         };
         error.map_or(Ok(()), |error| {
-            Err(ControlError::internal(format!(
-                "this host cannot forward into the network: {error}"
-            ))
-            .with_hint("run `weft doctor`"))
+            Err(AgentError::internal(format!("this host cannot forward into the network: {error}"))
+                .with_hint("run `weft doctor`"))
         })
     }
 

@@ -4,10 +4,11 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
 use weft_agent_client::access::Locality;
+use weft_agent_client::error::AgentError;
 use weft_agent_client::views::ServiceView;
 use weft_agent_diagnostics::health;
 use weft_agent_docker::labels::check_service_support;
-use weft_api::control::{Check, ControlError, ServiceCreate, ServiceQuery, ServiceResource};
+use weft_api::control::{Check, ServiceCreate, ServiceQuery, ServiceResource};
 use weft_api::{Definition, NetworkId, Subnet};
 use weft_collections::SharedSort;
 use weft_ipam::Want;
@@ -47,14 +48,11 @@ impl Services {
         let definition = self.definitions.resolve(&NetworkRef::new(request.network)).await?;
         let name = ServiceName { name: request.name.to_ascii_lowercase(), port: request.port };
         if !name.is_valid() {
-            return Err(ControlError::invalid(format!(
-                "`{}` is not a valid DNS name",
-                request.name
-            ))
-            .with_hint("name the service after its containers: letters, digits, `-` and `_`"));
+            return Err(AgentError::invalid(format!("`{}` is not a valid DNS name", request.name))
+                .with_hint("name the service after its containers: letters, digits, `-` and `_`"));
         }
         if request.port == Some(0) {
-            return Err(ControlError::invalid("the health check port must not be 0"));
+            return Err(AgentError::invalid("the health check port must not be 0"));
         }
         check_service_support(&definition)?;
         let existing = self.services_named(&definition, &name.name).await?;
@@ -62,7 +60,7 @@ impl Services {
             let (name, network) = (&name.name, &definition.name);
             let text = format!("service `{name}` already exists in `{network}`, with {difference}");
             let hint = format!("run `weft service rm {name} --network {network}` first");
-            ControlError::conflict(text).with_hint(hint)
+            AgentError::conflict(text).with_hint(hint)
         };
         if let Some(other) = existing.iter().find(|service| service.name.port != name.port) {
             let port = other.name.port.map_or("no port".to_owned(), |port| format!("port {port}"));
@@ -87,7 +85,7 @@ impl Services {
             self.list_services(ServiceQuery { network: Some(definition.id.to_string()) }).await?
         };
         made.into_iter().find(|service| service.name == name.name).ok_or_else(|| {
-            ControlError::unavailable(format!("service `{}` was removed concurrently", name.name))
+            AgentError::unavailable(format!("service `{}` was removed concurrently", name.name))
         })
     }
 
@@ -328,8 +326,8 @@ impl Services {
     }
 }
 
-fn no_service(network: &Definition, name: &str) -> ControlError {
-    ControlError::not_found(format!("`{}` has no service `{name}`", network.name))
+fn no_service(network: &Definition, name: &str) -> AgentError {
+    AgentError::not_found(format!("`{}` has no service `{name}`", network.name))
         .with_hint("`weft service ls` lists the services")
 }
 
@@ -368,13 +366,13 @@ fn requests<'d>(network: &'d Definition, fixed: &[IpAddr]) -> Answer<Vec<(&'d Su
                 let subnet = subnets.find(|subnet| subnet.pool.contains(*address));
                 let subnet = subnet.ok_or_else(|| {
                     let name = &network.name;
-                    ControlError::invalid(format!("{address} is not in a subnet of `{name}`"))
+                    AgentError::invalid(format!("{address} is not in a subnet of `{name}`"))
                         .with_hint(format!("`weft network inspect {name}` shows the subnets"))
                 })?;
                 requests.push((subnet, Want::Exact(*address)));
             }
             _ => {
-                return Err(ControlError::invalid(
+                return Err(AgentError::invalid(
                     "a service can have only one address of each family",
                 ));
             }

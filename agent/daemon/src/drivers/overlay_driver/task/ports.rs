@@ -1,28 +1,14 @@
 //! Publishes host ports for endpoints.
 
+use weft_api::driver::DriverError;
 use weft_api::error::Error;
 use weft_api::{EndpointId, NetworkId};
-use weft_datapath::kernel::error::NetlinkError;
 use weft_planner::PlanError;
 use weft_planner::publish::PUBLISHED_MAX;
 
 use super::{
-    Completion, DriverError, GracePeriod, OverlayTask, PortBinding, Reply, netlink_error,
-    plan_error, refuse,
+    Completion, GracePeriod, OverlayError, OverlayTask, PortBinding, Reply, plan_error, refuse,
 };
-
-/// Why publishing failed.
-enum Refusal {
-    /// One of the ports is in use.
-    Taken(DriverError),
-    Other(DriverError),
-}
-
-impl From<DriverError> for Refusal {
-    fn from(error: DriverError) -> Self {
-        Self::Other(error)
-    }
-}
 
 impl OverlayTask {
     /// Plans an endpoint's port forwarding. If a port is in use, schedules a retry.
@@ -35,10 +21,10 @@ impl OverlayTask {
     ) -> Option<Completion> {
         match self.publish(network, endpoint, &bindings) {
             Ok(()) => Some(Completion::Publish { network, endpoint, answer }),
-            Err(Refusal::Taken(_)) if self.restoring.is_none() => {
+            Err(error) if error.is_port_in_use() && self.restoring.is_none() => {
                 Some(Completion::PublishAgain { network, endpoint, bindings, answer })
             }
-            Err(Refusal::Taken(error) | Refusal::Other(error)) => refuse(error, answer),
+            Err(error) => refuse(error, answer),
         }
     }
 
@@ -52,19 +38,16 @@ impl OverlayTask {
         network: NetworkId,
         endpoint: EndpointId,
         bindings: &[PortBinding],
-    ) -> Result<(), DriverError> {
+    ) -> Result<(), OverlayError> {
         match self.executor.observe().await {
             Ok(observed) => self.leave_vanished(&observed, GracePeriod::Short).await,
             Err(error) => tracing::warn!(%error, "cannot read kernel state"),
         }
-        match self.publish(network, endpoint, bindings) {
-            Ok(()) => {}
-            Err(Refusal::Taken(error) | Refusal::Other(error)) => return Err(error),
-        }
+        self.publish(network, endpoint, bindings)?;
         let operations = self.take_operations();
         let failures = self.apply(operations).await;
         let Some((_, error)) = failures.first() else { return Ok(()) };
-        let error = netlink_error(error).into();
+        let error = OverlayError::from(error);
         self.unpublish(network, endpoint).await;
         Err(error)
     }
@@ -75,7 +58,7 @@ impl OverlayTask {
         network: NetworkId,
         endpoint: EndpointId,
         bindings: &[PortBinding],
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), OverlayError> {
         if bindings.is_empty() {
             return Ok(self.planner.unpublish(network, endpoint).map_err(plan_error)?);
         }
@@ -86,14 +69,10 @@ impl OverlayTask {
         if wanted > PUBLISHED_MAX {
             return Err(plan_error(PlanError::TooManyPorts(endpoint, wanted)).into());
         }
-        let ports = self.executor.choose_ports(endpoint, &requests).map_err(|error| {
-            let refused = netlink_error(&error).into();
-            if matches!(error, NetlinkError::PortTaken { .. }) {
-                Refusal::Taken(refused)
-            } else {
-                Refusal::Other(refused)
-            }
-        })?;
+        let ports = self
+            .executor
+            .choose_ports(endpoint, &requests)
+            .map_err(|error| OverlayError::from(&error))?;
         Ok(self.planner.publish(network, endpoint, &ports).map_err(plan_error)?)
     }
 
