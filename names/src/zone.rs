@@ -250,7 +250,9 @@ impl Zone {
     ) {
         let key = (network, name.to_ascii_lowercase());
         self.services.remove(&key);
-        self.services.extend((!addresses.is_empty()).then_some((key, addresses)));
+        if !addresses.is_empty() {
+            self.services.insert(key, addresses);
+        }
     }
 
     /// All services.

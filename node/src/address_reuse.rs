@@ -122,7 +122,9 @@ fn edit(node: &mut Node, network: NetworkId, change: impl FnOnce(&mut UsedAddres
         let value = (!all.is_empty()).then_some(value);
         node.persist(Write { space: Space::Controller, key, value });
     }
-    node.endpoints.used_addresses.extend((!all.is_empty()).then_some((network, all)));
+    if !all.is_empty() {
+        node.endpoints.used_addresses.insert(network, all);
+    }
 }
 
 fn is_owned(node: &Node, network: NetworkId, address: IpAddr) -> bool {

@@ -295,8 +295,9 @@ impl Catalog {
                 let record = ContainerRecord { names, addresses, serves };
                 let is_unreachable = !container.is_usable() && !container.is_reachable;
                 updates.push(Update::Container { network, endpoint, record, is_unreachable });
-                updates
-                    .extend((!container.is_usable()).then_some(Update::Avoided(network, endpoint)));
+                if !container.is_usable() {
+                    updates.push(Update::Avoided(network, endpoint));
+                }
             } else if earlier.container(network, endpoint).as_ref().is_some_and(is_named) {
                 updates.push(Update::ContainerRemoved { network, endpoint });
             }

@@ -229,7 +229,9 @@ impl Reachability {
             all.tunnels.insert(path.tunnel, verdict);
             let FailedHosts { vxlan_silent, wireguard_silent, .. } = &mut all.hosts;
             let silent = if path.tunnel.is_encrypted { wireguard_silent } else { vxlan_silent };
-            silent.extend((verdict == Verdict::Silent).then_some(path.target.address));
+            if verdict == Verdict::Silent {
+                silent.insert(path.target.address);
+            }
         }
         let lost = self.gossip_misses.iter().filter(|(_, misses)| **misses >= LOST_AFTER_PROBES);
         let lost = lost.filter_map(|(id, _)| Some(self.peers.members.get(id)?.0));

@@ -270,9 +270,11 @@ impl PeerCalls {
 
     async fn receive(self: &Arc<Self>, from: NodeId, message: PeerMessage) {
         let Some(handler) = self.handler.upgrade() else { return };
-        // The requester may have timed out.
         let deliver = |id, reply| {
-            drop(locked(&self.outgoing).get(&(from, id)).map(|replies| replies.try_send(reply)));
+            // The requester may have timed out. If its queue is full, it requests the reply again.
+            if let Some(replies) = locked(&self.outgoing).get(&(from, id)) {
+                drop(replies.try_send(reply));
+            }
         };
         match message {
             PeerMessage::Call { request_id, call } => {

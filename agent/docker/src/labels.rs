@@ -106,7 +106,9 @@ impl Labels {
         subjects.extend(reader::unread_services(node));
         subjects.extend(unattached_labels(node, engine).into_iter().filter_map(unattached));
         // No event announces that a network's declarations are complete.
-        plan.deadlines.extend((!plan.syncing.is_empty()).then_some(now));
+        if !plan.syncing.is_empty() {
+            plan.deadlines.push(now);
+        }
         plan.deadlines.extend(self.reader.settled_at().filter(|at| *at > now));
         let withdrawals = self.unrequested(&mut plan, now);
         let goals = self.due_goals(&mut plan, now);
@@ -206,7 +208,9 @@ impl Labels {
             let grace = if *was_requested { GRACE_PERIOD } else { UNCERTAIN_GRACE_PERIOD };
             let due = missing.get_or_insert((holder, now)).1 + grace;
             plan.deadlines.push(due);
-            keys.extend((due <= now).then(|| key.clone()));
+            if due <= now {
+                keys.push(key.clone());
+            }
         }
         keys
     }

@@ -60,7 +60,9 @@ where
     for (variable, meant) in mistyped() {
         tracing::warn!(variable, meant, "ignoring unknown environment variable");
     }
-    metrics_warning(&provisional).inspect(|warning| tracing::warn!("{warning}"));
+    if let Some(warning) = metrics_warning(&provisional) {
+        tracing::warn!("{warning}");
+    }
     let stop = CancellationToken::new();
     cancel_on_signal(&stop)?;
     let socket = provisional.socket;

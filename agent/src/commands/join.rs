@@ -35,7 +35,9 @@ pub(crate) async fn exec(args: JoinArgs) -> Result<(), Failure> {
         }
         read => read?,
     };
-    warning.inspect(|warning| output::say(&format!("warning: {warning}")));
+    if let Some(warning) = warning {
+        output::say(&format!("warning: {warning}"));
+    }
     let mut seeds = Vec::new();
     for seed in &args.seeds {
         seeds.extend(with_progress(&format!("resolving {seed}"), seed.resolve()).await?);

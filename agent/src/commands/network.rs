@@ -34,8 +34,10 @@ use crate::cli::{
 pub(crate) async fn exec(command: NetworkInvocation) -> Result<(), Failure> {
     match command {
         NetworkInvocation::Create(Extended { mut args, flags }) => {
-            let docker = KeyValue { key: DOCKER_OPTION.to_owned(), value: "true".to_owned() };
-            args.options.extend(flags.docker.then_some(docker));
+            if flags.docker {
+                args.options
+                    .push(KeyValue { key: DOCKER_OPTION.to_owned(), value: "true".to_owned() });
+            }
             create(args).await
         }
         NetworkInvocation::Ls(args) => list(args).await,

@@ -92,7 +92,9 @@ fn entry(args: &SwarmSetupArgs) -> Result<Entry, Failure> {
         return Ok(if args.init { init } else { Entry::Member });
     }
     let (token, warning) = read_credential(&TokenSource::given(args.token_file.clone()))?;
-    warning.inspect(|warning| output::say(&format!("warning: {warning}")));
+    if let Some(warning) = warning {
+        output::say(&format!("warning: {warning}"));
+    }
     Ok(Entry::Join(token))
 }
 

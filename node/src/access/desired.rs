@@ -127,7 +127,9 @@ fn add_backends(
         let mut allowed = Vec::new();
         for &(endpoint, container) in &named[name] {
             let is_allowed = requesters.as_ref().is_none_or(|it| it.contains(endpoint, container));
-            allowed.extend(is_allowed.then_some(container));
+            if is_allowed {
+                allowed.push(container);
+            }
             if is_allowed || requesters.as_ref().is_some_and(|it| it.may_be_replaced(container)) {
                 service.containers.extend(&container.addresses);
             }

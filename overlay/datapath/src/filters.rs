@@ -459,7 +459,9 @@ fn differing_keys(old: &ServiceBackends, new: &ServiceBackends) -> Vec<IpAddr> {
     let (mut keys, mut old) = (Vec::new(), old.iter().peekable());
     for entry @ (address, _) in new {
         keys.extend(std::iter::from_fn(|| old.next_if(|it| it.0 < address)).map(|it| *it.0));
-        keys.extend((old.next_if(|it| it.0 == address) != Some(entry)).then_some(*address));
+        if old.next_if(|it| it.0 == address) != Some(entry) {
+            keys.push(*address);
+        }
     }
     keys.extend(old.map(|it| *it.0));
     keys

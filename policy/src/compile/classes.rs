@@ -188,7 +188,9 @@ impl Classes {
             }
             let is_uncertain =
                 party.is_unidentified() || has_unknown_labels || !untrusted.is_empty();
-            self.uncertain.extend(is_uncertain.then(|| (id, party.clone())));
+            if is_uncertain {
+                self.uncertain.push((id, party.clone()));
+            }
             self.secondary.extend(perimeter.former(party).map(|old| (id, party.clone(), old)));
         }
         id

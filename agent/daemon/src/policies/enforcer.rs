@@ -143,7 +143,9 @@ impl Enforcer {
     pub(crate) async fn inherit(&self, catalog: &CatalogHandle) {
         let mut state = self.state.lock().await;
         for (id, table) in state.cache.tables() {
-            state.guarded.extend(table.0.iter().any(enforces_all).then_some(id));
+            if table.0.iter().any(enforces_all) {
+                state.guarded.insert(id);
+            }
             state.inherited.entry(id).or_default().table = Some(table);
         }
         if !state.guarded.is_empty() {

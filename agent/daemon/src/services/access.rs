@@ -231,7 +231,9 @@ impl HostAccess {
         let errors = self.peers.call_all::<()>(Call::CheckAccess(ports)).await?.errors;
         combine(&errors).map_err(|mut error| {
             let more = errors.len().saturating_sub(NODES_LISTED_MAX);
-            error.message.extend((more > 0).then(|| format!("; and {more} more nodes")));
+            if more > 0 {
+                error.message.push_str(&format!("; and {more} more nodes"));
+            }
             error
         })
     }

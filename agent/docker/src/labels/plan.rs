@@ -202,7 +202,9 @@ impl Plan {
                     continue;
                 }
                 let is_current = declarations::are_current(node, service.0, now);
-                self.deadlines.extend((!is_current).then_some(now));
+                if !is_current {
+                    self.deadlines.push(now);
+                }
                 let is_met = self.declared.contains_key(&service) || !is_current;
                 let setting = Setting::Service(None, Vec::new());
                 let goal = Goal::new(service, endpoint.id, SERVICE, setting);

@@ -86,7 +86,9 @@ impl MemberRemovals {
                 Some(listed) => {
                     let has = |id: &str| listed.is_ok_and(|all| all.iter().any(|it| it.id == id));
                     // The manager's own id shows that the list comes from the expected Swarm.
-                    removed.extend((has(&own.node) && !has(&key.1)).then_some(member.id));
+                    if has(&own.node) && !has(&key.1) {
+                        removed.insert(member.id);
+                    }
                 }
             }
             self.failed.insert(key, since);

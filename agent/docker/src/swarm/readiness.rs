@@ -205,7 +205,9 @@ impl ServiceState {
                 }
                 (History::Unknown | History::Listed, Some(_)) => is_listed == Some(true),
             };
-            backends.extend((is_ready && !task.is_stopping).then_some(task));
+            if is_ready && !task.is_stopping {
+                backends.push(task);
+            }
         }
         if is_changed {
             self.changed_at = now;

@@ -85,7 +85,9 @@ impl Remnants {
                     found.has_live_manager |= is_manager;
                 }
                 (true, false) => {
-                    found.failed.extend(is_manager.then(|| format!("`{}`", member.name)));
+                    if is_manager {
+                        found.failed.push(format!("`{}`", member.name));
+                    }
                 }
             }
         }

@@ -31,7 +31,8 @@ pub(super) async fn users(node: &LocalNode, adoption: &Adoption, tasks: &[Value]
         match task["Spec"]["NetworkAttachmentSpec"]["ContainerID"].as_str() {
             Some(id) if adoption.record["Containers"][id].is_object() => {}
             Some(id) => foreign.push(format!("{id:.12} on {}", host.name)),
-            None => paused.extend((host.is_ready && !host.is_active).then_some(host.name)),
+            None if host.is_ready && !host.is_active => paused.push(host.name),
+            None => {}
         }
     }
     refuse("standalone containers on other nodes use the network", foreign, DISCONNECT_HINT)?;

@@ -110,7 +110,9 @@ pub(crate) async fn reconcile(
             Err(error) if error.lost_responses() => return Err(error),
             done => {
                 incomplete.extend((done.is_err() && !is_port).then_some(step.program));
-                failed_links.extend(done.is_err().then_some(step.link));
+                if done.is_err() {
+                    failed_links.push(step.link);
+                }
                 outcomes.push((step.program, done));
             }
         }

@@ -70,8 +70,10 @@ impl HostAccess {
         let routed = route_pods_to_host(sockets, planner).await;
         let outcome =
             routed.and(self.ensure_access_rules(sockets, planner, has_return_path, verify).await);
-        let error =
-            outcome.err().inspect(|it| sockets.reset_after(it)).map(|error| error.to_string());
+        if let Err(error) = &outcome {
+            sockets.reset_after(error);
+        }
+        let error = outcome.err().map(|error| error.to_string());
         if let Some(error) = error.as_ref().filter(|_| error != self.status.error) {
             tracing::warn!(error, "cannot set up exposed networks and published services");
         }

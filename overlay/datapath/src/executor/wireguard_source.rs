@@ -33,7 +33,9 @@ impl WireguardSource {
             let mut diverted = Vec::new();
             for peer in self.peers.iter().filter(|peer| peer.is_ipv4() == own.is_ipv4()) {
                 let source = route::resolve(host, *peer, None).await?.and_then(|it| it.source);
-                diverted.extend(source.is_some_and(|source| source != own).then_some(*peer));
+                if source.is_some_and(|source| source != own) {
+                    diverted.push(*peer);
+                }
             }
             wireguard::set_source(firewall, (own, self.port), &diverted).await
         };

@@ -121,8 +121,10 @@ impl Filters {
             self.sync_bridge(bridge, &covered, sandboxes).await
         };
         let done = host.await.and(self.sync_mesh(&covered, sandboxes).await);
-        let error = done.err().inspect(|error| sockets.reset_after(error));
-        let error = error.map(|error| format!("cannot filter Docker's interfaces: {error}"));
+        if let Err(error) = &done {
+            sockets.reset_after(error);
+        }
+        let error = done.err().map(|error| format!("cannot filter Docker's interfaces: {error}"));
         if error.is_some() && error != self.engine_links.error {
             tracing::warn!(error, "a container can bypass its policy; retrying");
         }

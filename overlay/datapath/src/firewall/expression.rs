@@ -210,6 +210,15 @@ impl Expressions {
         self.push("lookup", lookup.number(5, INVERTED))
     }
 
+    /// Adds the last loaded value to a set, or renews it: `update @SET`. A full set ends the rule.
+    pub(super) fn update(self, set: &str) -> Self {
+        const UPDATE: u32 = 1;
+        self.push(
+            "dynset",
+            Attributes::default().text(1, set).number(3, UPDATE).number(4, REGISTER),
+        )
+    }
+
     /// Loads `th dport`.
     pub(super) fn load_destination_port(self) -> Self {
         self.load_field(Field::port(Side::Destination), REGISTER)

@@ -41,8 +41,12 @@ impl ForeignTraffic {
         }
         rules.extend(bridges().map(|name| ("within", name)));
         rules.extend(routed.iter().map(|name| ("routed", name.as_str())));
-        rules.extend(ipv4.then_some(("drop", "ipv4")));
-        rules.extend(ipv6.then_some(("drop", "ipv6")));
+        if ipv4 {
+            rules.push(("drop", "ipv4"));
+        }
+        if ipv6 {
+            rules.push(("drop", "ipv6"));
+        }
         Self(rules.into_iter().map(|(kind, name)| (kind.to_owned(), name.to_owned())).collect())
     }
 

@@ -63,7 +63,9 @@ impl ForwardedBackends {
                     || mac_of(ip).is_some();
                 let mac = before.get(&ip).copied().flatten();
                 let is_gone = is_gone(ip, mac).filter(|_| is_container);
-                self.known.extend((is_gone == Some(false)).then_some((ip, mac.or(mac_of(ip)))));
+                if is_gone == Some(false) {
+                    self.known.insert(ip, mac.or(mac_of(ip)));
+                }
                 is_gone == Some(true)
             };
             deleted = firewall.forget_backends(is_stale).await;

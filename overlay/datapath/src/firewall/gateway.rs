@@ -115,7 +115,10 @@ impl Gateway {
             damaged(&table, &installed).into_iter().partition(|name| published::declares(name));
         let mut published = BTreeMap::<_, BTreeSet<_>>::new();
         for (endpoint, port) in &gateway.ports {
-            published.entry(*endpoint).or_default().extend(of_ports.is_empty().then_some(*port));
+            let ports = published.entry(*endpoint).or_default();
+            if of_ports.is_empty() {
+                ports.insert(*port);
+            }
         }
         let (masquerades, is_intact) = (gateway.masquerades, shared.is_empty());
         Ok(ObservedGateway { masquerades, is_intact, published })
@@ -199,7 +202,9 @@ impl Gateway {
         let (mut gateway, mut withdrawn) = (Self::read(firewall).await?, BTreeSet::new());
         gateway.ports.retain(|(endpoint, port)| {
             let stays = wanted.get(endpoint).is_none_or(|ports| ports.contains(port));
-            withdrawn.extend((!stays).then_some(*port));
+            if !stays {
+                withdrawn.insert(*port);
+            }
             stays
         });
         for (endpoint, ports) in wanted {

@@ -232,7 +232,9 @@ impl Update<'_> {
         self.changes.extend(chains.iter().map(|name| delete(Verb::DelRule, 2, name)));
         for (name, set) in installed.sets.iter().filter(|it| !table.sets.contains_key(it.0)) {
             // In older kernels, the elements of a deleted map keep their chains in use.
-            self.changes.extend(set.is_map().then(|| set::flush(id, name)));
+            if set.is_map() {
+                self.changes.push(set::flush(id, name));
+            }
             self.changes.push(delete(Verb::DelSet, 2, name));
         }
         self.changes.extend(chains.iter().map(|name| delete(Verb::DelChain, 3, name)));

@@ -47,7 +47,9 @@ impl RemovedPorts {
                 return false;
             }
             let table = denying(backend);
-            self.open_backends.extend(table.is_none().then_some(backend));
+            if table.is_none() {
+                self.open_backends.insert(backend);
+            }
             // NAT gives each container a host's address. Other clients keep their own.
             table.is_some_and(|table| table.is_host(flow.source))
         };

@@ -14,7 +14,7 @@
 
 use super::expression::{Expressions, Field, REGISTER, Side, TCP, Verdict};
 use super::message::Attributes;
-use super::set::{self, DataType, Set};
+use super::set::{DataType, Set};
 use super::table::Table;
 
 pub(super) const RETRY: &str = "retry";
@@ -38,7 +38,7 @@ pub(super) fn add(table: &mut Table) {
     let backend = || Expressions::default().transport(TCP).together(&key);
     let add = Attributes::default().text(1, RETRIED).number(3, ADD).number(4, REGISTER);
     // If the set is full, the rule ends here, so the reset passes.
-    let noted = set::update(backend(), REFUSING);
+    let noted = backend().update(REFUSING);
     let first = backend().not_among(REFUSING).together(&key).push("dynset", add);
     table.rule(RETRY, "weft retry", first);
     table.rule(RETRY, "weft retry", noted.together(&key).among(RETRIED).verdict(Verdict::Drop));

@@ -85,7 +85,7 @@ impl SenderFilter {
             }
             let probe = source(Expressions::default().field(VNI, &encode(probe::VNI)));
             table.set(&rejected, Set::expiring(address, REJECTED_MS));
-            table.rule(NON_MEMBER, &format!("weft {rejected}"), set::update(probe, &rejected));
+            table.rule(NON_MEMBER, &format!("weft {rejected}"), probe.update(&rejected));
         }
         // Probes are dropped too, so that they fail whenever containers' packets do. The set is
         // anonymous, because `nft` cannot load a saved, named set of integers.

@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use netlink_packet_core::NLM_F_CREATE;
 use weft_collections::SortedMap;
 
-use super::expression::{Expressions, REGISTER};
 use super::message::{Attributes, Change, Family, NftMessage, Verb, find, find_number, find_text};
 use super::table::TableId;
 
@@ -195,13 +194,6 @@ impl Set {
         }
         changes
     }
-}
-
-/// Makes a rule add its last loaded value to a set, or renew it: `update @SET`. A full set ends the
-/// rule.
-pub(super) fn update(rule: Expressions, set: &str) -> Expressions {
-    const UPDATE: u32 = 1;
-    rule.push("dynset", Attributes::default().text(1, set).number(3, UPDATE).number(4, REGISTER))
 }
 
 /// `nft flush set`.

@@ -87,7 +87,9 @@ impl Listeners {
         request(socket, NLM_F_DUMP, family, at, &mut |connection| {
             let cookie = u64::from(word(connection, 44)) | (u64::from(word(connection, 48)) << 32);
             // A connection has no inode until it is accepted.
-            cookies.extend((word(connection, 68) == 0).then_some(cookie));
+            if word(connection, 68) == 0 {
+                cookies.push(cookie);
+            }
         })?;
         cookies.sort_unstable();
         Ok(Listener::Full(cookies))

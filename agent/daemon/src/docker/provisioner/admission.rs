@@ -92,7 +92,9 @@ async fn replace(
     if is_provisioned(&old.options) {
         let mut kept = request_of(old);
         kept.options.remove(SWARM_NETWORK_OPTION);
-        kept.options.extend(old.is_encrypted().then(|| ("encrypted".into(), "true".into())));
+        if old.is_encrypted() {
+            kept.options.insert("encrypted".into(), "true".into());
+        }
         kept.options.append(&mut request.options);
         request.options = kept.options;
         request.internal |= kept.internal;

@@ -293,7 +293,9 @@ impl Candidate {
                     Health::Inconclusive => was_healthy && !inconclusive.contains(&self.endpoint),
                     Health::Unchecked => was_healthy,
                 };
-                serves.extend(is_healthy.then_some(*address));
+                if is_healthy {
+                    serves.push(*address);
+                }
             }
         }
         serves.truncate(SERVES_MAX);
