@@ -61,17 +61,8 @@ soak: setup ## run real agents under churn and faults, and track their resource 
 	WEFT_BIN=$$weft $(CARGO) run --profile unwinding --locked -p weft-tests --features tools --bin soak -- --minutes $(MINUTES) $(ARGS)
 
 ENGINES ?= 26 28
-engines: setup ## run the Docker tests against other Docker Engine versions: ENGINES="26 28"
-	@scripts/setup engine
-	scripts/engines $(ENGINES)
-	scripts/runtimes compose podman
-	$(CARGO) build --locked --workspace --bins --test docker
-	WEFT_PROFILE=dev scripts/plugin
-	scripts/released last agent
-	scripts/released 0.2.0 packages
-	for engine in $(ENGINES); do
-	  WEFT_TEST_ENGINE=$$engine $(CARGO) test --locked --workspace --test docker
-	done
+engines: ## run the Docker tests against other Docker Engine versions: ENGINES="26 28"
+	@.ci/long $(foreach engine,$(ENGINES),engine-$(engine)-{standalone,upgrades,others})
 
 bench: setup ## run the benchmarks and print the comparison
 	@scripts/bench

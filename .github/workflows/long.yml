@@ -3,6 +3,15 @@ on:
   schedule:
     - cron: "17 3 * * *"
   workflow_dispatch:
+    inputs:
+      selection:
+        description: The parts to run
+        type: choice
+        options: [nightly, release, deep]
+        default: nightly
+      date:
+        description: The date that determines seeds and variants, as YYYY-MM-DD (default is today)
+        type: string
 permissions:
   contents: read
 jobs:
@@ -10,13 +19,19 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 5
     outputs:
+      date: ${{ steps.list.outputs.date }}
       parts: ${{ steps.list.outputs.parts }}
     steps:
       - uses: actions/checkout@v4
       - id: list
         run: |
-          parts=$(.ci/long --list --json)
-          echo "parts=$parts" >>"$GITHUB_OUTPUT"
+          # All jobs use one date, also if they start after midnight or are run again.
+          date=${DATE:-$(date --utc +%F)}
+          parts=$(.ci/long --date="$date" --list --json "$SELECTION")
+          printf 'date=%s\nparts=%s\n' "$date" "$parts" >>"$GITHUB_OUTPUT"
+        env:
+          DATE: ${{ inputs.date }}
+          SELECTION: ${{ inputs.selection || 'nightly' }}
   part:
     name: ${{ matrix.part }}
     needs: list
@@ -39,6 +54,7 @@ jobs:
           init-shell: none
       # The checkout belongs to the runner's user, and the container runs as root.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: .ci/long "$PART"
+      - run: .ci/long --date="$DATE" "$PART"
         env:
+          DATE: ${{ needs.list.outputs.date }}
           PART: ${{ matrix.part }}
