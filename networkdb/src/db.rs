@@ -73,7 +73,6 @@ pub struct NetworkDb {
     second_cluster: Option<(SocketAddr, Instant)>,
     /// See [`NetworkDb::set_voters`].
     voters: BTreeSet<NodeId>,
-    has_older_member: bool,
     streams: Streams,
     channels: SortedMap<NodeId, Channel>,
     outbox: Outbox,
@@ -203,7 +202,6 @@ impl NetworkDb {
             told_by: None,
             second_cluster: None,
             voters: BTreeSet::new(),
-            has_older_member: false,
             streams: Streams::new(
                 timing.stream_patience,
                 timing.stream_idle,

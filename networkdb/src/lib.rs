@@ -88,9 +88,13 @@ pub use facts::store::Store as RecordStore;
 pub use facts::{FactError, FactKind, Join, JoinError, Joined};
 pub use keys::{Fingerprint, Key, KeyRing};
 pub use membership::eviction::{Eviction, EvictionStep};
+#[doc(hidden)]
+pub use membership::identity::FIRST_RENEWAL;
+#[doc(hidden)]
+pub use membership::markers::Markers;
 pub use membership::probing::Probing;
 #[doc(hidden)]
-pub use membership::roster::stored_member;
+pub use membership::roster::{stored_member, stored_members};
 pub use output::{
     Bound, Counters, JoinRefusal, Member, MemberEvent, MemberState, Outdated, Output, Reason,
     RestoreError, RolledBackBy, StreamId, StreamInput,

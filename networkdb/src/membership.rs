@@ -6,10 +6,12 @@
 
 pub(crate) mod dialer;
 pub(crate) mod eviction;
+pub(crate) mod exclusion;
 mod failure_confirmation;
 pub(crate) mod health;
 pub(crate) mod identity;
 pub(crate) mod join;
+pub(crate) mod markers;
 mod packet;
 pub(crate) mod probing;
 pub(crate) mod removed_nodes;
@@ -28,10 +30,12 @@ use weft_api::{Boot, NodeId, Write};
 use weft_collections::SortedMap;
 
 use crate::config::{Limits, Timing};
+use crate::membership::exclusion::Exclusion;
 use crate::membership::failure_confirmation::{ASK_PERIOD, Confirmations, Decision};
 use crate::membership::health::{Health, Probe};
 use crate::membership::identity::{Identity, Record, Standing, contradicts};
 use crate::membership::join::JoinMessage;
+use crate::membership::markers::Markers;
 use crate::membership::packet::Packet;
 use crate::membership::probing::Probing;
 use crate::membership::removed_nodes::Gone;
@@ -80,6 +84,7 @@ pub(crate) struct Membership {
     /// Counts the notifications sent to nodes that peers suspect but this node does not. The count
     /// selects the next recipient in round-robin order.
     reminded: usize,
+    pub(crate) exclusion: Option<Exclusion>,
     outbox: Outbox,
     outputs: VecDeque<Output>,
 }
@@ -121,6 +126,7 @@ impl Membership {
             suspected: None,
             buddy_at: None,
             reminded: 0,
+            exclusion: None,
             outbox: Outbox::default(),
             outputs: VecDeque::new(),
         };
@@ -432,6 +438,10 @@ impl Membership {
         }
         if self.roster.get(id.node).is_none() && !self.roster.has_room() {
             self.outputs.push_back(Output::Overflow(Bound::Members));
+            return false;
+        }
+        if self.exclusion_of(Markers::of(id)).is_some() {
+            self.note_excluded(id);
             return false;
         }
         true

@@ -30,7 +30,7 @@ use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::{FactError, FactKind, Join, JoinError, Joined, Output};
 
 use crate::policies::perimeter;
-use crate::{Node, limits, release};
+use crate::{Node, limits};
 
 #[doc(hidden)]
 pub use desired::Source;
@@ -353,14 +353,12 @@ pub fn set_published(
 }
 
 /// Ends all exposures and published services of a network, so that it can be deleted. The
-/// exposures wait for the next network of its name, unless an older node is a member.
+/// exposures wait for the next network of its name.
 ///
 /// # Errors
 /// The replicated database refused a record.
 pub fn withdraw_all(node: &mut Node, network: NetworkId, now: Instant) -> Result<(), FactError> {
-    if !release::is_mixed(node) {
-        waiting::suspend(node, network, now)?;
-    }
+    waiting::suspend(node, network, now)?;
     for (_, host) in exposures(node).keys().filter(|(id, _)| *id == network) {
         write(node, (network, EXPOSURE, host.as_bytes()), None::<Exposure>, now)?;
     }

@@ -39,8 +39,8 @@ pub struct Container {
     pub names: Vec<String>,
     /// The virtual IPs for which the container is a healthy backend.
     pub serves: Vec<IpAddr>,
-    /// Whether a Swarm task is healthy and not stopping. `None` for other containers, and for the
-    /// tasks on nodes of release 0.3.0.
+    /// Whether a Swarm task is healthy and not stopping. `None` for other containers, and in the
+    /// entries that release 0.3.0 wrote.
     pub is_ready: Option<bool>,
     /// When the container was attached, in seconds since 1970.
     pub since_s: Option<u64>,

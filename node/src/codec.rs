@@ -13,7 +13,15 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 pub(crate) fn decode<const BYTES_MAX: usize, T: DeserializeOwned>(
     bytes: &[u8],
 ) -> Result<T, String> {
+    decode_prefix::<BYTES_MAX, T>(bytes).map(|(value, _)| value)
+}
+
+/// Like [`decode`], and also returns the trailing bytes.
+pub(crate) fn decode_prefix<const BYTES_MAX: usize, T: DeserializeOwned>(
+    bytes: &[u8],
+) -> Result<(T, &[u8]), String> {
     let config = standard().with_limit::<BYTES_MAX>();
     let read = bincode::serde::decode_from_slice(bytes, config);
-    read.map(|(value, _)| value).map_err(|error| error.to_string())
+    let (value, length) = read.map_err(|error| error.to_string())?;
+    Ok((value, bytes.get(length..).unwrap_or_default()))
 }

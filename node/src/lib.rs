@@ -17,6 +17,8 @@ pub mod access;
 #[doc(hidden)]
 pub mod address_reuse;
 #[doc(hidden)]
+pub mod capabilities;
+#[doc(hidden)]
 pub mod catalog;
 mod codec;
 #[cfg(not(weft_program_only))]

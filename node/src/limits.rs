@@ -6,7 +6,8 @@ use std::time::Instant;
 use weft_ipam::Space;
 use weft_networkdb::{FactError, FactKind, Output};
 
-use crate::{Effect, Node, access, release};
+use crate::capabilities::{self, Capability};
+use crate::{Effect, Node, access};
 
 /// The number of cluster-wide records at which commands are refused. Release 0.4.0 stores no more.
 const RECORDS_MAX: usize = 49_152;
@@ -118,7 +119,7 @@ pub(crate) fn maintain(node: &mut Node, now: Instant) -> bool {
     let mut writes = Vec::new();
     if records.counted() * 100 >= node.record_limit.max * SWITCH_PERCENT
         && !records.is_archiving()
-        && release::members_before_0_5(node).next().is_none()
+        && capabilities::members_without(node, Capability::Archive).next().is_none()
     {
         writes.push((FactKind::ARCHIVING, Vec::new(), vec![1]));
     } else if std::mem::take(&mut node.record_limit.has_new_page) && records.is_archiving() {

@@ -119,6 +119,7 @@ impl Node {
         let is_readmitted = of(Space::Node).any(|(_, key, _)| key == readmission::UNCHECKED);
         let mut db = NetworkDb::new(joins::db_config(config), restored, now)?;
         db.history().enable();
+        crate::release::require_archive(&mut db);
         let voting = Voting::new(id, quorum, &mut db, now);
         let facts: Vec<_> = joins::IPAM_KINDS
             .into_iter()

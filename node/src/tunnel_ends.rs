@@ -1,8 +1,5 @@
-//! Cluster-wide records with each host's UDP ports for tunnels and its public key for encrypted
-//! tunnels.
-//!
-//! A host without this record runs an older release, which neither answers tunnel probes nor
-//! supports encryption.
+//! Cluster-wide records with each host's UDP ports for tunnels, its public key for encrypted
+//! tunnels, and its capabilities.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -12,12 +9,13 @@ use std::time::Instant;
 use serde::{Deserialize, Serialize};
 use weft_api::{Boot, NodeId};
 use weft_collections::SortedMap;
-use weft_networkdb::{FactError, FactKind, Join, JoinError, Joined, MemberState, NetworkDb};
+use weft_networkdb::{
+    FactError, FactKind, Join, JoinError, Joined, Member, MemberState, NetworkDb,
+};
 use weft_planner::wireguard::{Peer, PublicKey, Secret};
 
-use crate::Node;
-use crate::codec;
 use crate::voting::{Declaration, EngineStatus};
+use crate::{Node, capabilities, codec};
 
 /// The maximum size of a host's encoded tunnel record, in bytes. It leaves room for later releases
 /// to add fields.
@@ -73,7 +71,9 @@ fn encrypted(bytes: &[u8]) -> Option<EncryptedEnd> {
     whole.ok().map(|(_, encrypted)| encrypted)
 }
 
-/// A record of release 0.5.0. It ends with the writer's boot and [`Declaration::engine`].
+/// The positional fields of a record, which end with the writer's boot and
+/// [`Declaration::engine`]. The record's extension follows: a JSON object with the
+/// [capabilities], which also takes all later fields.
 type Record = (TunnelEnd, EncryptedEnd, Declaration, Boot, EngineStatus);
 
 /// Returns a node's declaration, or `None` if its record has not arrived or is older than 0.4.0.
@@ -86,10 +86,22 @@ pub(crate) fn declared(db: &NetworkDb, node: NodeId) -> Option<Declaration> {
     older.ok().map(|(.., declaration)| declaration)
 }
 
-/// Returns the boot in which a node wrote its record. Releases before 0.5.0 omit it.
-pub(crate) fn written_in(db: &NetworkDb, node: NodeId) -> Option<Boot> {
+/// Returns the boot in which a node wrote its record, and the record's extension.
+fn extended(db: &NetworkDb, node: NodeId) -> Option<(Boot, &[u8])> {
     let bytes = db.fact(FactKind::TUNNEL_END, node.as_bytes())?;
-    codec::decode::<FACT_BYTES_MAX, Record>(bytes).ok().map(|(.., boot, _)| boot)
+    let ((.., boot, _), extension) = codec::decode_prefix::<FACT_BYTES_MAX, Record>(bytes).ok()?;
+    Some((boot, extension))
+}
+
+/// Returns the extension of a member's record, if the record names the member's current boot.
+pub(crate) fn extension<'a>(db: &'a NetworkDb, member: &Member) -> Option<&'a [u8]> {
+    let (boot, extension) = extended(db, member.id)?;
+    (boot == member.boot).then_some(extension)
+}
+
+/// Like [`extension`], but also for a record of an earlier boot.
+pub(crate) fn last_extension(db: &NetworkDb, node: NodeId) -> Option<&[u8]> {
+    extended(db, node).map(|(_, extension)| extension)
 }
 
 /// Updates the declaration in this host's record, if the host has published one.
@@ -99,7 +111,8 @@ pub(crate) fn republish(node: &mut Node, now: Instant) -> Result<(), FactError> 
     publish(node, plain.port, (end.key, end.port), now)
 }
 
-/// Publishes this host's tunnel ports and key, once in each boot and whenever they change.
+/// Publishes this host's tunnel ports, key and capabilities, once in each boot and whenever they
+/// change.
 ///
 /// # Errors
 /// The replicated database refused the record.
@@ -113,8 +126,9 @@ pub fn publish(
     let current = node.db().fact(FactKind::TUNNEL_END, &subject);
     let declaration = node.voting.declaration.clone();
     let boot = node.db().member(node.id()).map(|own| own.boot).unwrap_or_default();
+    let announcement = capabilities::announcement();
     let is_known = declared(node.db(), node.id()).as_ref() == Some(&declaration)
-        && written_in(node.db(), node.id()) == Some(boot)
+        && extended(node.db(), node.id()) == Some((boot, announcement.as_slice()))
         && current
             .and_then(encrypted)
             .is_some_and(|known| (known.key, known.port) == (key, encrypted_port));
@@ -125,8 +139,9 @@ pub fn publish(
     let version = current.map_or(1, |current| current.version + 1);
     let end = EncryptedEnd { key, port: encrypted_port, told: node.db().lamport() };
     let engine = declaration.engine.clone();
-    let fact =
+    let mut fact =
         codec::encode::<Record>(&(TunnelEnd { version, port }, end, declaration, boot, engine));
+    fact.extend(announcement);
     node.with_db(now, |db| db.put_fact(FactKind::TUNNEL_END, &subject, &fact, now))
 }
 

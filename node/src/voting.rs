@@ -20,6 +20,7 @@ use weft_networkdb::quorum::{
 };
 use weft_networkdb::{FactKind, MemberEvent, NetworkDb, Output};
 
+use crate::capabilities::{self, Capability};
 use crate::{Effect, Node, release, tunnel_ends};
 
 pub use lease::note_wall_clock;
@@ -113,7 +114,7 @@ pub(crate) struct Voting {
 
 impl Voting {
     pub(crate) fn new(id: NodeId, quorum: Quorum, db: &mut NetworkDb, now: Instant) -> Self {
-        db.set_voters(quorum.history().voters().cloned().unwrap_or_default(), false);
+        db.set_voters(quorum.history().voters().cloned().unwrap_or_default());
         Self {
             quorum,
             declaration: tunnel_ends::declared(db, id).unwrap_or_default(),
@@ -160,7 +161,7 @@ impl Node {
     /// Starts enabling the quorum, which needs an answer from every member within five seconds.
     ///
     /// # Errors
-    /// [`Refusal::Unsupported`] if a member runs an older release.
+    /// [`Refusal::Unsupported`] if a member last ran an unsupported release.
     #[doc(hidden)]
     pub fn enable_quorum(&mut self, now: Instant) -> Result<(), Refusal> {
         if !self.voting.is_enabled() {
@@ -243,8 +244,7 @@ impl Node {
         if self.voting.is_stopped {
             return;
         }
-        let is_mixed = release::is_mixed(self);
-        self.db.set_voters(self.voting.voters().collect(), is_mixed);
+        self.db.set_voters(self.voting.voters().collect());
         if !self.has_majority() {
             self.voting.failures.restart_clocks(now);
         }
@@ -263,10 +263,8 @@ impl Node {
         }
     }
 
-    /// Returns whether a node is live, and its release has the quorum.
     fn can_vote(&self, node: NodeId) -> bool {
-        let live = self.db.member(node).filter(|member| member.state.is_live());
-        node == self.id || live.is_some_and(|member| !release::is_older(member.boot.nonce))
+        node == self.id || self.db.member(node).is_some_and(|member| member.state.is_live())
     }
 
     fn has_majority(&self) -> bool {
@@ -288,8 +286,8 @@ impl Node {
             let declared = tunnel_ends::declared(&self.db, member.id);
             let entry = Member {
                 health: failed_for.map_or(Health::Live, Health::Failed),
-                has_protocol: member.id == self.id || !release::is_older(member.boot.nonce),
-                has_ranks: release::runs_0_5(self, member),
+                is_supported: !release::is_unsupported_member(self, member),
+                has_ranks: capabilities::supports(self, member, Capability::VoteRanks),
                 rank: declared.as_ref().map_or(Rank::Disposable, Declaration::rank),
                 forget_after: declared.and_then(|one| one.forget_after()),
             };
@@ -297,7 +295,7 @@ impl Node {
         });
         let gone = Member {
             health: Health::Gone,
-            has_protocol: true,
+            is_supported: true,
             has_ranks: true,
             rank: Rank::Disposable,
             forget_after: None,

@@ -179,9 +179,9 @@ impl Policy {
         self.isolate != Isolation::default() || !self.deny.is_empty()
     }
 
-    /// Whether the policy has `same` or a name prefix, which releases before 0.5.0 lack.
+    /// Whether the policy has `same` or a name prefix, which not every member may evaluate.
     #[doc(hidden)]
-    pub fn needs_0_5(&self) -> bool {
+    pub fn selects_projects(&self) -> bool {
         self.allow.iter().any(|rule| rule.same().is_some())
             || self.all_selectors().any(|it| it.prefix().is_some())
     }

@@ -52,11 +52,11 @@ impl ScopedPolicy {
     /// Returns the replicated form. Release 0.3.0 closes a network whose policy has an unknown key,
     /// but an audit must block nothing. So a final newline replaces the key in audit mode.
     ///
-    /// Release 0.4.0 keeps outdated rules in force if it cannot read a policy. A policy that needs
-    /// 0.5.0 is therefore the value of a repeated key, which 0.4.0 discards, in a substitute that
-    /// denies everything (ADR 83).
+    /// Release 0.4.0 keeps outdated rules in force if it cannot read a policy. A policy that
+    /// selects projects is therefore the value of a repeated key, which 0.4.0 discards, in a
+    /// substitute that denies everything (ADR 83).
     pub fn to_record(&self) -> Vec<u8> {
-        if self.needs_0_5() {
+        if self.selects_projects() {
             let from = vec![Selector::All, Selector::Name(UPGRADE_NOTE.to_owned())];
             let deny = vec![Rule { from, to: vec![Selector::All], ..Rule::default() }];
             let (name, network) = (self.name.clone(), self.network.clone());

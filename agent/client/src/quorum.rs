@@ -26,7 +26,7 @@ pub enum AutomaticRemoval {
     Disabled,
     /// Half of the voters or more are unreachable.
     NoMajority,
-    /// A member runs release 0.3.0 or earlier.
+    /// A member last ran release 0.3.0 or earlier.
     OlderRelease,
     /// There are fewer than three voters.
     TooFewVoters,
@@ -43,7 +43,7 @@ pub struct QuorumNode {
     pub state: MemberState,
     /// Whether the node is a voter.
     pub voter: bool,
-    /// Whether the node last ran a release without the quorum.
+    /// Whether the node last ran release 0.3.0 or earlier, and is therefore refused.
     pub older_release: bool,
     /// The node's setting, if it is disposable.
     pub forget_after_seconds: Option<u32>,

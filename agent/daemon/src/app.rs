@@ -43,7 +43,7 @@ use crate::control::{Server, ServerLimits};
 use crate::core::catalog::CatalogHandle;
 use crate::core::gossip::streams::{self, SharedSecrets};
 use crate::core::store::Store;
-use crate::core::{Channels, Core, CoreEvent, Inputs, Task, quorum, state_guard};
+use crate::core::{Channels, Core, CoreEvent, Inputs, Task, quorum, release_check, state_guard};
 use crate::diagnostics::MetricsServer;
 use crate::docker::{Plugin, PluginServer};
 use crate::drivers::ipam_driver::{self, WeftIpam};
@@ -152,16 +152,22 @@ impl App {
         if is_new {
             capacities::scale_defaults(&config.data_dir);
         }
-        let (udp, listener) = startup::bind_gossip(&config).await?;
-        let uplink_mtu = uplink_mtu(&config, &store).await?;
-        let secrets = SharedSecrets::default();
-        let (incoming, taken) = mpsc::channel(INCOMING_QUEUED_MAX);
-        let now = Instant::now();
         let settings = crate::core::Settings {
             name: config.name.clone(),
             advertise: config.advertise_addr(),
             rest: config.rest,
         };
+        let refusal = release_check::check_upgrade(&store, &settings, config.local_address)
+            .await
+            .map_err(|error| state_guard::load_failure(error, &config.data_dir))?;
+        if let Some(refusal) = refusal {
+            return Err(refusal);
+        }
+        let (udp, listener) = startup::bind_gossip(&config).await?;
+        let uplink_mtu = uplink_mtu(&config, &store).await?;
+        let secrets = SharedSecrets::default();
+        let (incoming, taken) = mpsc::channel(INCOMING_QUEUED_MAX);
+        let now = Instant::now();
         let (mut core, inputs, Channels { handle, events, operations }) =
             Core::open(settings, store, udp, secrets.clone(), taken, now)
                 .map_err(|error| state_guard::load_failure(error, &config.data_dir))?;

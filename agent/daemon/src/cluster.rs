@@ -18,13 +18,16 @@ use weft_api::control::{
 use weft_api::{ClusterId, EndpointId};
 use weft_collections::{SharedSort, SortedMap};
 use weft_ipam::{BlockPool, ClusterPools, Holding, Space};
-use weft_networkdb::Key;
+use weft_networkdb::{Key, KeyRing};
 use weft_node::Node;
 use weft_node::endpoints::{End, EndpointCommand};
+use weft_node::release::{UNSUPPORTED, UPGRADE_PATH};
 
 use crate::control::{Answer, ErrorKind};
 use crate::core::cluster::{MembershipError, is_connected};
 use crate::core::definitions::Definitions;
+use crate::core::gossip::noise::Secrets;
+use crate::core::release_check::unsupported_seed;
 use crate::core::{Core, CoreHandle, failed_nodes, quorum};
 use crate::drivers::ipam_driver::GLOBAL_SPACE;
 use crate::drivers::overlay_driver::{DataPathStatus, OverlayDriver};
@@ -136,6 +139,9 @@ impl Cluster {
             return Err(AgentError::invalid("no member address was given")
                 .with_hint("give the address of at least one member"));
         }
+        if !self.core.is_member().await {
+            self.check_release_of(&seeds, &token).await?;
+        }
         self.core
             .call_later(move |core, answer, now| {
                 core.join((token.cluster, FIRST_KEY, token.key), &seeds, answer, now);
@@ -143,6 +149,19 @@ impl Cluster {
             .await
             .map_err(|_| stopping())?
             .map_err(membership_error)
+    }
+
+    /// Refuses to join an unsupported release, which would keep this node as a failed member.
+    async fn check_release_of(&self, seeds: &[SocketAddr], token: &Token) -> Answer<()> {
+        let keys = KeyRing::of_token(FIRST_KEY, Key::from_bytes(token.key));
+        let secrets = Secrets { cluster: token.cluster, keys };
+        let seed = unsupported_seed(self.settings.local_address, seeds.to_vec(), secrets).await;
+        let Some(seed) = seed else { return Ok(()) };
+        let error = format!(
+            "the node at `{seed}` runs {UNSUPPORTED}, which cannot share a cluster with this release"
+        );
+        let hint = format!("upgrade the cluster's nodes {UPGRADE_PATH}");
+        Err(AgentError::forbidden(error).with_hint(hint))
     }
 
     pub(crate) async fn leave(&self, request: LeaveRequest) -> Answer<()> {
@@ -484,14 +503,15 @@ fn propose(node: &mut Node, now: Instant) -> Answer<()> {
     if status.enabled {
         return Ok(());
     }
+    if let Some(names) = status.names(|one| one.older_release) {
+        let error = refusal(format!("{UNSUPPORTED} last ran on {names}"));
+        let hint = format!("upgrade those nodes {UPGRADE_PATH}; {}", failed_nodes::remedy(node));
+        return Err(AgentError::forbidden(error).with_hint(hint));
+    }
     if let Some(names) = status.names(|one| !one.state.is_live()) {
         let hint = format!("all members must agree, so start them; {}", failed_nodes::remedy(node));
         let error = refusal(format!("no answer from {names}"));
         return Err(AgentError::unavailable(error).with_hint(hint));
-    }
-    if let Some(names) = status.names(|one| one.older_release) {
-        let error = refusal(format!("release 0.3.0 or earlier runs on {names}"));
-        return Err(AgentError::forbidden(error).with_hint("upgrade all nodes first"));
     }
     node.enable_quorum(now).map_err(|cause| AgentError::conflict(refusal(cause.to_string())))
 }

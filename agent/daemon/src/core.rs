@@ -48,6 +48,7 @@ mod operations;
 pub(crate) mod quorum;
 mod rate_limit;
 mod readmission;
+pub(crate) mod release_check;
 pub(crate) mod state_guard;
 pub mod store;
 pub(crate) mod subscriptions;

@@ -37,7 +37,6 @@ use crate::runtime::settings::Settings;
 pub(crate) mod addresses;
 pub(crate) mod requests;
 pub(crate) mod tables;
-mod version_check;
 
 /// Maximum length of a network name, in bytes.
 const NAME_BYTES_MAX: usize = 128;
@@ -123,7 +122,6 @@ impl Networks {
         let request = self.resolve_encryption(request).await?;
         validate(&request)?;
         self.check_mtu(&request)?;
-        self.check_versions(&request).await?;
         Ok(request)
     }
 

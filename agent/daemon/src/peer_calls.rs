@@ -34,12 +34,9 @@ const HANDLING_TIMEOUT: Duration = Duration::from_secs(15);
 const CACHED_FOR: Duration = Duration::from_secs(10);
 /// Maximum number of cached response chunks. The oldest response is dropped first.
 const CACHED_CHUNKS_MAX: usize = 2 * CHUNKS_MAX;
-/// A response with at most this many chunks is sent twice. A requester that runs release 0.2.0
-/// stops retransmitting once its request is acknowledged, so it cannot recover a lost chunk.
-const SENT_TWICE_MAX: usize = 8;
 
 /// Capacity of each request's reply queue. A peer sends up to `WINDOW` response chunks at a time,
-/// and may send each chunk twice.
+/// and release 0.5.0 may send each chunk twice.
 const REPLIES_QUEUED_MAX: usize = 2 * WINDOW;
 const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(100);
 /// They leave time for a node to load its eBPF programs, or to compile large policies.
@@ -356,11 +353,11 @@ impl PeerCalls {
 
     /// Caches a response, and sends its first `WINDOW` chunks.
     pub(crate) async fn respond(&self, key: RequestKey, messages: Vec<PeerMessage>) {
-        let (count, copies) = (messages.len(), 1 + usize::from(messages.len() <= SENT_TWICE_MAX));
+        let indexes: Vec<usize> = (0..messages.len()).collect();
         locked(&self.responses).push_back((key, Instant::now(), messages));
         locked(&self.in_progress).remove(&key);
         self.expire();
-        self.resend(key, &(0..count).collect::<Vec<_>>().repeat(copies)).await;
+        self.resend(key, &indexes).await;
     }
 
     /// Sends chunks one by one, so that they do not share a packet. Returns false if the response

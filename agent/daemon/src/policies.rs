@@ -23,7 +23,6 @@ use weft_node::Node;
 use weft_node::access::BY_NAME;
 use weft_node::policies::waiting::{self, Unbound};
 use weft_node::policies::{self, Version};
-use weft_node::release::older_members;
 use weft_policy::{
     Interfaces, Isolation, Mode, Perimeter, Policy, PolicySet, Port, Prediction, Predictor,
     ScopedPolicy, Selector, Site, TooLarge, Verdict, keep_general_rules, omit_project_flows,
@@ -137,22 +136,11 @@ impl Policies {
         Ok(self.unbound(network).await?.into_iter().find(|one| one.name == name))
     }
 
-    async fn older_member(&self) -> Answer<Option<String>> {
-        self.core.with_node(|node, _| older_members(node).next().map(|one| one.name.clone())).await
-    }
-
     /// Runs the checks for a policy that is to wait.
     async fn review_waiting(&self, policy: &ScopedPolicy) -> Answer<Applied> {
         let Policy { name, network, .. } = &policy.policy;
         check_network_name(network)?;
         check_name(name)?;
-        if let Some(member) = self.older_member().await? {
-            return Err(AgentError::forbidden(format!(
-                "policy `{name}` cannot wait for network `{network}`, because node `{member}` \
-                 runs release 0.3.0 or earlier"
-            ))
-            .with_hint("upgrade all nodes, or create the network first"));
-        }
         let current = self.unbound(network).await?;
         let current = current.iter().filter(|one| !one.is_lost).map(decode);
         let mut others = current.collect::<Answer<Vec<_>>>()?;
@@ -175,31 +163,20 @@ impl Policies {
         let Unbound { network, name, is_lost, .. } = policy;
         let (key, stamp) = self.store((BY_NAME, &network), &name, None).await?;
         let mut applied = Applied { changed: true, ..Applied::default() };
-        // A lost policy has no effect on any node, and older nodes cannot confirm its removal.
+        // A lost policy has no effect on any node, so no node needs to confirm its removal.
         if !is_lost {
             applied.pending = self.surveys.await_edit(key, stamp).await?;
         }
         Ok(applied)
     }
 
-    /// Returns the most interfaces that all nodes can filter, with a warning unless that is all.
-    async fn supported_interfaces(&self) -> Answer<(Interfaces, Vec<String>)> {
-        let Some(member) = self.older_member().await? else { return Ok((Interfaces::All, vec![])) };
-        let warning = format!(
-            "`interfaces: all` is omitted, because node `{member}` runs release 0.3.0 or earlier; \
-             Docker's published ports and egress stay unfiltered"
-        );
-        Ok((Interfaces::Network, vec![warning]))
-    }
-
     /// Never replaces a policy: a learned policy inherits the audit's name.
     pub(crate) async fn start_audit(&self, network: NetworkRef) -> Answer<Applied> {
         let network = self.definitions.resolve(&network).await?;
-        let (interfaces, mut warnings) = self.supported_interfaces().await?;
         let current = self.current(network.id).await;
         let current = Vec::from_iter(current.iter().flat_map(|it| it.scoped()));
-        if current.iter().any(|it| it.covers_all() || it.interfaces == interfaces) {
-            return Ok(Applied { warnings, ..Applied::default() });
+        if current.iter().any(|it| it.covers_all()) {
+            return Ok(Applied::default());
         }
         let lost = self.unbound(&network.name).await?;
         let taken = current.iter().map(|it| &it.name).chain(lost.iter().map(|it| &it.name));
@@ -210,11 +187,10 @@ impl Policies {
         });
         // A network's name can be longer than a policy's.
         let free = candidates.find(|it| it.check().is_ok() && !taken.contains(&&it.name));
-        let policy = ScopedPolicy { policy: free.expect("there are more names"), interfaces };
+        let policy = free.expect("there are more names");
+        let policy = ScopedPolicy { policy, interfaces: Interfaces::All };
         let request = ApplyRequest { policy, dry_run: false, before_network: false };
-        let mut applied = self.apply_policy(request).await?;
-        applied.warnings.append(&mut warnings);
-        Ok(applied)
+        self.apply_policy(request).await
     }
 
     pub(crate) async fn learn_policy(
@@ -241,9 +217,9 @@ impl Policies {
         let flows = items.into_iter().map(|it| (it.key.source, it.key.destination, it.key.port));
         // The filter does not record connections that are idle, or whose direction it cannot infer.
         let mut survey = self.surveys.survey_cluster(&network, SurveyDepth::Connections).await?;
-        let (interfaces, mut warnings) = self.supported_interfaces().await?;
+        let mut warnings = Vec::new();
         let has_bridge = survey.uses_bridge == Some(true) && !network.internal;
-        if has_bridge && warnings.is_empty() && !current.scoped().any(ScopedPolicy::covers_all) {
+        if has_bridge && !current.scoped().any(ScopedPolicy::covers_all) {
             warnings.push(format!(
                 "the flows of Docker's published ports and egress were not recorded, so rules may \
                  be missing; run `weft policy audit {}`, and learn again later",
@@ -280,7 +256,8 @@ impl Policies {
         warnings.extend(replaced.and_then(|old| describe_loss(old, &learned)));
         let name = replaced.map_or(LEARNED, |policy| &policy.name).to_owned();
         let policy = Policy { name, network: network.name, ..learned };
-        Ok(Learned { policy: ScopedPolicy { policy, interfaces }, warnings, missing })
+        let policy = ScopedPolicy { policy, interfaces: Interfaces::All };
+        Ok(Learned { policy, warnings, missing })
     }
 }
 

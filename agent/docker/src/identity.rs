@@ -2,9 +2,9 @@
 
 use weft_api::NetworkId;
 use weft_names::service_of_task;
+use weft_node::Node;
 use weft_node::access::swarm_services::SwarmServices;
 use weft_node::policies::EngineLabels;
-use weft_node::{Node, release};
 use weft_policy::{Labels, Policy, Selector};
 
 use crate::engine::{
@@ -13,7 +13,7 @@ use crate::engine::{
 
 /// Returns a container's labels in one network.
 pub(crate) fn labels_of(
-    (node, records): (&Node, &SwarmServices),
+    records: &SwarmServices,
     network: NetworkId,
     container: &Container,
     place: &ContainerNetwork,
@@ -31,12 +31,9 @@ pub(crate) fn labels_of(
     let own = Labels::of(container.labels.iter().map(|(key, value)| (&**key, &**value)));
     let own = own.and_then(|own| untrusted.with(&own));
     // A manager of release 0.4.0 or earlier never publishes the labels, so waiting for them would
-    // block traffic during an upgrade. Without a record, only releases up to 0.3.0 are recognised.
-    let is_published = || match record {
-        Some(record) => record.label_digests.is_some(),
-        None => release::older_members(node).next().is_none(),
-    };
-    let needs_service = service.is_some() && is_published();
+    // block traffic during an upgrade.
+    let is_published = record.is_none_or(|record| record.label_digests.is_some());
+    let needs_service = service.is_some() && is_published;
     EngineLabels {
         container: if needs_service {
             own.and_then(|it| it.with(&Labels::incomplete()))

@@ -40,7 +40,7 @@ pub fn renames(node: &Node, containers: &Containers, earlier: &Containers) -> Ve
                 Some(_) => task_names(&records, &place.service_id, endpoint, place.names.clone()),
                 None => place.names.clone(),
             };
-            let labels = labels_of((node, &records), endpoint.network, container, place);
+            let labels = labels_of(&records, endpoint.network, container, place);
             all.push(Rename { endpoint: place.endpoint.clone(), names, labels });
         }
     }

@@ -135,7 +135,7 @@ pub struct LeaveArgs {
 /// This node becomes the successor: it takes over the forgotten node's addresses and can allocate
 /// them. The forgotten node's endpoints are removed from all tables, and you can then remove
 /// networks that only that node used. A majority of at least three voters must agree (`weft quorum
-/// status`). If the quorum is not enabled, or a node runs 0.3.0, all other nodes must agree.
+/// status`). If the quorum is not enabled, all other nodes must agree.
 ///
 /// If a forgotten node starts again, its peers notify it, and it rejoins as a new node without its
 /// endpoints. To prevent a host from rejoining, use `weft evict`.

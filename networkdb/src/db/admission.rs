@@ -9,13 +9,14 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use weft_api::{Boot, NodeId};
+use weft_api::NodeId;
 use weft_collections::SortedMap;
 
 use crate::db::NetworkDb;
 use crate::membership::dialer::Target;
-use crate::membership::identity::{FIRST_RENEWAL, Identity, Record, contradicts};
+use crate::membership::identity::{Identity, Record, contradicts};
 use crate::membership::join::JoinMessage;
+use crate::membership::markers::Markers;
 use crate::output::{JoinRefusal, Output, RolledBackBy, StreamId};
 use crate::wire::Message;
 use crate::wire::streams::Phase;
@@ -55,14 +56,11 @@ pub(super) struct Admission {
     /// nor admits peers.
     unverified: bool,
     dial_back: bool,
-    boot_rule: Option<BootRule>,
+    rules: Vec<HandshakeRule>,
 }
 
-const CANNOT_READ_ARCHIVE: &str = "the cluster has archived its old records, and needs Weft 0.5.0 \
-    or later on every node; upgrade this host, then join again";
-
-/// A test that each peer's [`Boot`] must pass, and the refusal's text.
-type BootRule = (fn(Boot) -> bool, &'static str);
+/// Returns the text of the refusal if a peer's release does not suit the cluster.
+type HandshakeRule = fn(&NetworkDb, Markers) -> Option<&'static str>;
 
 impl JoinRefusal {
     /// Returns the reason if the node at a join address answered but could not connect back to the
@@ -83,20 +81,36 @@ impl NetworkDb {
         self.admission.dial_back = true;
     }
 
-    /// Completes handshakes only with peers whose boot passes `accepts`. Other peers receive
-    /// `reason`, which every release can display.
+    /// Completes no handshake with a peer for which `rule` returns a text. The peer receives that
+    /// text, which every release can display.
     #[doc(hidden)]
-    pub fn require_boot(&mut self, accepts: fn(Boot) -> bool, reason: &'static str) {
-        self.admission.boot_rule = Some((accepts, reason));
+    pub fn add_handshake_rule(&mut self, rule: HandshakeRule) {
+        self.admission.rules.push(rule);
+    }
+
+    /// Refuses the selected peers with `reason`, and drops their datagrams. Those that are members
+    /// count as failed, whatever other peers report. Call it before the first input.
+    #[doc(hidden)]
+    pub fn exclude_peers(&mut self, is_excluded: fn(Markers) -> bool, reason: &'static str) {
+        self.membership.exclusion = Some((is_excluded, reason));
     }
 
     /// Returns why a peer's release is too old for this cluster.
     pub(super) fn refuses_release(&self, peer: &Identity) -> Option<&'static str> {
-        if peer.renewal < FIRST_RENEWAL && self.sync.facts.is_archiving() {
-            return Some(CANNOT_READ_ARCHIVE);
+        let markers = Markers::of(peer);
+        let by_rule = || self.admission.rules.iter().find_map(|rule| rule(self, markers));
+        self.membership.exclusion_of(markers).or_else(by_rule)
+    }
+
+    /// Like [`Self::refuses_release`], and records that a member runs an excluded release. A
+    /// stranger does not become a member, and a peer at another address may be a clone.
+    pub(super) fn check_release(&mut self, peer: &Identity) -> Option<&'static str> {
+        let member = self.membership.roster().get(peer.node);
+        let is_member = member.is_some_and(|member| member.addr == peer.addr);
+        if is_member && self.membership.exclusion_of(Markers::of(peer)).is_some() {
+            self.membership.note_excluded(peer);
         }
-        let (accepts, reason) = self.admission.boot_rule?;
-        (!accepts(peer.boot)).then_some(reason)
+        self.refuses_release(peer)
     }
 
     /// Returns whether this node started at a new address and has not ruled out being a clone.

@@ -138,6 +138,9 @@ impl NetworkDb {
             return false;
         }
         match self.membership.roster().get(sender.node) {
+            Some(member) if member.boot == sender.boot && self.membership.is_excluded(member) => {
+                false
+            }
             // The other side of a partition can have admitted a node that cannot read the archive.
             Some(member) if member.boot == sender.boot => {
                 let record =

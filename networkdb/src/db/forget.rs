@@ -35,16 +35,10 @@ impl NetworkDb {
         self.submit(ClaimBody::Forget { victims, reach }, now)
     }
 
-    /// Sets the voters (ADR 54). This node then ignores unforced proposals to remove nodes. Only if
-    /// a member runs an older release, it accepts those that leave a majority of the voters.
+    /// Sets the voters (ADR 54). This node then ignores unforced proposals to remove nodes.
     #[doc(hidden)]
-    pub fn set_voters(&mut self, voters: BTreeSet<NodeId>, has_older_member: bool) {
-        (self.voters, self.has_older_member) = (voters, has_older_member);
-    }
-
-    fn needs_decision(&self, targets: &[NodeId]) -> bool {
-        let removed = self.voters.iter().filter(|voter| targets.contains(voter)).count();
-        !self.voters.is_empty() && (!self.has_older_member || removed * 2 >= self.voters.len())
+    pub fn set_voters(&mut self, voters: BTreeSet<NodeId>) {
+        self.voters = voters;
     }
 
     /// Records a removal that the voters have decided.
@@ -76,9 +70,9 @@ impl NetworkDb {
             // Membership messages are never ignored, because they show whether the sender is alive.
             Message::Membership(_) | Message::Join(_) => false,
             Message::Claims(claims::Message::Propose {
-                body: ClaimBody::Forget { victims, reach: Reach::Everyone },
+                body: ClaimBody::Forget { reach: Reach::Everyone, .. },
                 ..
-            }) if self.needs_decision(victims) => true,
+            }) if !self.voters.is_empty() => true,
             Message::Claims(_) => self.claims.is_outside(from),
             Message::Sync(_) | Message::App { .. } | Message::Keys(_) => self.claims.is_named(from),
         }

@@ -205,7 +205,7 @@ impl NetworkDb {
         if self.is_fenced(node) {
             return Err(JoinRefusal::Unreachable("an eviction is in progress".to_owned()));
         }
-        if let Some(reason) = self.refuses_release(identity) {
+        if let Some(reason) = self.check_release(identity) {
             return Err(JoinRefusal::Unreachable(reason.to_owned()));
         }
         match self.membership.roster().gone(node) {
@@ -321,7 +321,7 @@ impl NetworkDb {
         if self.is_fenced(node) {
             return self.drop_stream(stream, "an eviction is in progress", now);
         }
-        if let Some(reason) = self.refuses_release(&identity) {
+        if let Some(reason) = self.check_release(&identity) {
             return self.drop_stream(stream, reason, now);
         }
         if self.keyring.lends_retired_key() {

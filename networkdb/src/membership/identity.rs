@@ -8,9 +8,9 @@ use weft_api::{Boot, NodeId};
 /// Maximum length of a node's name, in bytes.
 pub(crate) const NAME_MAX: usize = 128;
 
-/// The `renewal` of a new process. Releases before 0.5.0 start at 0, so a peer can recognise them
-/// in their first message (ADR 74).
-pub(crate) const FIRST_RENEWAL: u32 = 1 << 30;
+/// The `renewal` of a new process. Release 0.5.0 refuses a lower number in a cluster with an
+/// archive (ADR 74).
+pub const FIRST_RENEWAL: u32 = 1 << 30;
 
 /// Identifies one run of a node's process in the SWIM protocol. `renewal` is a counter that
 /// increases each time the node learns that it was declared down, because an identity that is

@@ -336,6 +336,16 @@ pub fn stored_member(
     Ok(Roster::restore(record.as_slice())?.remove(&node))
 }
 
+/// Reads all members from the stored records of [`Space::Members`].
+///
+/// # Errors
+/// A record is damaged.
+pub fn stored_members(records: Vec<(Vec<u8>, Vec<u8>)>) -> Result<Vec<Member>, RestoreError> {
+    let records: Vec<_> =
+        records.into_iter().map(|(key, value)| (Space::Members, key, value)).collect();
+    Ok(Roster::restore(&records)?.into_values().collect())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -28,9 +28,9 @@ pub enum Health {
 pub struct Member {
     /// The member's state.
     pub health: Health,
-    /// Whether the member's release has this protocol.
-    pub has_protocol: bool,
-    /// Whether the member is known to run a release that selects voters by rank.
+    /// `false` if the member is refused for its release. It counts as failed, but may be running.
+    pub is_supported: bool,
+    /// Whether the member is known to select voters by rank.
     pub has_ranks: bool,
     /// The member's priority for a vote.
     pub rank: Rank,
@@ -83,13 +83,13 @@ impl Members {
         };
         voters.iter().filter(may_agree).count() * 2 > voters.len()
             && voters.len().max(self.current().count()) >= VOTERS_MIN
-            && !self.is_mixed()
+            && !self.has_unsupported()
     }
 
     /// Returns whether this list justifies a change that `author` proposes.
     pub(super) fn supports(&self, change: &Change, author: NodeId) -> bool {
         match change {
-            Change::Enable => !self.is_mixed(),
+            Change::Enable => !self.has_unsupported(),
             Change::Reelect { members } => *members == self.hash(),
             Change::Promote(node) => self.can_vote(*node),
             Change::Demote(node) => {
@@ -106,7 +106,8 @@ impl Members {
                     }
                     Evidence::Expired => self.is_expired(*node),
                 };
-                targets.iter().all(is_dead) && (*evidence == Evidence::Operator || !self.is_mixed())
+                targets.iter().all(is_dead)
+                    && (*evidence == Evidence::Operator || !self.has_unsupported())
             }
         }
     }
@@ -116,9 +117,9 @@ impl Members {
         self.0.iter().filter(|(_, one)| one.health != Health::Gone).map(|(node, _)| *node)
     }
 
-    /// Lists the live and the failed members that have this protocol.
+    /// Lists the live and the failed members that are supported.
     pub fn participants(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.current().filter(|node| self.0[node].has_protocol)
+        self.current().filter(|node| self.0[node].is_supported)
     }
 
     /// Returns the hash for [`Change::Reelect`].
@@ -137,9 +138,9 @@ impl Members {
         self.0.get(&node).map(|member| member.health)
     }
 
-    /// Returns whether a node is live and has this protocol.
+    /// Returns whether a node is live and supported.
     pub fn can_vote(&self, node: NodeId) -> bool {
-        self.0.get(&node).is_some_and(|one| one.has_protocol && one.health == Health::Live)
+        self.0.get(&node).is_some_and(|one| one.is_supported && one.health == Health::Live)
     }
 
     fn is_failed_for(&self, node: NodeId, least: Duration) -> bool {
@@ -151,7 +152,8 @@ impl Members {
         limit.is_some_and(|limit| self.is_failed_for(node, limit))
     }
 
-    fn is_mixed(&self) -> bool {
-        self.0.values().any(|one| !one.has_protocol && one.health != Health::Gone)
+    /// An unsupported member would keep using the addresses of a node that is removed without it.
+    fn has_unsupported(&self) -> bool {
+        self.0.values().any(|one| !one.is_supported && one.health != Health::Gone)
     }
 }

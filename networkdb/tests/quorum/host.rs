@@ -9,7 +9,7 @@ use weft_networkdb::quorum::{
 
 pub(crate) const LIVE: Member = Member {
     health: Health::Live,
-    has_protocol: true,
+    is_supported: true,
     has_ranks: true,
     rank: Rank::Permanent,
     forget_after: None,

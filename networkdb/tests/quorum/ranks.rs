@@ -121,10 +121,10 @@ fn live_voters_stay_while_a_member_is_older_or_a_voter_has_failed() {
 }
 
 #[test]
-fn a_node_does_not_pause_while_an_older_release_prevents_its_removal() {
+fn a_node_does_not_pause_while_an_unsupported_member_prevents_its_removal() {
     let mut cluster = formed(disposable_first(1, 4), true);
     assert!(cluster.members.may_expire(cluster.history(), id(0), |_| false));
-    cluster.member(3).has_protocol = false;
+    cluster.member(3).is_supported = false;
     assert!(!cluster.members.may_expire(cluster.history(), id(0), |_| false));
     cluster.fail_together([0], MINUTE);
     assert!(!cluster.history().is_removed(id(0)));

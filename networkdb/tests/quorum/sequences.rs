@@ -175,9 +175,9 @@ fn voters_that_reach_a_node_prevent_its_removal() {
 }
 
 #[test]
-fn an_older_release_gets_no_vote_and_suspends_automatic_removal() {
+fn an_unsupported_member_gets_no_vote_and_suspends_automatic_removal() {
     let mut cluster = Cluster::new(3);
-    cluster.member(3).has_protocol = false;
+    cluster.member(3).is_supported = false;
     cluster.member(0).forget_after = Some(MINUTE);
     cluster.fail(0, MINUTE);
     assert_eq!(cluster.voters(), [0, 1, 2]);

@@ -8,8 +8,8 @@ use weft_policy::Labels;
 
 use super::Published;
 use super::declarations::Declarer;
+use crate::Node;
 use crate::catalog::Container;
-use crate::{Node, release};
 
 const SWARM_SERVICE: &str = "com.docker.swarm.service.name";
 const COMPOSE_PROJECT: &str = "com.docker.compose.project";
@@ -103,11 +103,9 @@ impl<'a> Requesters<'a> {
         self.holder.is_some_and(|holder| origin(holder) == origin(container))
     }
 
-    /// The stored catalog has no declarations, and release 0.3.0 writes none.
+    /// The stored catalog has no declarations.
     fn lacks_declaration(&self, container: &Container) -> bool {
-        let member = self.node.db().member(container.node);
         self.node.tracker.is_restored(self.network, container.node)
-            || member.is_some_and(|it| it.id != self.node.id() && release::is_older(it.boot.nonce))
     }
 
     fn has_holders_labels(&self, container: &Container) -> bool {

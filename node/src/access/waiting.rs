@@ -13,9 +13,9 @@ use weft_collections::SortedSet;
 use weft_networkdb::FactError;
 
 use super::{BY_NAME, EXPOSURE, Exposure, exposures, is_docker_id, read, records, write};
+use crate::Node;
 use crate::conflicts::{all_named, named};
 use crate::swarm::swarm_network_id;
-use crate::{Node, release};
 
 /// The tag of a declaration. Its key is the node's id and the network's name.
 pub(super) const DECLARATION: u8 = b'w';
@@ -104,18 +104,14 @@ pub fn is_being_released(node: &Node, network: NetworkId) -> bool {
             && declaration(node, *host, &definition.name).is_some()
     };
     let attached = node.db().attached(network);
-    !attached.is_empty()
-        && attached.iter().all(will_detach)
-        && !release::is_mixed(node)
-        && is_unused(node, definition)
+    !attached.is_empty() && attached.iter().all(will_detach) && is_unused(node, definition)
 }
 
 /// Lists the waiting exposures, with their network's name and their host.
 pub fn list(node: &Node) -> Vec<(String, NodeId, Exposure)> {
     let active = exposures(node);
     let waiting = declarations(node).filter(|(host, name, _)| {
-        !release::is_mixed(node)
-            && !all_named(node, name).any(|it| active.contains_key(&(it.id, *host)))
+        !all_named(node, name).any(|it| active.contains_key(&(it.id, *host)))
     });
     waiting.map(|(host, name, one)| (name.to_owned(), host, one.exposure)).collect()
 }
@@ -214,9 +210,9 @@ fn wanted(node: &Node, name: &str) -> Option<Declaration> {
     // `weft unexpose`, also that of an older release, removes the exposure's record.
     let known = known.filter(|one| one.applied_to.is_none() || one.applied_to != id);
     let known = known.filter(|_| id.is_some() || !is_docker_id(name));
-    if !is_ready || release::is_mixed(node) {
+    if !is_ready {
         let unchanged = active.map(|exposure| Declaration { exposure, applied_to: id, is_user });
-        return unchanged.or(known.filter(|_| !is_ready));
+        return unchanged.or(known);
     }
     let applied_to = network.filter(|one| can_expose(node, one)).map(|one| one.id);
     Some(Declaration { exposure: active.or(known.map(|one| one.exposure))?, applied_to, is_user })

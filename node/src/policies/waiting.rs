@@ -1,8 +1,7 @@
 //! Keeps a copy of each policy under its network's name, for the next network of that name
 //! (ADR 50).
 //!
-//! A network's policy is the merge of its own record and that copy. Older releases read and write
-//! only the network's own record, so only that record counts while such a node is a member.
+//! A network's policy is the merge of its own record and that copy.
 
 use std::time::Instant;
 
@@ -12,7 +11,7 @@ use weft_networkdb::{FactError, FactKind};
 use super::record::Record;
 use super::{Version, archived_until, stored, stored_in, subject, write};
 use crate::access::{self, BY_NAME, is_docker_id};
-use crate::{Node, conflicts, release};
+use crate::{Node, conflicts};
 
 /// The tag of the access record with the stamp of an edit that was lost with its network.
 const LOST: u8 = b'x';
@@ -33,7 +32,7 @@ pub struct Unbound {
     pub version: Version,
     /// The policy as JSON.
     pub json: Vec<u8>,
-    /// The policy does not wait, because an older node was a member or the name cannot recur.
+    /// The policy does not wait, because release 0.3.0 lost it or the name cannot recur.
     pub is_lost: bool,
 }
 
@@ -75,7 +74,7 @@ fn lost_edit(node: &Node, key: &str) -> Option<Stamp> {
 }
 
 fn can_wait(node: &Node, key: &str, copy: &Record<'_>) -> bool {
-    !release::is_mixed(node) && lost_edit(node, key) != Some(copy.version().stamp)
+    lost_edit(node, key) != Some(copy.version().stamp)
 }
 
 /// Returns the record that is in force in a network.
@@ -142,7 +141,7 @@ pub(crate) fn depends_on(kind: FactKind, subject: &[u8]) -> bool {
 }
 
 /// Ends the waiting of policies and of this host's exposures. Call it before the first input if the
-/// previous agent was of an older release, which may have changed them without their copies.
+/// previous agent's release is unsupported: it may have changed them without their copies.
 ///
 /// # Errors
 /// The replicated database refused a record.

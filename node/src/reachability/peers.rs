@@ -6,6 +6,7 @@ use weft_api::{Definition, Mac, NodeId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::MemberState;
 
+use crate::capabilities::{self, Capability};
 use crate::{Node, release, tunnel_ends};
 
 /// The VXLAN or WireGuard tunnel to a peer.
@@ -96,7 +97,8 @@ impl Peers {
                 address: member.addr.ip(),
                 reply_mac: Self::reply_mac(own, host_boot(id)),
                 is_used,
-                expects_kernel: tunnel.is_encrypted || release::runs_0_5(node, member),
+                expects_kernel: tunnel.is_encrypted
+                    || capabilities::supports(node, member, Capability::KernelProbeReplies),
                 is_live: member.state.is_live() && !is_hidden,
                 is_hidden,
                 stored,

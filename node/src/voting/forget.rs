@@ -9,7 +9,7 @@ use weft_networkdb::quorum::{Change, Evidence, Refusal, TARGETS_MAX};
 use weft_networkdb::{ClaimError, ClaimId, MemberState, Outcome, Reach};
 
 use super::REQUEST_TIMEOUT;
-use crate::{Effect, Node, release};
+use crate::{Effect, Node};
 
 #[derive(Debug, Default)]
 pub(super) struct Requests {
@@ -44,10 +44,7 @@ impl Node {
     pub fn forget(&mut self, mut victims: Vec<NodeId>, reach: Reach, now: Instant) -> ClaimId {
         victims.sort_unstable();
         victims.dedup();
-        // Older releases cannot resolve the conflicts that a removal without them may cause.
-        let is_mixed = release::older_members(self).any(|member| !victims.contains(&member.id));
-        let leaves_majority = self.voting.is_majority(|voter| !victims.contains(&voter));
-        if !self.voting.is_enabled() || reach == Reach::Present || (is_mixed && leaves_majority) {
+        if !self.voting.is_enabled() || reach == Reach::Present {
             return self.propose_to_members(victims, reach, now);
         }
         let id = self.voting.requests.next_id(self.id);

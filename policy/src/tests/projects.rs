@@ -79,7 +79,9 @@ fn a_record_has_a_substitute_that_keeps_the_mode_and_the_interfaces() {
             assert_eq!(ScopedPolicy::from_record(&record).unwrap(), policy);
             // With a leading space, the record is decoded as in release 0.4.0.
             let older = ScopedPolicy::from_record(&[&b" "[..], &record].concat()).unwrap();
-            assert!(!older.needs_0_5() && (older.mode, older.interfaces) == (mode, interfaces));
+            assert!(
+                !older.selects_projects() && (older.mode, older.interfaces) == (mode, interfaces)
+            );
             assert_ne!(verdict(&[&older], "10.1.0.2", "192.0.2.7", "80"), Verdict::Allowed);
         }
     }

@@ -121,6 +121,8 @@ pub struct Nodes {
     pub forget_after_seconds: Option<u32>,
     /// Hosts whose agents, like release 0.4.0, do not update their tunnel record when they start.
     pub before_0_5: SortedSet<usize>,
+    /// Hosts whose boot nonces are entirely random, like those of a program that uses the library.
+    pub unmarked: SortedSet<usize>,
     /// A lower limit on cluster-wide records.
     records_max: Option<usize>,
     /// The VNIs that `weft init` gives the cluster.
@@ -164,6 +166,7 @@ impl Nodes {
             starts_with_quorum: true,
             forget_after_seconds: None,
             before_0_5: SortedSet::new(),
+            unmarked: SortedSet::new(),
             records_max: None,
             vnis: Self::pools().vnis,
             is_watched: false,

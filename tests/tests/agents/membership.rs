@@ -12,4 +12,5 @@ mod replacement;
 mod restores;
 mod startup;
 mod turnover;
+mod unsupported_release;
 mod voters;

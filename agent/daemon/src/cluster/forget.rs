@@ -233,20 +233,15 @@ fn refused_by_voters(
     error: &ClaimError,
     names: &Names,
 ) -> Option<AgentError> {
-    let is_target = |member: &Member| targets.contains(&member.id);
     let voters = node.quorum_status().voters?;
-    let refusal = if let ClaimError::Half { named, members } = error
-        && (quorum::decides(node, is_target) || quorum::lacks_voters(node, is_target))
-    {
+    let refusal = if let ClaimError::Half { named, members } = error {
         AgentError::forbidden(format!(
             "cannot forget {named} of {members} members: a removal needs three voters and must \
              leave a majority of them, but {} of {} would remain",
             voters.difference(targets).count(),
             voters.len()
         ))
-    } else if let ClaimError::Unanswered { members } = error
-        && quorum::decides(node, is_target)
-    {
+    } else if let ClaimError::Unanswered { members } = error {
         AgentError::unavailable(format!(
             "the removal is not confirmed: no answer from {}, and a majority of the voters must \
              agree; it may still take effect",

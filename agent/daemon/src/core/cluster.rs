@@ -11,8 +11,7 @@ use weft_api::{Space, Write};
 use weft_ipam::ClusterPools;
 use weft_networkdb::{JoinRefusal, Key, KeyRing, MemberState, NetworkDb, RolledBackBy};
 use weft_node::policies::waiting::end_after_rollback;
-use weft_node::release::is_encrypting;
-use weft_node::{Effect, Node, NodeConfig};
+use weft_node::{Effect, Node, NodeConfig, release};
 
 use super::{Core, CoreEvent, Settings, quorum};
 use crate::core::gossip::noise::Secrets;
@@ -23,10 +22,6 @@ use crate::core::tunnel_keys::TunnelKeys;
 
 /// The key spaces of the state file that are wiped when the node's cluster membership ends.
 const CLUSTER_SPACES: [Space; 8] = Space::ALL;
-
-/// The refusal that an encrypted cluster sends to nodes that would create unencrypted networks.
-const TOO_OLD: &str = "the cluster was created with `weft init --encrypted`, and needs Weft 0.5.0 \
-    or later on every node; upgrade this host, then join again";
 
 /// The reason why a membership change failed.
 #[derive(Debug, thiserror::Error)]
@@ -113,6 +108,14 @@ pub(super) fn node_config(identity: &Identity, settings: &Settings) -> anyhow::R
     })
 }
 
+/// Refuses the peers whose release cannot run in this cluster.
+pub(super) fn restrict_peers(node: &mut Node, cluster: weft_api::ClusterId, now: Instant) {
+    node.with_db(now, release::refuse_unsupported);
+    if is_encrypted_cluster(cluster) {
+        node.with_db(now, release::require_encryption_default);
+    }
+}
+
 impl Core {
     /// Resumes the cluster membership that the state file records. The incremented counter of agent
     /// starts is committed before any packet is sent.
@@ -125,11 +128,11 @@ impl Core {
             self.store.commit(&writes)?;
             return Ok(());
         }
-        let was_older = weft_node::release::is_older(identity.boot.nonce);
+        let was_unsupported = release::is_unsupported_boot(identity.boot);
         identity.next_boot().context("cannot get random bytes")?;
         self.store.commit(&[identity.to_write()])?;
         let mut node = restore_node(&self.store, &identity, &self.settings, now)?;
-        if was_older && let Err(error) = end_after_rollback(&mut node, now) {
+        if was_unsupported && let Err(error) = end_after_rollback(&mut node, now) {
             tracing::warn!(%error, "cannot update the waiting policies and exposures");
         }
         self.run_node(node, identity, now)
@@ -143,9 +146,7 @@ impl Core {
     fn run_node(&mut self, mut node: Node, identity: Identity, now: Instant) -> anyhow::Result<()> {
         node.with_db(now, NetworkDb::require_dial_back);
         node.with_db(now, |db| db.learn_source_addresses(now));
-        if is_encrypted_cluster(identity.cluster) {
-            node.with_db(now, |db| db.require_boot(|boot| is_encrypting(boot.nonce), TOO_OLD));
-        }
+        restrict_peers(&mut node, identity.cluster, now);
         self.tunnel_keys = match identity.boot.counter {
             // On a node identity's first start, generate new WireGuard keys. Any stored keys may
             // belong to a previous identity of this host.

@@ -13,6 +13,7 @@ use weft_agent_client::views::{Severity, Topic};
 use weft_networkdb::{MemberEvent, TableEvent};
 use weft_node::Effect;
 use weft_node::endpoints::{Operation, OperationId};
+use weft_node::release::{self, UNSUPPORTED, UPGRADE_PATH};
 
 use super::calls::Decision;
 use super::{Core, CoreEvent, quorum};
@@ -138,6 +139,16 @@ fn log_member(node: Option<&weft_node::Node>, event: &MemberEvent) {
     };
     let name = node.map_or_else(|| member.short(), |n| n.member_name(member));
     tracing::info!(member = name, id = member.short(), state, "member changed");
+    let is_unsupported = |node: &weft_node::Node| {
+        node.db().member(member).is_some_and(|one| release::is_unsupported_member(node, one))
+    };
+    if node.is_some_and(is_unsupported) {
+        tracing::warn!(
+            member = name,
+            "the member last ran {UNSUPPORTED}, and is refused until its upgrade; upgrade it \
+             {UPGRADE_PATH}, or remove it with `weft forget`"
+        );
+    }
 }
 
 /// Sends without waiting. The socket keeps its wildcard address, so that it receives on all of the

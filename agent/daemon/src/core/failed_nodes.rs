@@ -66,7 +66,7 @@ fn needs_force(node: &Node) -> bool {
     let is_failed = |member: &Member| member.state == MemberState::Failed;
     let states = node.db().members().map(|member| member.state);
     quorum::lacks_voters(node, is_failed)
-        || (!quorum::decides(node, is_failed) && failed_nodes::needs_force(states))
+        || (!quorum::decides(node) && failed_nodes::needs_force(states))
 }
 
 fn count(node: &Node, is_counted: impl Fn(Space) -> bool) -> FailedNodes {

@@ -10,9 +10,8 @@ use weft_api::NodeId;
 use weft_collections::SharedSort;
 use weft_networkdb::Member;
 use weft_networkdb::quorum::{Evidence, VOTERS_MIN};
-use weft_node::release::{is_older, older_members};
 use weft_node::voting::Declaration;
-use weft_node::{Node, tunnel_ends};
+use weft_node::{Node, release, tunnel_ends};
 
 use super::{Core, CoreHandle};
 use crate::runtime::journal::Journal;
@@ -26,7 +25,7 @@ pub(crate) fn status(node: &Node) -> QuorumStatus {
         name: member.name.clone(),
         state: member.state,
         voter: voters.contains(&member.id),
-        older_release: is_older(member.boot.nonce),
+        older_release: release::is_unsupported_member(node, member),
         forget_after_seconds: node.declaration_of(member.id).forget_after_seconds,
         swarm_node: SwarmIdentity::of(node, member.id).map(|identity| identity.node),
     });
@@ -43,7 +42,7 @@ pub(crate) fn status(node: &Node) -> QuorumStatus {
     } else {
         AutomaticRemoval::Active
     };
-    let can_vote = |one: &&QuorumNode| one.voter && one.state.is_live() && !one.older_release;
+    let can_vote = |one: &&QuorumNode| one.voter && one.state.is_live();
     QuorumStatus {
         enabled: !voters.is_empty(),
         voters: voters.len(),
@@ -67,8 +66,8 @@ pub(crate) async fn is_pause(core: &CoreHandle, error: &weft_ipam::Error) -> boo
 }
 
 /// Returns whether the voters decide an unforced removal. Otherwise all members must agree.
-pub(crate) fn decides(node: &Node, is_target: impl Fn(&Member) -> bool) -> bool {
-    node.quorum_status().voters.is_some() && older_members(node).all(is_target)
+pub(crate) fn decides(node: &Node) -> bool {
+    node.quorum_status().voters.is_some()
 }
 
 /// Returns whether there are too few voters for an unforced removal.
@@ -76,8 +75,7 @@ pub(crate) fn lacks_voters(node: &Node, is_target: impl Fn(&Member) -> bool) -> 
     let Some(voters) = node.quorum_status().voters else { return false };
     let remaining = || node.db().members().filter(|one| one.state.is_live() && !is_target(one));
     let has_too_few = remaining().count() + 1 < VOTERS_MIN;
-    remaining().filter(|one| voters.contains(&one.id)).count() * 2 <= voters.len()
-        || (has_too_few && decides(node, &is_target))
+    remaining().filter(|one| voters.contains(&one.id)).count() * 2 <= voters.len() || has_too_few
 }
 
 /// The settings that go into this node's tunnel record, which carries the declaration.

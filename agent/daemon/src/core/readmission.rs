@@ -9,7 +9,7 @@ use weft_networkdb::{JoinRefusal, Key, KeyRing};
 use weft_node::{Effect, readmission};
 
 use super::Core;
-use super::cluster::{MembershipError, drop_node, load_records, node_config};
+use super::cluster::{MembershipError, drop_node, load_records, node_config, restrict_peers};
 use super::store::StoreError;
 
 pub(super) fn is_running(core: &Core) -> bool {
@@ -42,7 +42,10 @@ fn start(core: &mut Core, key: Key, now: Instant) -> anyhow::Result<()> {
     drop_node(core);
     core.use_keys(config.keys.clone());
     let stored = load_records(&core.store)?;
-    core.node = Some(readmission::start(config, stored, &core.rejoin_seeds, now)?);
+    let cluster = config.cluster;
+    let mut node = readmission::start(config, stored, &core.rejoin_seeds, now)?;
+    restrict_peers(&mut node, cluster, now);
+    core.node = Some(node);
     Ok(())
 }
 

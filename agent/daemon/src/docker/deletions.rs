@@ -17,7 +17,6 @@ use weft_api::plugin::network::NetworkRequest;
 use weft_api::{Definition, NetworkId};
 use weft_collections::SortedMap;
 use weft_node::access::withdraw_all;
-use weft_node::release::older_members;
 use weft_node::swarm::swarm_network_id;
 
 use super::network_match::{has_name_or_subnet, is_created_by_docker};
@@ -236,30 +235,9 @@ impl Deletions {
                 self.end_grants(id).await?;
                 self.retire_removed(&definition).await?;
             }
-            self.check_policies_survive(&definition).await?;
             self.networks.delete_removed(&definition).await?;
         }
         Ok(())
-    }
-
-    /// Fails while a network with policies is in use on a live node of an earlier release, which
-    /// would stop enforcing them at the deletion. The Swarm is made to retry afterwards.
-    async fn check_policies_survive(&self, definition: &Definition) -> Answer<()> {
-        let network = definition.id;
-        let older = self.core.with_node(move |node, _| {
-            let attached = node.db().attached(network);
-            let user = older_members(node)
-                .find(|one| one.state.is_live() && attached.contains(&one.id))
-                .map(|one| one.name.clone());
-            user.filter(|_| weft_node::policies::versions(node).contains_key(&network))
-        });
-        let Some(user) = older.await? else { return Ok(()) };
-        Err(AgentError::unavailable(format!(
-            "removed network `{}` has policies, and is still in use on `{user}`, which runs an \
-             earlier release",
-            definition.name
-        ))
-        .with_hint("the new network is created when the old containers on that node have stopped"))
     }
 
     /// Returns whether this node already knows that the Swarm has removed a network.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weft_agent_client::error::AgentError;
+use weft_agent_client::failed_nodes::abridged;
 use weft_agent_client::policy::{Applied, ApplyRequest, Flow, FlowKey, FlowQuery};
 use weft_agent_client::views::{Severity, Topic};
 use weft_agent_diagnostics::doctor::policy::{Unmatched, describe_gaps};
@@ -14,8 +15,9 @@ use weft_api::{Definition, NetworkId, Stamp};
 use weft_collections::{SortedMap, SortedSet};
 use weft_node::Node;
 use weft_node::access::BY_NAME;
+use weft_node::capabilities::{Capability, members_without};
 use weft_node::policies::{self, waiting};
-use weft_node::release::members_before_0_5;
+use weft_node::release::{self, UNSUPPORTED};
 use weft_node::swarm::swarm_network_id;
 use weft_policy::{
     Gaps, Mode, POLICIES_MAX, Policy, PolicySet, Predictor, Protocol, Review, ScopedPolicy,
@@ -32,23 +34,15 @@ use crate::runtime::journal::now_ms;
 /// A flow of a protocol without connections counts as live for this long after its last record.
 const DATAGRAM_FLOW_S: u64 = 180;
 const PARTIAL_LISTED_MAX: usize = 50;
-/// How long a member that has just joined or restarted may take to publish its release.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a member that has just joined or restarted may take to announce its capabilities.
+const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Policies {
     pub(crate) async fn apply_policy(&self, request: ApplyRequest) -> Answer<Applied> {
         let ApplyRequest { mut policy, dry_run, before_network } = request;
         policy.check().map_err(|error| AgentError::invalid(error.to_string()))?;
-        if let Some(member) = self.older_member().await?.filter(|_| policy.covers_all()) {
-            return Err(AgentError::forbidden(format!(
-                "policy `{}` has `interfaces: all`, but node `{member}` runs release 0.3.0 or \
-                 earlier",
-                policy.name
-            ))
-            .with_hint("upgrade that node, or remove the key until then"));
-        }
-        if policy.needs_0_5() {
-            self.require_0_5(&policy.name).await?;
+        if policy.selects_projects() {
+            self.require_project_policies(&policy.name).await?;
         }
         let network = match self.definitions.resolve(&NetworkRef::new(&policy.network)).await {
             _ if before_network && self.definitions.named(&policy.network).await?.is_none() => {
@@ -75,6 +69,7 @@ impl Policies {
         let unmatched = Unmatched::among(policy.all_selectors(), &survey.site.topology);
         warnings.extend(unmatched.into_iter().map(|it| it.text));
         warnings.append(&mut survey.warnings);
+        warnings.extend(self.core.with_node(|node, _| describe_unsupported(node)).await?);
         let changed = !current.contains(&policy);
         if dry_run {
             if current.is_empty() {
@@ -112,11 +107,13 @@ impl Policies {
         Ok(Applied { changed, warnings, pending, waiting, ..Applied::default() })
     }
 
-    /// Fails if any member, also a failed one, may run a release that cannot evaluate the policy.
-    async fn require_0_5(&self, name: &str) -> Answer<()> {
-        let older = |node: &Node| members_before_0_5(node).next().map(|one| one.name.clone());
-        self.core.wait_until(RELEASE_TIMEOUT, move |node, _| older(node).is_none()).await?;
-        let Some(member) = self.core.with_node(move |node, _| older(node)).await? else {
+    /// Fails if any member, also a failed one, may be unable to evaluate the policy.
+    async fn require_project_policies(&self, name: &str) -> Answer<()> {
+        let lacking = |node: &Node| {
+            members_without(node, Capability::ProjectPolicies).next().map(|one| one.name.clone())
+        };
+        self.core.wait_until(ANNOUNCEMENT_TIMEOUT, move |node, _| lacking(node).is_none()).await?;
+        let Some(member) = self.core.with_node(move |node, _| lacking(node)).await? else {
             return Ok(());
         };
         Err(AgentError::forbidden(format!(
@@ -174,6 +171,17 @@ impl Policies {
         self.access_changes.send_replace(());
         Ok(edit)
     }
+}
+
+/// Warns of the members that are listed as failed, but may run containers without the policy.
+fn describe_unsupported(node: &Node) -> Option<String> {
+    let members = release::unsupported_members(node);
+    let names: Vec<String> = members.map(|member| format!("`{}`", member.name)).collect();
+    if names.is_empty() {
+        return None;
+    }
+    let names = abridged(&names);
+    Some(format!("the policy may not be in force on {names}, where {UNSUPPORTED} last ran"))
 }
 
 /// Runs a policy's tests beside the network's other policies, and returns the warnings.

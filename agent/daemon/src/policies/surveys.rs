@@ -20,11 +20,12 @@ use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::error::NetlinkError;
 use weft_datapath::kernel::namespace::{Namespace, visit};
 use weft_datapath::kernel::{address, link, route};
+use weft_node::Node;
 use weft_node::access::{exposures, is_docker_id};
+use weft_node::capabilities::{Capability, members_without};
 use weft_node::endpoints::{EgressProvider, Endpoint};
 use weft_node::policies::perimeter::{HostAddresses, PerimeterSource};
 use weft_node::policies::{self, TopologySource};
-use weft_node::{Node, release};
 use weft_policy::{
     Gaps, Interface, Mode, Port, Prediction, Predictor, Protocol, Selector, Site, Topology,
     Verdict, Via, Zone,
@@ -273,7 +274,8 @@ impl Surveys {
     async fn closed_nodes(&self, network: NetworkId) -> Answer<Vec<(NodeId, String)>> {
         let enforced = self.enforcer.networks().remove(&network);
         let all = enforced.as_ref().map(|it| it.policies()).unwrap_or_default();
-        let Some(policy) = all.iter().find(|it| it.mode == Mode::Enforce && it.needs_0_5()) else {
+        let Some(policy) = all.iter().find(|it| it.mode == Mode::Enforce && it.selects_projects())
+        else {
             return Ok(Vec::new());
         };
         let effect = format!(
@@ -282,8 +284,8 @@ impl Surveys {
             policy.network, policy.name
         );
         let read = self.core.with_node(move |node, _| {
-            let older = release::members_before_0_5(node);
-            older.map(|one| (one.id, format!("node `{}` {effect}", one.name))).collect::<Vec<_>>()
+            let lacking = members_without(node, Capability::ProjectPolicies);
+            lacking.map(|one| (one.id, format!("node `{}` {effect}", one.name))).collect::<Vec<_>>()
         });
         read.await
     }
@@ -366,10 +368,9 @@ impl Surveys {
             let backends = own.flat_map(|(id, it)| it.serves.iter().map(move |ip| (*ip, id)));
             let holds = node.endpoints().holds().filter(|hold| hold.network == network);
             let uses_bridge = holds.map(|hold| hold.way_out == EgressProvider::Engine).max();
-            let is_mixed = release::older_members(node).next().is_some();
-            (node.id(), Vec::from_iter(backends), uses_bridge, is_mixed)
+            (node.id(), Vec::from_iter(backends), uses_bridge)
         });
-        let (node, backends, uses_bridge, is_mixed) = read.await?;
+        let (node, backends, uses_bridge) = read.await?;
         topology.members.retain(|member| member.node == node);
         let mut survey = Survey { members: topology.members.clone(), ..Survey::default() };
         let status = match depth {
@@ -384,9 +385,8 @@ impl Surveys {
             survey.members.iter_mut().for_each(|member| member.identity = None);
         }
         let addresses = self.enforcer.perimeter.read_addresses().await;
-        // A policy is about to be applied, and the peers need these records to compile it. Release
-        // 0.2.0 cannot store them.
-        if depth == SurveyDepth::Enforcement && !is_mixed {
+        // A policy is about to be applied, and the peers need these records to compile it.
+        if depth == SurveyDepth::Enforcement {
             self.enforcer.perimeter.publish(network).await;
         }
         let inspection = self.inspect_containers(network).await?;

@@ -21,7 +21,6 @@ use weft_api::control::ServiceResource;
 use weft_api::{Definition, EndpointId, NetworkId};
 use weft_collections::SharedSort;
 use weft_node::access::{self, Exposure, Published};
-use weft_node::release;
 
 use crate::control::{Answer, NetworkRef};
 use crate::core::CoreHandle;
@@ -82,8 +81,7 @@ impl HostAccess {
         let source = self.core.with_node(move |node, _| {
             let attached =
                 node.db().attached(network).into_iter().filter_map(|id| node.db().member(id));
-            let usable =
-                attached.filter(|it| it.state.is_live() && !release::is_older(it.boot.nonce));
+            let usable = attached.filter(|it| it.state.is_live());
             usable.map(|it| it.id).min_by_key(|id| *id != node.id()).unwrap_or(node.id())
         });
         let call = Call::PrefersLocal(network, service);

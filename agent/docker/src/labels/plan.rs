@@ -10,12 +10,12 @@ use weft_api::access::Publication;
 use weft_api::{EndpointId, NetworkId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::MemberState;
+use weft_node::Node;
 use weft_node::access::declarations::{self, Declarer};
 use weft_node::access::lost_ports::Deployment;
 use weft_node::access::requesters::{self, Requesters};
 use weft_node::access::{self, Published, service_of, swarm_services};
 use weft_node::services::Service;
-use weft_node::{Node, release};
 
 use super::records;
 use super::reports::{Cause, Problem};
@@ -188,8 +188,7 @@ impl Plan {
             node.catalog().services().filter(|_| !unlabelled.is_empty()).filter(is_checked);
         let mut checked: SortedSet<_> =
             checked.map(|it| (it.network, it.name.name.clone())).collect();
-        // Release 0.3.0 writes no declarations.
-        if checked.is_empty() || release::older_members(node).next().is_some() {
+        if checked.is_empty() {
             return;
         }
         for endpoint in node.endpoints().all() {
@@ -312,11 +311,9 @@ impl Group<'_> {
         if reachable.any(|one| requesters::requests(one, ports)) {
             return true;
         }
-        // Release 0.3.0 writes no declarations, so only the holder's node knows its labels.
-        // That release also does not take over from an unreachable holder.
-        let is_mixed = || release::older_members(self.node).next().is_some();
+        // Until its declaration arrives, only the holder's node knows its labels.
         let container = self.node.catalog().container(self.key.0, holder);
-        container.is_some_and(|one| one.is_reachable || is_mixed()) && !read.contains(&holder)
+        container.is_some_and(|one| one.is_reachable) && !read.contains(&holder)
     }
 
     /// Whether the record's ports have containers, and all of them are on unreachable nodes.

@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use weft_agent_client::error::AgentError;
 use weft_api::EndpointId;
-use weft_collections::{SharedSort, SortedMap, SortedSet};
+use weft_collections::{SharedSort, SortedMap};
 use weft_node::access::declarations::{self, Declaration, Settings};
 use weft_node::access::swarm_services::{self, SwarmService};
 use weft_node::endpoints::Endpoint;
 use weft_node::services::ServiceName;
-use weft_node::{Node, access, release};
+use weft_node::{Node, access};
 
 use super::placement::{Place, place};
 use super::reports::{Cause, Problem, Subject};
@@ -50,8 +50,7 @@ impl Reader {
         let id_of = |one: &Endpoint| Some((one.engine.as_ref()?.engine_endpoint.clone(), one.id));
         let joined: SortedMap<_, _> = joined.filter_map(id_of).collect();
         let services = swarm_services::all(node);
-        let (published, is_mixed) =
-            (access::published(node), release::older_members(node).next().is_some());
+        let published = access::published(node);
         for (container, attachments) in containers {
             let last_record = before.get(&container.name).and_then(|it| it.swarm_service.clone());
             let places = places(node, &joined, &attachments).filter(|_| !container.is_stopping);
@@ -70,7 +69,7 @@ impl Reader {
             let record = record.filter(|it| Some(&it.id) == container.swarm_service_id.as_ref());
             let swarm_service = record.cloned().or(last_record);
             let (mut subject, mut declared) = evaluate(swarm_service.as_ref(), &container, &places);
-            // Unknown `deploy.labels` may restrict the ports. Older managers never publish them.
+            // Unknown `deploy.labels` may restrict the ports.
             let opens_ports = |one: &Declaration| {
                 let mut open =
                     published.iter().filter(|(key, _)| access::service_of(&key.1) == one.service);
@@ -78,7 +77,7 @@ impl Reader {
                     && one.publication.is_some()
                     && !open.any(|(_, it)| Some(&it.publication) == one.publication.as_ref())
             };
-            if swarm_service.is_none() && !is_mixed && declared.values().any(opens_ports) {
+            if swarm_service.is_none() && declared.values().any(opens_ports) {
                 declared.clear();
                 let error = AgentError::invalid("the service's `deploy.labels` are unknown")
                     .with_hint("start the agent on a Swarm manager");
@@ -136,10 +135,9 @@ impl Reader {
     }
 }
 
-/// Reports the `deploy.labels` of Swarm services that have no task on a node that reads them. One
-/// node per network does so.
+/// Reports the invalid `deploy.labels` of Swarm services that have no task. One node per network
+/// does so.
 pub(super) fn unread_services(node: &Node) -> Vec<Subject> {
-    let older: SortedSet<_> = release::older_members(node).map(|one| one.id).collect();
     let live = || node.db().members().filter(|one| one.state.is_live()).map(|one| one.id);
     let mut subjects = Vec::new();
     for ((id, name), SwarmService { labels, .. }) in swarm_services::all(node) {
@@ -147,25 +145,17 @@ pub(super) fn unread_services(node: &Node) -> Vec<Subject> {
         let mut completed = labels.clone();
         completed.entry(syntax::PUBLISH.to_owned()).or_insert_with(|| "1:1".to_owned());
         let (_, mut problems) = syntax::parse(&completed, Kind::Task);
-        if labels.is_empty() || (problems.is_empty() && older.is_empty()) {
+        if labels.is_empty() || problems.is_empty() {
             continue;
         }
         let attached = node.db().attached(id);
-        let upgraded = live().filter(|member| !older.contains(member));
-        let reporter = upgraded.min_by_key(|member| (!attached.contains(member), *member));
+        let reporter = live().min_by_key(|member| (!attached.contains(member), *member));
         let known = node.catalog().network(id);
-        let tasks = known.records().filter(|(_, it)| it.names.contains(&name));
-        let hosts: SortedSet<_> = tasks.map(|(_, it)| it.node).collect();
-        if reporter != Some(node.id()) || !hosts.is_subset(&older) {
+        let has_tasks = known.records().any(|(_, it)| it.names.contains(&name));
+        if reporter != Some(node.id()) || has_tasks {
             continue;
         }
         problems.iter_mut().for_each(|problem| problem.cause = Cause::Pending);
-        if problems.is_empty() && !hosts.is_empty() {
-            let error = AgentError::invalid("its tasks run on nodes that ignore `deploy.labels`")
-                .with_hint("upgrade the nodes that run release 0.3.0 or earlier");
-            let ignored = |key: &String| Problem::of_error(key, Cause::Placement, error.clone());
-            problems.extend(labels.keys().map(ignored));
-        }
         let network = Some(node.network_name(id));
         subjects.push(Subject { noun: "service", name, network, labels, problems });
     }

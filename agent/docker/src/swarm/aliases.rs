@@ -70,7 +70,7 @@ impl Aliases {
             let Some(container) = inputs.engine.containers.of_endpoint(&place.endpoint) else {
                 continue;
             };
-            let labels = labels_of((node, records), task.network, container, place);
+            let labels = labels_of(records, task.network, container, place);
             let (id, has_new_names) = (task.id, names != task.hostnames);
             if node.set_labels(id, labels) || has_new_names {
                 node.order(id, EndpointCommand::Rename(names), None, now);

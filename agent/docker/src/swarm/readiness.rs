@@ -134,7 +134,7 @@ impl Readiness {
                 serve(node, task, Vec::new(), now);
             }
             if state.read_vips(node, &service, &backends, lookups, now) {
-                let vips = vips::to_serve(node, &service, &state.vips, records);
+                let vips = vips::to_serve(&service, &state.vips, records);
                 // Without a VIP, a task serves its own address, which marks it as ready.
                 for task in backends {
                     let addresses = if vips.is_empty() { &task.addresses } else { &vips };

@@ -9,8 +9,9 @@ use weft_agent_client::error::AgentError;
 use weft_agent_client::failed_nodes::abridged;
 use weft_api::Definition;
 use weft_networkdb::Member;
+use weft_node::Node;
+use weft_node::capabilities::{self, Capability};
 use weft_node::voting::EngineRole;
-use weft_node::{Node, release};
 
 use super::SwarmIdentity;
 use crate::engine::Snapshot;
@@ -33,11 +34,10 @@ impl Remnants {
     pub fn of(node: &Node, network: &Definition, moved: &[SwarmNode]) -> Self {
         let swarm = network.options.get(SWARM_OPTION).map(String::as_str);
         let attached = node.db().attached(network.id);
-        // Release 0.3.0 records no Swarm, neither for a member nor for a network.
+        // Release 0.3.0 recorded no Swarm for the networks that it created.
         let is_user = |member: &Member| {
-            let is_unrecorded = swarm.is_none() || release::is_older(member.boot.nonce);
             member.id == network.stamp.node
-                || (is_unrecorded && member.state.is_live() && attached.contains(&member.id))
+                || (swarm.is_none() && member.state.is_live() && attached.contains(&member.id))
         };
         Self::collect(node, swarm, moved, &is_user)
     }
@@ -56,7 +56,8 @@ impl Remnants {
         let mut found = Self::default();
         for member in node.db().members().filter(|member| !member.state.is_gone()) {
             // After a rollback, a member no longer updates the status that it has declared.
-            let status = release::runs_0_5(node, member).then(|| node.declaration_of(member.id));
+            let is_current = capabilities::supports(node, member, Capability::EngineStatus);
+            let status = is_current.then(|| node.declaration_of(member.id));
             let status = status.unwrap_or_default().engine;
             if status.role == Some(EngineRole::Standalone) {
                 continue;

@@ -16,8 +16,7 @@ use weft_node::holders::live_holder;
 
 use super::lookups::Answer;
 
-/// The table in which nodes of release 0.3.0 publish the VIPs that their engines return. Key:
-/// `NODE/SERVICE/ADDRESS`.
+/// The table in which release 0.3.0 published the VIPs that its engine returned.
 const LEGACY_TABLE: &str = "weft.swarm_vips";
 
 /// A Swarm service in one network.
@@ -66,16 +65,11 @@ pub(super) fn resolve(
 
 /// Returns the VIPs that a service's tasks must serve, given those that the local engine knows.
 pub(super) fn to_serve(
-    node: &Node,
     Service { name, id, network }: &Service,
     of_engine: &BTreeSet<IpAddr>,
     records: &SwarmServices,
 ) -> Vec<IpAddr> {
     let mut vips = of_engine.clone();
-    vips.extend(node.db().walk(*network, LEGACY_TABLE).filter_map(|entry| {
-        let (service, address) = entry.key.split_once('/')?.1.rsplit_once('/')?;
-        address.parse::<IpAddr>().ok().filter(|_| service == name)
-    }));
     // If the service itself has no record, the other records may be older than the engine's.
     if let Some(own) = records.get(&(*network, name.clone())).filter(|own| own.id == *id) {
         // A stale engine may return an address that now belongs to another service.

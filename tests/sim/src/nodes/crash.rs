@@ -146,16 +146,14 @@ impl Nodes {
         let identity = Identity { boots: identity.boots + 1, ..identity };
         let mut seed = [0; 32];
         self.rng.fill_bytes(&mut seed);
+        let mut nonce = self.rng.next_u64();
+        if !self.unmarked.contains(&host) {
+            nonce = weft_node::release::boot_nonce(nonce, Some(&self.hosts[host].boot_id));
+        }
         let config = NodeConfig {
             cluster: self.cluster,
             node: identity.node,
-            boot: Boot {
-                counter: identity.boots,
-                nonce: weft_node::release::boot_nonce(
-                    self.rng.next_u64(),
-                    Some(&self.hosts[host].boot_id),
-                ),
-            },
+            boot: Boot { counter: identity.boots, nonce },
             name: format!("host-{host}"),
             advertise: self.hosts[host].addr,
             keys: KeyRing::new(1, self.hosts[host].token.clone()),
@@ -176,6 +174,7 @@ impl Nodes {
                 self.fail(Invariant::NoFault, what);
             }
         };
+        node.with_db(self.local(host), weft_node::release::refuse_unsupported);
         if let Some(max) = self.records_max {
             weft_node::limits::set_records_max(&mut node, max);
         }

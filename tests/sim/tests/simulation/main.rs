@@ -15,5 +15,6 @@ mod simulator;
 mod swarm;
 mod tables;
 mod targets;
+mod unsupported_release;
 mod voters;
 mod whole_cluster;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use weft_api::NetworkId;
 use weft_networkdb::Reach;
+use weft_node::capabilities::{Capability, members_without};
 use weft_sim::nodes::schedule::Knobs;
 use weft_sim::nodes::sweep::sweep;
 use weft_sim::nodes::{Crash, Nodes};
@@ -34,7 +35,7 @@ fn voters(nodes: &Nodes, host: usize) -> usize {
 #[test]
 fn peers_notice_a_rollback_to_0_4_and_an_upgrade() {
     let (mut nodes, _) = cluster(3, None);
-    let older = |nodes: &Nodes| weft_node::release::members_before_0_5(nodes.node(0)).count();
+    let older = |nodes: &Nodes| members_without(nodes.node(0), Capability::VoteRanks).count();
     assert_eq!(older(&nodes), 0);
     for expected in [1, 0] {
         nodes.before_0_5 = (0..expected).map(|_| 2).collect();

@@ -274,7 +274,7 @@ pub(crate) async fn listen_with(
     }
 }
 
-async fn dial(
+pub(crate) async fn dial(
     source: Option<IpAddr>,
     to: SocketAddr,
     secrets: Option<Secrets>,

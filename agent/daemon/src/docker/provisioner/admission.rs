@@ -13,7 +13,6 @@ use weft_api::Definition;
 use weft_api::control::NetworkCreate;
 use weft_networkdb::SWARM_NETWORK_OPTION;
 use weft_node::Node;
-use weft_node::release::older_members;
 
 use super::{ENGINE_TIMEOUT, Provisioner};
 use crate::control::Answer;
@@ -51,13 +50,6 @@ pub(crate) async fn admit(
     }
     let (Some(plugin), Some(swarm)) = (plugin, swarm) else { return Ok(()) };
     let provisioner = &plugin.provisioner;
-    // An older leader would delete the network for good in a prune.
-    let older =
-        provisioner.core.with_node(|node, _| Some(older_members(node).next()?.name.clone()));
-    if let Some(older) = older.await?.filter(|_| existing.is_none()) {
-        let error = format!("in a Swarm, --docker needs this release on node `{older}` too");
-        return Err(AgentError::forbidden(error).with_hint("upgrade all nodes first"));
-    }
     // The leader replaces the network with what the Swarm sends, and the following would be lost.
     if request.options.contains_key(VXLAN_IDS)
         || request.subnets.iter().any(|it| it.range.is_some())

@@ -1,0 +1,124 @@
+//! Asks peers for their release before an upgrade or a join changes anything (ADR 85).
+//!
+//! The handshake refuses an unsupported release too, but only after the peer has stored this node's
+//! hello, and after this agent has converted the host's state.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use futures_util::{StreamExt, stream};
+use weft_agent_client::failed_nodes::abridged;
+use weft_agent_client::failure::Failure;
+use weft_api::Space;
+use weft_networkdb::{Markers, stored_members};
+use weft_node::release::{self, UNSUPPORTED, UPGRADE_PATH};
+
+use super::Settings;
+use super::cluster::restore_node;
+use super::gossip::noise::{NoiseError, Secrets};
+use super::gossip::streams::dial;
+use super::identity::Identity;
+use super::store::Store;
+
+/// The time limit for all probes of one check. A slower peer is left to the handshake.
+const PROBES_TIMEOUT: Duration = Duration::from_secs(2);
+const CONCURRENT_PROBES_MAX: usize = 256;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Reply {
+    Supported,
+    Unsupported,
+    /// The peer has the cluster key, but closed the stream. Releases 0.1.0 and 0.2.0 do so, and so
+    /// does a peer that is overloaded or stopping.
+    Closed,
+}
+
+/// Returns the refusal to start if this start is an upgrade, and a member still runs an unsupported
+/// release. A member that does not answer is no obstacle. Nothing is written.
+///
+/// Later starts skip the check, so that an old member that returns cannot stop the others.
+///
+/// # Errors
+/// The state file cannot be read.
+pub(crate) async fn check_upgrade(
+    store: &Store,
+    settings: &Settings,
+    source: IpAddr,
+) -> anyhow::Result<Option<Failure>> {
+    let Some(identity) = Identity::load(store)?.filter(|identity| identity.joined) else {
+        return Ok(None);
+    };
+    let mut peers = stored_members(store.load(Space::Members)?)?;
+    peers.retain(|peer| {
+        peer.id != identity.node && !peer.state.is_gone() && release::is_unsupported_boot(peer.boot)
+    });
+    if peers.is_empty() {
+        return Ok(None);
+    }
+    let keys = {
+        let node = restore_node(store, &identity, settings, Instant::now())?;
+        if !release::is_being_upgraded(&node) {
+            return Ok(None);
+        }
+        node.db().key_ring().clone()
+    };
+    let secrets = Secrets { cluster: identity.cluster, keys };
+    let addresses = peers.iter().map(|peer| peer.addr).collect();
+    let replies: Vec<_> = probe_all(source, addresses, secrets).collect().await;
+    peers.retain(|peer| {
+        replies.iter().any(|(address, reply)| *address == peer.addr && *reply != Reply::Supported)
+    });
+    if peers.is_empty() {
+        return Ok(None);
+    }
+    let names: Vec<String> = peers.iter().map(|peer| format!("`{}`", peer.name)).collect();
+    let message = format!(
+        "cannot start, because {UNSUPPORTED} runs on {}, and cannot share a cluster with this \
+         release; this node's state and its containers are unchanged",
+        abridged(&names)
+    );
+    let hint =
+        format!("reinstall this host's previous release, then upgrade all nodes {UPGRADE_PATH}");
+    Ok(Some(Failure::failed(message).with_hint(hint)))
+}
+
+/// Returns a join address at which an unsupported release runs, unless a supported one answers at
+/// another address.
+pub(crate) async fn unsupported_seed(
+    source: IpAddr,
+    seeds: Vec<SocketAddr>,
+    secrets: Secrets,
+) -> Option<SocketAddr> {
+    let mut replies = probe_all(source, seeds, secrets);
+    let mut unsupported = None;
+    while let Some((address, reply)) = replies.next().await {
+        match reply {
+            Reply::Supported => return None,
+            Reply::Unsupported => unsupported = Some(address),
+            Reply::Closed => {}
+        }
+    }
+    unsupported
+}
+
+/// Yields the replies as they arrive. An address without an agent of this cluster yields none.
+fn probe_all(
+    source: IpAddr,
+    addresses: Vec<SocketAddr>,
+    secrets: Secrets,
+) -> stream::BoxStream<'static, (SocketAddr, Reply)> {
+    let probes = stream::iter(addresses).map(move |address| {
+        let secrets = secrets.clone();
+        async move { probe(source, address, secrets).await.ok().map(|reply| (address, reply)) }
+    });
+    let replies = probes.buffer_unordered(CONCURRENT_PROBES_MAX).filter_map(std::future::ready);
+    replies.take_until(tokio::time::sleep(PROBES_TIMEOUT)).boxed()
+}
+
+async fn probe(source: IpAddr, to: SocketAddr, secrets: Secrets) -> Result<Reply, NoiseError> {
+    let (mut reader, mut writer) = dial(Some(source), to, Some(secrets)).await?;
+    writer.write_frame(&Markers::probe_request()).await?;
+    let Some(frame) = reader.read_frame().await? else { return Ok(Reply::Closed) };
+    let peer = Markers::of_probe_reply(&frame).ok_or(NoiseError::Damaged)?;
+    Ok(if release::is_unsupported(peer) { Reply::Unsupported } else { Reply::Supported })
+}

@@ -1,0 +1,96 @@
+//! The features that a member supports (ADR 85).
+//!
+//! Each node announces its capabilities in its tunnel record, together with its boot. A member
+//! supports nothing until the record of its current boot has arrived, so a rollback withdraws the
+//! announcement. [`release`] supplies the capabilities of the releases that announce none.
+
+use serde::{Deserialize, Serialize};
+use weft_networkdb::Member;
+
+use crate::{Node, release, tunnel_ends};
+
+/// A feature that other nodes rely on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Capability {
+    /// Reads the archive of removed cluster-wide records (ADR 74).
+    Archive,
+    /// Creates the Docker network if `--docker` is added to an existing network (ADR 61).
+    AddedDockerFlag,
+    /// Encrypts new networks by default in an encrypted cluster (ADR 71).
+    EncryptionDefault,
+    /// Keeps the [`EngineStatus`](crate::voting::EngineStatus) in its record up to date (ADR 78).
+    EngineStatus,
+    /// Answers the probes of unencrypted tunnels in the kernel, also while its agent is down.
+    KernelProbeReplies,
+    /// Evaluates policies with `same` or a name prefix (ADR 83).
+    ProjectPolicies,
+    /// Selects the voters by rank (ADR 76).
+    VoteRanks,
+}
+
+impl Capability {
+    /// The capabilities of this release.
+    const ALL: [Self; 7] = [
+        Self::Archive,
+        Self::AddedDockerFlag,
+        Self::EncryptionDefault,
+        Self::EngineStatus,
+        Self::KernelProbeReplies,
+        Self::ProjectPolicies,
+        Self::VoteRanks,
+    ];
+
+    /// Returns the name in the tunnel record, which must never change.
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Archive => "archive",
+            Self::AddedDockerFlag => "added_docker_flag",
+            Self::EncryptionDefault => "encryption_default",
+            Self::EngineStatus => "engine_status",
+            Self::KernelProbeReplies => "kernel_probe_replies",
+            Self::ProjectPolicies => "project_policies",
+            Self::VoteRanks => "vote_ranks",
+        }
+    }
+}
+
+/// The JSON object at the end of a tunnel record. Readers ignore unknown keys and capabilities.
+#[derive(Debug, Serialize, Deserialize)]
+struct Announcement {
+    #[serde(default)]
+    capabilities: Vec<String>,
+}
+
+/// Returns whether a member is known to have a capability in its current boot.
+pub fn supports(node: &Node, member: &Member, capability: Capability) -> bool {
+    if member.id == node.id() {
+        return true;
+    }
+    let Some(extension) = tunnel_ends::extension(node.db(), member) else { return false };
+    match release::implied_by_record(extension) {
+        Some(implied) => implied.contains(&capability),
+        None => is_announced(extension, capability),
+    }
+}
+
+/// Lists the members, also failed ones, that are not known to have a capability. A peer that has
+/// just joined or restarted is listed until its record arrives.
+pub fn members_without(node: &Node, capability: Capability) -> impl Iterator<Item = &Member> {
+    let current = node.db().members().filter(|member| !member.state.is_gone());
+    current.filter(move |member| !supports(node, member, capability))
+}
+
+/// Encodes this release's announcement.
+pub(crate) fn announcement() -> Vec<u8> {
+    let capabilities = Capability::ALL.iter().map(|one| one.name().to_owned()).collect();
+    serde_json::to_vec(&Announcement { capabilities }).expect("strings can be encoded")
+}
+
+/// A malformed announcement grants no capability.
+fn is_announced(extension: &[u8], capability: Capability) -> bool {
+    let announcement = serde_json::from_slice::<Announcement>(extension);
+    announcement.is_ok_and(|one| one.capabilities.iter().any(|name| name == capability.name()))
+}
+
+#[cfg(test)]
+mod tests;
