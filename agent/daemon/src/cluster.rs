@@ -158,7 +158,8 @@ impl Cluster {
         let seed = unsupported_seed(self.settings.local_address, seeds.to_vec(), secrets).await;
         let Some(seed) = seed else { return Ok(()) };
         let error = format!(
-            "the node at `{seed}` runs {UNSUPPORTED}, which cannot share a cluster with this release"
+            "the node at `{seed}` runs {UNSUPPORTED}, which cannot share a cluster with this \
+             release"
         );
         let hint = format!("upgrade the cluster's nodes {UPGRADE_PATH}");
         Err(AgentError::forbidden(error).with_hint(hint))

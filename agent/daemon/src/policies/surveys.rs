@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use weft_agent_client::error::AgentError;
 use weft_agent_client::policy::{Flow, FlowQuery, Flows, MissingNode};
-use weft_agent_diagnostics::doctor::policy::{self, Bypass, Loss, NetworkObservation, Unmatched};
+use weft_agent_diagnostics::doctor::policy::{self, Loss, NetworkObservation, Unmatched};
 use weft_agent_diagnostics::peer_messages::{
     Call, Connections, Survey, SurveyDepth, SurveyedPaths,
 };
@@ -133,16 +133,6 @@ impl Container {
             }
         }
         Ok(())
-    }
-
-    fn bypasses(&self) -> impl Iterator<Item = Bypass> {
-        self.interfaces.iter().filter(|(_, it)| it.via != Via::OtherPolicy).map(|(name, it)| {
-            Bypass {
-                container: self.endpoint.called(),
-                interface: name.clone(),
-                address: it.addresses[0],
-            }
-        })
     }
 
     /// Lists the open TCP connections that a policy can filter. A connection between two containers
@@ -392,7 +382,6 @@ impl Surveys {
         let inspection = self.inspect_containers(network).await?;
         let (mut counts, mut interfaces) = (SortedMap::<_, u64>::new(), Vec::new());
         for container in inspection.containers {
-            survey.bypasses.extend(container.bypasses());
             if depth == SurveyDepth::Connections {
                 for connection in container.connections(&topology) {
                     *counts.entry(connection).or_default() += 1;
