@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::Write;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -13,8 +13,8 @@ use weft_overlay::netlink::route::{self, Entry, MAIN, Onlink};
 use weft_overlay::netlink::{Connection, Namespace, address, link, sysctl};
 use weft_overlay::op::Route;
 
-use super::Testbed;
 use super::ground::{BRIDGE, GOSSIP_PORT, UPLINK, port};
+use super::{Host, Testbed};
 
 /// An underlay fault. Hosts are identified by their index in [`Testbed::hosts`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,6 +97,31 @@ impl Testbed {
              forward {{ type filter hook forward priority 0; {rules}\n}}\n}}\n"
         );
         load(self.ground.namespace(), &text);
+    }
+}
+
+impl Host {
+    /// Gives the host's VXLAN packets and outgoing gossip connections other source addresses, which
+    /// end in these octets. Its gossip datagrams keep the advertised address, as replies do behind
+    /// NAT. Returns the source of the VXLAN packets.
+    ///
+    /// # Panics
+    /// The underlay uses IPv6, or `ip` or `nft` fails.
+    pub fn translate_sources(&self, vxlan: u8, gossip: u8) -> Ipv4Addr {
+        let IpAddr::V4(own) = self.address() else { panic!("an IPv4 underlay") };
+        let [vxlan, gossip] = [vxlan, gossip]
+            .map(|last| Ipv4Addr::from_bits(own.to_bits() & !0xff | u32::from(last)));
+        self.run("ip", &["address", "replace", &format!("{gossip}/32"), "dev", "lo"]);
+        let table = format!(
+            "table ip translated; flush table ip translated; table ip translated {{
+               chain a {{ type filter hook postrouting priority 0;
+                 udp dport 4789 ip saddr set {vxlan}; }}
+               chain b {{ type nat hook postrouting priority 100;
+                 tcp dport {GOSSIP_PORT} snat to {gossip}; }}
+             }}\n"
+        );
+        load(&self.namespace, &table);
+        vxlan
     }
 }
 

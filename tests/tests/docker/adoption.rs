@@ -6,5 +6,6 @@ mod overlay;
 pub(super) mod package;
 mod platforms;
 mod pools;
+mod recorded;
 mod redeployment;
 mod stack;

@@ -55,7 +55,7 @@ fn adopt_through(
 
 /// Kills the command in place of the response to its `changes`th change. Returns `false` if the
 /// command finished first.
-fn is_killed_after(docker: &Docker, line: &str, changes: usize) -> bool {
+pub(super) fn is_killed_after(docker: &Docker, line: &str, changes: usize) -> bool {
     let (engine, left) = (engine_socket(docker, 0), AtomicUsize::new(changes));
     let kills = || left.fetch_sub(1, Ordering::SeqCst) == 1;
     let ran = adopt_through(docker, line, |client, start| forward(client, start, &engine, kills));

@@ -1,5 +1,8 @@
 //! Current agents load on-disk state that was recorded from earlier releases.
 
+mod archive;
+mod nat;
+mod projects;
 mod records;
 
 use std::fs;
@@ -9,9 +12,10 @@ use std::process::Command;
 use cni::libcni::RuntimeConf;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tempfile::TempDir;
 use weft_tests::callers::{engine_id, plugins, socket, start};
-use weft_tests::testbed::{Clock, Host, Runtime, Testbed, Underlay, addresses, eventually, knows};
+use weft_tests::testbed::{
+    Clock, Host, Recording, Runtime, Testbed, Underlay, addresses, eventually, knows,
+};
 use weft_tests::transcript::Caller;
 
 use self::records::Records;
@@ -65,12 +69,25 @@ fn copy(from: &Path, to: &Path) {
     assert!(copied.expect("cp").success(), "{} to {}", from.display(), to.display());
 }
 
-fn tar(arguments: &[&str], archive: &Path, directory: &Path) {
-    let mut tar = Command::new("tar");
-    tar.args(arguments).arg("--file").arg(archive).arg("--directory").arg(directory);
-    // The files to archive come last.
-    tar.args(arguments.contains(&"--create").then_some("."));
-    assert!(tar.status().expect("tar").success(), "{}", archive.display());
+/// Stops the agents that still run, and copies their data directories to `directory`.
+fn store_hosts(testbed: &mut Testbed, directory: &Path) {
+    for host in &mut testbed.hosts[..HOSTS] {
+        if host.runs() {
+            host.stop();
+        }
+        copy(&host.data_dir(), &directory.join(&host.name));
+    }
+}
+
+/// Creates hosts with the recorded data directories, and starts no agent.
+async fn restore_hosts(recording: &Path) -> Testbed {
+    let mut testbed = Testbed::new(Underlay::V4).await;
+    for _ in 0..HOSTS {
+        let index = testbed.add_host().await;
+        let host = &testbed.hosts[index];
+        copy(&recording.join(&host.name), &host.data_dir());
+    }
+    testbed
 }
 
 /// The network configuration and runtime arguments of the CNI container on the first host.
@@ -132,10 +149,7 @@ async fn record(directory: &Path) {
     fs::write(directory.join("said.json"), serde_json::to_vec(&said).expect("JSON")).expect("said");
     let declared = shop::declarations(&hosts[0]).to_string();
     fs::write(directory.join("declared.json"), declared).expect("a file");
-    for host in &mut testbed.hosts[..HOSTS] {
-        host.stop();
-        copy(&host.data_dir(), &directory.join(&host.name));
-    }
+    store_hosts(&mut testbed, directory);
     copy(&runtime.cache, &directory.join("cache"));
 }
 
@@ -144,11 +158,8 @@ async fn record(directory: &Path) {
 async fn check_restore(recording: &Path, clock: Option<&Clock>) -> Testbed {
     let said = fs::read(recording.join("said.json")).expect("the snapshot");
     let said: Snapshot = serde_json::from_slice(&said).expect("the snapshot");
-    let mut testbed = Testbed::new(Underlay::V4).await;
+    let mut testbed = restore_hosts(recording).await;
     for host in 0..HOSTS {
-        testbed.add_host().await;
-        let kept = recording.join(&testbed.hosts[host].name);
-        copy(&kept, &testbed.hosts[host].data_dir());
         if let Some(clock) = clock {
             testbed.hosts[host].set_clock(clock);
         }
@@ -254,35 +265,31 @@ async fn check_engine_restore(testbed: &Testbed, said: &Snapshot) {
     }
 }
 
-fn unpack(commit: &str) -> TempDir {
-    let directory = tempfile::tempdir().expect("a directory");
-    let recorded = Path::new(env!("CARGO_MANIFEST_DIR")).join("recorded").join(commit);
-    tar(&["--extract", "--gzip"], &recorded.join("state.tar.gz"), directory.path());
-    directory
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn state_of_the_first_version_is_restored() {
-    check_restore(unpack("ce63d3c").path(), None).await;
+    check_restore(Recording::unpack("ce63d3c", "state").path(), None).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn state_of_0_3_0_is_restored_with_its_policies_exposures_and_published_services() {
-    check_restore_with_shop(unpack("3f4cf8f").path(), None).await;
+    check_restore_with_shop(Recording::unpack("3f4cf8f", "state").path(), None).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn state_of_0_4_0_is_restored_with_its_voters_invitations_and_waiting_policies() {
-    check_restore_with_records(unpack("ee04e01").path()).await;
+    check_restore_with_records(Recording::unpack("ee04e01", "state").path()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn state_of_0_5_0_is_restored() {
+    check_restore_with_records(Recording::unpack("19ba538e", "state").path()).await;
 }
 
 /// With `WEFT_RECORD` set, this test also saves its recording. See `tests/recorded/README.md`.
 #[tokio::test(flavor = "multi_thread")]
 async fn state_of_rebooted_hosts_is_restored() {
-    let directory = tempfile::tempdir().expect("a directory");
-    record(directory.path()).await;
-    if let Some(archive) = std::env::var_os("WEFT_RECORD") {
-        tar(&["--create", "--gzip", "--sparse"], Path::new(&archive), directory.path());
-    }
-    check_restore_with_records(directory.path()).await;
+    let recording = Recording::create();
+    record(recording.path()).await;
+    recording.save("state");
+    check_restore_with_records(recording.path()).await;
 }
