@@ -6,6 +6,7 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -23,7 +24,7 @@ use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::lookup::{Answer, Client, SERVER};
 use weft_tests::testbed::{
-    Host, PATIENCE, Release, Runtime, Testbed, addresses, eventually, pod, weft_binary,
+    Host, PATIENCE, Release, Runtime, Testbed, Underlay, addresses, eventually, pod, weft_binary,
 };
 
 const CONFIG: &str = "name_servers = \"127.0.0.1\"\nnames_listen = \"127.0.0.1:5354\"\n";
@@ -295,9 +296,15 @@ async fn nameserver_lines_may_have_comments_and_zones() {
     }
 }
 
-async fn roll_back_and_upgrade(release: Release) {
-    let released = release.binary();
-    let mut testbed = with_networks(&["blue"]).await;
+/// Starts the first program, and replaces it with each further one while a client sends queries.
+async fn replace_under_lookups(programs: &[PathBuf]) {
+    let mut testbed = Testbed::new(Underlay::V4).await;
+    let config = testbed.config();
+    fs::write(&config, CONFIG).expect("a file");
+    testbed.add_host().await;
+    testbed.hosts[0].install(&programs[0]);
+    testbed.found(&["--config", &config]).await;
+    testbed.hosts[0].weft(&["network", "create", "blue"]).done();
     let (sandbox, app) = testbed.attach(0, "blue", "app").await;
     let client = Client::inside(sandbox.namespace(), SERVER, None).expect("a socket");
     wait_on(&client, "app", &addresses(&app)).await;
@@ -308,11 +315,11 @@ async fn roll_back_and_upgrade(release: Release) {
             assert_eq!(answer.addresses, addresses(&app));
         }
     });
-    for (name, program) in [("rollback", released), ("upgrade", weft_binary())] {
-        let config = testbed.config();
+    for (round, program) in programs[1..].iter().enumerate() {
+        let name = &format!("added{round}");
         let host = &mut testbed.hosts[0];
         host.stop();
-        host.install(&program);
+        host.install(program);
         host.start(&["--config", &config]);
         host.is_one_of(1).await;
         // Add an endpoint after the version change. Only the new resolver process knows its name,
@@ -378,7 +385,7 @@ mod tier_ci {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn no_lookup_fails_in_a_rollback_and_an_upgrade() {
-        roll_back_and_upgrade(Release::Last).await;
+        replace_under_lookups(&[weft_binary(), Release::Last.binary(), weft_binary()]).await;
     }
 }
 
@@ -386,8 +393,8 @@ mod tier_long {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn no_lookup_fails_in_a_rollback_to_0_2_0_and_an_upgrade() {
-        roll_back_and_upgrade(Release::V0_2_0).await;
+    async fn no_lookup_fails_in_an_upgrade_from_0_2_0() {
+        replace_under_lookups(&[Release::V0_2_0.binary(), weft_binary()]).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -166,10 +166,9 @@ async fn a_public_address_causes_warnings_until_the_operator_encrypts_or_accepts
     assert_eq!(warnings(new, &format!("join --token-file {invitation}")), 1);
 }
 
-mod tier_ci {
+mod tier_long {
     use super::*;
 
-    /// When 0.4.0 is no longer the last release, name it here and move the test to `tier_long`.
     #[tokio::test(flavor = "multi_thread")]
     async fn an_encrypted_cluster_refuses_release_0_4_0_also_after_a_rollback() {
         let mut testbed = Testbed::cluster(2).await;
@@ -187,7 +186,7 @@ mod tier_ci {
         testbed.hosts[1].stop();
         testbed.add_host().await;
         for host in &mut testbed.hosts[1..] {
-            host.install(&Release::Last.binary());
+            host.install(&Release::V0_4_0.binary());
             host.start(&[]);
             host.answers().await;
         }

@@ -200,10 +200,11 @@ mod tier_long {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_peer_whose_agent_answers_is_avoided_too_and_keeps_its_backend_during_a_stall() {
+        // The kernel answers no probes under release 0.4.0, or without eBPF.
         for is_released in [true, false] {
             let mut testbed = Testbed::cluster(3).await;
             let program =
-                if is_released { Release::Last.binary() } else { launcher_without_bpf(&testbed) };
+                if is_released { Release::V0_4_0.binary() } else { launcher_without_bpf(&testbed) };
             testbed.hosts[VICTIM].stop();
             testbed.hosts[VICTIM].install(&program);
             testbed.hosts[VICTIM].start(&[]);
@@ -241,12 +242,13 @@ mod tier_long {
         }
     }
 
+    /// Release 0.4.0 answers probes in its agent, so no filter may keep them from that agent.
     #[tokio::test(flavor = "multi_thread")]
-    async fn the_last_release_receives_probes_after_a_rollback() {
+    async fn release_0_4_0_receives_probes_after_a_rollback() {
         let mut scenario = Scenario::new().await;
         let host = &mut scenario.testbed.hosts[VICTIM];
         host.stop();
-        host.install(&Release::Last.binary());
+        host.install(&Release::V0_4_0.binary());
         host.start(&[]);
         scenario.testbed.settled().await;
         let answers =

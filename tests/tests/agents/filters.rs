@@ -305,8 +305,7 @@ async fn a_new_container_is_refused_until_an_enforced_policy_has_loaded() {
 }
 
 async fn upgrade_from(release: Release) {
-    let mut testbed = Testbed::cluster(2).await;
-    testbed.upgrade_to(&release.binary()).await;
+    let testbed = Testbed::cluster_of(release, 2).await;
     let mut fixture = Fixture::on(testbed).await;
     // Release 0.3.0 lacks the two filters of the gateway's fast path.
     let missing = if release == Release::V0_3_0 { 2 } else { 0 };
@@ -315,7 +314,7 @@ async fn upgrade_from(release: Release) {
     eventually("the earlier release has its filters", is_complete).await;
     let (open, flood, before) = (fixture.connect().await, fixture.flood(), fixture.filters());
     let stream = fixture.web.sandbox.stream_to(fixture.api.ip());
-    fixture.testbed.upgrade_to(&weft_binary()).await;
+    fixture.testbed.upgrade_from(release).await;
     fixture.has_filters(&before.values().copied().collect()).await;
     stream.lost_nothing().await;
     assert!(flood.end() > 0);

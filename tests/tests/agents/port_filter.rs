@@ -53,11 +53,10 @@ impl Fixture {
 }
 
 async fn upgrade_from(release: Release) {
-    let mut testbed = Testbed::cluster(2).await;
-    testbed.upgrade_to(&release.binary()).await;
+    let mut testbed = Testbed::cluster_of(release, 2).await;
     let fixture = Fixture::attach(&testbed).await;
     let streams = fixture.targets.map(|target| fixture.client.stream_to(target));
-    testbed.upgrade_to(&weft_binary()).await;
+    testbed.upgrade_from(release).await;
     for stream in streams {
         stream.lost_nothing().await;
     }

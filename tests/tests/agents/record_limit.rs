@@ -1,14 +1,15 @@
 //! Clusters at the limit of cluster-wide records (ADR 74). The records are written to the state
 //! files, because creating them would take an hour.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use serde_json::Value;
 use weft_agent::store::Store;
 use weft_api::{Space, Write};
 use weft_networkdb::FactKind;
-use weft_tests::testbed::{Host, Release, Testbed, Underlay, eventually, eventually_within, knows};
+use weft_tests::testbed::{
+    Host, Release, Testbed, eventually, eventually_within, knows, weft_binary,
+};
 
 const LIMIT: u32 = 49_152;
 const CHECK: &str = "cluster limits";
@@ -68,15 +69,9 @@ async fn rotate_key(testbed: &Testbed) {
     }
 }
 
-/// Fills a cluster of the last release with deleted networks, and upgrades it.
+/// Fills a cluster of release 0.4.0, which has no archive, with deleted networks, and upgrades it.
 async fn upgrade_full_cluster(hosts: usize) -> Testbed {
-    let mut testbed = Testbed::new(Underlay::V4).await;
-    for _ in 0..hosts {
-        testbed.add_host().await;
-    }
-    let current = PathBuf::from(testbed.hosts[0].command(&[]).get_program());
-    testbed.hosts.iter_mut().for_each(|host| host.install(&Release::Last.binary()));
-    testbed.found(&[]).await;
+    let mut testbed = Testbed::cluster_of(Release::V0_4_0, hosts).await;
     testbed.hosts[0].weft(&["network", "create", "blue"]).done();
     testbed.hosts[0].enforce(&policy("blue", "old"));
     fill(&mut testbed, deleted_network).await;
@@ -92,7 +87,7 @@ async fn upgrade_full_cluster(hosts: usize) -> Testbed {
             assert!(hint.contains("upgrade") && hint.contains(&format!("`h{hosts}`")), "{hint}");
         }
         testbed.hosts[index].stop();
-        testbed.hosts[index].install(&current);
+        testbed.hosts[index].install(&weft_binary());
         testbed.hosts[index].start(&[]);
         loaded(&testbed).await;
     }
@@ -141,7 +136,6 @@ mod tier_ci {
 mod tier_long {
     use super::*;
 
-    /// When 0.4.0 is no longer the last release, name it here.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_full_cluster_of_0_4_0_recovers_by_upgrading_and_then_refuses_that_release() {
         let mut testbed = upgrade_full_cluster(2).await;
@@ -152,13 +146,13 @@ mod tier_long {
 
         let host = &mut testbed.hosts[1];
         host.stop();
-        host.install(&Release::Last.binary());
+        host.install(&Release::V0_4_0.binary());
         host.run_agent(&mut host.agent_command(&[])).refuses(&["has format 2", "a later one"]);
         let index = testbed.add_host().await;
         let invitation = testbed.path("invitation").display().to_string();
         testbed.hosts[0].weft(&["invite", "-o", &invitation]).done();
         let newcomer = &mut testbed.hosts[index];
-        newcomer.install(&Release::Last.binary());
+        newcomer.install(&Release::V0_4_0.binary());
         newcomer.start(&[]);
         newcomer.answers().await;
         let joined = newcomer.weft(&["join", "--token-file", &invitation]);

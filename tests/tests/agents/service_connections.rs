@@ -219,38 +219,27 @@ async fn services_return_after_a_container_flushes_its_ruleset() {
     }
 }
 
-async fn roll_back_and_upgrade(release: Release) {
-    let released = release.binary();
-    let mut fixture = Fixture::new(Balancer::Ebpf, &[]).await;
-    let mut connections = Vec::new();
-    for (name, program) in [("rollback", released), ("upgrade", weft_binary())] {
-        connections.extend(fixture.connect([ANY_PORT; 2]).await);
-        fixture.testbed.upgrade_to(&program).await;
-        // An attach returns only once the new resolver process, which in 0.2.0 writes the service's
-        // nftables rules, has started.
-        let _attached = fixture.testbed.attach(0, "blue", name).await;
-        connections.extend(fixture.connect([ANY_PORT; 2]).await);
-        assert_open(&connections);
-    }
-}
-
 mod tier_ci {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn connections_survive_a_rollback_and_an_upgrade() {
-        roll_back_and_upgrade(Release::Last).await;
+        let released = Release::Last.binary();
+        let mut fixture = Fixture::new(Balancer::Ebpf, &[]).await;
+        let mut connections = Vec::new();
+        for (name, program) in [("rollback", released), ("upgrade", weft_binary())] {
+            connections.extend(fixture.connect([ANY_PORT; 2]).await);
+            fixture.testbed.upgrade_to(&program).await;
+            // An attach returns only once the new resolver process has started.
+            let _attached = fixture.testbed.attach(0, "blue", name).await;
+            connections.extend(fixture.connect([ANY_PORT; 2]).await);
+            assert_open(&connections);
+        }
     }
 }
 
 mod tier_long {
     use super::*;
-
-    /// Release 0.2.0 balances with nftables, beside the eBPF filters that it does not know.
-    #[tokio::test(flavor = "multi_thread")]
-    async fn connections_survive_a_rollback_to_0_2_0_and_an_upgrade() {
-        roll_back_and_upgrade(Release::V0_2_0).await;
-    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn half_closed_connections_outlast_the_conntrack_timeout() {

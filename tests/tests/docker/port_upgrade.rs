@@ -2,6 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, TcpListener, TcpStream};
+use std::path::Path;
 
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
@@ -26,13 +27,14 @@ fn transfer(mut from: &TcpStream, mut to: &TcpStream) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn published_and_egress_connections_survive_upgrade_and_rollback() {
-    upgrade_and_roll_back(Release::Last).await;
+    let (today, before) = (weft_binary(), Release::Last.binary());
+    replace(&before, &[&today, &before, &today]).await;
 }
 
-async fn upgrade_and_roll_back(release: Release) {
-    let (today, before) = (weft_binary(), release.binary());
+/// Starts the agent `first`, and replaces it with each of `later`.
+async fn replace(first: &Path, later: &[&Path]) {
     let mut docker = Docker::hosts(1).await;
-    docker.testbed.hosts[0].install(&before);
+    docker.testbed.hosts[0].install(first);
     docker.start_agent(0).await;
     docker.testbed.hosts[0].weft(&["init"]).done();
     docker.start(&[]).await;
@@ -45,7 +47,7 @@ async fn upgrade_and_roll_back(release: Release) {
     // The open connections, each as (end on the LAN, end in the container). The LAN end sends first
     // in the later check, because its packets are the ones that depend on the firewall mark.
     let mut open = Vec::new();
-    for weft in [&today, &before, &today] {
+    for weft in later {
         let [host, lan] = &mut docker.testbed.hosts[..] else { panic!("two hosts") };
         open.push(connect(&lan.namespace, (host.address(), 8080), &inside));
         let [client, server] = connect(sandbox.namespace(), (lan.address(), 80), &outside);
@@ -72,7 +74,7 @@ mod tier_long {
 
     /// Release 0.2.0 uses another packet mark and other routing rules.
     #[tokio::test(flavor = "multi_thread")]
-    async fn published_and_egress_connections_survive_upgrade_and_rollback_to_0_2_0() {
-        upgrade_and_roll_back(Release::V0_2_0).await;
+    async fn published_and_egress_connections_survive_an_upgrade_from_0_2_0() {
+        replace(&Release::V0_2_0.binary(), &[&weft_binary()]).await;
     }
 }

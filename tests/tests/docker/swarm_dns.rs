@@ -155,18 +155,17 @@ async fn answers_equal_the_engines(docker: &Docker, client: &Sandbox) {
 }
 
 /// Rolls back the servers' node, and upgrades it again.
-async fn works_beside_0_3_0(docker: &mut Docker, client: &Sandbox) {
+async fn works_beside_the_last_release(docker: &mut Docker, client: &Sandbox) {
     let switch = async |docker: &mut Docker, program: PathBuf| {
         docker.testbed.hosts[2].stop();
         docker.testbed.hosts[2].install(&program);
         docker.start_packaged_agent(2).await;
     };
-    let (released, vip) = (Release::V0_3_0.binary(), reaches(client, "www").await);
+    let (released, vip) = (Release::Last.binary(), reaches(client, "www").await);
     // Publishing a network's first port drops its packets for a moment.
     let calls = Caller::inside(client.namespace()).repeat_with_timeout(vip, PATIENCE / 10);
     switch(docker, released).await;
     manage(docker, "service update --detach --label-add=weft.publish=80:80 my_web");
-    docker.testbed.hosts[1].finds("label", "nodes that ignore `deploy.labels`").await;
     for name in ["my_web", "www", "tasks.www", "db.blue"] {
         reaches(client, name).await;
     }
@@ -238,7 +237,7 @@ mod tier_long {
         answers_equal_the_engines(&docker, client).await;
 
         docker.testbed.hosts[1].finds("label", "network `blue` has an unusable label").await;
-        works_beside_0_3_0(&mut docker, client).await;
+        works_beside_the_last_release(&mut docker, client).await;
         answers_equal_the_engines(&docker, client).await;
 
         // Policies select containers by the names that `weft ps` lists.

@@ -47,9 +47,6 @@ impl Swarm {
         let [_, command] = blocks(GUIDE, "Install from the package", "sh");
         let remote = command.strip_prefix("ssh manager ").and_then(|rest| rest.split_once('|'));
         let (remote, local) = remote.expect("a pipe from the manager");
-        // `WEFT_RELEASE` may select a release before 0.4.0, which has no invitations.
-        let can_invite = self.0.sh(manager, "weft invite ls").code == 0;
-        let remote = if can_invite { remote } else { "weft token" };
         self.0.sh(manager, &format!("{remote} >piped")).done();
         self.0.copy("piped", manager, node);
         self.0.sh(node, &format!("cat piped | {local}")).done();

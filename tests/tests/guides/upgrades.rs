@@ -1,4 +1,4 @@
-//! Upgrades of a Swarm from the package and from the full plugin of release 0.2.0.
+//! Upgrades of a Swarm from the package and from the full plugin of the last release.
 
 use serde_json::{Value, json};
 use weft_tests::testbed::{Machines, Release, eventually};
@@ -13,13 +13,13 @@ async fn form_a_cluster(machines: &Machines, weft: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_package_of_0_2_0_upgrades_under_traffic_and_then_serves_the_swarm() {
+async fn the_last_package_upgrades_under_traffic_and_then_serves_the_swarm() {
     let swarm = Swarm::of(2, 0).await;
     let machines = &swarm.0;
     let [enable] = blocks(PLUGIN_REFERENCE, "Enable the plugin", "sh");
     let [create] = blocks(PLUGIN_REFERENCE, "Networks that Docker creates", "sh");
     for node in 0..2 {
-        install_release(machines, node, Release::V0_2_0);
+        install_release(machines, node, Release::Last);
         machines.sh(node, &enable).done();
     }
     machines.sh(0, "weft init; weft token -o token").done();
@@ -44,9 +44,9 @@ async fn the_package_of_0_2_0_upgrades_under_traffic_and_then_serves_the_swarm()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_plugin_of_0_2_0_migrates_to_the_package_without_losing_a_request() {
+async fn the_last_full_plugin_migrates_to_the_package_without_losing_a_request() {
     let mut swarm = Swarm::of(2, 0).await;
-    let plugin = Release::V0_2_0.packages().join("plugin").display().to_string();
+    let plugin = Release::Last.packages().join("plugin").display().to_string();
     let weft = format!("{plugin}/rootfs/bin/weft");
     let enable = |node, settings: &str| {
         let create = format!("docker plugin create weft {plugin}");

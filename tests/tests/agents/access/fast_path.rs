@@ -158,48 +158,33 @@ async fn policies_apply_on_the_fast_path() {
     assert_eq!(sinks.map(|mut sink| sink.count("denied")), [0, 0]);
 }
 
-async fn roll_back_and_upgrade(release: Release) {
-    let (mut fixture, _server) = start(Underlay::V4).await;
-    is_accelerated(&fixture).await;
-    let open: Vec<_> = paths(&fixture).into_iter().map(connect).collect();
-    // Release 0.3.0 replaces its NAT table at startup, which can refuse a connection (ADR 63).
-    let is_atomic = matches!(release, Release::Last);
-    for (binary, accepts_all) in [(release.binary(), is_atomic), (weft_binary(), true)] {
-        for index in 0..2 {
-            let host = &mut fixture.testbed.hosts[index];
-            host.kill();
-            host.install(&binary);
-            host.start(&[]);
-            host.answers().await;
-            open.iter().for_each(|stream| reporter::assert_echoes(stream, 60_000));
-            for (from, to) in paths(&fixture) {
-                if accepts_all {
-                    connect((from, to));
-                } else {
-                    reporter::reaches(from, to).await;
-                }
-            }
-        }
-    }
-    is_accelerated(&fixture).await;
-}
-
 mod tier_ci {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn connections_survive_a_rollback_and_an_upgrade() {
-        roll_back_and_upgrade(Release::Last).await;
+        let (mut fixture, _server) = start(Underlay::V4).await;
+        is_accelerated(&fixture).await;
+        let open: Vec<_> = paths(&fixture).into_iter().map(connect).collect();
+        for binary in [Release::Last.binary(), weft_binary()] {
+            for index in 0..2 {
+                let host = &mut fixture.testbed.hosts[index];
+                host.kill();
+                host.install(&binary);
+                host.start(&[]);
+                host.answers().await;
+                open.iter().for_each(|stream| reporter::assert_echoes(stream, 60_000));
+                for path in paths(&fixture) {
+                    connect(path);
+                }
+            }
+        }
+        is_accelerated(&fixture).await;
     }
 }
 
 mod tier_long {
     use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn connections_survive_a_rollback_to_0_3_0_and_an_upgrade() {
-        roll_back_and_upgrade(Release::V0_3_0).await;
-    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn both_paths_agree_on_an_ipv6_underlay() {

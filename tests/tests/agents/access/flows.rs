@@ -97,16 +97,11 @@ mod tier_long {
     #[tokio::test(flavor = "multi_thread")]
     async fn an_idle_connection_outlives_an_upgrade_and_more_unanswered_flows_than_the_tables_hold()
     {
-        let mut testbed = Testbed::cluster(NODES).await;
-        testbed.upgrade_to(&Release::V0_3_0.binary()).await;
+        let testbed = Testbed::cluster_of(Release::V0_3_0, NODES).await;
         let mut fixture = Fixture::on(testbed).await;
         let mut idle = idle_connection(&fixture).await;
         fixture.create_service("-p 8082:82 -p 8083:83 -p 8084:84 -p 8085:85");
-        let host = &mut fixture.testbed.hosts[1];
-        host.stop();
-        host.install(&weft_binary());
-        host.start(&[]);
-        fixture.testbed.settled().await;
+        fixture.testbed.upgrade_from(Release::V0_3_0).await;
         // Make the backend drop the test's packets, so that it sends no TCP resets.
         let silence = "nft 'add table ip t { chain i { type filter hook input priority 0; \
                        tcp dport 83-85 drop; }; }'";

@@ -5,8 +5,7 @@ use weft_tests::testbed::{Host, PATIENCE, Release, Testbed, reporter, weft_binar
 use super::fixture::{Fixture, NODES, PORT, weft};
 
 async fn upgrade_beside_stopped_peers(release: Release) {
-    let mut testbed = Testbed::cluster(NODES).await;
-    testbed.upgrade_to(&release.binary()).await;
+    let testbed = Testbed::cluster_of(release, NODES).await;
     let mut fixture = Fixture::on(testbed).await;
     let client = fixture.testbed.container(0, "client", "blue");
     fixture.publish("").await;

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use weft_tests::callers::{plugins, start, start_again};
 use weft_tests::testbed::policy::{Labelled, Sender, Sink};
 use weft_tests::testbed::reporter::{self, Reporter};
-use weft_tests::testbed::{Host, Ran, Release, Testbed, eventually, knows, weft_binary};
+use weft_tests::testbed::{Host, Ran, Testbed, eventually, knows};
 use weft_tests::transcript::Caller;
 
 use super::engine::{Engine, NetworkSpec, Version};
@@ -187,71 +187,6 @@ mod tier_ci {
 
 mod tier_long {
     use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn lost_policies_are_reported_and_policies_wait_after_an_upgrade() {
-        let (mut testbed, mut callers) = plugins(2, "local", "").await;
-        let switch = async |testbed: &mut Testbed, program: std::path::PathBuf| {
-            testbed.hosts[1].stop();
-            testbed.hosts[1].install(&program);
-            start_again(testbed, 1, "local").await;
-        };
-        let engine = Engine::start(Version::V28, callers.remove(0));
-        let create = || engine.create("blue", &NetworkSpec::default());
-        testbed.hosts[0].apply_policy(POLICY, &["--before-network"]).done();
-        let network = create();
-        let stack = Stack::start(&testbed, "inherited", (1, 1));
-        switch(&mut testbed, Release::V0_3_0.binary()).await;
-        lists(&testbed.hosts[1], "policy ls", &["active"]).await;
-        stack.remove(&testbed).await;
-        for name in ["second", "third"] {
-            testbed.hosts[1].enforce(&format!("name: {name}\nnetwork: blue"));
-        }
-        engine.remove_network(&network);
-        nothing_is_left(&testbed).await;
-        let host = &testbed.hosts[0];
-        host.apply_policy(POLICY, &["--before-network"]).refuses(&["`h2`", "0.3.0"]);
-        let network = create();
-        for name in ["test", "second", "third"] {
-            host.finds("policy", &format!("policy `{name}` was lost with its network `blue`"))
-                .await;
-        }
-        lists(host, "policy ls", &[]).await;
-        weft(host, "policy rm third --network blue").done();
-        knows(&testbed.hosts[1].client, "blue").await;
-        testbed.hosts[1].enforce(&weft(host, "policy inspect test --network blue").stdout);
-        testbed.hosts[1].enforce("name: third\nnetwork: blue");
-        weft(&testbed.hosts[1], "expose blue").done();
-
-        switch(&mut testbed, weft_binary()).await;
-        let host = &testbed.hosts[1];
-        host.finds("policy", "policy `second` was lost").await;
-        lists(host, "policy ls", &["active"; 2]).await;
-        weft(host, "policy rm second --network blue").done();
-        host.finds_well("policy").await;
-        engine.remove_network(&network);
-        lists(host, "policy ls", &["waiting"; 2]).await;
-        create();
-        let stack = Stack::start(&testbed, "upgraded", (0, 0));
-        stack.is_reached_from(host).await;
-        stack.remove(&testbed).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_policy_that_a_rollback_removed_stays_out_of_force_after_an_upgrade() {
-        let mut testbed = Testbed::cluster(1).await;
-        weft(&testbed.hosts[0], "network create blue").done();
-        testbed.hosts[0].enforce(POLICY);
-        weft(&testbed.hosts[0], "expose blue").done();
-        testbed.upgrade_to(&Release::V0_3_0.binary()).await;
-        for command in ["unexpose blue", "policy rm test", "network rm blue", "network create blue"]
-        {
-            weft(&testbed.hosts[0], command).done();
-        }
-        testbed.upgrade_to(&weft_binary()).await;
-        assert!(Stack::start(&testbed, "open", (0, 0)).leaks().await > 0);
-        lists(&testbed.hosts[0], "expose", &[]).await;
-    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_policy_protects_the_old_and_the_new_tasks_of_a_redeployed_stack() {

@@ -12,7 +12,7 @@ use weft_agent_client::views::EbpfMaps;
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::{
-    PATIENCE, Release, Testbed, Underlay, connections, reporter, weft_binary,
+    Host, PATIENCE, Release, Testbed, Underlay, connections, reporter, weft_binary,
 };
 
 use super::{Fixture, POLICY, preload, weft};
@@ -166,20 +166,19 @@ mod tier_long {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn limits_stay_in_an_upgrade_and_resized_maps_survive_a_rollback() {
-        let mut testbed = Testbed::new(Underlay::V4).await;
-        for _ in 0..2 {
-            let host = testbed.add_host().await;
-            testbed.hosts[host].install(&Release::V0_3_0.binary());
-        }
-        testbed.found(&[]).await;
+    async fn limits_stay_in_an_upgrade_from_0_3_0_and_resized_maps_survive_a_rollback() {
+        let testbed = Testbed::cluster_of(Release::V0_3_0, 2).await;
         let mut fixture = Fixture::on(testbed).await;
         let (mut idle, flood) = (fixture.idle_flows().await, fixture.flood());
+        // Release 0.3.0 cannot share a cluster with this one, so both agents stop first.
+        fixture.testbed.hosts.iter_mut().for_each(Host::stop);
+        fixture.testbed.hosts[1].install(&weft_binary());
+        fixture.testbed.hosts[1].start(&[]);
         preload(&mut fixture.testbed, include_str!("small_host.c"));
         assert_eq!(fixture.resize("max_flows = 4096").await.max_connections, 98_304);
         idle.assert_open();
         assert!(fixture.resize(SMALLEST).await.bytes <= SMALL_HOST_BYTES_MAX);
-        for program in [Release::V0_3_0.binary(), weft_binary()] {
+        for program in [Release::Last.binary(), weft_binary()] {
             fixture.testbed.upgrade_to(&program).await;
             fixture.assert_working(&fixture.connect().await).await;
             idle.assert_open();

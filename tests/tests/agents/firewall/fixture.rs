@@ -27,7 +27,10 @@ pub(super) struct Fixture {
 
 impl Fixture {
     pub(super) async fn new() -> Self {
-        let mut testbed = Testbed::cluster(1).await;
+        Self::on(Testbed::cluster(1).await).await
+    }
+
+    pub(super) async fn on(mut testbed: Testbed) -> Self {
         testbed.add_host().await;
         let blue = container(&testbed, "blue", ["10.61.0.0/24", "fd00:61::/64"]).await;
         let green = container(&testbed, "green", ["10.62.0.0/24", "fd00:62::/64"]).await;

@@ -1,11 +1,12 @@
 //! The rules that a packet traverses do not grow with ports and networks.
 
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use weft_tests::testbed::policy::{Labelled, Sender, Sink};
 use weft_tests::testbed::reporter::{self, Reporter};
-use weft_tests::testbed::{Release, eventually, rule_count, weft_binary};
+use weft_tests::testbed::{Release, Testbed, eventually, rule_count, weft_binary};
 
 use super::fixture::{Fixture, PORT, arrives, route_by_default, sh, udp};
 
@@ -87,11 +88,18 @@ async fn another_programs_link_with_wefts_prefix_is_not_accepted() {
     fixture.green.sandbox.reaches(&fixture.lan().addresses()).await;
 }
 
-async fn roll_back_and_upgrade(release: Release) {
+/// Returns the cost of a network on a host that has run no other release.
+async fn fresh_cost() -> (Vec<u64>, usize) {
     let mut fixture = Fixture::new().await;
     sh(&fixture.host().namespace, DROP_POLICY);
+    let network = add_network(&fixture, 0).await;
+    cost(&mut fixture, &network)
+}
+
+/// Replaces the agent with each program, and adds a network after each replacement.
+async fn replace_under_traffic(mut fixture: Fixture, programs: &[PathBuf]) {
+    sh(&fixture.host().namespace, DROP_POLICY);
     let mut networks = vec![add_network(&fixture, 0).await];
-    let fresh = cost(&mut fixture, &networks[0]);
     let pings = fixture.lan().addresses().map(|ip| fixture.blue.sandbox.stream_to(ip));
     // The host's LAN and another network send to a container throughout.
     route_by_default(fixture.lan(), fixture.host());
@@ -100,10 +108,10 @@ async fn roll_back_and_upgrade(release: Release) {
         let to = (fixture.blue.addresses[0], PORT).into();
         Sender::start(from, to, ("intruder", Duration::from_millis(1)))
     });
-    for (number, program) in [(1, release.binary()), (2, weft_binary())] {
+    for (number, program) in (1..).zip(programs) {
         let host = &mut fixture.testbed.hosts[0];
         host.stop();
-        host.install(&program);
+        host.install(program);
         host.start(&[]);
         host.is_one_of(1).await;
         networks.push(add_network(&fixture, number).await);
@@ -117,7 +125,9 @@ async fn roll_back_and_upgrade(release: Release) {
     assert!(intruders.map(Sender::end).iter().all(|sent| *sent > 0));
     assert_eq!(sink.count("intruder"), 0);
     assert_eq!(fixture.problems(), [""; 0]);
-    assert_eq!(cost(&mut fixture, &networks[1]), fresh, "rules of the other release remain");
+    // The other release has created this network.
+    let inherited = cost(&mut fixture, &networks[programs.len() - 1]);
+    assert_eq!(inherited, fresh_cost().await, "rules of the other release remain");
 }
 
 mod tier_ci {
@@ -125,7 +135,8 @@ mod tier_ci {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn networks_change_under_traffic_between_a_rollback_and_an_upgrade() {
-        roll_back_and_upgrade(Release::Last).await;
+        let programs = [Release::Last.binary(), weft_binary()];
+        replace_under_traffic(Fixture::new().await, &programs).await;
     }
 }
 
@@ -133,8 +144,9 @@ mod tier_long {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn networks_change_under_traffic_between_a_rollback_to_0_3_0_and_an_upgrade() {
-        roll_back_and_upgrade(Release::V0_3_0).await;
+    async fn the_rules_of_0_3_0_are_replaced_under_traffic() {
+        let fixture = Fixture::on(Testbed::cluster_of(Release::V0_3_0, 1).await).await;
+        replace_under_traffic(fixture, &[weft_binary()]).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -1,10 +1,10 @@
 //! A node accepts VXLAN packets only from members, whichever source address NAT gives them.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use weft_tests::testbed::policy::{Labelled, Sender, Sink, send};
-use weft_tests::testbed::{Host, Testbed, Underlay, knows};
+use weft_tests::testbed::{Host, Release, Testbed, Underlay, knows, weft_binary};
 
 use super::fixture::{PORT, arrives, never_arrives, sh, stops, udp};
 
@@ -87,24 +87,6 @@ async fn a_host_that_is_not_a_member_cannot_send_into_a_network() {
     outsider_is_blocked(Testbed::cluster(1).await).await;
 }
 
-/// Gives a host's VXLAN packets and outgoing gossip connections other source addresses, which end
-/// in these octets. Its gossip datagrams keep the advertised address, as replies do behind NAT.
-fn translate(host: &Host, vxlan: u8, gossip: u8) -> Ipv4Addr {
-    let IpAddr::V4(own) = host.address() else { panic!("an IPv4 underlay") };
-    let [vxlan, gossip] =
-        [vxlan, gossip].map(|last| Ipv4Addr::from_bits(own.to_bits() & !0xff | u32::from(last)));
-    sh(&host.namespace, &format!("ip address replace {gossip}/32 dev lo"));
-    let table = format!(
-        "table ip translated; flush table ip translated; table ip translated {{
-           chain a {{ type filter hook postrouting priority 0;
-             udp dport 4789 ip saddr set {vxlan}; }}
-           chain b {{ type nat hook postrouting priority 100; tcp dport 7950 snat to {gossip}; }}
-         }}"
-    );
-    sh(&host.namespace, &format!("echo '{table}' | nft --file -"));
-    vxlan
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_behind_nat_is_accepted_from_its_first_packet() {
     let mut testbed = Testbed::cluster(2).await;
@@ -113,7 +95,7 @@ async fn a_member_behind_nat_is_accepted_from_its_first_packet() {
     let server = container(&testbed, 1).await;
     let mut sink = Sink::on(server.namespace(), PORT);
     let new = testbed.add_host().await;
-    translate(&testbed.hosts[new], 200, 200);
+    testbed.hosts[new].translate_sources(200, 200);
     join(&mut testbed, new).await;
     let client = container(&testbed, new).await;
     send(client.namespace(), server.at(PORT), "first");
@@ -130,57 +112,68 @@ async fn a_member_behind_nat_is_accepted_from_its_first_packet() {
     testbed.hosts[new].start(&[]);
     testbed.settled().await;
 
-    let unknown = translate(&testbed.hosts[new], 201, 200);
+    let unknown = testbed.hosts[new].translate_sources(201, 200);
     testbed.hosts[1].finds("tunnel h3", &format!("rejects VXLAN packets from {unknown}")).await;
     client.sandbox.reaches_none_of(&to).await;
-    translate(&testbed.hosts[new], 201, 201);
+    testbed.hosts[new].translate_sources(201, 201);
     testbed.hosts[1].finds_well("tunnels").await;
     client.sandbox.reaches(&to).await;
 }
 
-mod tier_ci {
-    use weft_tests::testbed::{Release, weft_binary};
+async fn upgrade_and_roll_back_beside_nat(release: Release) {
+    let (mut testbed, older) = (Testbed::new(Underlay::V4).await, release.binary());
+    for _ in 0..2 {
+        let host = testbed.add_host().await;
+        testbed.hosts[host].install(&older);
+    }
+    testbed.hosts[1].translate_sources(200, 200);
+    testbed.found(&[]).await;
+    let outsider = testbed.add_host().await;
+    create_network(&testbed);
+    let (server, client) = (container(&testbed, 0).await, container(&testbed, 1).await);
+    let to = [server.at(PORT).ip()];
+    tunnel(&testbed, outsider, to[0]).await;
+    let sender = udp(&testbed.hosts[outsider].namespace, "::", 0);
+    let receiver = udp(server.namespace(), "::", PORT);
+    let check_outsider = async |is_filtered: bool| {
+        if is_filtered {
+            stops(&sender, &to, &receiver).await;
+        } else {
+            arrives(&sender, &to, &receiver).await;
+        }
+    };
+    let older_filters = release != Release::V0_4_0;
+    check_outsider(older_filters).await;
+    client.sandbox.reaches(&to).await;
 
+    let stream = client.sandbox.stream_to(to[0]);
+    for (program, is_filtered) in [(weft_binary(), true), (older, older_filters)] {
+        testbed.hosts[0].stop();
+        testbed.hosts[0].install(&program);
+        testbed.hosts[0].start(&[]);
+        testbed.settled().await;
+        check_outsider(is_filtered).await;
+    }
+    stream.lost_nothing().await;
+}
+
+mod tier_ci {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn an_older_member_behind_nat_survives_an_upgrade_and_a_rollback_removes_the_filter() {
-        let (mut testbed, older) = (Testbed::new(Underlay::V4).await, Release::Last.binary());
-        for _ in 0..2 {
-            let host = testbed.add_host().await;
-            testbed.hosts[host].install(&older);
-        }
-        translate(&testbed.hosts[1], 200, 200);
-        testbed.found(&[]).await;
-        let outsider = testbed.add_host().await;
-        create_network(&testbed);
-        let (server, client) = (container(&testbed, 0).await, container(&testbed, 1).await);
-        let to = [server.at(PORT).ip()];
-        tunnel(&testbed, outsider, to[0]).await;
-        let sender = udp(&testbed.hosts[outsider].namespace, "::", 0);
-        let receiver = udp(server.namespace(), "::", PORT);
-        arrives(&sender, &to, &receiver).await;
-        client.sandbox.reaches(&to).await;
-
-        let stream = client.sandbox.stream_to(to[0]);
-        for (program, is_filtered) in [(weft_binary(), true), (older, false)] {
-            testbed.hosts[0].stop();
-            testbed.hosts[0].install(&program);
-            testbed.hosts[0].start(&[]);
-            testbed.settled().await;
-            if is_filtered {
-                stops(&sender, &to, &receiver).await;
-            } else {
-                arrives(&sender, &to, &receiver).await;
-            }
-        }
-        stream.lost_nothing().await;
+    async fn a_member_behind_nat_and_the_filter_survive_an_upgrade_and_a_rollback() {
+        upgrade_and_roll_back_beside_nat(Release::Last).await;
     }
 }
 
 mod tier_long {
     use super::*;
     use crate::port_filter::launcher_without_bpf;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_member_of_0_4_0_behind_nat_survives_an_upgrade_and_a_rollback_removes_the_filter() {
+        upgrade_and_roll_back_beside_nat(Release::V0_4_0).await;
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_host_that_is_not_a_member_is_blocked_on_an_ipv6_underlay() {

@@ -57,7 +57,9 @@ impl Fixture {
 
     pub(super) async fn on(testbed: Testbed, options: &str) -> Self {
         weft(&testbed, &format!("network create blue {options}"));
-        knows(&testbed.hosts[1].client, "blue").await;
+        for host in testbed.hosts.iter().filter(|host| host.runs()) {
+            knows(&host.client, "blue").await;
+        }
         Self { client: container(&testbed, 0, ("client", "client")), testbed }
     }
 

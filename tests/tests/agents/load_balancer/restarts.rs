@@ -1,11 +1,11 @@
-//! Connections to a backend on another host continue while the agents change.
+//! Connections to a backend continue while the agents change.
 
 use std::net::TcpStream;
 use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use weft_tests::testbed::{PATIENCE, Release, Testbed, reporter, weft_binary};
+use weft_tests::testbed::{PATIENCE, Release, Testbed, reporter};
 
 use super::fixture::{DUAL_STACK, Fixture, sh};
 
@@ -67,43 +67,20 @@ mod tier_long {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn connections_through_nftables_continue_after_an_upgrade_from_0_2_0() {
-        let mut testbed = Testbed::cluster(2).await;
-        testbed.upgrade_to(&Release::V0_2_0.binary()).await;
+        let testbed = Testbed::cluster_of(Release::V0_2_0, 1).await;
         let mut fixture = Fixture::on(testbed, DUAL_STACK).await;
-        let _backend = fixture.backend(1, "far");
+        let _backend = fixture.backend(0, "old");
         let service = fixture.service()[0];
-        fixture.client.reaches(service, &["far"]).await;
+        fixture.client.reaches(service, &["old"]).await;
         assert!(translates_with_nftables(&fixture));
         let idle = fixture.client.connect(0, service);
         let (stop, work) = keep_busy(&fixture, fixture.client.connect(0, service));
-        fixture.testbed.upgrade_to(&weft_binary()).await;
-        let _second = fixture.backend(0, "near");
-        fixture.client.reaches(service, &["near", "far"]).await;
+        fixture.testbed.upgrade_from(Release::V0_2_0).await;
+        let _second = fixture.backend(0, "new");
+        fixture.client.reaches(service, &["new", "old"]).await;
         assert!(!translates_with_nftables(&fixture));
         drop(stop);
         work.join().expect("no connection failed");
         reporter::assert_echoes(&idle, 100);
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn services_work_after_the_documented_rollback_to_0_2_0_and_an_upgrade() {
-        let mut fixture = Fixture::new().await;
-        let _backend = fixture.backend(1, "far");
-        let service = fixture.service()[0];
-        fixture.client.reaches(service, &["far"]).await;
-        fixture.testbed.upgrade_to(&Release::V0_2_0.binary()).await;
-        let changelog = include_str!("../../../../CHANGELOG.md");
-        let step = changelog.lines().find(|line| line.contains("prio 7920")).expect("the step");
-        for host in &fixture.testbed.hosts {
-            let run_dir = host.run_dir();
-            host.run(
-                "bash",
-                &["-c", &step.replace("/run/weft", run_dir.to_str().expect("a path"))],
-            );
-        }
-        let _second = fixture.backend(0, "near");
-        fixture.client.reaches(service, &["near", "far"]).await;
-        fixture.testbed.upgrade_to(&weft_binary()).await;
-        fixture.client.reaches(service, &["near", "far"]).await;
     }
 }

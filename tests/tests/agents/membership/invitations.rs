@@ -190,13 +190,8 @@ mod tier_long {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn invitations_work_during_an_upgrade_and_survive_a_rollback() {
-        let (old, new) = (Release::V0_3_0.binary(), weft_binary());
-        let mut testbed = Testbed::new(Underlay::V4).await;
-        for _ in 0..2 {
-            let host = testbed.add_host().await;
-            testbed.hosts[host].install(&old);
-        }
-        testbed.found(&[]).await;
+        let (old, new) = (Release::Last.binary(), weft_binary());
+        let testbed = Testbed::cluster_of(Release::Last, 2).await;
         let mut testbed = with_newcomers(testbed, 2).await;
         testbed.hosts[0].install(&new);
         restart(&mut testbed.hosts[0]).await;
@@ -209,7 +204,7 @@ mod tier_long {
             restart(&mut testbed.hosts[host]).await;
             testbed.hosts[host].is_one_of(3).await;
         }
-        accept(&testbed.hosts[3], &unused).fails(1, "does not support invitations");
+        accept(&testbed.hosts[3], &used).fails(1, "already used");
 
         testbed.hosts[0].install(&new);
         restart(&mut testbed.hosts[0]).await;

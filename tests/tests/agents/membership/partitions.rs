@@ -139,8 +139,8 @@ mod tier_long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_policy_reaches_the_other_network_of_its_name_on_0_3_0() {
-        apply_policy_beside(Release::V0_3_0).await;
+    async fn a_policy_reaches_the_other_network_of_its_name_on_0_4_0() {
+        apply_policy_beside(Release::V0_4_0).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -1,27 +1,18 @@
-//! Removals during partitions, and the quorum in clusters with an earlier release.
-
-use std::path::Path;
+//! Removals during partitions, and the quorum of a cluster that was created without voters.
 
 use serde_json::{Value, json};
 use weft_api::control::EndpointResource;
 use weft_tests::callers::{engine_id, plugins};
 use weft_tests::testbed::{
-    Cut, Host, Release, Runtime, Testbed, Underlay, addresses, eventually, knows, pod, weft_binary,
+    Cut, Host, Release, Runtime, Testbed, addresses, eventually, knows, pod, weft_binary,
 };
 
-use super::fixture::{Pair, join, node_id, sees_failed, start, succeeds, token_file, weft};
+use super::fixture::{Pair, node_id, sees_failed, start, succeeds, weft};
 
 const DISPOSABLE: &str = "forget_after_seconds = 10\n";
 
 fn automatic_removal(host: &Host) -> Value {
     weft(host, "quorum status --json").json::<Value>()["automatic_removal"].take()
-}
-
-async fn install(testbed: &mut Testbed, host: usize, program: &Path) {
-    testbed.hosts[host].stop();
-    testbed.hosts[host].install(program);
-    testbed.hosts[host].start(&[]);
-    testbed.settled().await;
 }
 
 mod tier_ci {
@@ -57,57 +48,24 @@ mod tier_long {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn an_older_node_joins_a_new_cluster_and_suspends_removals_until_an_upgrade() {
-        let older = Release::V0_3_0.binary();
-        let mut testbed = Testbed::configured(3, DISPOSABLE).await;
-        testbed.has_voters(3).await;
-        let pair = Pair::attach(&testbed).await;
-        let old = testbed.add_host().await;
-        testbed.hosts[old].install(&older);
-        start(&mut testbed.hosts[old], &[]).await;
-        join(&testbed.hosts[old], &token_file(&testbed, "token"), &testbed.hosts[0]).done();
-        let (sandbox, _) = testbed.attach(old, "blue", "old").await;
-        sandbox.reaches(&[pair.server]).await;
-        let (pings, dead) = (sandbox.stream_to(pair.server), node_id(&testbed.hosts[2]).await);
-        testbed.hosts[2].kill();
-        sees_failed(&testbed.hosts[0], dead).await;
-        testbed.hosts[0].finds("quorum", "automatic removal is suspended").await;
-        // Nothing must happen when the node's time is up.
-        tokio::time::sleep(std::time::Duration::from_secs(14)).await;
-        sees_failed(&testbed.hosts[0], dead).await;
-        install(&mut testbed, old, &weft_binary()).await;
-        testbed.hosts[0].reports_removal(dead, "forget_after_seconds").await;
-        testbed.has_voters(3).await;
-        testbed.has_all_capacity().await;
-        pings.lost_nothing().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn one_command_enables_the_quorum_after_an_upgrade_and_rollbacks_work() {
-        let (older, newer) = (Release::V0_3_0.binary(), weft_binary());
-        let mut testbed = Testbed::new(Underlay::V4).await;
-        for _ in 0..3 {
-            let host = testbed.add_host().await;
-            testbed.hosts[host].install(&older);
-        }
-        testbed.found(&[]).await;
+    async fn one_command_enables_the_quorum_of_a_cluster_that_0_3_0_created() {
+        let mut testbed = Testbed::cluster_of(Release::V0_3_0, 3).await;
         let pair = Pair::attach(&testbed).await;
         let pings = pair.client.stream_to(pair.server);
-        testbed.upgrade_to(&newer).await;
+        testbed.upgrade_from(Release::V0_3_0).await;
+        testbed.hosts[0].finds("quorum", "not enabled").await;
         let doctor = weft(&testbed.hosts[0], "doctor");
         assert!(doctor.code == 0 && doctor.stdout.contains("`weft quorum enable`"), "{doctor:?}");
-        install(&mut testbed, 1, &older).await;
-        testbed.hosts[0].finds_well("quorum").await;
-        weft(&testbed.hosts[0], "quorum enable").refuses(&["0.3.0 or earlier runs on `h2`"]);
         assert_eq!(automatic_removal(&testbed.hosts[0]), "disabled");
-        install(&mut testbed, 1, &newer).await;
-        testbed.hosts[0].finds("quorum", "not enabled").await;
         for host in &testbed.hosts {
             weft(host, "quorum enable").done();
             assert_eq!(automatic_removal(host), "active");
         }
-        for program in [&older, &newer] {
-            install(&mut testbed, 1, program).await;
+        for program in [Release::Last.binary(), weft_binary()] {
+            testbed.hosts[1].stop();
+            testbed.hosts[1].install(&program);
+            testbed.hosts[1].start(&[]);
+            testbed.settled().await;
         }
         testbed.has_voters(3).await;
         let dead = node_id(&testbed.hosts[2]).await;

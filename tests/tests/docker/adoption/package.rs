@@ -5,7 +5,9 @@ use std::process::Stdio;
 use serde_json::{Value, json};
 use weft_agent_client::views::TraceStatus;
 use weft_api::control::{NetworkResource, StatusResource};
-use weft_tests::testbed::{Docker, Release, Role, eventually, eventually_within, weft_binary};
+use weft_tests::testbed::{
+    Docker, Release, Role, eventually, eventually_within, router, weft_binary,
+};
 
 use super::stack::{self, Client, FAILOVER, NETWORK, SERVICE};
 
@@ -32,10 +34,8 @@ pub(crate) async fn set_up(docker: &mut Docker) {
     // `--init` is refused here: a worker cannot create the Weft cluster, and a second manager must
     // not create another one.
     docker.weft_swarm(1, &["setup", "--init"]).refuses(&["hint: "]);
-    // `WEFT_RELEASE` may select a release before 0.4.0, which has no invitations.
-    let can_invite = docker.testbed.hosts[0].weft(&["invite", "ls"]).code == 0;
     for host in 1..docker.engines.len() {
-        let file = token_file(docker, if host == 1 && can_invite { "invite" } else { "token" });
+        let file = token_file(docker, if host == 1 { "invite" } else { "token" });
         // The command can be repeated, although the invitation has only one use.
         for _ in 0..2 {
             docker.weft_swarm(host, &["setup", "--token-file", &file]).done();
@@ -163,11 +163,8 @@ mod tier_long {
         });
         // Unlike a fresh installation, an upgrade adds no defaults file, so `weft swarm setup` has
         // to enable the plugin again.
+        docker.testbed.upgrade_from(Release::V0_2_0).await;
         for host in 0..2 {
-            docker.testbed.hosts[host].stop();
-            docker.testbed.hosts[host].install(&weft_binary());
-            docker.testbed.hosts[host].start(&[]);
-            docker.testbed.hosts[host].answers().await;
             with_restart(&mut docker, host, &["setup"]);
         }
         stack::deploy(&docker, 0, &stack::on_weft()).await;
@@ -203,19 +200,18 @@ mod tier_long {
         client.reaches(2).await;
     }
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn the_full_plugin_of_0_2_0_migrates_without_losing_a_request() {
-        let mut docker = Docker::without_weft(2).await;
-        docker.join_swarm(1, Role::Worker);
-        docker.install_released_plugin(Release::V0_2_0).await;
+    async fn migrate_full_plugin(release: Release, nodes: usize) {
+        let mut docker = Docker::without_weft(nodes).await;
+        (1..nodes).for_each(|host| docker.join_swarm(host, Role::Worker));
+        docker.install_released_plugin(release).await;
         let mut network = stack::on_weft();
         network["ipam"] = json!({"driver": "weft:latest"});
         stack::deploy(&docker, 0, &network).await;
-        stack::runs(&docker, NETWORK, 2).await;
+        stack::runs(&docker, NETWORK, nodes).await;
         let client = Client::on(&docker, 0, NETWORK);
-        client.reaches(2).await;
+        client.reaches(nodes).await;
         docker.weft_swarm(0, &["setup"]).fails(1, "contains an agent and its state");
-        for host in [1, 0] {
+        for host in (0..nodes).rev() {
             let status =
                 |docker: &Docker| docker.testbed.hosts[host].weft(&["status", "--json"]).json();
             let before: StatusResource = status(&docker);
@@ -224,13 +220,13 @@ mod tier_long {
                 .expect("a file");
             // Without the fast path, the ports of 0.2.0 have no qdisc. The load balancer adds one,
             // which can drop a packet.
-            let calls = if weft_tests::testbed::router::has_fast_path() {
+            let calls = if release != Release::V0_2_0 || router::has_fast_path() {
                 client.keep_calling().await
             } else {
                 client.keep_calling_with_retransmission().await
             };
             with_restart(&mut docker, host, &["migrate"]);
-            docker.agents_know(2).await;
+            docker.agents_know(nodes).await;
             calls.all_succeeded();
             assert_eq!(
                 (status(&docker).node, status(&docker).endpoints),
@@ -247,9 +243,20 @@ mod tier_long {
         // with the managed plugin, so the new resolver started without DNS records.
         let calls = client.keep_calling().await;
         docker.engines[0].docker(&["service", "update", "--quiet", "--force", SERVICE]).done();
-        stack::runs(&docker, NETWORK, 2).await;
-        client.reaches(2).await;
+        stack::runs(&docker, NETWORK, nodes).await;
+        client.reaches(nodes).await;
         calls.all_succeeded();
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_full_plugin_migrates_without_losing_a_request() {
+        migrate_full_plugin(Release::Last, 2).await;
+    }
+
+    /// Release 0.2.0 cannot share a cluster with this one, so the Swarm has one node.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_full_plugin_of_0_2_0_migrates_without_losing_a_request() {
+        migrate_full_plugin(Release::V0_2_0, 1).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -61,28 +61,6 @@ mod tier_long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn older_peer_is_named_and_gets_the_network_with_its_upgrade() {
-        let older = Release::V0_3_0.binary();
-        let mut docker = Docker::hosts(2).await;
-        docker.testbed.hosts[1].install(&older);
-        docker.testbed.found(&["--docker-socket", "/run/docker/plugins/weft.sock"]).await;
-        docker.start(&[]).await;
-        for name in ["shop", "blog"] {
-            let created =
-                weft(&docker.testbed.hosts[0], &format!("network create {name} --docker"));
-            succeeds_with(&created, &format!("`h2` lacks `{name}`: it runs an earlier release"));
-        }
-        docker.engines[1].create_network("shop", &[]);
-        let manual = id(&docker.engines[1], "shop");
-        docker.testbed.hosts[1].stop();
-        docker.testbed.hosts[1].install(&weft_binary());
-        docker.start_agent(1).await;
-        eventually("the upgraded agent creates it", async || id(&docker.engines[1], "blog")).await;
-        doctor_is_silent(&docker.testbed.hosts[1]).await;
-        assert_eq!(id(&docker.engines[1], "shop"), manual);
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
     async fn flag_is_added_later_and_reaches_an_older_peer_with_its_upgrade() {
         let older = Release::V0_4_0.binary();
         let mut docker = Docker::hosts(2).await;

@@ -85,6 +85,31 @@ async fn restart_agent(docker: &mut Docker, node: usize) {
 mod tier_long {
     use super::*;
 
+    async fn upgrade_and_roll_back(release: Release) {
+        let (old, mut docker) = (release.binary(), cluster().await);
+        let install = async |docker: &mut Docker, node: usize, program| {
+            docker.testbed.hosts[node].install(program);
+            restart_agent(docker, node).await;
+        };
+        for node in 0..2 {
+            install(&mut docker, node, &old).await;
+        }
+        let _servers =
+            [0, 1].map(|it| deploy(&docker, it, "blog", &json!({"weft.publish": "9090:80"})));
+        for node in 0..2 {
+            reaches(&docker, node, 9090, &["blog0", "blog1"]).await;
+        }
+        let new = weft_binary();
+        for (node, program) in [(0, &new), (1, &new), (1, &old), (0, &old)] {
+            install(&mut docker, node, program).await;
+            for _ in 0..10 {
+                assert!((0..2).all(|node| servers(&docker, node, 9090).is_some()), "node {node}");
+                tokio::time::sleep(RETRIES / 20).await;
+            }
+            reaches(&docker, node, 9090, &["blog0", "blog1"]).await;
+        }
+    }
+
     #[tokio::test(flavor = "multi_thread")]
     async fn a_port_reaches_only_the_project_that_requests_it() {
         let mut docker = cluster().await;
@@ -142,28 +167,12 @@ mod tier_long {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_port_stays_open_during_an_upgrade_and_a_rollback() {
-        let (last, mut docker) = (Release::Last.binary(), cluster().await);
-        let install = async |docker: &mut Docker, node: usize, program| {
-            docker.testbed.hosts[node].install(program);
-            restart_agent(docker, node).await;
-        };
-        for node in 0..2 {
-            install(&mut docker, node, &last).await;
-        }
-        let _servers =
-            [0, 1].map(|it| deploy(&docker, it, "blog", &json!({"weft.publish": "9090:80"})));
-        for node in 0..2 {
-            reaches(&docker, node, 9090, &["blog0", "blog1"]).await;
-        }
-        let new = weft_binary();
-        for (node, program) in [(0, &new), (1, &new), (1, &last), (0, &last)] {
-            install(&mut docker, node, program).await;
-            for _ in 0..10 {
-                assert!((0..2).all(|node| servers(&docker, node, 9090).is_some()), "node {node}");
-                tokio::time::sleep(RETRIES / 20).await;
-            }
-            reaches(&docker, node, 9090, &["blog0", "blog1"]).await;
-        }
+        upgrade_and_roll_back(Release::Last).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_port_stays_open_during_an_upgrade_from_0_4_0_and_a_rollback() {
+        upgrade_and_roll_back(Release::V0_4_0).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use weft_tests::testbed::policy::{Sender, Sink, send};
 use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
-use weft_tests::testbed::{Docker, IMAGE, PATIENCE, Release, eventually, weft_binary};
+use weft_tests::testbed::{Docker, IMAGE, PATIENCE, eventually};
 
 const RULES: &str = "\
 isolate: {ingress: all, egress: all}
@@ -53,38 +53,6 @@ async fn a_denied_container_gains_nothing_from_a_new_port_or_from_broadcasts() {
 
 mod tier_long {
     use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn an_older_member_blocks_the_key_until_it_is_upgraded() {
-        let mut docker = Docker::cluster(1).await;
-        docker.engines[0].create_network("blue", &[]);
-        let testbed = &mut docker.testbed;
-        // An audit must not close the network on an older node that joins later.
-        testbed.hosts[0].weft(&["policy", "audit", "blue"]).done();
-        let old = testbed.add_host().await;
-        testbed.hosts[old].install(&Release::V0_3_0.binary());
-        testbed.hosts[old].start(&[]);
-        testbed.hosts[old].answers().await;
-        testbed.join(old).await;
-        testbed.settled().await;
-        let (web, host) = (testbed.container(old, "web", "blue"), &testbed.hosts[0]);
-        let db = docker.engines[0].run(&[&PORTS[..], &["--network=blue"]].concat());
-        host.apply_policy(&policy("blue"), &[]).refuses(&["node `h2` runs release 0.3.0"]);
-        // Only the client's node records the flow, and the older node has only just joined.
-        let learned = eventually("the older node has recorded a flow", async || {
-            web.sandbox.reaches(&db.addresses("blue")).await;
-            Some(host.weft(&["policy", "learn", "blue"])).filter(|ran| ran.code == 0)
-        })
-        .await;
-        assert!(learned.stderr.contains("`interfaces: all` is omitted"), "{learned:?}");
-        testbed.hosts[old].enforce(&learned.stdout);
-
-        testbed.hosts[old].stop();
-        testbed.hosts[old].install(&weft_binary());
-        testbed.hosts[old].start(&[]);
-        let is_accepted = || testbed.hosts[0].apply_policy(&policy("blue"), &[]).code == 0;
-        eventually("the key is accepted", async || is_accepted().then_some(())).await;
-    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn published_ports_stay_filtered_across_restarts_until_no_network_asks_for_it() {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use weft_tests::testbed::policy::{Labelled, Sender, Sink, send};
 use weft_tests::testbed::reporter::{self, Reporter};
-use weft_tests::testbed::{Host, PATIENCE, Ran, Release, Testbed, Underlay, knows, weft_binary};
+use weft_tests::testbed::{Host, PATIENCE, Ran, Release, Testbed, knows, weft_binary};
 
 const POLICY: &str = "name: guard\nnetwork: shop\ndeny: [{from: label:env=test, to: name:store}]";
 const VIRTUAL_IP: [u8; 4] = [10, 74, 0, 200];
@@ -85,12 +85,7 @@ impl Shop {
 
 async fn upgrade_and_roll_back(release: Release) {
     let (today, before) = (weft_binary(), release.binary());
-    let mut testbed = Testbed::new(Underlay::V4).await;
-    for host in 0..2 {
-        testbed.add_host().await;
-        testbed.hosts[host].install(&before);
-    }
-    testbed.found(&[]).await;
+    let mut testbed = Testbed::cluster_of(release, 2).await;
     declare(&testbed).await;
     let mut shop = Shop::open(&mut testbed).await;
     shop.check(&testbed, "released").await;
@@ -142,7 +137,7 @@ mod tier_long {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn policies_exposures_and_published_ports_hold_through_a_rollback_to_0_3_0() {
-        upgrade_and_roll_back(Release::V0_3_0).await;
+    async fn policies_exposures_and_published_ports_hold_through_a_rollback_to_0_4_0() {
+        upgrade_and_roll_back(Release::V0_4_0).await;
     }
 }

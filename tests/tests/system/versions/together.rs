@@ -10,16 +10,14 @@ use weft_tests::testbed::{Host, Release, Sandbox, Testbed, Underlay, eventually,
 const HOSTS: usize = 3;
 /// The index of the host whose agent is killed instead of stopped.
 const KILLED: usize = 1;
-/// The most pings that may be lost when a killed agent is rolled back to release 0.1.0.
-const LOST_MAX: u64 = 10;
 
 /// Queries a host through its own version's CLI, because the control socket's protocol may differ
 /// between versions.
-pub(super) fn ask(host: &Host, arguments: &[&str]) -> Value {
+fn ask(host: &Host, arguments: &[&str]) -> Value {
     host.weft(&[arguments, &["--json"]].concat()).json()
 }
 
-pub(super) async fn answers(host: &Host) {
+async fn answers(host: &Host) {
     eventually(&format!("the agent of {} answers", host.name), async || {
         (host.weft(&["status"]).code == 0).then_some(())
     })
@@ -43,7 +41,7 @@ fn lists(host: &Host, network: &str) -> bool {
     networks.as_array().expect("networks").iter().any(|one| one["name"] == network)
 }
 
-pub(super) async fn knows(host: &Host, network: &str) {
+async fn knows(host: &Host, network: &str) {
     let what = format!("{} knows `{network}`", host.name);
     eventually(&what, async || lists(host, network).then_some(())).await;
 }
@@ -100,8 +98,6 @@ async fn replace(testbed: &mut Testbed, weft: &Path, round: &str, ends: &[(Sandb
         // Each endpoint pings the next, alternating between IPv4 and IPv6.
         let ping = |from: usize| ends[from].0.stream_to(ends[(from + 1) % HOSTS].1[from % 2]);
         let pings: Vec<_> = (0..ends.len()).map(ping).collect();
-        let mut transit_veths = testbed.hosts[host].kernel().await.links;
-        transit_veths.retain(|(_, name)| name.starts_with("ws"));
         // Kill one host's agent, because operators often switch versions after a crash.
         if host == KILLED {
             testbed.hosts[host].kill();
@@ -111,34 +107,15 @@ async fn replace(testbed: &mut Testbed, weft: &Path, round: &str, ends: &[(Sandb
         testbed.hosts[host].install(weft);
         testbed.hosts[host].start(&[]);
         settled(testbed).await;
-        // A rollback to release 0.1.0 after a kill may lose pings, because that release deletes the
-        // eBPF fast path's veths. Later releases recreate the fast path under the same link names.
-        let is_back_after_kill =
-            host == KILLED && testbed.hosts[host].weft(&["--version"]).line().contains(" 0.1.0");
-        if is_back_after_kill {
-            let are_deleted = async || {
-                let links = testbed.hosts[host].kernel().await.links;
-                links.is_disjoint(&transit_veths).then_some(())
-            };
-            eventually("the killed agent's transit veths are deleted", are_deleted).await;
-        }
         exercise(testbed, host, &format!("{round}-{host}")).await;
         for ping in pings {
-            if is_back_after_kill {
-                // Allow a few lost pings: release 0.1.0 deletes the fast path's transit veth while
-                // packets still use it.
-                let seen = ping.end().await;
-                assert!(seen.sent - seen.answered <= LOST_MAX, "{seen:?}");
-            } else {
-                ping.lost_nothing().await;
-            }
+            ping.lost_nothing().await;
         }
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn rolling_upgrade_and_rollback_lose_no_packets() {
-    let (today, before) = (weft_binary(), Release::Last.binary());
+async fn upgrade_and_roll_back(release: Release) {
+    let (today, before) = (weft_binary(), release.binary());
     let mut testbed = Testbed::new(Underlay::V4).await;
     for host in 0..HOSTS {
         testbed.add_host().await;
@@ -175,26 +152,16 @@ async fn rolling_upgrade_and_rollback_lose_no_packets() {
     replace(&mut testbed, &before, "back", &ends).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn rolling_upgrade_and_rollback_lose_no_packets() {
+    upgrade_and_roll_back(Release::Last).await;
+}
+
 mod tier_long {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_node_too_old_for_access_from_hosts_is_named() {
-        let mut testbed = Testbed::cluster(HOSTS).await;
-        testbed.hosts[0].weft(&["network", "create", "blue"]).done();
-        // Run `weft expose` and `weft unexpose`, which leave records in the state file. Release
-        // 0.2.0 must still start with that file.
-        knows(&testbed.hosts[2], "blue").await;
-        for command in ["expose", "unexpose"] {
-            testbed.hosts[2].weft(&[command, "blue"]).done();
-        }
-        testbed.hosts[2].stop();
-        testbed.hosts[2].install(&Release::V0_2_0.binary());
-        testbed.hosts[2].start(&[]);
-        settled(&testbed).await;
-        for command in ["expose blue", "service create web --network blue -p 8080:80"] {
-            let ran = testbed.hosts[0].weft(&command.split(' ').collect::<Vec<_>>());
-            ran.refuses(&["node `h3`", "older release"]);
-        }
+    async fn rolling_upgrade_from_0_4_0_and_rollback_lose_no_packets() {
+        upgrade_and_roll_back(Release::V0_4_0).await;
     }
 }
