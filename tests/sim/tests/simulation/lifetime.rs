@@ -1,4 +1,4 @@
-//! Clusters that outlive many stacks (ADR 74). `.ci/long` runs 100,000 of them.
+//! Clusters that outlive many stacks (ADR 74). `.ci/long deep` runs 100,000 of them.
 
 use weft_sim::nodes::schedule::{Knobs, run};
 

@@ -8,7 +8,7 @@ use weft_sim::nodes::schedule::Knobs;
 use weft_sim::nodes::sweep::sweep;
 use weft_sim::nodes::{Crash, Nodes};
 
-/// Number of random schedules in every test run. `.ci/long` runs 10,000.
+/// Number of random schedules in every test run. `.ci/long deep` runs 10,000.
 const SEEDS: u64 = 100;
 
 fn seconds(n: u64) -> Duration {
