@@ -54,6 +54,7 @@ const FILES: &[(&str, &str, &str)] = &[
     ("/diagram.js", "text/javascript", include_str!("ui/diagram.js")),
     ("/dom.js", "text/javascript", include_str!("ui/dom.js")),
     ("/events.js", "text/javascript", include_str!("ui/events.js")),
+    ("/findings.js", "text/javascript", include_str!("ui/findings.js")),
     ("/flows.js", "text/javascript", include_str!("ui/flows.js")),
     ("/graph.js", "text/javascript", include_str!("ui/graph.js")),
     ("/hosts.js", "text/javascript", include_str!("ui/hosts.js")),
@@ -101,7 +102,7 @@ pub fn routes(client: Client, token: &Secret) -> Router {
         get "/networks" () => client.networks(&ListFilter::default());
         get "/containers" () => client.containers(&ContainerQuery::default());
         get "/traffic" () => client.traffic();
-        get "/doctor" () => client.doctor();
+        get "/doctor" () => Views(client).local_doctor();
         post "/trace" (Json(request): Json<TraceRequest>) => client.trace(&request);
         get "/flows" () => Policies(client).flows(&Default::default());
         get "/exposures" () => Access(client).exposures();

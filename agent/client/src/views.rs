@@ -4,7 +4,9 @@
 //! `events` and the web UI use. Each response has the JSON fields of the corresponding older route,
 //! and additional fields.
 
+mod code;
 mod event;
+mod finding;
 mod subject;
 mod trace;
 
@@ -15,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use weft_api::EndpointId;
 use weft_api::access::Publication;
 use weft_api::control::{
-    Check, ContainerQuery, ContainerResource, ErrorKind, EventQuery, ServiceQuery, ServiceResource,
+    ContainerQuery, ContainerResource, ErrorKind, EventQuery, ServiceQuery, ServiceResource,
     TraceRequest,
 };
 use weft_collections::SortedMap;
@@ -24,7 +26,12 @@ use weft_policy::{Binding, Selector};
 use crate::client::{Called, Client, ClientError, Target, WatchStream, events_target, segment};
 use crate::failed_nodes::FailedNodes;
 
+pub use code::{Code, Condition, Row, TUNNEL_FAULT};
 pub use event::{Event, Severity, Topic};
+pub use finding::{
+    Arguments, BackendsDown, BlockedProtocols, DetailParts, Finding, Findings, NodeReport,
+    SharedFinding,
+};
 pub use subject::{Subject, SubjectKind};
 pub use trace::{Backend, Destination, Outcome, Port, Protocol, Trace, TraceStatus};
 
@@ -73,6 +80,11 @@ impl Views<'_> {
     /// Lists the services that still exist in Docker while they have no running container.
     pub async fn expected_services(self) -> Called<ExpectedServices> {
         self.0.get(Target::new("/cluster/expected-services")).await
+    }
+
+    /// Runs the doctor's checks on the agent's own node.
+    pub async fn local_doctor(self) -> Called<NodeReport> {
+        self.0.get(Target::new("/doctor")).await
     }
 
     /// Runs the doctor's checks on one node, or on all.
@@ -127,23 +139,6 @@ pub struct EbpfMaps {
 pub struct DoctorQuery {
     /// A node's name, id or id prefix. The default is all nodes.
     pub node: Option<String>,
-}
-
-/// One result of a check.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Finding {
-    /// The result.
-    #[serde(flatten)]
-    pub check: Check,
-    /// The names of the nodes on which the check gave this result.
-    pub nodes: Vec<String>,
-}
-
-/// The response of `GET /cluster/doctor`.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Findings {
-    /// The results, with the worst first.
-    pub checks: Vec<Finding>,
 }
 
 /// The response of `GET /cluster/expected-services`.
@@ -211,6 +206,9 @@ pub struct UnknownNetwork {
     pub network: String,
     /// Why the containers could not be listed, as a sentence for the user.
     pub reason: String,
+    /// The names of the nodes that did not list them. Empty from release 0.5.0.
+    #[serde(default)]
+    pub nodes: Vec<String>,
 }
 
 /// A container on any host.

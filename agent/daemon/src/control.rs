@@ -16,6 +16,7 @@ use async_trait::async_trait;
 use axum::Router;
 use tokio::sync::mpsc;
 use weft_agent_client::ports::PublishedAttachmentAdd;
+use weft_agent_client::views::NodeReport;
 use weft_api::control::{
     AttachRequest, AttachmentAdd, AttachmentGc, AttachmentRef, AttachmentResource,
     AttachmentStatus, AttachmentsGone, ClusterResource, ContainerQuery, ContainerResource,
@@ -92,6 +93,11 @@ pub trait ControlApi: Send + Sync + 'static {
     async fn status(&self) -> ApiResult<StatusResource>;
     /// Runs the diagnostic checks.
     async fn doctor(&self) -> ApiResult<DoctorReport>;
+    /// Like [`Self::doctor`], with the findings' codes and subjects.
+    #[doc(hidden)]
+    async fn findings(&self) -> ApiResult<NodeReport> {
+        self.doctor().await.map(NodeReport::from)
+    }
     /// Lists the address pools, and the part of each pool that each node owns.
     async fn ipam(&self) -> ApiResult<Vec<IpamPool>>;
 

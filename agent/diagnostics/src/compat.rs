@@ -1,5 +1,7 @@
 //! Public items of earlier releases, kept only for compatibility. `weft-agent` re-exports them.
 
+pub mod doctor;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;

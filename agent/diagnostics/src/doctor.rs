@@ -26,7 +26,7 @@ pub use endpoints::{
     added_addresses, endpoints, lookups, pools, service_health, services, stuck_resolver, unserved,
 };
 pub use endpoints::{load_balancer, reached_by};
-pub use host::{firewalld, neighbour_tables, open_forwarding};
+pub use host::{neighbour_tables, open_forwarding};
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -37,10 +37,12 @@ use ipnetwork::IpNetwork;
 use weft_agent_client::exit_reason::ExitReason;
 use weft_agent_client::failed_nodes::{needs_force, remedy};
 use weft_agent_client::text::listed;
+use weft_agent_client::views::{Condition, Finding};
 pub use weft_api::cidr::overlap;
-use weft_api::control::{Check, MemberResource, MemberState, NetworkResource};
+use weft_api::control::{MemberResource, MemberState, NetworkResource};
 use weft_collections::SortedSet;
 use weft_datapath::routing::egress::stands_for_default;
+use weft_datapath::routing::uplink::FeatureKind;
 use weft_planner::mtu::overhead;
 
 use crate::other_clusters::ForeignHost;
@@ -51,10 +53,16 @@ const RECENT: Duration = Duration::from_secs(3600);
 
 /// Reports that no agent responds on the control socket. `last` is the previous agent's exit
 /// reason.
-pub fn absent(error: &str, hint: &str, last: Option<&ExitReason>) -> Check {
-    let Some(ExitReason { reason, ago }) = last else { return Check::fail("agent", error, hint) };
+pub fn absent(error: &str, hint: &str, last: Option<&ExitReason>) -> Finding {
+    let Some(ExitReason { reason, ago }) = last else {
+        return Finding::fail(Condition::AgentUnreachable, error, hint);
+    };
     let ago = ago.map_or_else(String::new, |ago| format!("{} ago ", short(ago)));
-    Check::fail("agent", format!("{error}; {ago}the agent exited: {reason}"), hint)
+    Finding::fail(
+        Condition::AgentUnreachable,
+        format!("{error}; {ago}the agent exited: {reason}"),
+        hint,
+    )
 }
 
 /// Formats a duration in its largest unit.
@@ -68,56 +76,62 @@ fn short(time: Duration) -> String {
 
 /// Builds the check for a kernel feature from the result of trying the feature. Missing nftables or
 /// IPv6 tunnels only cause a warning, because networks that need neither still work.
-pub fn kernel(feature: &str, tried: Result<(), String>) -> Check {
-    let name = format!("kernel {feature}");
-    let Err(error) = tried else { return Check::ok(name, "works") };
-    if feature.contains("nftables") {
-        let hint = "run `modprobe nf_tables`; without nftables, only `--internal` networks work";
-        return Check::warn(name, error, hint);
-    }
-    if feature.contains("IPv6") {
-        return Check::warn(name, error, "this matters only if the hosts are connected over IPv6");
-    }
-    let hint = "run `modprobe -a bridge veth vxlan`, or use a kernel with CONFIG_BRIDGE, \
-                CONFIG_VETH and CONFIG_VXLAN";
-    Check::fail(name, error, hint)
+pub fn kernel(feature: FeatureKind, tried: Result<(), String>) -> Finding {
+    let name = feature.name();
+    let Err(error) = tried else { return Finding::ok(Condition::KernelFeatureOk(name), "works") };
+    let finding = match feature {
+        FeatureKind::Egress => Finding::warn(
+            Condition::KernelNftablesMissing(name),
+            &error,
+            "run `modprobe nf_tables`; without nftables, only `--internal` networks work",
+        ),
+        FeatureKind::VxlanIpv6 => Finding::warn(
+            Condition::KernelIpv6Missing(name),
+            &error,
+            "this matters only if the hosts are connected over IPv6",
+        ),
+        FeatureKind::Namespaces
+        | FeatureKind::Bridge
+        | FeatureKind::Veth
+        | FeatureKind::VxlanIpv4 => Finding::fail(
+            Condition::KernelFeatureMissing(name),
+            &error,
+            "run `modprobe -a bridge veth vxlan`, or use a kernel with CONFIG_BRIDGE, \
+             CONFIG_VETH and CONFIG_VXLAN",
+        ),
+    };
+    finding.with_error(&error)
 }
 
-/// Reports a third-party firewall chain that drops forwarded packets. `open` is whether the chain
-/// has Weft's accept rules.
-pub fn obstacle(chain: &str, open: bool) -> Check {
-    let name = format!("firewall {chain}");
-    if open {
-        return Check::ok(name, "this chain drops forwarded packets, but has Weft's accept rules");
-    }
-    Check::warn(
-        name,
-        "this chain drops forwarded packets, and Weft does not add accept rules to its table",
-        "add rules that accept packets from and to the interfaces `weft-*`; without them, \
-         containers have no egress",
-    )
+/// Reports a third-party firewall chain that drops forwarded packets, but has Weft's accept rules.
+pub fn open_chain(chain: &str) -> Finding {
+    let detail = "this chain drops forwarded packets, but has Weft's accept rules";
+    Finding::ok(Condition::FirewallChainOk(chain), detail)
 }
 
 /// Checks that the network namespaces that the agent pins with bind mounts outlive the agent.
 ///
 /// If the agent has a private mount namespace, the bind mounts disappear when the agent exits. That
 /// destroys the network namespaces and stops all traffic.
-pub fn pins(own: Option<u64>, first: Option<u64>, shared: bool) -> Check {
+pub fn pins(own: Option<u64>, first: Option<u64>, shared: bool) -> Finding {
     if own.is_some() && own == first {
-        return Check::ok("mounts", "namespaces are pinned on the host and outlive the agent");
+        return Finding::ok(
+            Condition::MountsOk,
+            "namespaces are pinned on the host and outlive the agent",
+        );
     }
     if shared {
-        return Check::ok("mounts", "the run directory is shared with the host");
+        return Finding::ok(Condition::MountsOk, "the run directory is shared with the host");
     }
     if own.is_none() || first.is_none() {
-        return Check::warn(
-            "mounts",
+        return Finding::warn(
+            Condition::MountsUnknown,
             "cannot determine whether the agent has its own mount namespace",
             "start the agent with `nsenter --net`, not with `ip netns exec`",
         );
     }
-    Check::warn(
-        "mounts",
+    Finding::warn(
+        Condition::MountsPrivate,
         "the agent has its own mount namespace, so networks go down when it stops",
         "start the agent in the host's mount namespace (`nsenter --net`, not `ip netns exec`), or \
          mount its run directory with shared propagation",
@@ -125,28 +139,37 @@ pub fn pins(own: Option<u64>, first: Option<u64>, shared: bool) -> Check {
 }
 
 /// Reports the agent's alarms.
-pub fn alarms(alarms: impl IntoIterator<Item = (String, u64)>) -> Vec<Check> {
+pub fn alarms(alarms: impl IntoIterator<Item = (String, u64)>) -> Vec<Finding> {
     alarms
         .into_iter()
         .map(|(alarm, times)| {
             let detail = format!("{alarm} ({times} times)");
-            Check::fail("alarm", detail, "read docs/reference/diagnostics.md, Alarms")
+            Finding::fail(
+                Condition::AlarmRaised,
+                detail,
+                "read docs/reference/diagnostics.md, Alarms",
+            )
         })
         .collect()
 }
 
 /// Reports failed kernel operations, and addresses that two endpoints claim.
-pub fn data_path(failed: u64, last: Option<&str>, conflicts: &[String]) -> Vec<Check> {
+pub fn data_path(failed: u64, last: Option<&str>, conflicts: &[String]) -> Vec<Finding> {
     let mut checks = vec![match last {
-        Some(last) if failed > 0 => Check::warn(
-            "data path",
-            format!("{failed} kernel operations failed; the last error was: {last}"),
+        Some(last) if failed > 0 => Finding::warn(
+            Condition::DataPathErrors,
+            format!("{failed} kernel operations failed; the last error was"),
             "the agent retries every few seconds; check its log",
-        ),
-        Some(_) | None => Check::ok("data path", "no kernel operation has failed"),
+        )
+        .because(last),
+        Some(_) | None => Finding::ok(Condition::DataPathOk, "no kernel operation has failed"),
     }];
     checks.extend(conflicts.iter().map(|conflict| {
-        Check::warn("conflict", conflict.clone(), "detach one of the two endpoints")
+        Finding::warn(
+            Condition::AddressConflict,
+            conflict.clone(),
+            "detach one of the two endpoints",
+        )
     }));
     checks
 }
@@ -156,21 +179,21 @@ pub fn data_path(failed: u64, last: Option<&str>, conflicts: &[String]) -> Vec<C
 /// `repairs` counts the repairs since the agent started, by kind, such as `fdb_missing`. `last` is
 /// the time since the last repair of a missing or wrong object. It ignores removals of orphaned
 /// objects, which are harmless leftovers from an earlier run.
-pub fn repairs(repairs: &BTreeMap<String, u64>, last: Option<Duration>) -> Check {
+pub fn repairs(repairs: &BTreeMap<String, u64>, last: Option<Duration>) -> Finding {
     let counted = listed(repairs.iter().map(|(kind, n)| format!("{} {n}", counter_label(kind))));
     let Some(last) = last else {
         let detail = "no other program has changed Weft's kernel objects";
-        return Check::ok("repairs", detail);
+        return Finding::ok(Condition::RepairsOk, detail);
     };
     let detail = format!(
         "another program changed Weft's kernel objects; last repaired {} ago ({counted})",
         short(last)
     );
     if last > RECENT {
-        return Check::ok("repairs", detail);
+        return Finding::ok(Condition::RepairsOk, detail);
     }
-    Check::warn(
-        "repairs",
+    Finding::warn(
+        Condition::RepairsRecent,
         detail,
         "`weft events` shows the times of the repairs; check whether they match firewall reloads",
     )
@@ -185,39 +208,45 @@ fn counter_label(counter: &str) -> String {
 const DISK_FREE_MIN: u64 = 16 << 20;
 
 /// Checks the free space for the state file.
-pub fn disk(directory: &Path, free: Result<u64, String>) -> Check {
+pub fn disk(directory: &Path, free: Result<u64, String>) -> Finding {
     let directory = directory.display();
     let free = match free {
         Ok(free) => free,
         Err(error) => {
             let hint = "check that the data directory exists";
-            return Check::warn("disk", format!("`{directory}`: {error}"), hint);
+            return Finding::warn(Condition::DiskUnreadable, format!("`{directory}`"), hint)
+                .because(&error);
         }
     };
     let detail = format!("`{directory}` has {} MiB left", free >> 20);
     if free >= DISK_FREE_MIN {
-        return Check::ok("disk", detail);
+        return Finding::ok(Condition::DiskOk, detail);
     }
-    Check::warn("disk", detail, "free some disk space; the agent exits if it cannot save its state")
+    Finding::warn(
+        Condition::DiskLow,
+        detail,
+        "free some disk space; the agent exits if it cannot save its state",
+    )
 }
 
 /// Checks that the agent could send the ARP and neighbour announcements for changed MAC addresses.
 /// A lost announcement only delays the update of local containers' neighbour tables.
-pub fn announcements(failed: u64, last: Option<&str>, dropped: u64) -> Check {
+pub fn announcements(failed: u64, last: Option<&str>, dropped: u64) -> Finding {
     let late = "containers may use an old MAC address for up to a minute";
     match last {
-        Some(last) if failed > 0 => Check::warn(
-            "announcements",
+        Some(last) if failed > 0 => Finding::warn(
+            Condition::AnnouncementsFailed,
             format!("{failed} ARP or neighbour announcements failed ({last}); {late}"),
             "give the agent CAP_NET_RAW (`NET_RAW` in its container or plugin)",
-        ),
-        Some(_) | None if dropped > 0 => Check::warn(
-            "announcements",
+        )
+        .with_error(last),
+        Some(_) | None if dropped > 0 => Finding::warn(
+            Condition::AnnouncementsDropped,
             format!("{dropped} ARP or neighbour announcements were dropped; {late}"),
             "look for containers that restart or change their MAC address very often",
         ),
         Some(_) | None => {
-            Check::ok("announcements", "all ARP and neighbour announcements were sent")
+            Finding::ok(Condition::AnnouncementsOk, "all ARP and neighbour announcements were sent")
         }
     }
 }
@@ -229,13 +258,17 @@ const CAPABILITIES: [(u32, &str); 2] = [(12, "CAP_NET_ADMIN"), (21, "CAP_SYS_ADM
 const NET_RAW: u32 = 13;
 
 /// Checks the capabilities listed in the contents of `/proc/self/status`.
-pub fn privileges(status: &str) -> Check {
+pub fn privileges(status: &str) -> Finding {
     let effective = status
         .lines()
         .find_map(|line| line.strip_prefix("CapEff:"))
         .and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok());
     let Some(effective) = effective else {
-        return Check::warn("privileges", "cannot read the agent's capabilities", "mount /proc");
+        return Finding::warn(
+            Condition::PrivilegesUnknown,
+            "cannot read the agent's capabilities",
+            "mount /proc",
+        );
     };
     let missing: Vec<&str> = CAPABILITIES
         .iter()
@@ -243,17 +276,20 @@ pub fn privileges(status: &str) -> Check {
         .map(|(_, name)| *name)
         .collect();
     if missing.is_empty() && effective & (1 << NET_RAW) == 0 {
-        return Check::warn(
-            "privileges",
+        return Finding::warn(
+            Condition::PrivilegesLimited,
             "CAP_NET_RAW missing: traces are limited, and MAC changes are not announced",
             "give the agent this capability",
         );
     }
     if missing.is_empty() {
-        return Check::ok("privileges", "CAP_NET_ADMIN, CAP_NET_RAW and CAP_SYS_ADMIN");
+        return Finding::ok(
+            Condition::PrivilegesOk,
+            "CAP_NET_ADMIN, CAP_NET_RAW and CAP_SYS_ADMIN",
+        );
     }
-    Check::fail(
-        "privileges",
+    Finding::fail(
+        Condition::PrivilegesMissing,
         format!("{} missing", missing.join(" and ")),
         "run the agent as root, or give it these capabilities",
     )
@@ -274,20 +310,20 @@ pub enum PortHolder {
 }
 
 /// Checks a port. `name` is its purpose, such as `gossip udp`.
-pub fn port(name: &str, number: u16, holder: &PortHolder) -> Check {
-    let check = format!("port {name}");
+pub fn port(name: &str, number: u16, holder: &PortHolder) -> Finding {
     match holder {
-        PortHolder::Us => Check::ok(check, format!("{number}, used by Weft")),
-        PortHolder::Free => Check::ok(check, format!("{number}, free")),
-        PortHolder::Kernel => Check::ok(
-            check,
+        PortHolder::Us => Finding::ok(Condition::PortOk(name), format!("{number}, used by Weft")),
+        PortHolder::Free => Finding::ok(Condition::PortOk(name), format!("{number}, free")),
+        PortHolder::Kernel => Finding::ok(
+            Condition::PortOk(name),
             format!("port {number} is shared with VXLAN devices of another program"),
         ),
-        PortHolder::Another(error) => Check::fail(
-            check,
+        PortHolder::Another(error) => Finding::fail(
+            Condition::PortInUse(name),
             format!("{number} is in use: {error}"),
             "stop the program that `ss -lunp` shows, or choose another port on every node",
-        ),
+        )
+        .with_error(error),
     }
 }
 
@@ -295,7 +331,7 @@ pub fn port(name: &str, number: u16, holder: &PortHolder) -> Check {
 const MTU_MIN: u32 = 1280;
 
 /// Checks the uplink's MTU, given the tunnel overhead for the address family of `own`.
-pub fn mtu(uplink: u32, own: IpAddr, networks: &[NetworkResource]) -> Check {
+pub fn mtu(uplink: u32, own: IpAddr, networks: &[NetworkResource]) -> Finding {
     let inside = |is_encrypted| uplink.saturating_sub(overhead(own, is_encrypted));
     let room = inside(false);
     let detail = format!("uplink {uplink}, overlay {room}");
@@ -304,20 +340,20 @@ pub fn mtu(uplink: u32, own: IpAddr, networks: &[NetworkResource]) -> Check {
     };
     let too_large = listed(networks.iter().filter(is_too_large).map(|it| format!("`{}`", it.name)));
     if !too_large.is_empty() {
-        return Check::fail(
-            "mtu",
+        return Finding::fail(
+            Condition::MtuExceedsUplink,
             format!("{detail}; the MTU of {too_large} is larger than the uplink allows"),
             "full-size packets are lost: raise the uplink's MTU, or recreate those networks",
         );
     }
     if room < MTU_MIN {
-        return Check::warn(
-            "mtu",
+        return Finding::warn(
+            Condition::MtuTooSmall,
             detail,
             format!("IPv6 needs an overlay MTU of {MTU_MIN}: raise the uplink's MTU"),
         );
     }
-    Check::ok("mtu", detail)
+    Finding::ok(Condition::MtuOk, detail)
 }
 
 /// How late a timer may fire before the detection of failed peers becomes unreliable: half the
@@ -326,7 +362,7 @@ const LATENESS_MAX: Duration = Duration::from_millis(500);
 
 /// Checks that timers fire on time and that the process has not stalled. Clock skew is irrelevant,
 /// because Weft never compares wall clocks.
-pub fn clock(lateness: Duration, last: Option<Stall>, now: Instant) -> Check {
+pub fn clock(lateness: Duration, last: Option<Stall>, now: Instant) -> Finding {
     let hint = "check whether the machine is overloaded or was paused; peers may mark this node \
                 as failed";
     let timers = format!("timers fire up to {} ms late", lateness.as_millis());
@@ -335,18 +371,18 @@ pub fn clock(lateness: Duration, last: Option<Stall>, now: Instant) -> Check {
         if ago <= RECENT {
             let detail =
                 format!("the agent stalled for {}, until {} ago", short(length), short(ago));
-            return Check::warn("clock", format!("{detail}; {timers}"), hint);
+            return Finding::warn(Condition::AgentStalled, format!("{detail}; {timers}"), hint);
         }
     }
     let detail = timers;
     if lateness <= LATENESS_MAX {
-        return Check::ok("clock", detail);
+        return Finding::ok(Condition::ClockOk, detail);
     }
-    Check::warn("clock", detail, hint)
+    Finding::warn(Condition::TimersLate, detail, hint)
 }
 
 /// Returns a summary check for all peers, and one check for each peer with a problem.
-pub fn peers(members: &[MemberResource]) -> Vec<Check> {
+pub fn peers(members: &[MemberResource]) -> Vec<Finding> {
     peer_checks(members, &[], remedy(needs_force(members.iter().map(|member| member.state))))
 }
 
@@ -356,27 +392,26 @@ pub fn peer_checks(
     members: &[MemberResource],
     foreign: &[ForeignHost],
     forget: &str,
-) -> Vec<Check> {
+) -> Vec<Finding> {
     let others: Vec<&MemberResource> = members.iter().filter(|member| !member.this).collect();
     let alive = others.iter().filter(|member| member.state == MemberState::Alive).count();
     let expected = others.iter().filter(|member| !member.state.is_gone()).count();
     let detail = format!("{alive} of {expected} are reachable");
     let mut checks = vec![if alive == 0 && expected > 1 {
         let hint = "check this host's own network first; container traffic may still work";
-        Check::warn(
-            "peers",
+        Finding::warn(
+            Condition::PeersCutOff,
             format!("{detail}: this node is cut off, or all other nodes are down"),
             hint,
         )
     } else {
-        Check::ok("peers", detail)
+        Finding::ok(Condition::PeersOk, detail)
     }];
     for member in others {
-        let check = format!("peer {}", member.name);
         match member.state {
             MemberState::Alive | MemberState::Left | MemberState::Forgotten => {}
-            MemberState::Suspect => checks.push(Check::warn(
-                check,
+            MemberState::Suspect => checks.push(Finding::warn(
+                Condition::PeerSuspect(&member.name),
                 format!("{} has missed a recent probe", member.address),
                 "check again in a few seconds",
             )),
@@ -397,14 +432,14 @@ const PROBES_MISSED_MIN: u32 = 3;
 const MISSED_SHARE: u32 = 8;
 
 /// Checks the underlay for packet loss, from the numbers of recently sent and missed gossip probes.
-pub fn probes(sent: u32, missed: u32) -> Check {
+pub fn probes(sent: u32, missed: u32) -> Finding {
     let detail = format!("{} of the last {sent} gossip probes got a reply", sent - missed);
     let few = sent < PROBES_MIN || missed < PROBES_MISSED_MIN;
     if few || missed * MISSED_SHARE < sent {
-        return Check::ok("probes", detail);
+        return Finding::ok(Condition::ProbesOk, detail);
     }
-    Check::warn(
-        "probes",
+    Finding::warn(
+        Condition::ProbesLost,
         detail,
         "if the `peers` check reports no unreachable node, check the network between the hosts \
          for packet loss",
@@ -419,27 +454,9 @@ fn reach_hint(address: SocketAddr, forget: &str) -> String {
     )
 }
 
-/// Reports frozen networks, which accept no new endpoints. If the two sides of a network partition
-/// create networks with the same name or subnet, one of the networks is frozen when the sides
-/// reconnect.
-pub fn frozen(networks: &[NetworkResource]) -> Vec<Check> {
-    networks
-        .iter()
-        .filter(|network| network.frozen)
-        .map(|network| {
-            Check::warn(
-                format!("network {}", network.name),
-                format!("{} is frozen: another network has its name or subnet", network.id),
-                "move the network's endpoints to a new network, then run `weft network rm` with \
-                 its id",
-            )
-        })
-        .collect()
-}
-
 /// Reports subnets that overlap host routes, given as (node name, destination). Default routes, and
 /// routes that act as one, overlap every subnet, so they are ignored.
-pub fn overlaps(networks: &[NetworkResource], routes: &[(String, IpNetwork)]) -> Vec<Check> {
+pub fn overlaps(networks: &[NetworkResource], routes: &[(String, IpNetwork)]) -> Vec<Finding> {
     let mut checks = Vec::new();
     for network in networks {
         for subnet in &network.subnets {
@@ -448,8 +465,8 @@ pub fn overlaps(networks: &[NetworkResource], routes: &[(String, IpNetwork)]) ->
             for (node, route) in
                 routes.iter().filter(|(node, to)| meets(*to) && reported.insert(node))
             {
-                checks.push(Check::warn(
-                    format!("network {}", network.name),
+                checks.push(Finding::warn(
+                    Condition::SubnetOverlapsRoute(&network.name),
                     format!(
                         "the network's subnet {} overlaps the route to {route} on {node}, which \
                          takes precedence there",
@@ -465,4 +482,4 @@ pub fn overlaps(networks: &[NetworkResource], routes: &[(String, IpNetwork)]) ->
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -25,7 +25,7 @@ pub use self::plan::{Goal, Setting};
 use self::plan::{Plan, ServiceKey};
 use self::reader::Reader;
 pub use self::reports::Report;
-use self::reports::{Cause, Problem, Reports, Subject};
+use self::reports::{Cause, Noun, Problem, Reports, Subject};
 use crate::engine::Snapshot;
 use crate::swarm::unattached_labels;
 
@@ -228,7 +228,7 @@ fn unattached((name, labels): (String, syntax::Labels)) -> Option<Subject> {
     }
     syntax::report_unused_options(&labels, &mut problems);
     (!problems.is_empty()).then_some(Subject {
-        noun: "service",
+        noun: Noun::Service,
         name,
         network: None,
         labels,
@@ -243,7 +243,7 @@ fn one_off((container, _): reader::Inspected) -> Subject {
     let problems = labels.keys().map(|key| Problem::new(key, Cause::Inherited, reason)).collect();
     // Each run has a new container name, which would cause a new event.
     let name = format!("a one-off container of {name}");
-    Subject { noun: "container", name, network: None, labels, problems }
+    Subject { noun: Noun::Container, name, network: None, labels, problems }
 }
 
 /// Reports the `weft.*` labels that a container has from its image.
@@ -261,7 +261,7 @@ fn image_labels((container, _): &reader::Inspected) -> Option<Subject> {
         Problem::of_error(key, Cause::Syntax, AgentError::invalid(error).with_hint(hint))
     });
     let (name, problems) = (container.name.clone(), problems.collect());
-    Some(Subject { noun: "container", name, network: None, labels, problems })
+    Some(Subject { noun: Noun::Container, name, network: None, labels, problems })
 }
 
 /// Reports the `weft.*` labels of the containers' networks.
@@ -271,7 +271,7 @@ fn network_labels(containers: &[reader::Inspected]) -> Vec<Subject> {
         let reason = "Weft reads only the labels of containers and Swarm services";
         let problems = labels.keys().map(|key| Problem::new(key, Cause::Syntax, reason)).collect();
         let (name, labels) = (name.clone(), labels.clone());
-        Subject { noun: "network", name, network: None, labels, problems }
+        Subject { noun: Noun::Network, name, network: None, labels, problems }
     });
     subjects.collect()
 }

@@ -9,12 +9,14 @@ use weft_agent_client::exit_reason::ExitReason;
 use weft_agent_client::failed_nodes::abridged_to;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::progress::with_progress;
-use weft_agent_client::views::{DoctorQuery, Finding, Views};
+use weft_agent_client::views::{
+    Code, Condition, DoctorQuery, Finding, NodeReport, SharedFinding, Views,
+};
 use weft_agent_daemon::diagnostics::kernel;
 use weft_agent_diagnostics::doctor;
 use weft_agent_diagnostics::doctor::causes::{Problem, problems};
 use weft_agent_diagnostics::terms::display_name;
-use weft_api::control::{Check, CheckStatus, DoctorReport};
+use weft_api::control::CheckStatus;
 use weft_collections::SortedSet;
 
 use crate::cli::{DoctorArgs, DoctorScope};
@@ -41,7 +43,11 @@ pub(crate) async fn exec(args: DoctorArgs, scope: DoctorScope) -> Result<(), Fai
         if args.output.json {
             output::json(&report)?;
         }
-        report.checks.into_iter().map(|check| Finding { check, nodes: Vec::new() }).collect()
+        report
+            .checks
+            .into_iter()
+            .map(|finding| SharedFinding { finding, nodes: Vec::new() })
+            .collect()
     };
     let mut rows = problems(&findings);
     let mut summary = summary(&findings, rows.len());
@@ -57,7 +63,7 @@ pub(crate) async fn exec(args: DoctorArgs, scope: DoctorScope) -> Result<(), Fai
         let healthy = rows.is_empty().then(|| format!("{}  {summary}\n", paint::state("ok")));
         output::painted(&healthy.unwrap_or_else(|| render(&rows, paint::state)))?;
     }
-    match findings.iter().map(|finding| finding.check.status).max() {
+    match findings.iter().map(|it| it.finding.status).max() {
         Some(CheckStatus::Fail) => return Err(Failure::failed(summary)),
         Some(CheckStatus::Warn) if !args.output.json => output::say(&summary),
         Some(CheckStatus::Ok | CheckStatus::Warn) | None => {}
@@ -65,7 +71,7 @@ pub(crate) async fn exec(args: DoctorArgs, scope: DoctorScope) -> Result<(), Fai
     Ok(())
 }
 
-fn summary(findings: &[Finding], problems: usize) -> String {
+fn summary(findings: &[SharedFinding], problems: usize) -> String {
     let nodes: SortedSet<&String> = findings.iter().flat_map(|finding| &finding.nodes).collect();
     match (problems, nodes.len()) {
         (0, 0 | 1) => "all checks passed".to_owned(),
@@ -77,8 +83,8 @@ fn summary(findings: &[Finding], problems: usize) -> String {
 
 /// Runs this host's checks. If the agent does not respond, reports that first and runs the checks
 /// that need no agent in this process.
-pub(super) async fn local(client: &Client) -> Result<DoctorReport, ClientError> {
-    match tokio::time::timeout(TIMEOUT, client.doctor()).await {
+pub(super) async fn local(client: &Client) -> Result<NodeReport, ClientError> {
+    match tokio::time::timeout(TIMEOUT, Views(client).local_doctor()).await {
         Ok(Err(error @ ClientError::Socket { .. })) => {
             let mut report = without_agent(absent(client, &error)).await;
             // An agent may be running, and the user's own privileges say nothing about it.
@@ -95,7 +101,7 @@ pub(super) async fn local(client: &Client) -> Result<DoctorReport, ClientError> 
 }
 
 /// Starts a finding's text with the names of the nodes that reported it.
-fn prefix_nodes(Finding { check, nodes }: &mut Finding) {
+fn prefix_nodes(SharedFinding { finding: check, nodes }: &mut SharedFinding) {
     let shown = match nodes.len() {
         0 => return,
         count if count > NODES_SHOWN_MAX && check.status == CheckStatus::Ok => {
@@ -107,25 +113,25 @@ fn prefix_nodes(Finding { check, nodes }: &mut Finding) {
 }
 
 /// Returns the check for an unreachable agent, with the last exit reason if one was stored.
-fn absent(client: &Client, error: &ClientError) -> Check {
+fn absent(client: &Client, error: &ClientError) -> Finding {
     let last = ExitReason::read(client.socket());
     doctor::absent(&error.to_string(), &error.hint().unwrap_or_default(), last.as_ref())
 }
 
 /// Returns the check for an agent that accepts connections but does not respond.
-fn unresponsive(socket: &Path) -> Check {
-    Check::fail(
-        "agent",
+fn unresponsive(socket: &Path) -> Finding {
+    Finding::fail(
+        Condition::AgentUnresponsive,
         format!("the agent at `{}` did not respond in {} s", socket.display(), TIMEOUT.as_secs()),
         "it is stalled, overloaded or still starting: check its process and its log. Traffic \
          continues without it",
     )
 }
 
-async fn without_agent(agent: Check) -> DoctorReport {
+async fn without_agent(agent: Finding) -> NodeReport {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mut privileges = doctor::privileges(&status);
-    let may_try = privileges.status != CheckStatus::Fail;
+    let may_try = privileges.code != Some(Code::PrivilegesMissing);
     if !may_try {
         privileges.detail.insert_str(0, "this command cannot test the kernel: ");
         privileges.hint = Some("run `weft doctor` as root".to_owned());
@@ -134,14 +140,14 @@ async fn without_agent(agent: Check) -> DoctorReport {
     if may_try {
         checks.extend(kernel().await);
     }
-    DoctorReport { checks }
+    NodeReport { checks }
 }
 
 fn render(rows: &[Problem], paint: impl Fn(&str) -> String) -> String {
-    let names = rows.iter().map(|row| display_name(&row.cause.check.check));
+    let names = rows.iter().map(|row| display_name(&row.cause.finding.check));
     let width = names.map(|name| name.chars().count()).max().unwrap_or(0);
     let mut text = String::new();
-    for Problem { cause: Finding { check, .. }, effects, .. } in rows {
+    for Problem { cause: SharedFinding { finding: check, .. }, effects, .. } in rows {
         let mark = match check.status {
             CheckStatus::Ok => "ok  ",
             CheckStatus::Warn => "warn",
@@ -164,10 +170,15 @@ mod tests {
     #[test]
     fn failed_check_has_its_effects_and_hint_below() {
         let checks = [
-            Check::ok("clock", "monotonic"),
-            Check::fail("kernel vxlan", "missing", "load the module vxlan"),
+            Finding::ok(Condition::ClockOk, "monotonic"),
+            Finding::fail(
+                Condition::KernelFeatureMissing("vxlan"),
+                "missing",
+                "load the module vxlan",
+            ),
         ];
-        let mut rows = checks.map(|check| Problem::from(Finding { check, nodes: Vec::new() }));
+        let mut rows =
+            checks.map(|finding| Problem::from(SharedFinding { finding, nodes: Vec::new() }));
         rows[1].effects.push("no tunnels".to_owned());
         let text = "ok    clock         monotonic\n\
                     FAIL  kernel vxlan  missing\n\

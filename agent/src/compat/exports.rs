@@ -69,43 +69,55 @@ pub mod docker {
 
 /// The checks of `weft doctor`.
 pub mod doctor {
-    pub use weft_agent_diagnostics::doctor::{
-        PortHolder, absent, added_addresses, alarms, announcements, clock, data_path, disk,
-        endpoints, firewalld, frozen, kernel, lookups, mtu, neighbour_tables, obstacle,
-        open_forwarding, overlaps, peers, pins, port, privileges, probes, repairs, services,
-        unserved,
+    pub use weft_agent_diagnostics::compat::doctor::{
+        absent, added_addresses, alarms, announcements, clock, data_path, disk, endpoints,
+        firewalld, frozen, kernel, lookups, mtu, neighbour_tables, obstacle, open_forwarding,
+        overlaps, peers, pins, port, privileges, probes, repairs, services, unserved,
     };
+    pub use weft_agent_diagnostics::doctor::PortHolder;
 
     /// Checks of encrypted networks.
     pub mod encryption {
-        pub use weft_agent_diagnostics::doctor::encryption::{
-            host_support as ability, ignored_encryption as misled, is_encrypted, no_keys, remedy,
+        pub use weft_agent_diagnostics::compat::doctor::{
+            host_support as ability, ignored_encryption as misled, no_keys, remedy,
         };
+        pub use weft_agent_diagnostics::doctor::encryption::is_encrypted;
+    }
+
+    /// Checks of local endpoints, and of the services and pools of their networks.
+    pub mod endpoints {
+        pub use weft_agent_diagnostics::compat::doctor::{
+            added_addresses, endpoints, load_balancer, lookups, pools, service_health, services,
+            unserved,
+        };
+        pub use weft_agent_diagnostics::doctor::reached_by;
     }
 
     /// Checks of the Docker Engine.
     pub mod engine {
+        pub use weft_agent_diagnostics::compat::doctor::{names, networks, plugin};
         pub use weft_agent_diagnostics::doctor::engine::{
-            EngineNetwork, EngineNetworks, SocketListener as Answers, names, networks, plugin,
+            EngineNetwork, EngineNetworks, SocketListener as Answers,
         };
     }
 
     /// Checks of the host.
     pub mod host {
-        pub use weft_agent_diagnostics::doctor::host::{
+        pub use weft_agent_diagnostics::compat::doctor::{
             firewalld, neighbour_tables, open_forwarding,
         };
     }
 
     /// The `weft doctor` check of the eBPF fast path.
     pub mod shortcut {
-        pub use weft_agent_diagnostics::doctor::programs::shortcut;
+        pub use weft_agent_diagnostics::compat::doctor::shortcut;
     }
 
     /// Checks of tunnels.
     pub mod tunnels {
+        pub use weft_agent_diagnostics::compat::doctor::{broken, judge, unneeded};
         pub use weft_agent_diagnostics::doctor::tunnels::{
-            Outcome, PeerProbe as Tried, ProbeSettings as Way, broken, explain, judge, unneeded,
+            Outcome, PeerProbe as Tried, ProbeSettings as Way, explain,
         };
     }
 }

@@ -27,8 +27,8 @@
  * @typedef {{network: string, source: string, destination: string, port: string, verdict: Verdict,
  *   count: number, last_ms: number}} Flow
  * @typedef {{items: Flow[], missing: {node: string}[]}} Flows
- * @typedef {{check: string, status: string, detail: string, hint?: string,
- *   nodes: string[]}} Finding
+ * @typedef {{check: string, status: string, detail: string, hint?: string, code?: string,
+ *   subject?: {name?: string, network?: string}, nodes: string[]}} Finding
  * @typedef {Finding & {peers: string[], effects: string[]}} Problem
  * @typedef {{at_ms: number, host: string, kind: string, network?: string, subject: string,
  *   text: string, severity: string}} ClusterEvent
@@ -39,7 +39,7 @@
  *   untold: string[]}} Traffic
  * @typedef {{node: string, members: Member[], networks: Network[], exposures: Exposure[],
  *   containers: Container[], services: Service[],
- *   unknown: {network: string, reason: string}[]}} Cluster
+ *   unknown: {network: string, reason: string, nodes: string[]}[]}} Cluster
  */
 
 /** The token was rejected. */

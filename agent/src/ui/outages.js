@@ -1,6 +1,7 @@
 // Finds the services that have clients but no backend, and the leftovers that the map hides.
 
 import { badge, faint, html, link, redraw } from "./dom.js";
+import { reportsNoBackend, reportsStoppedEngine } from "./findings.js";
 import { serviceLink } from "./links.js";
 import { urlOf } from "./route.js";
 import { count, few, unique } from "./text.js";
@@ -12,15 +13,6 @@ import { REMOVED, UNIDENTIFIED, isDown, networksOf } from "./workloads.js";
 
 const OUTAGES_MAX = 3;
 const CLIENTS_MAX = 8;
-
-/**
- * Returns whether the doctor's finding is that a workload has no backend.
- * @type {(finding: Finding, workload: Workload) => boolean}
- */
-export const reportsNoBackend = ({ detail }, { services }) =>
-  services.some(({ name, network }) =>
-    detail.startsWith(`service \`${name}\` in \`${network}\` has no healthy backend`),
-  );
 
 /**
  * Lists the clients that still exist, from the flows and from Compose's `depends_on`.
@@ -52,11 +44,7 @@ function causeOf({ tasks, stopped }) {
  * @type {(application: Application, findings: Finding[]) => void}
  */
 function markVanishedServers(application, findings) {
-  // The check also warns of an engine that runs but is unreadable, which can be permanent.
-  const warnings = findings.filter(
-    (one) => one.check === "docker names" && one.detail.includes("the engine is stopped"),
-  );
-  const hosts = unique(warnings.flatMap((one) => one.nodes));
+  const hosts = unique(findings.filter(reportsStoppedEngine).flatMap((one) => one.nodes));
   if (!hosts.length) return;
   const cause = `not running, and Docker is stopped on ${few(hosts, 3)}`;
   for (const workload of application.workloads) {
@@ -73,7 +61,7 @@ function markVanishedServers(application, findings) {
  */
 export function markOutages(application, findings) {
   const { workloads, policies } = application;
-  const warnings = findings.filter((one) => one.check === "services");
+  const warnings = findings.filter((one) => one.status !== "ok");
   const active = new Set(workloads.filter((one) => one.tasks.length).map((one) => one.group?.name));
   for (const workload of workloads.filter((one) => one.tasks.every(isDown))) {
     const { note, group, tasks, stopped, services } = workload;

@@ -2,7 +2,8 @@
 
 import { data, errors } from "./cluster.js";
 import { badge, faint, html, paged, prose, redraw } from "./dom.js";
-import { renderOutages, reportsNoBackend } from "./outages.js";
+import { faultyPeers, reportsNoBackend } from "./findings.js";
+import { renderOutages } from "./outages.js";
 import { count, few, term, unique, withoutTaskIds } from "./text.js";
 
 /** @import { Finding, Problem } from "./api.js" */
@@ -27,9 +28,7 @@ function allProblems(down) {
   }
   if (!data.cluster?.members.length) return [gap("cluster", "this node is not in a cluster")];
   const problems = data.doctor?.problems ?? [];
-  const peers = problems.filter((one) => one.check.startsWith("peer")).flatMap((one) => one.peers);
-  const isExplained = (/** @type {string} */ reason) =>
-    peers.some((peer) => reason.startsWith(`\`${peer}\``));
+  const peers = problems.flatMap(faultyPeers);
   const missing = {
     flows: data.flows?.missing.map((one) => one.node) ?? [],
     "Docker's published ports": data.inventory?.missing ?? [],
@@ -39,7 +38,7 @@ function allProblems(down) {
     ...problems.filter((one) => !down.some((workload) => reportsNoBackend(one, workload))),
     ...[...errors].map(([name, error]) => gap(name, "the request failed", error)),
     ...data.cluster.unknown
-      .filter(({ reason }) => !reason.split("; ").every(isExplained))
+      .filter(({ nodes }) => !nodes.length || !nodes.every((node) => peers.includes(node)))
       .map(({ network, reason }) =>
         gap(`network ${network}`, "its containers are unknown", reason),
       ),

@@ -1,6 +1,7 @@
 // The graph of hosts and tunnels.
 
 import { faint, html, redraw, svg } from "./dom.js";
+import { tunnelPeer } from "./findings.js";
 import { byName, count, few } from "./text.js";
 import { countContainers } from "./workloads.js";
 
@@ -17,14 +18,14 @@ const [WIDTH, HEIGHT] = [520, 440];
 const pairKey = (one, other) => JSON.stringify([one, other].sort());
 
 /**
- * Returns the worst finding for each pair of hosts. The checks are named `tunnel PEER`.
+ * Returns the worst finding for each pair of hosts.
  * @param {Finding[]} problems with the worst first
  */
 function failingTunnels(problems) {
   /** @type {Map<string, {ends: string[], finding: Finding}>} */
   const failing = new Map();
   for (const finding of problems) {
-    const peer = /^(?:encrypted )?tunnel (.+)$/.exec(finding.check)?.[1];
+    const peer = tunnelPeer(finding);
     if (!peer) continue;
     for (const node of finding.nodes.filter((one) => !failing.has(pairKey(one, peer)))) {
       failing.set(pairKey(node, peer), { ends: [node, peer].sort(byName), finding });

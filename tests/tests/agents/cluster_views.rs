@@ -79,6 +79,27 @@ async fn a_nearly_full_pool_becomes_an_event_and_a_finding() {
     prints(&testbed.hosts[1], &["doctor", "--cluster"], "pool small").await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn every_finding_has_a_code_and_a_subject_in_json() {
+    let testbed = Testbed::cluster(2).await;
+    let host = &testbed.hosts[0];
+    host.weft(&["network", "create", "blue"]).line();
+    host.weft(&["service", "create", "db", "--network=blue"]).line();
+    let _web = testbed.attach(0, "blue", "web").await;
+    let checks = |scope: &[&str]| {
+        let ran = host.weft(&[&["doctor", "--json"], scope].concat());
+        let report: serde_json::Value = serde_json::from_str(&ran.stdout).unwrap();
+        report["checks"].as_array().unwrap().clone()
+    };
+    let local = checks(&[]);
+    for check in [local.clone(), checks(&["--cluster"]), checks(&["h2"])].concat() {
+        assert!(check["code"].is_string() && check["subject"]["kind"].is_string(), "{check}");
+    }
+    let down = local.iter().find(|check| check["code"] == "service_down").unwrap();
+    let subject = serde_json::json!({ "kind": "service", "name": "db", "network": "blue" });
+    assert_eq!(down["subject"], subject);
+}
+
 mod tier_long {
     use super::*;
 
@@ -98,12 +119,12 @@ mod tier_long {
             let ran = host.weft(&["doctor", scope, "--json"]);
             let Findings { checks } = serde_json::from_str(&ran.stdout).unwrap();
             assert!(
-                ran.code == 1 && checks.is_sorted_by(|a, b| a.check.status >= b.check.status),
+                ran.code == 1 && checks.is_sorted_by(|a, b| a.finding.status >= b.finding.status),
                 "{ran:?}"
             );
-            let found = checks.iter().find(|one| one.check.check == "tunnel h3").unwrap();
+            let found = checks.iter().find(|one| one.finding.check == "tunnel h3").unwrap();
             assert_eq!(
-                (found.check.status, &found.nodes[..]),
+                (found.finding.status, &found.nodes[..]),
                 (CheckStatus::Fail, &["h2".to_owned()][..])
             );
         }

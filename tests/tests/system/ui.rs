@@ -3,6 +3,7 @@
 mod compose;
 mod map;
 mod swarm;
+mod wording;
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "what cannot be read here is a failure of the test")]
 
 mod components;
+mod doctor_codes;
 mod installation;
 mod layers;
 mod pages;

@@ -2,6 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use weft_agent_client::views::Code;
+
+use super::doctor_codes::check_of;
 use super::{files, none, read, root, texts};
 
 /// The maximum number of lines in the README, which should link to other pages for details.
@@ -181,41 +184,10 @@ fn cells<'a>(page: &'a str, heading: &str) -> Vec<&'a str> {
     cells
 }
 
-/// Returns the names of the `weft doctor` checks in the source code. A variable part of a name is
-/// replaced by `...`.
+/// Returns the IDs of the `weft doctor` checks. A variable part of an ID is replaced by `...`.
 fn checks() -> BTreeSet<String> {
-    let mut found = BTreeSet::new();
-    for (path, text) in texts(&[".rs"]) {
-        let judges = [
-            "agent/diagnostics/src/doctor",
-            "agent/src/commands/doctor",
-            "agent/daemon/src/diagnostics/doctor",
-            "agent/docker/src/labels/reports",
-        ];
-        if path.ends_with("tests.rs") || !judges.iter().any(|judge| path.starts_with(judge)) {
-            continue;
-        }
-        let production = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
-        let openers = [
-            "Check::ok(",
-            "Check::warn(",
-            "Check::fail(",
-            "let name = ",
-            "let check = ",
-            "const CHECK: &str = ",
-        ];
-        for rest in openers.iter().flat_map(|opener| production.split(opener).skip(1)) {
-            let rest = rest.trim_start().trim_start_matches("format!(");
-            let Some(name) = rest.strip_prefix('"').and_then(|rest| rest.split('"').next()) else {
-                continue;
-            };
-            found.insert(match name.split_once('{') {
-                Some((stem, _)) => format!("{stem}..."),
-                None => name.to_owned(),
-            });
-        }
-    }
-    found
+    let codes = Code::ALL.iter().copied().filter(|code| *code != Code::Passed);
+    codes.map(check_of).collect()
 }
 
 /// Returns the checks that a page lists. The page has the printed names, and the result has the
@@ -313,9 +285,12 @@ fn the_readme_is_a_front_page() {
     );
 }
 
-/// Returns the number of words on the pages in a directory.
+/// Returns the number of words on the pages in a directory. The lists of codes do not count,
+/// because they need a row for each finding.
 fn count_words(directory: &str) -> usize {
-    let pages = texts(&[".md"]).into_iter().filter(|(path, _)| path.starts_with(directory));
+    let pages = texts(&[".md"])
+        .into_iter()
+        .filter(|(path, _)| path.starts_with(directory) && !path.ends_with("-codes.md"));
     pages.map(|(_, text)| text.split_whitespace().count()).sum()
 }
 

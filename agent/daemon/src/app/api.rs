@@ -14,6 +14,7 @@ use weft_agent_client::docker_networks::{EngineState, SWARM_OPTION, is_provision
 use weft_agent_client::error::AgentError;
 use weft_agent_client::ports::PublishedAttachmentAdd;
 use weft_agent_client::views::ContainerView;
+use weft_agent_client::views::NodeReport;
 use weft_agent_diagnostics::peer_messages::DoctorDepth;
 use weft_agent_docker::swarm::is_abandoned;
 use weft_api::Definition;
@@ -106,8 +107,17 @@ pub(crate) trait HandlerSource: Send + Sync + 'static {
 
     fn handlers(&self) -> Arc<Handlers>;
 
+    /// Like [`Self::detach_work`], with the released error.
+    fn run<T, F>(&self, work: impl FnOnce(Arc<Handlers>) -> F) -> BoxFuture<'static, ApiResult<T>>
+    where
+        T: Send + 'static,
+        F: Future<Output = Answer<T>> + Send + 'static,
+    {
+        with_released_error(self.detach_work(work))
+    }
+
     /// Runs an operation on its own task, so that it finishes even if the client disconnects.
-    fn run<T, F>(&self, work: impl FnOnce(Arc<Handlers>) -> F) -> Detached<T>
+    fn detach_work<T, F>(&self, work: impl FnOnce(Arc<Handlers>) -> F) -> Detached<T>
     where
         T: Send + 'static,
         F: Future<Output = Answer<T>> + Send + 'static,
@@ -128,6 +138,10 @@ impl HandlerSource for Arc<Handlers> {
 
 type Detached<T> = BoxFuture<'static, Answer<T>>;
 
+fn with_released_error<T: Send + 'static>(work: Detached<T>) -> BoxFuture<'static, ApiResult<T>> {
+    Box::pin(async move { Ok(work.await?) })
+}
+
 #[async_trait]
 impl<S: HandlerSource> ControlApi for S {
     fn routes(&self) -> Router<Context> {
@@ -137,23 +151,23 @@ impl<S: HandlerSource> ControlApi for S {
     }
 
     async fn init(&self, request: InitRequest) -> ApiResult<ClusterResource> {
-        Ok(self.run(|api| async move { api.cluster.init(request, false).await }).await?)
+        self.run(|api| async move { api.cluster.init(request, false).await }).await
     }
 
     async fn join(&self, request: JoinRequest) -> ApiResult<ClusterResource> {
-        Ok(self.run(|api| async move { api.cluster.join(request).await }).await?)
+        self.run(|api| async move { api.cluster.join(request).await }).await
     }
 
     async fn leave(&self, request: LeaveRequest) -> ApiResult<()> {
-        Ok(self.run(|api| async move { api.cluster.leave(request).await }).await?)
+        self.run(|api| async move { api.cluster.leave(request).await }).await
     }
 
     async fn forget(&self, request: ForgetRequest) -> ApiResult<Vec<MemberResource>> {
-        Ok(self.run(|api| async move { api.cluster.forget(request).await }).await?)
+        self.run(|api| async move { api.cluster.forget(request).await }).await
     }
 
     async fn evict(&self, request: ForgetRequest) -> ApiResult<Vec<MemberResource>> {
-        Ok(self.run(|api| async move { api.cluster.evict(request).await }).await?)
+        self.run(|api| async move { api.cluster.evict(request).await }).await
     }
 
     async fn keys(&self) -> ApiResult<Vec<KeyResource>> {
@@ -161,11 +175,11 @@ impl<S: HandlerSource> ControlApi for S {
     }
 
     async fn rotate_key(&self, request: RotateRequest) -> ApiResult<Vec<KeyResource>> {
-        Ok(self.run(|api| async move { api.cluster.rotate_key(request).await }).await?)
+        self.run(|api| async move { api.cluster.rotate_key(request).await }).await
     }
 
     async fn retire_key(&self, key: String, query: KeyQuery) -> ApiResult<()> {
-        Ok(self.run(|api| async move { api.cluster.retire_key(key, query).await }).await?)
+        self.run(|api| async move { api.cluster.retire_key(key, query).await }).await
     }
 
     async fn token(&self) -> ApiResult<TokenResponse> {
@@ -186,7 +200,7 @@ impl<S: HandlerSource> ControlApi for S {
     }
 
     async fn ping(&self, member: String, request: PingRequest) -> ApiResult<PingResource> {
-        Ok(self.run(|api| async move { api.prober.ping(&member, request).await }).await?)
+        self.run(|api| async move { api.prober.ping(&member, request).await }).await
     }
 
     async fn trace(&self, request: TraceRequest) -> ApiResult<TraceReport> {
@@ -194,7 +208,11 @@ impl<S: HandlerSource> ControlApi for S {
     }
 
     async fn doctor(&self) -> ApiResult<DoctorReport> {
-        Ok(DoctorReport { checks: self.handlers().doctor.diagnose(DoctorDepth::Full).await? })
+        self.findings().await.map(DoctorReport::from)
+    }
+
+    async fn findings(&self) -> ApiResult<NodeReport> {
+        Ok(NodeReport { checks: self.handlers().doctor.diagnose(DoctorDepth::Full).await? })
     }
 
     async fn ipam(&self) -> ApiResult<Vec<IpamPool>> {
@@ -206,24 +224,22 @@ impl<S: HandlerSource> ControlApi for S {
     }
 
     async fn create_network(&self, request: NetworkCreate) -> ApiResult<NetworkResource> {
-        Ok(self
-            .run(|api| async move {
-                let request = api.admit(request).await?;
-                api.await_allocation(api.networks.create(request).await?).await
-            })
-            .await?)
+        self.run(|api| async move {
+            let request = api.admit(request).await?;
+            api.await_allocation(api.networks.create(request).await?).await
+        })
+        .await
     }
 
     async fn create_overlapping_network(
         &self,
         request: NetworkCreate,
     ) -> ApiResult<NetworkResource> {
-        Ok(self
-            .run(|api| async move {
-                let request = api.admit(request).await?;
-                api.await_allocation(api.networks.create_overlapping(request).await?).await
-            })
-            .await?)
+        self.run(|api| async move {
+            let request = api.admit(request).await?;
+            api.await_allocation(api.networks.create_overlapping(request).await?).await
+        })
+        .await
     }
 
     async fn network_overlaps(&self, network: NetworkRef) -> ApiResult<Vec<NetworkOverlap>> {
@@ -235,33 +251,31 @@ impl<S: HandlerSource> ControlApi for S {
     }
 
     async fn delete_network(&self, network: NetworkRef, held: HeldByEngine) -> ApiResult<()> {
-        Ok(self
-            .run(|api| async move {
-                let definition = api.definitions.resolve(&network).await?;
-                let old = definition.clone();
-                let is_abandoned =
-                    api.core.with_node(move |node, _| is_abandoned(node, &old)).await?;
-                // A lost Swarm never withdraws its services, ports and failed nodes from the network.
-                if is_abandoned && swarm_network_id(&definition).is_some() {
-                    api.check_no_containers(&definition, |one| one.reachable).await?;
-                    api.networks.delete_removed(&definition).await?;
-                    return api.networks.remove_waiting(&definition.name).await;
+        self.run(|api| async move {
+            let definition = api.definitions.resolve(&network).await?;
+            let old = definition.clone();
+            let is_abandoned = api.core.with_node(move |node, _| is_abandoned(node, &old)).await?;
+            // A lost Swarm never withdraws its services, ports and failed nodes from the network.
+            if is_abandoned && swarm_network_id(&definition).is_some() {
+                api.check_no_containers(&definition, |one| one.reachable).await?;
+                api.networks.delete_removed(&definition).await?;
+                return api.networks.remove_waiting(&definition.name).await;
+            }
+            if held == HeldByEngine::Refuse {
+                api.await_unused(&definition).await?;
+                return api.networks.delete(&network).await;
+            }
+            api.holds.force_release(&network).await?;
+            api.networks.delete(&network).await.map_err(|mut error| {
+                if error.kind() == ErrorKind::Forbidden {
+                    error.message.push_str(
+                        "; the Docker Engine on this host has been detached from the network",
+                    );
                 }
-                if held == HeldByEngine::Refuse {
-                    api.await_unused(&definition).await?;
-                    return api.networks.delete(&network).await;
-                }
-                api.holds.force_release(&network).await?;
-                api.networks.delete(&network).await.map_err(|mut error| {
-                    if error.kind() == ErrorKind::Forbidden {
-                        error.message.push_str(
-                            "; the Docker Engine on this host has been detached from the network",
-                        );
-                    }
-                    error
-                })
+                error
             })
-            .await?)
+        })
+        .await
     }
 
     async fn containers(&self, query: ContainerQuery) -> ApiResult<Vec<ContainerResource>> {
@@ -274,15 +288,11 @@ impl<S: HandlerSource> ControlApi for S {
     }
 
     async fn create_service(&self, request: ServiceCreate) -> ApiResult<ServiceResource> {
-        Ok(self
-            .run(|api| async move { api.services.create_service_at(request, &[]).await })
-            .await?)
+        self.run(|api| async move { api.services.create_service_at(request, &[]).await }).await
     }
 
     async fn delete_service(&self, network: NetworkRef, service: String) -> ApiResult<()> {
-        Ok(self
-            .run(|api| async move { api.services.delete_service(&network, &service).await })
-            .await?)
+        self.run(|api| async move { api.services.delete_service(&network, &service).await }).await
     }
 
     async fn endpoints(
@@ -299,11 +309,10 @@ impl<S: HandlerSource> ControlApi for S {
         network: NetworkRef,
         request: EndpointCreate,
     ) -> ApiResult<EndpointResource> {
-        Ok(self
-            .run(|api| async move {
-                api.endpoints.create(&network, request).await.map(|endpoint| endpoint.resource())
-            })
-            .await?)
+        self.run(|api| async move {
+            api.endpoints.create(&network, request).await.map(|endpoint| endpoint.resource())
+        })
+        .await
     }
 
     async fn endpoint(
@@ -319,12 +328,11 @@ impl<S: HandlerSource> ControlApi for S {
     }
 
     async fn delete_endpoint(&self, network: NetworkRef, endpoint: EndpointRef) -> ApiResult<()> {
-        Ok(self
-            .run(|api| async move {
-                let found = api.endpoints.find(Some(&network), &endpoint).await?;
-                api.endpoints.delete(found.id).await
-            })
-            .await?)
+        self.run(|api| async move {
+            let found = api.endpoints.find(Some(&network), &endpoint).await?;
+            api.endpoints.delete(found.id).await
+        })
+        .await
     }
 
     async fn join_sandbox(
@@ -333,12 +341,11 @@ impl<S: HandlerSource> ControlApi for S {
         endpoint: EndpointRef,
         request: EndpointJoin,
     ) -> ApiResult<EndpointResource> {
-        Ok(self
-            .run(|api| async move {
-                let found: Endpoint = api.endpoints.find(Some(&network), &endpoint).await?;
-                api.endpoints.join(found, request).await.map(|joined| joined.resource())
-            })
-            .await?)
+        self.run(|api| async move {
+            let found: Endpoint = api.endpoints.find(Some(&network), &endpoint).await?;
+            api.endpoints.join(found, request).await.map(|joined| joined.resource())
+        })
+        .await
     }
 
     async fn leave_sandbox(
@@ -347,20 +354,19 @@ impl<S: HandlerSource> ControlApi for S {
         endpoint: EndpointRef,
         sandbox: Option<SandboxId>,
     ) -> ApiResult<()> {
-        Ok(self
-            .run(|api| async move {
-                let found = api.endpoints.find(Some(&network), &endpoint).await?;
-                api.endpoints.leave(found.id, sandbox).await
-            })
-            .await?)
+        self.run(|api| async move {
+            let found = api.endpoints.find(Some(&network), &endpoint).await?;
+            api.endpoints.leave(found.id, sandbox).await
+        })
+        .await
     }
 
     async fn attach(&self, request: AttachRequest) -> ApiResult<EndpointResource> {
-        Ok(self.run(|api| async move { api.endpoints.attach(request).await }).await?)
+        self.run(|api| async move { api.endpoints.attach(request).await }).await
     }
 
     async fn detach(&self, request: DetachRequest) -> ApiResult<()> {
-        Ok(self.run(|api| async move { api.endpoints.detach(request).await }).await?)
+        self.run(|api| async move { api.endpoints.detach(request).await }).await
     }
 
     async fn add_attachment(&self, request: AttachmentAdd) -> ApiResult<AttachmentResource> {
@@ -386,7 +392,7 @@ impl<S: HandlerSource> ControlApi for S {
         &self,
         request: PublishedAttachmentAdd,
     ) -> Answer<AttachmentResource> {
-        let added = self.run(|api| async move { api.attachments.add(request).await });
+        let added = self.detach_work(|api| async move { api.attachments.add(request).await });
         self.handlers().calls.cni("add", added).await
     }
 
@@ -409,13 +415,13 @@ impl<S: HandlerSource> ControlApi for S {
     }
 
     async fn delete_attachment(&self, of: AttachmentRef) -> ApiResult<()> {
-        let ended = self.run(|api| async move { api.attachments.delete(&of).await });
+        let ended = self.detach_work(|api| async move { api.attachments.delete(&of).await });
         Ok(self.handlers().calls.cni("del", ended).await?)
     }
 
     async fn collect_attachments(&self, request: AttachmentGc) -> ApiResult<AttachmentsGone> {
         let collected =
-            self.run(|api| async move { api.attachments.collect_garbage(request).await });
+            self.detach_work(|api| async move { api.attachments.collect_garbage(request).await });
         Ok(self.handlers().calls.cni("gc", collected).await?)
     }
 
@@ -437,9 +443,7 @@ impl<S: HandlerSource> ControlApi for S {
         table: String,
         request: EntryCreate,
     ) -> ApiResult<EntryResource> {
-        Ok(self
-            .run(|api| async move { api.tables.create_entry(&network, table, request).await })
-            .await?)
+        self.run(|api| async move { api.tables.create_entry(&network, table, request).await }).await
     }
 
     async fn entry(
@@ -458,15 +462,12 @@ impl<S: HandlerSource> ControlApi for S {
         key: String,
         request: EntryUpdate,
     ) -> ApiResult<EntryResource> {
-        Ok(self
-            .run(|api| async move { api.tables.update_entry(&network, table, key, request).await })
-            .await?)
+        self.run(|api| async move { api.tables.update_entry(&network, table, key, request).await })
+            .await
     }
 
     async fn delete_entry(&self, network: NetworkRef, table: String, key: String) -> ApiResult<()> {
-        Ok(self
-            .run(|api| async move { api.tables.delete_entry(&network, table, key).await })
-            .await?)
+        self.run(|api| async move { api.tables.delete_entry(&network, table, key).await }).await
     }
 
     async fn traffic(&self) -> ApiResult<TrafficReport> {
@@ -492,7 +493,7 @@ impl<S: HandlerSource> ControlApi for S {
     ) -> ApiResult<mpsc::Receiver<WatchLine>> {
         // Run on a separate task, so that a client that disconnects during setup does not leak a
         // watch.
-        Ok(self.run(|api| async move { api.tables.clone().watch(&network, query).await }).await?)
+        self.run(|api| async move { api.tables.clone().watch(&network, query).await }).await
     }
 }
 

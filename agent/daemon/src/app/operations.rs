@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use weft_agent_client::backoff::Backoff;
 use weft_agent_client::error::{AgentError, ErrorCode};
 use weft_agent_client::views::Severity;
-use weft_agent_diagnostics::doctor::encryption;
+use weft_agent_diagnostics::doctor::encryption::{self, Obstacle};
 use weft_api::driver::TableEntry;
 use weft_api::{Definition, EndpointId, NetworkId};
 use weft_node::endpoints::{Done, Endpoint, Operation, PlacedBy, Sandbox, SetupMode};
@@ -295,11 +295,14 @@ impl Operations {
 
 /// Adds a hint if this host cannot encrypt.
 fn with_encryption_hint(error: AgentError) -> AgentError {
-    if !matches!(error.code, ErrorCode::WireguardMissing | ErrorCode::WireguardPortInUse) {
-        return error;
-    }
-    let hint = encryption::remedy(&error.message, &kernel_release());
-    error.with_hint(hint)
+    let obstacle = match error.code {
+        ErrorCode::WireguardMissing => Obstacle::Kernel,
+        ErrorCode::WireguardPortInUse => Obstacle::Port,
+        ErrorCode::MtuTooLarge { .. } | ErrorCode::PortInUse | ErrorCode::General(_) => {
+            return error;
+        }
+    };
+    error.with_hint(encryption::remedy(obstacle, &kernel_release()))
 }
 
 fn container_end(sandbox: &Sandbox, taken: SetupMode) -> ContainerEnd {

@@ -20,7 +20,7 @@ impl Cluster {
         }
         self.wireguard.try_encryption().await.map_err(|error| {
             AgentError::forbidden(format!("cannot {action} an encrypted cluster: {error}"))
-                .with_hint(remedy(&error, &kernel_release()))
+                .with_hint(remedy(error.obstacle, &kernel_release()))
         })
     }
 

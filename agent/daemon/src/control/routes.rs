@@ -109,7 +109,7 @@ fn cluster(api: &Arc<dyn ControlApi>) -> Router<Context> {
         POST "/trace" (Body(body)) => found(api.trace(body));
         GET "/traffic" () => found(api.traffic());
         GET "/status" (Query(NoParams {})) => found(api.status());
-        GET "/doctor" (Query(NoParams {})) => found(api.doctor());
+        GET "/doctor" (Query(NoParams {})) => found(api.findings());
         GET "/ipam" (Query(NoParams {})) => found(api.ipam());
         GET "/containers" (Query(query)) => found(api.containers(query));
         GET "/events" (Query(query)) => found(api.events(query));

@@ -6,9 +6,10 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use ipnetwork::IpNetwork;
+use weft_agent_client::views::Finding;
 use weft_agent_diagnostics::doctor;
 use weft_api::Definition;
-use weft_api::control::{AddedAddress, Check, Reach};
+use weft_api::control::{AddedAddress, Reach};
 use weft_collections::SortedMap;
 use weft_datapath::kernel::address;
 use weft_datapath::kernel::connection::Connection;
@@ -25,7 +26,7 @@ const LOOPBACK: u32 = 1;
 
 impl Doctor {
     /// Checks the namespace of every local endpoint.
-    pub(super) async fn added_address_checks(&self) -> Answer<Vec<Check>> {
+    pub(super) async fn added_address_checks(&self) -> Answer<Vec<Finding>> {
         let mut checks = Vec::new();
         let joined = |all: &Endpoints| {
             let joined = all.all().filter(|e| e.sandbox.is_some());

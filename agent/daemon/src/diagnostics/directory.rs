@@ -48,7 +48,10 @@ pub(super) struct Directory {
 }
 
 /// The containers of a network that this node is not attached to, or why they are unknown.
-type Fetched = (NetworkId, Result<Vec<ContainerResource>, String>);
+type Fetched = (NetworkId, Result<Vec<ContainerResource>, Failures>);
+
+/// The name of each node that did not list a network's containers, and a sentence with the reason.
+type Failures = Vec<(String, String)>;
 
 impl Directory {
     /// Lists the containers and services of the networks that this node is attached to, from its
@@ -65,9 +68,10 @@ impl Directory {
             let listed = fetched.unwrap_or_else(|| Ok(containers_named(node, network, only)));
             let containers: Option<Vec<_>> = match listed {
                 Ok(all) => Some(all.into_iter().map(|one| with_reachability(node, one)).collect()),
-                Err(reason) => {
-                    let network = network.name.clone();
-                    directory.unknown.push(UnknownNetwork { network, reason });
+                Err(failures) => {
+                    let (nodes, reasons): (Vec<_>, Vec<_>) = failures.into_iter().unzip();
+                    let (network, reason) = (network.name.clone(), reasons.join("; "));
+                    directory.unknown.push(UnknownNetwork { network, reason, nodes });
                     None
                 }
             };
@@ -164,13 +168,13 @@ impl Listings {
         let mut requests = FuturesUnordered::new();
         for ((id, name, is_live), position) in sources.into_iter().zip(0..) {
             if !is_live {
-                reasons.push(format!("`{name}` is unreachable"));
+                reasons.push((name.clone(), format!("`{name}` is unreachable")));
                 continue;
             }
             requests.push(async move {
                 tokio::time::sleep(NEXT_SOURCE_DELAY * position).await;
                 let response = self.peers.call(id, TIMEOUTS, Call::Containers(network)).await;
-                response.map_err(|error| format!("`{name}`: {}", error.message))
+                response.map_err(|error| (name.clone(), format!("`{name}`: {}", error.message)))
             });
         }
         while let Some(response) = requests.next().await {
@@ -180,7 +184,7 @@ impl Listings {
             }
         }
         // A network without any attached node has no containers.
-        (network, if reasons.is_empty() { Ok(Vec::new()) } else { Err(reasons.join("; ")) })
+        (network, if reasons.is_empty() { Ok(Vec::new()) } else { Err(reasons) })
     }
 
     /// Lists a network's containers for a peer.

@@ -14,18 +14,18 @@ use futures_util::{StreamExt, stream};
 use ipnetwork::IpNetwork;
 use weft_agent_client::config::SystemHost;
 use weft_agent_client::error::AgentError;
-use weft_agent_client::views::{Finding, Findings};
+use weft_agent_client::views::{Arguments, Condition, Finding, Findings, SharedFinding};
 use weft_agent_diagnostics::doctor::merge::{merge, missing};
 use weft_agent_diagnostics::doctor::{self, PortHolder, membership};
-use weft_agent_diagnostics::health::conflicts::{OpenConflict, open};
+use weft_agent_diagnostics::health::conflicts::open;
 use weft_agent_diagnostics::peer_messages::{Call, DoctorDepth};
 use weft_agent_diagnostics::stall::StallDetector;
 use weft_api::EndpointId;
-use weft_api::control::{Check, CheckStatus, ListFilter, MemberResource, MemberState};
+use weft_api::control::{CheckStatus, ListFilter, MemberResource, MemberState};
 use weft_collections::SharedSort;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_datapath::kernel::neighbour_tables;
-use weft_datapath::routing::uplink;
+use weft_datapath::routing::uplink::{self, FeatureKind};
 use weft_node::endpoints::Endpoint;
 use weft_node::{NAMES_TABLE, Node, access};
 use weft_planner::{Claimant, Conflict, Subject};
@@ -86,7 +86,7 @@ pub(crate) struct Doctor {
 }
 
 impl Doctor {
-    pub(crate) async fn diagnose(&self, depth: DoctorDepth) -> Answer<Vec<Check>> {
+    pub(crate) async fn diagnose(&self, depth: DoctorDepth) -> Answer<Vec<Finding>> {
         let mut checks = vec![doctor::privileges(&read("/proc/self/status"))];
         if depth == DoctorDepth::Full {
             checks.extend(kernel().await);
@@ -99,8 +99,9 @@ impl Doctor {
         let membership = Membership { name, address: advertise };
         let membership = self.core.is_member().await.then_some(membership);
         checks.extend(next_start_failure(membership, &self.settings).map(|cause| {
-            let detail = format!("the agent would not start again: {cause}");
-            Check::warn("next start", detail, cause.hint().unwrap_or_default())
+            let hint = cause.hint().unwrap_or_default();
+            Finding::warn(Condition::NextStartFails, "the agent would not start again", hint)
+                .because(&cause.to_string())
         }));
         checks.extend(self.ports().await?);
         // A node outside a cluster has no networks.
@@ -135,16 +136,23 @@ impl Doctor {
         doctor::shortage::correct_hints(&mut checks);
         if depth == DoctorDepth::Quick {
             let passed = checks.iter_mut().filter(|check| check.status == CheckStatus::Ok);
-            passed.for_each(|check| check.detail.clear());
+            for check in passed {
+                check.detail.clear();
+                check.arguments = Arguments::default();
+            }
         }
         Ok(checks)
     }
 
     /// Checks members and networks, which exist only in a cluster.
-    async fn cluster_checks(&self, depth: DoctorDepth) -> Answer<Vec<Check>> {
+    async fn cluster_checks(&self, depth: DoctorDepth) -> Answer<Vec<Finding>> {
         if !self.core.is_member().await {
             let hint = crate::runtime::errors::ENTER_CLUSTER;
-            return Ok(vec![Check::warn("cluster", "this node is not in a cluster", hint)]);
+            return Ok(vec![Finding::warn(
+                Condition::NotInCluster,
+                "this node is not in a cluster",
+                hint,
+            )]);
         }
         let networks = self.networks.list(ListFilter::default()).await?;
         self.uplink.refresh().await;
@@ -177,7 +185,7 @@ impl Doctor {
         }
         checks.extend(self.wireguard.checks(&networks, depth).await);
         for check in self.monitor.avoided_tunnels().await {
-            if checks.iter().all(|other| other.check != check.check) {
+            if checks.iter().all(|other| !other.is_same_check(&check)) {
                 checks.push(check);
             }
         }
@@ -189,7 +197,7 @@ impl Doctor {
         checks.extend(membership::failed_nodes(&failed));
         checks.extend(self.core.with_node(|node, _| doctor::limits::of_node(node)).await?);
         let conflicts = self.core.with_node(|node, _| open(node)).await?;
-        checks.extend(conflicts.into_iter().map(OpenConflict::into_check));
+        checks.extend(conflicts.into_iter().map(|conflict| conflict.finding));
         let endpoints =
             self.core.with_endpoints(|all| all.all().map(Endpoint::resource).collect::<Vec<_>>());
         checks.extend(doctor::endpoints(&endpoints.await?));
@@ -235,7 +243,7 @@ impl Doctor {
         Ok(checks)
     }
 
-    async fn ports(&self) -> Answer<[Check; 2]> {
+    async fn ports(&self) -> Answer<[Finding; 2]> {
         let gossip = self.settings.advertise.port();
         let tunnels = self.settings.vxlan_port;
         let joined =
@@ -253,7 +261,7 @@ impl Doctor {
         Ok([gossip, doctor::port("vxlan", tunnels, &holder)])
     }
 
-    fn pins(&self) -> Check {
+    fn pins(&self) -> Finding {
         let inode = |path: &str| std::fs::metadata(path).ok().map(|metadata| metadata.ino());
         let shared = is_shared(&read("/proc/self/mountinfo"), &self.settings.run_dir);
         doctor::pins(inode("/proc/self/ns/mnt"), inode("/proc/1/ns/mnt"), shared)
@@ -267,9 +275,9 @@ impl Doctor {
                 let text = format!("cannot run the checks on `{}`: {}", member.name, error.message);
                 AgentError::new(error.kind(), text).with_hint("run `weft doctor` on that host")
             })?;
-            let finding = |check| Finding { check, nodes: vec![member.name.clone()] };
-            let mut checks: Vec<Finding> = checks.into_iter().map(finding).collect();
-            checks.shared_sort_by_key(|finding| std::cmp::Reverse(finding.check.status));
+            let finding = |finding| SharedFinding { finding, nodes: vec![member.name.clone()] };
+            let mut checks: Vec<_> = checks.into_iter().map(finding).collect();
+            checks.shared_sort_by_key(|it| std::cmp::Reverse(it.finding.status));
             return Ok(Findings { checks });
         }
         if !self.core.is_member().await {
@@ -286,7 +294,7 @@ impl Doctor {
         Ok(merge(results.buffer_unordered(CONCURRENT_REQUESTS_MAX).collect().await))
     }
 
-    async fn checks_of(&self, member: &MemberResource, depth: DoctorDepth) -> Answer<Vec<Check>> {
+    async fn checks_of(&self, member: &MemberResource, depth: DoctorDepth) -> Answer<Vec<Finding>> {
         if member.state == MemberState::Failed {
             return Err(AgentError::new(ErrorKind::Unavailable, "the node is unreachable"));
         }
@@ -303,7 +311,7 @@ impl Doctor {
     }
 
     /// Returns the `weft doctor` checks of this node's exposed networks and published ports.
-    pub(super) async fn access_checks(&self) -> Answer<Vec<Check>> {
+    pub(super) async fn access_checks(&self) -> Answer<Vec<Finding>> {
         let mut status = self.overlay.access_status().await.unwrap_or_default();
         let state = self.core.with_node(|node, _| {
             let is_used =
@@ -320,15 +328,13 @@ impl Doctor {
 }
 
 /// Tests the kernel features that networks need.
-pub async fn kernel() -> Vec<Check> {
-    match uplink::features().await {
+pub async fn kernel() -> Vec<Finding> {
+    match uplink::test_features().await {
         Ok(features) => features
             .into_iter()
-            .map(|feature| {
-                doctor::kernel(feature.name, feature.outcome.map_err(|error| error.to_string()))
-            })
+            .map(|(kind, outcome)| doctor::kernel(kind, outcome.map_err(|error| error.to_string())))
             .collect(),
-        Err(error) => vec![doctor::kernel("namespaces", Err(error.to_string()))],
+        Err(error) => vec![doctor::kernel(FeatureKind::Namespaces, Err(error.to_string()))],
     }
 }
 
@@ -377,7 +383,7 @@ fn is_shared(mountinfo: &str, path: &std::path::Path) -> bool {
         .is_some_and(|(_, shared)| shared)
 }
 
-fn neighbour_tables() -> Option<Check> {
+fn neighbour_tables() -> Option<Finding> {
     match Namespace::current().and_then(|host| neighbour_tables::low(&host)) {
         Ok(low) => doctor::neighbour_tables(&low),
         Err(error) => {
@@ -430,7 +436,7 @@ fn host_name(node: &Node, address: IpAddr) -> String {
 }
 
 /// Reports the published ports that this node does not try to open.
-fn closed_ports(node: &Node, own_ports: OwnPorts) -> Vec<Check> {
+fn closed_ports(node: &Node, own_ports: OwnPorts) -> Vec<Finding> {
     let mut checks = Vec::new();
     for (key, published) in access::published(node) {
         let Some(network) = node.db().definition(key.0) else { continue };
@@ -447,12 +453,18 @@ fn closed_ports(node: &Node, own_ports: OwnPorts) -> Vec<Check> {
                 ),
                 Ok(()) => continue,
             };
-            let detail = format!("published port `{port}` is closed here: {cause}");
-            checks.push(Check::fail("host-access", detail, hint));
+            checks.push(doctor::access::closed_port(&port.to_string(), &cause, hint));
         }
-        let ports = published.publication.ports.iter();
-        let closed = ports.filter_map(|port| doctor::access::missing_family(network, port));
-        checks.extend(closed.map(|(detail, hint)| Check::warn("host-access", detail, hint)));
+        for port in &published.publication.ports {
+            if let Some((detail, hint)) = doctor::access::missing_family(network, port) {
+                let port = port.to_string();
+                checks.push(Finding::warn(
+                    Condition::PublishedPortWrongFamily(&port),
+                    detail,
+                    hint,
+                ));
+            }
+        }
     }
     checks
 }

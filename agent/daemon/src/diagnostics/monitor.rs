@@ -13,12 +13,11 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt, stream};
 use nix::time::{ClockId, clock_gettime};
 use tokio::time::sleep;
-use weft_agent_client::views::{ContainerView, Severity, Topic};
+use weft_agent_client::views::{ContainerView, Finding, Severity, Topic};
 use weft_agent_diagnostics::health::pools::PoolUsage;
 use weft_agent_diagnostics::health::tracker::{Condition, Tracker};
 use weft_agent_diagnostics::health::{conflicts, services};
 use weft_agent_diagnostics::host_probe::HostProbe;
-use weft_api::control::Check;
 use weft_api::{Definition, NodeId};
 use weft_collections::SortedMap;
 use weft_ipam::Space;
@@ -115,7 +114,7 @@ pub(crate) struct Monitor {
 
 impl Monitor {
     /// Returns the check of each unencrypted tunnel that failed its last probe.
-    pub(super) fn failing_tunnels(&self) -> SortedMap<NodeId, Check> {
+    pub(super) fn failing_tunnels(&self) -> SortedMap<NodeId, Finding> {
         let all = locked(&self.results.tunnels);
         let vxlan = all.iter().filter(|(tunnel, _)| !tunnel.is_encrypted);
         vxlan.filter_map(|(it, status)| Some((it.node, status.problem.clone()?))).collect()

@@ -7,12 +7,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use weft_agent_client::error::AgentError;
+use weft_agent_client::views::{Condition, Finding};
 use weft_agent_diagnostics::doctor::tunnels::{self, Outcome, PeerProbe, ProbeSettings};
 use weft_agent_diagnostics::doctor::{encryption, rejected_senders};
 use weft_agent_diagnostics::peer_messages::{Call, DoctorDepth};
 use weft_agent_diagnostics::tunnels::{Path, Peer, Tunnels, ends};
 use weft_api::control::{
-    Check, CheckStatus, MemberResource, MemberState, NetworkResource, PingRequest, PingResource,
+    CheckStatus, MemberResource, MemberState, NetworkResource, PingRequest, PingResource,
 };
 use weft_api::{Definition, NodeId};
 use weft_collections::{SharedSort, SortedMap};
@@ -120,9 +121,9 @@ impl Prober {
         &self,
         members: &[MemberResource],
         networks: &[NetworkResource],
-        mut known: SortedMap<NodeId, Check>,
+        mut known: SortedMap<NodeId, Finding>,
         depth: DoctorDepth,
-    ) -> Answer<Vec<Check>> {
+    ) -> Answer<Vec<Finding>> {
         let settings =
             self.probe_settings(self.full_size(networks.iter().map(|network| network.mtu))).await;
         if let Some(why) = self.receiver_error().await {
@@ -157,7 +158,7 @@ impl Prober {
                 (PeerProbe { id: member.id, name: member.name, outcome }, lossy)
             }
         });
-        let (mut tried, mut lossy): (Vec<PeerProbe>, Vec<Option<Check>>) =
+        let (mut tried, mut lossy): (Vec<PeerProbe>, Vec<Option<Finding>>) =
             explored.buffer_unordered(CONCURRENT_PROBES_MAX).unzip().await;
         if tried.iter().any(|tried| matches!(tried.outcome, Outcome::Path(Path::Blocked(_)))) {
             // Drop the results for peers that failed during the probes. Another check reports
@@ -183,20 +184,24 @@ impl Prober {
         let mut checks = tunnels::judge(&settings, &tried);
         if checks[0].status != CheckStatus::Ok {
             match self.overlay.rejected_senders().await {
-                Ok(sources) => rejected_senders::explain(&mut checks, &tried, &sources),
+                Ok(sources) => rejected_senders::explain(&mut checks, &sources),
                 Err(error) => tracing::warn!(%error, "cannot read the rejected VXLAN senders"),
             }
         }
         for check in lossy.into_iter().flatten() {
-            checks[0] = Check::warn("tunnels", "a tunnel loses flows", "see each tunnel's check");
-            checks.retain(|other| other.check != check.check);
+            checks[0] = Finding::warn(
+                Condition::TunnelsFaulty,
+                "a tunnel loses flows",
+                "see each tunnel's check",
+            );
+            checks.retain(|other| !other.is_same_check(&check));
             checks.push(check);
         }
         let queue = [queue_before, self.uplink_queue().await];
         if let Some((detail, hint)) =
             tried.iter().find_map(|of| tunnels::congestion(&settings, of.outcome, queue))
         {
-            checks.insert(1, Check::fail("tunnels", detail, hint));
+            checks.insert(1, Finding::fail(Condition::UplinkCongested, detail, hint));
         }
         if depth == DoctorDepth::Quick && checks[0].status != CheckStatus::Ok {
             // Remove the first check, the summary of all tunnels. It would only repeat the failures

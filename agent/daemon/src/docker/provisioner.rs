@@ -16,9 +16,9 @@ use weft_agent_client::client::segment;
 use weft_agent_client::docker_networks::EngineState;
 use weft_agent_client::engine::EngineError;
 use weft_agent_client::error::AgentError;
+use weft_agent_client::views::{Condition, Finding};
 use weft_agent_docker::engine::{Failure, FailureKind, Part};
 use weft_agent_docker::provisioning::{self, ClusterView, Drivers, EngineView, Step, SwarmRole};
-use weft_api::control::Check;
 use weft_collections::SortedMap;
 
 pub(crate) use self::admission::admit;
@@ -124,7 +124,7 @@ impl Provisioner {
     }
 
     /// Returns the last round's failures, for `weft doctor`.
-    pub(crate) fn checks(&self) -> Vec<Check> {
+    pub(crate) fn checks(&self) -> Vec<Finding> {
         let Some((_, Ok(states))) = self.report.borrow().clone() else {
             return Vec::new();
         };
@@ -132,7 +132,10 @@ impl Provisioner {
             let EngineState::Failed(reason) = state else { return None };
             let hint = "remove the Docker network or container that is in the way; Weft then \
                         retries by itself";
-            Some(Check::warn(format!("docker network {name}"), reason, hint))
+            Some(
+                Finding::warn(Condition::DockerNetworkBlocked(&name), &reason, hint)
+                    .with_error(&reason),
+            )
         });
         failures.collect()
     }

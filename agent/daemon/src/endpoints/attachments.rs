@@ -289,7 +289,7 @@ impl Attachments {
         });
         let lack = match found.await? {
             Err(status) => return Ok(status),
-            Ok(true) => self.wireguard.support_error().await,
+            Ok(true) => self.wireguard.support_error().await.map(|error| error.text),
             Ok(false) => None,
         };
         let ready =

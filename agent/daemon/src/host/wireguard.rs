@@ -6,11 +6,12 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tokio::sync::Notify;
 use weft_agent_client::encryption::is_encrypted_cluster;
-use weft_agent_diagnostics::doctor::encryption as rules;
+use weft_agent_client::views::Finding;
+use weft_agent_diagnostics::doctor::encryption::{self as rules, Unsupported};
 use weft_agent_diagnostics::peer_messages::DoctorDepth;
 use weft_agent_diagnostics::tunnels::ends::{self, EncryptedEnd};
 use weft_api::NodeId;
-use weft_api::control::{Check, EncryptedTunnel, MemberState, NetworkResource};
+use weft_api::control::{EncryptedTunnel, MemberState, NetworkResource};
 use weft_collections::SortedMap;
 use weft_datapath::kernel::namespace::{self, Namespace};
 use weft_datapath::kernel::wireguard;
@@ -73,7 +74,7 @@ pub(crate) struct WireGuard {
     pub(crate) settings: Arc<Settings>,
     pub(crate) overlay: OverlayDriver,
     /// The time of the last check for encryption support, and its error if it failed.
-    pub(crate) support: tokio::sync::Mutex<Option<(Instant, Option<String>)>>,
+    pub(crate) support: tokio::sync::Mutex<Option<(Instant, Option<Unsupported>)>>,
     pub(crate) peers_changed: Notify,
 }
 
@@ -179,17 +180,17 @@ impl WireGuard {
     }
 
     /// Tests whether this host can encrypt.
-    pub(crate) async fn try_encryption(&self) -> Result<(), String> {
+    pub(crate) async fn try_encryption(&self) -> Result<(), Unsupported> {
         // If Weft's WireGuard device exists, it occupies the configured port. In that case, test
         // with port 0, which selects any free port.
         let exists = namespace::is_pinned(self.settings.run_dir.join("netns").join(NAMESPACE));
         let port = if exists { 0 } else { self.settings.wireguard_port };
         let tried = async { wireguard::try_out(&Namespace::current()?, port).await };
-        tried.await.map_err(|error| error.to_string())
+        tried.await.map_err(Unsupported::from)
     }
 
     /// Returns the reason why this host cannot encrypt, if any. The result is cached.
-    pub(crate) async fn support_error(&self) -> Option<String> {
+    pub(crate) async fn support_error(&self) -> Option<Unsupported> {
         let mut cached = self.support.lock().await;
         match &*cached {
             Some((at, error)) if at.elapsed() < SUPPORT_CACHE_TTL => error.clone(),
@@ -207,7 +208,7 @@ impl WireGuard {
         &self,
         networks: &[NetworkResource],
         depth: DoctorDepth,
-    ) -> Vec<Check> {
+    ) -> Vec<Finding> {
         let tried = match depth {
             DoctorDepth::Full => self.try_encryption().await,
             DoctorDepth::Quick if networks.iter().any(rules::is_encrypted) => {

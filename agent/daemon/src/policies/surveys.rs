@@ -7,12 +7,12 @@ use std::sync::Arc;
 
 use weft_agent_client::error::AgentError;
 use weft_agent_client::policy::{Flow, FlowQuery, Flows, MissingNode};
+use weft_agent_client::views::{Condition, Finding};
 use weft_agent_diagnostics::doctor::policy::{self, Loss, NetworkObservation, Unmatched};
 use weft_agent_diagnostics::peer_messages::{
     Call, Connections, Survey, SurveyDepth, SurveyedPaths,
 };
 use weft_agent_diagnostics::probe::sockets::tcp_connections;
-use weft_api::control::Check;
 use weft_api::{Definition, Mac, NetworkId, NodeId, Stamp};
 use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::filters::engine_interfaces;
@@ -407,14 +407,21 @@ impl Surveys {
     }
 
     /// Returns the `weft doctor` checks of the network policies.
-    pub(crate) async fn checks(&self) -> Answer<Vec<Check>> {
+    pub(crate) async fn checks(&self) -> Answer<Vec<Finding>> {
         let (mut observations, mut status) = (Vec::new(), self.overlay.policy_status().await);
         let mut closed = Vec::new();
         for (id, network) in self.enforcer.networks() {
             if self.core.with_node(move |node, _| node.db().is_deleted(id)).await? {
                 continue;
             }
-            closed.append(&mut self.closed_nodes(id).await?);
+            for (_, detail) in self.closed_nodes(id).await? {
+                let hint = "upgrade that node, or apply the policy without `same` and prefixes";
+                closed.push(Finding::warn(
+                    Condition::PolicyNeedsUpgrade(&network.name),
+                    detail,
+                    hint,
+                ));
+            }
             let survey = self.survey(id, SurveyDepth::Members).await?;
             let fault = survey.paths.as_ref().and_then(|paths| paths.fault.clone());
             if network.error.is_none() && network.scoped().any(|it| it.covers_all()) {
@@ -465,14 +472,13 @@ impl Surveys {
             let conflicts = all.filter(|(_, (_, version))| !version.overruled.is_empty());
             let describe = |(id, (name, version)): (_, (String, _))| {
                 let text = policies::describe_conflict(node, &version);
-                format!("policy `{name}` of network `{}` {text}", node.network_name(id))
+                policy::conflict(&node.network_name(id), &name, &text)
             };
             conflicts.map(describe).collect::<Vec<_>>()
         });
         let mut checks = self.core.with_node(|node, _| unbound_checks(node)).await?;
-        let hint = "upgrade that node, or apply the policy without `same` and prefixes";
-        checks.extend(closed.into_iter().map(|(_, detail)| Check::warn("policy", detail, hint)));
-        checks.extend(policy::checks(&status, &observations, &conflicts.await?));
+        checks.append(&mut closed);
+        checks.extend(policy::checks(&status, &observations, conflicts.await?));
         Ok(checks)
     }
 
@@ -529,7 +535,7 @@ impl Surveys {
 }
 
 /// Reports the policies that no later network will receive.
-fn unbound_checks(node: &Node) -> Vec<Check> {
+fn unbound_checks(node: &Node) -> Vec<Finding> {
     let checks = policies::waiting::unbound(node).into_iter().filter_map(|one| {
         let cause = if is_docker_id(&one.network) {
             Loss::UnnamedNetwork

@@ -1,20 +1,23 @@
 //! The checks of exposed networks and published services.
 
+use weft_agent_client::views::{Condition, Finding};
 use weft_api::Definition;
 use weft_api::access::PortMapping;
-use weft_api::control::Check;
 use weft_datapath::executor::AccessStatus;
 
 /// Reports this host's problems with exposed networks and published service ports. `is_used` is
 /// whether the cluster has any exposed network or published service.
-pub fn checks(status: &AccessStatus, is_used: bool) -> Vec<Check> {
+pub fn checks(status: &AccessStatus, is_used: bool) -> Vec<Finding> {
     let mut checks = Vec::new();
     if let Some(error) = &status.error {
-        checks.push(Check::fail(
-            "host-access",
-            format!("exposed networks and published services do not work here: {error}"),
-            "they need eBPF and nftables; the agent retries every few seconds",
-        ));
+        checks.push(
+            Finding::fail(
+                Condition::HostAccessFailed,
+                format!("exposed networks and published services do not work here: {error}"),
+                "they need eBPF and nftables; the agent retries every few seconds",
+            )
+            .with_error(error),
+        );
     }
     for port in &status.busy_ports {
         let (cause, hint) = match status.port_errors.get(port) {
@@ -29,8 +32,7 @@ pub fn checks(status: &AccessStatus, is_used: bool) -> Vec<Check> {
                 format!("`ss -lntup 'sport = :{}'` shows the program", port.port),
             ),
         };
-        let detail = format!("published port `{port}` is closed here: {cause}");
-        checks.push(Check::fail("host-access", detail, hint));
+        checks.push(closed_port(&port.to_string(), cause, hint));
     }
     if checks.is_empty() && is_used {
         let detail = match status.port_conflicts {
@@ -41,9 +43,15 @@ pub fn checks(status: &AccessStatus, is_used: bool) -> Vec<Check> {
                  connection to the backend through another node"
             ),
         };
-        checks.push(Check::ok("host-access", detail));
+        checks.push(Finding::ok(Condition::HostAccessOk, detail));
     }
     checks
+}
+
+/// Reports a published port that this host has not opened.
+pub fn closed_port(port: &str, cause: &str, hint: String) -> Finding {
+    let summary = format!("published port `{port}` is closed here");
+    Finding::fail(Condition::PublishedPortClosed(port), summary, hint).because(cause)
 }
 
 /// Returns the problem and its hint if the port's address is of an IP family that the network

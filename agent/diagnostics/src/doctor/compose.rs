@@ -1,6 +1,7 @@
 //! Checks for common mistakes of Compose projects and standalone engines on several hosts.
 
-use weft_api::control::{Check, ContainerResource, ServiceResource};
+use weft_agent_client::views::{Condition, Finding};
+use weft_api::control::{ContainerResource, ServiceResource};
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SortedMap, SortedSet};
 
@@ -35,7 +36,7 @@ impl<'a> ComposeName<'a> {
 
 /// Reports service names that several Compose projects use in one network. Also lists the
 /// containers that run on several hosts, without a warning, because replicas look the same.
-pub fn projects(containers: &[ContainerResource]) -> Vec<Check> {
+pub fn projects(containers: &[ContainerResource]) -> Vec<Finding> {
     let mut hosts = SortedMap::<_, SortedSet<&str>>::new();
     let mut projects = SortedMap::<_, SortedSet<&str>>::new();
     for container in containers {
@@ -48,8 +49,8 @@ pub fn projects(containers: &[ContainerResource]) -> Vec<Check> {
     }
     let repeated = hosts.into_iter().filter(|(_, hosts)| hosts.len() > 1);
     let repeated = repeated.map(|((network, project, service, number), hosts)| {
-        Check::ok(
-            "compose container",
+        Finding::ok(
+            Condition::ComposeContainerRepeated(&format!("{project}-{service}-{number}"), network),
             format!(
                 "`{project}-{service}-{number}` runs on {}, so `{service}` resolves to all of \
                  them in network `{network}`",
@@ -59,8 +60,8 @@ pub fn projects(containers: &[ContainerResource]) -> Vec<Check> {
     });
     let shared = projects.into_iter().filter(|(_, projects)| projects.len() > 1);
     let shared = shared.map(|((network, service), projects)| {
-        Check::warn(
-            "compose project",
+        Finding::warn(
+            Condition::ComposeNameShared(service, network),
             format!("`{service}` resolves to projects {} in network `{network}`", quoted(projects)),
             "rename one of the services, or give each project its own network",
         )
@@ -91,7 +92,10 @@ pub fn shared_names<'a>(
 
 /// Reports names that resolve to stateful containers on several hosts. A container may be stateful
 /// if its node is not in `volumes`.
-pub fn stateful_names(names: &SharedNames<'_>, volumes: &SortedMap<NodeId, Volumes>) -> Vec<Check> {
+pub fn stateful_names(
+    names: &SharedNames<'_>,
+    volumes: &SortedMap<NodeId, Volumes>,
+) -> Vec<Finding> {
     // Containers share several names. Report the shortest, which is a Compose service's.
     let mut shortest = SortedMap::<_, &String>::new();
     for ((_, name), group) in names {
@@ -109,32 +113,32 @@ pub fn stateful_names(names: &SharedNames<'_>, volumes: &SortedMap<NodeId, Volum
         }
     }
     let checks = shortest.into_iter().map(|((network, list), name)| {
-        let detail =
-            format!("`{name}` in `{network}` resolves to containers with separate data: {list}");
+        let summary = format!("`{name}` in `{network}` resolves to containers with separate data");
         let hint = format!(
             "keep the container that has your data, remove the others with `docker rm --force`, \
              and give `{name}` a Compose profile that only its host enables; if they are replicas, \
              add the label `weft.service={name}`"
         );
-        Check::warn("stateful name", detail, hint)
+        Finding::warn(Condition::StatefulNameShared(name, network), summary, hint)
+            .with_specifics(&list)
     });
     checks.collect()
 }
 
 /// Reports a stopped container that refers to an earlier Docker network of this name.
-pub fn stranded((container, network): (&str, &str)) -> Check {
+pub fn stranded((container, network): (&str, &str)) -> Finding {
     let detail =
         format!("`{container}` cannot start, because Docker's network `{network}` was re-created");
     let hint = format!(
         "run `docker compose up -d --force-recreate`, or outside Compose `docker network disconnect \
          {network} {container}` and `docker network connect {network} {container}`"
     );
-    Check::warn("stopped container", detail, hint)
+    Finding::warn(Condition::ContainerStranded(container, network), detail, hint)
 }
 
 /// Reports Docker networks that have the same name on this host and on a peer, but use different
 /// Weft networks, so that their containers cannot reach each other.
-pub fn unconnected(own: &NetworksByName, peers: &[(String, NetworksByName)]) -> Vec<Check> {
+pub fn unconnected(own: &NetworksByName, peers: &[(String, NetworksByName)]) -> Vec<Finding> {
     let checks = own.iter().filter_map(|(name, id)| {
         let others =
             peers.iter().filter(|(_, theirs)| theirs.get(name).is_some_and(|one| one != id));
@@ -149,7 +153,7 @@ pub fn unconnected(own: &NetworksByName, peers: &[(String, NetworksByName)]) -> 
                  with the same name",
                 quoted(hosts)
             );
-            Check::warn("unconnected network", detail, hint)
+            Finding::warn(Condition::DockerNetworkUnconnected(name), detail, hint)
         })
     });
     checks.collect()

@@ -2,18 +2,45 @@
 
 use weft_agent_client::encryption::{ACCEPT_HINT, EncryptionStatus};
 use weft_agent_client::failed_nodes::abridged;
+use weft_agent_client::views::{Condition, Finding};
 use weft_agent_client::{firewall, network_options};
 use weft_api::Definition;
-use weft_api::control::{Check, NetworkResource};
+use weft_api::control::NetworkResource;
 use weft_datapath::kernel::error::NetlinkError;
 
 /// The first release of Linux that has WireGuard.
 const WIREGUARD_SINCE: (u32, u32) = (5, 6);
 
-/// Returns the hint for an encryption error: the port is in use, or the kernel `release` lacks
-/// WireGuard.
-pub fn remedy(error: &str, release: &str) -> String {
-    if error != NetlinkError::NoWireguard.to_string() {
+/// The cause of a failed test of WireGuard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Obstacle {
+    /// The kernel lacks WireGuard.
+    Kernel,
+    /// Any other error, of which a busy port is the usual one.
+    Port,
+}
+
+/// Why this host cannot encrypt.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{text}")]
+pub struct Unsupported {
+    /// The cause, which selects the hint.
+    pub obstacle: Obstacle,
+    /// The error, for the user.
+    pub text: String,
+}
+
+impl From<NetlinkError> for Unsupported {
+    fn from(error: NetlinkError) -> Self {
+        let lacks_wireguard = matches!(error, NetlinkError::NoWireguard);
+        let obstacle = if lacks_wireguard { Obstacle::Kernel } else { Obstacle::Port };
+        Self { obstacle, text: error.to_string() }
+    }
+}
+
+/// Returns the hint for an encryption error on the kernel `release`.
+pub fn remedy(obstacle: Obstacle, release: &str) -> String {
+    if obstacle == Obstacle::Port {
         return "`ss -lunp` shows which program uses the port; or set another `wireguard_port`"
             .to_owned();
     }
@@ -32,30 +59,33 @@ pub fn remedy(error: &str, release: &str) -> String {
 /// Reports whether this host can join encrypted networks, given the test result `tried`. A failed
 /// test is a problem only if an encrypted network exists.
 pub fn host_support(
-    tried: Result<(), String>,
+    tried: Result<(), Unsupported>,
     release: &str,
     networks: &[NetworkResource],
-) -> Check {
-    let name = "encryption";
+) -> Finding {
     let encrypted = networks.iter().filter(|network| is_encrypted(network));
     let encrypted: Vec<&str> = encrypted.map(|network| network.name.as_str()).collect();
     match tried {
-        Ok(()) => Check::ok(name, format!("works; {} networks are encrypted", encrypted.len())),
+        Ok(()) => Finding::ok(
+            Condition::EncryptionOk,
+            format!("works; {} networks are encrypted", encrypted.len()),
+        ),
         Err(error) if encrypted.is_empty() => {
-            Check::ok(name, format!("{error}; no network is encrypted"))
+            Finding::ok(Condition::EncryptionUnneeded, format!("{error}; no network is encrypted"))
         }
         Err(error) => {
             let detail =
                 format!("no container here can join `{}`: {error}", encrypted.join("`, `"));
-            Check::fail(name, detail, remedy(&error, release))
+            Finding::fail(Condition::EncryptionUnavailable, detail, remedy(error.obstacle, release))
+                .with_error(&error.text)
         }
     }
 }
 
 /// Reports a failed WireGuard handshake with a peer that shares an encrypted network.
-pub fn no_keys(member: &str, port: u16) -> Check {
-    Check::fail(
-        format!("encrypted tunnel {member}"),
+pub fn no_keys(member: &str, port: u16) -> Finding {
+    Finding::fail(
+        Condition::TunnelHandshakeFailed(member),
         format!("the WireGuard handshake fails: no reply from the peer's UDP port {port}"),
         format!(
             "on both hosts and in the cloud's security groups, {}; if the port is open, check \
@@ -67,13 +97,13 @@ pub fn no_keys(member: &str, port: u16) -> Check {
 
 /// Reports networks that requested encryption but are unencrypted. Releases before 0.2 ignored the
 /// option.
-pub fn ignored_encryption(networks: &[NetworkResource]) -> Vec<Check> {
+pub fn ignored_encryption(networks: &[NetworkResource]) -> Vec<Finding> {
     let asks = |network: &&NetworkResource| {
         !is_encrypted(network) && network_options::encryption_of(&network.options) == Ok(Some(true))
     };
     let checks = networks.iter().filter(asks).map(|network| {
-        Check::warn(
-            format!("network {}", network.name),
+        Finding::warn(
+            Condition::EncryptionIgnored(&network.name),
             "the network has the option `encrypted` but is not encrypted, because release 0.1.0 \
              created it",
             "create another network with `--encrypted`, and move the containers to it",
@@ -83,12 +113,12 @@ pub fn ignored_encryption(networks: &[NetworkResource]) -> Vec<Check> {
 }
 
 /// Reports unencrypted networks in a cluster with public addresses.
-pub fn plaintext(status: &EncryptionStatus) -> Option<Check> {
+pub fn plaintext(status: &EncryptionStatus) -> Option<Finding> {
     let names = status.unencrypted_networks.iter().map(|name| format!("`{name}`"));
     let names = Some(names.collect::<Vec<_>>()).filter(|names| !names.is_empty())?;
     let risk = status.risk(&format!("the traffic of {}", abridged(&names)))?;
     let hint = format!("remove each network, and create it with `--encrypted`; {ACCEPT_HINT}");
-    Some(Check::warn("plaintext", risk, hint))
+    Some(Finding::warn(Condition::PlaintextPublic, risk, hint))
 }
 
 /// Returns whether the network's traffic between hosts is encrypted.

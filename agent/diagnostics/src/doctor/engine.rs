@@ -9,7 +9,7 @@ use std::path::Path;
 use weft_agent_client::docker_names::{is_engine_local, is_swarm_network};
 use weft_agent_client::failed_nodes::abridged;
 use weft_agent_client::text::listed;
-use weft_api::control::Check;
+use weft_agent_client::views::{Condition, Finding};
 use weft_api::driver::Scope;
 
 /// The process that listens on the plugin socket.
@@ -42,14 +42,19 @@ pub type EngineNetworks = BTreeMap<String, EngineNetwork>;
 
 /// Checks that the engine can reach the plugin. `served` holds the socket, the network scope and
 /// the listener. Without the plugin, the engine cannot delete its networks and endpoints.
-pub fn plugin(served: Option<(&Path, Scope, &SocketListener)>, networks: &EngineNetworks) -> Check {
-    let name = "docker plugin";
+pub fn plugin(
+    served: Option<(&Path, Scope, &SocketListener)>,
+    networks: &EngineNetworks,
+) -> Finding {
     let Some((socket, scope, answers)) = served else {
         if networks.is_empty() {
-            return Check::ok(name, "disabled: `docker_socket` is not set");
+            return Finding::ok(
+                Condition::DockerPluginDisabled,
+                "disabled: `docker_socket` is not set",
+            );
         }
-        return Check::warn(
-            name,
+        return Finding::warn(
+            Condition::DockerPluginNeeded,
             "the Docker plugin is disabled, but a Docker Engine still has Weft networks",
             "set `docker_socket` again, or run `weft network rm --force NETWORK` for each network",
         );
@@ -57,82 +62,90 @@ pub fn plugin(served: Option<(&Path, Scope, &SocketListener)>, networks: &Engine
     let place = format!("`{}`, scope {scope}", socket.display());
     let hint = "restart the agent, so that the engine finds the plugin at this socket";
     match answers {
-        SocketListener::Us => Check::ok(name, format!("served at {place}")),
-        SocketListener::Another => {
-            Check::fail(name, format!("another process listens at {place}"), hint)
+        SocketListener::Us => Finding::ok(Condition::DockerPluginOk, format!("served at {place}")),
+        SocketListener::Another => Finding::fail(
+            Condition::DockerPluginReplaced,
+            format!("another process listens at {place}"),
+            hint,
+        ),
+        SocketListener::Nobody(error) => {
+            Finding::fail(Condition::DockerPluginUnreachable, format!("{place}: {error}"), hint)
+                .with_error(error)
         }
-        SocketListener::Nobody(error) => Check::fail(name, format!("{place}: {error}"), hint),
     }
 }
 
 /// Checks that container names can be read from the engine's API.
-pub fn names(engine: &Path, result: Result<(), String>) -> Check {
-    let name = "docker names";
+pub fn names(engine: &Path, result: Result<(), String>) -> Finding {
     match result {
-        Ok(()) => Check::ok(
-            name,
+        Ok(()) => Finding::ok(
+            Condition::DockerEngineOk,
             format!("container names are read from the engine at `{}`", engine.display()),
         ),
-        Err(error) => Check::warn(
-            name,
-            format!("cannot read container names from the engine: {error}"),
+        Err(error) => Finding::warn(
+            Condition::DockerEngineUnreadable,
+            "cannot read container names from the engine",
             "check that `docker inspect` responds, and that `docker_engine` is the engine's own \
              socket; an agent in a container needs it mounted \
              (`-v /run/docker.sock:/run/docker.sock`)",
-        ),
+        )
+        .because(&error),
     }
 }
 
 /// Reports the containers whose images cannot be read, and those that rely on an upgraded host's
 /// trust in images. Each item is a container's name, and the error or the label.
-pub fn image_labels(unreadable: &[(String, String)], relying: &[(String, String)]) -> Vec<Check> {
-    let name = "image labels";
+pub fn image_labels(unreadable: &[(String, String)], relying: &[(String, String)]) -> Vec<Finding> {
     let unreadable = unreadable.first().map(|(_, error)| {
         let listed = super::policy::short_list(unreadable.iter().map(|it| format!("`{}`", it.0)));
-        Check::warn(
-            name,
-            format!(
-                "the labels of {listed} grant nothing, because the image cannot be read: {error}"
-            ),
+        Finding::warn(
+            Condition::ImageUnreadable,
+            format!("the labels of {listed} grant nothing, because the image cannot be read"),
             "allow `GET /images` in a socket proxy, create the container again if its image was \
              removed, or set `trust_image_labels = true`",
         )
+        .because(error)
     });
     let relying = (!relying.is_empty()).then(|| {
         let all = listed(relying.iter().map(|(name, cause)| format!("`{name}` (`{cause}`)")));
-        Check::warn(
-            name,
-            format!("these containers rely on an image's label or a host name: {all}"),
+        Finding::warn(
+            Condition::ImageLabelsTrusted,
+            "these containers rely on an image's label or a host name",
             "move the labels from the images to the containers, replace host names with aliases, \
              allow `GET /images` in a socket proxy, and set `trust_image_labels = false`; if you \
              trust every image, set it to `true`",
         )
+        .with_specifics(&all)
     });
     unreadable.into_iter().chain(relying).collect()
 }
 
 /// Returns the warning that replaces the [`names`] check while Docker Engine is stopped.
-pub fn stopped() -> Check {
-    Check::warn("docker names", "the engine is stopped", "run `systemctl start docker`")
+pub fn stopped() -> Finding {
+    Finding::warn(
+        Condition::DockerEngineStopped,
+        "the engine is stopped",
+        "run `systemctl start docker`",
+    )
 }
 
 /// Counts the Docker Engine's networks and endpoints. Also reports networks that were deleted in
 /// the cluster or are local to the engine, and endpoints whose interface is gone.
-pub fn networks(networks: &EngineNetworks) -> Vec<Check> {
+pub fn networks(networks: &EngineNetworks) -> Vec<Finding> {
     if networks.is_empty() {
         return Vec::new();
     }
-    let mut checks = vec![Check::ok("docker networks", counted(networks))];
+    let mut checks = vec![Finding::ok(Condition::DockerNetworksOk, counted(networks))];
     for (engine, network) in networks {
         let id: String = engine.chars().take(12).collect();
         if network.name.is_none() && is_swarm_network(engine) {
             let detail = "the Swarm has removed the network; it stays until its containers stop";
-            checks.push(Check::ok(format!("docker network {id}"), detail));
+            checks.push(Finding::ok(Condition::DockerNetworkDraining(&id), detail));
             continue;
         }
         let Some(name) = &network.name else {
-            checks.push(Check::warn(
-                format!("docker network {id}"),
+            checks.push(Finding::warn(
+                Condition::DockerNetworkDeleted(&id),
                 "the network was deleted in the cluster, but is still present in the engine",
                 format!("run `docker network rm {id}`, then create the network again if needed"),
             ));
@@ -141,16 +154,19 @@ pub fn networks(networks: &EngineNetworks) -> Vec<Check> {
         if is_engine_local(name) {
             let detail =
                 "the network is local to this engine: containers on other hosts cannot join it";
-            checks.push(Check::ok(format!("docker network {name}"), detail));
+            checks.push(Finding::ok(Condition::DockerNetworkLocal(name), detail));
         }
         if !network.gone.is_empty() {
-            checks.push(Check::warn(
-                format!("docker network {name}"),
-                format!("endpoints without an interface: {}", list_names(&network.gone)),
-                "Weft deletes these endpoints two minutes after Docker next calls the plugin; \
+            checks.push(
+                Finding::warn(
+                    Condition::DockerEndpointsOrphaned(name),
+                    "endpoints without an interface",
+                    "Weft deletes these endpoints two minutes after Docker next calls the plugin; \
                  `weft endpoint rm ENDPOINT` deletes one now, and `weft network rm --force \
                  NETWORK` deletes a whole network",
-            ));
+                )
+                .with_specifics(&list_names(&network.gone)),
+            );
         }
     }
     checks
@@ -210,15 +226,15 @@ mod tests {
         assert_eq!(networks(&EngineNetworks::new()), []);
         let all = networks(&blue(2, 1, &[]));
         let detail = "1 in use, 2 endpoints in containers, 1 without a container";
-        assert_eq!(all, [Check::ok("docker networks", detail)]);
+        assert_eq!(all, [Finding::ok(Condition::DockerNetworksOk, detail)]);
         let detail = "1 in use, 0 endpoints in containers; without endpoints: `blue`";
-        assert_eq!(networks(&blue(0, 0, &[])), [Check::ok("docker networks", detail)]);
+        assert_eq!(networks(&blue(0, 0, &[])), [Finding::ok(Condition::DockerNetworksOk, detail)]);
     }
 
     #[test]
     fn endpoints_whose_interface_is_gone_are_named_and_too_many_are_counted() {
         let names = ["a", "b", "c", "d", "e", "f", "g"];
-        let [_, orphans] = <[Check; 2]>::try_from(networks(&blue(1, 0, &names))).unwrap();
+        let [_, orphans] = <[Finding; 2]>::try_from(networks(&blue(1, 0, &names))).unwrap();
         assert_eq!((orphans.check.as_str(), orphans.status), ("docker network blue", WARN));
         let said = "endpoints without an interface: `a`, `b`, `c`, `d`, `e` and 2 more";
         assert_eq!(orphans.detail, said);

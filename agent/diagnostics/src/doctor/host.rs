@@ -1,34 +1,14 @@
 //! Checks for host settings that other programs control.
 
-use std::collections::BTreeSet;
+use weft_agent_client::views::{Condition, Finding};
 
-use weft_api::control::{Check, NetworkResource};
 use weft_datapath::kernel::neighbour_tables::LowThreshold;
-
-/// Reports that firewalld rejects egress traffic, with the command that allows it.
-pub fn firewalld(networks: &[NetworkResource]) -> Check {
-    let pools = networks.iter().filter(|n| !n.internal).flat_map(|n| &n.subnets);
-    let pools: BTreeSet<String> = pools.map(|subnet| subnet.pool.to_string()).collect();
-    let sources: String = if pools.is_empty() {
-        " --add-source=SUBNET".to_owned()
-    } else {
-        pools.iter().map(|pool| format!(" --add-source={pool}")).collect()
-    };
-    Check::warn(
-        format!("firewall {}", "firewalld"),
-        "it rejects forwarded packets, so containers have no egress",
-        format!(
-            "trust the networks' subnets: `firewall-cmd --permanent --zone=trusted{sources} && \
-             firewall-cmd --reload`"
-        ),
-    )
-}
 
 /// Warns that the iptables `FORWARD` policy is `ACCEPT`, so other hosts may reach unpublished ports
 /// of Docker's containers.
-pub fn open_forwarding() -> Check {
-    Check::warn(
-        format!("firewall {}", "ip filter FORWARD"),
+pub fn open_forwarding() -> Finding {
+    Finding::warn(
+        Condition::FirewallForwardOpen("ip filter FORWARD"),
         "its policy is ACCEPT, so other hosts may reach unpublished ports of Docker's containers",
         "unless this host is a router, run `iptables -P FORWARD DROP` at each boot; egress from \
          Weft's networks keeps working",
@@ -36,14 +16,14 @@ pub fn open_forwarding() -> Check {
 }
 
 /// Reports neighbour table limits that are too low.
-pub fn neighbour_tables(low: &[LowThreshold]) -> Option<Check> {
+pub fn neighbour_tables(low: &[LowThreshold]) -> Option<Finding> {
     let first = low.first()?;
     let settings = low.iter().map(|low| {
         // Replacing `/` with `.` is safe, because no component of these keys contains a dot.
         format!(" net.{}={}", low.key.replace('/', "."), low.wanted)
     });
-    Some(Check::warn(
-        "neighbour tables",
+    Some(Finding::warn(
+        Condition::NeighbourTablesSmall,
         format!("`{}` is {}: with many containers, ARP entries are evicted", first.key, first.is),
         format!("the agent could not raise it; run `sysctl -w{}`", settings.collect::<String>()),
     ))
@@ -61,11 +41,5 @@ mod tests {
         assert!(check.detail.contains("is 1024"), "{check:?}");
         let command = "`sysctl -w net.ipv4.neigh.default.gc_thresh3=65536`";
         assert!(check.hint.unwrap().contains(command));
-    }
-
-    #[test]
-    fn firewalld_is_opened_by_one_command() {
-        let check = firewalld(&[]);
-        assert!(check.hint.unwrap().contains("--zone=trusted --add-source=SUBNET"));
     }
 }

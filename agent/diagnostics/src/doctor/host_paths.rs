@@ -2,7 +2,8 @@
 //! Also reports faults of the egress through `docker_gwbridge`, which Weft cannot repair.
 
 use ipnetwork::IpNetwork;
-use weft_api::control::{Check, NetworkResource};
+use weft_agent_client::views::{Code, Condition, Finding};
+use weft_api::control::NetworkResource;
 use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::routing::host_paths::{
     BridgeFault, Diversion, Outcome, Probe, Subject, Traffic,
@@ -16,28 +17,28 @@ pub(super) const UNMANAGED_HINT: &str = "\
     interfaces `docker*`, `veth*`, `weft-*`, `ws*`, `wh*` and `wx*`";
 
 /// Reports that the host's default route uses a link that leads only to containers.
-pub fn misplaced_default_route(link: &str) -> Check {
+pub fn misplaced_default_route(link: &str) -> Finding {
     let detail = format!(
         "the host's default route uses `{link}`, which leads only to containers, so the host and \
          its containers have no egress"
     );
     let hint = format!("{UNMANAGED_HINT}; then delete that route, which `ip route` shows");
-    Check::fail("routing", detail, hint)
+    Finding::fail(Condition::DefaultRouteMisplaced(link), detail, hint)
 }
 
 /// Reports that the host drops the packets for its containers that arrive on an interface.
-pub fn closed_uplink(link: &str) -> Check {
+pub fn closed_uplink(link: &str) -> Finding {
     let detail = format!(
         "interface `{link}` does not forward IPv4, so containers have no egress and no published \
          ports"
     );
     let hint = "set the interface's `forwarding` to 1 in `/proc/sys/net/ipv4/conf`, and in the \
                 configuration of the program that turned it off";
-    Check::fail("routing", detail, hint)
+    Finding::fail(Condition::UplinkNotForwarding(link), detail, hint)
 }
 
 /// Returns one warning for each routing rule.
-pub fn routing(diversions: &[Diversion], networks: &[NetworkResource]) -> Vec<Check> {
+pub fn routing(diversions: &[Diversion], networks: &[NetworkResource]) -> Vec<Finding> {
     let mut rules = SortedMap::<_, SortedSet<String>>::new();
     for Diversion { pool, traffic, priority, action } in diversions {
         let network = network(*pool, networks);
@@ -49,8 +50,8 @@ pub fn routing(diversions: &[Diversion], networks: &[NetworkResource]) -> Vec<Ch
         });
     }
     let checks = rules.into_iter().map(|((priority, family, action), packets)| {
-        Check::warn(
-            format!("routing rule {priority}"),
+        Finding::warn(
+            Condition::RoutingRuleDiverts(&priority.to_string()),
             format!("this IPv{family} rule (`{action}`) takes the packets {}", listed(&packets)),
             format!(
                 "`ip -{family} rule show priority {priority}` prints the rule; unless this is \
@@ -63,7 +64,7 @@ pub fn routing(diversions: &[Diversion], networks: &[NetworkResource]) -> Vec<Ch
 
 /// Returns one warning for each firewall rule or policy that dropped a probe of container traffic,
 /// and a failure if Docker's rules are missing.
-pub fn firewall(probes: &[Probe], networks: &[NetworkResource]) -> Vec<Check> {
+pub fn firewall(probes: &[Probe], networks: &[NetworkResource]) -> Vec<Finding> {
     let mut rules = SortedMap::<_, Vec<&Probe>>::new();
     let missing = probes.iter().find_map(missing_rules);
     for probe in probes.iter().filter(|probe| !(probe.uses_bridge && missing.is_some())) {
@@ -83,7 +84,7 @@ fn dropped(
     rule: Option<(&str, Option<u64>)>,
     probes: &[&Probe],
     networks: &[NetworkResource],
-) -> Check {
+) -> Finding {
     let describe = |Probe { subject, from, to, protocol, uses_bridge, .. }: &&Probe| match subject {
         Subject::Egress(_) if *uses_bridge => format!("egress from `docker_gwbridge` to {to}"),
         Subject::Reply(_) if *uses_bridge => "UDP replies to `docker_gwbridge`".to_owned(),
@@ -105,26 +106,28 @@ fn dropped(
         (_, false) => format!("`{wefts}`"),
     };
     let Some((chain, handle)) = rule else {
-        return Check::warn(
-            "firewall iptables-legacy",
-            format!("a rule outside nftables blocked these probes: {traffic}"),
+        return Finding::warn(
+            Condition::FirewallLegacyBlocks,
+            "a rule outside nftables blocked these probes",
             format!(
                 "`iptables-legacy -S` and `ip6tables-legacy -S` show the rules; unless this is \
                  intended, accept packets from and to {} ahead of the rule that blocks them{}",
                 links("weft-+"),
                 if uses_bridge(true) { "; if Docker's rules are gone, restart Docker" } else { "" }
             ),
-        );
+        )
+        .with_specifics(&traffic);
     };
     let cause = handle.map_or("the policy".to_owned(), |one| format!("the rule with handle {one}"));
-    let detail = format!("{cause} of chain `{chain}` blocked these probes: {traffic}");
+    let summary = format!("{cause} of chain `{chain}` blocked these probes");
     if !chain.starts_with("inet firewalld ") {
         let hint = format!(
             "`nft --handle list ruleset` shows the chain; unless this is intended, accept packets \
              from and to the interfaces {} there",
             links("weft-*")
         );
-        return Check::warn(format!("firewall {chain}"), detail, hint);
+        return Finding::warn(Condition::FirewallBlocks(chain), summary, hint)
+            .with_specifics(&traffic);
     }
     let hint = if chain.contains("PREROUTING") {
         "unless this is intended, check `IPv6_rpfilter` in /etc/firewalld/firewalld.conf"
@@ -139,7 +142,7 @@ fn dropped(
         "unless this is intended, set `StrictForwardPorts=no` in /etc/firewalld/firewalld.conf, \
          and check `firewall-cmd --list-all-policies`"
     };
-    Check::warn(format!("firewall {}", "firewalld"), detail, hint)
+    Finding::warn(Condition::FirewallBlocks("firewalld"), summary, hint).with_specifics(&traffic)
 }
 
 fn network(pool: IpNetwork, networks: &[NetworkResource]) -> String {
@@ -155,7 +158,7 @@ pub(super) fn listed(items: &SortedSet<String>) -> String {
 }
 
 /// Warns if the host forwarded a probe between two of its own interfaces.
-pub fn forwarding(probes: &[Probe]) -> Option<Check> {
+pub fn forwarding(probes: &[Probe]) -> Option<Finding> {
     let [mut paths, mut pairs, mut settings] = [(); 3].map(|()| SortedSet::new());
     for probe in probes.iter().filter(|probe| probe.outcome == Outcome::Forwarded) {
         let Subject::Between(input, output) = &probe.subject else { continue };
@@ -172,8 +175,10 @@ pub fn forwarding(probes: &[Probe]) -> Option<Check> {
          add that setting to /etc/sysctl.d"
     );
     let summary = "Weft enabled IP forwarding, so this host also routes other machines' traffic";
-    let detail = format!("{summary}: {}", listed(&paths));
-    (!paths.is_empty()).then(|| Check::warn("forwarding", detail, hint))
+
+    (!paths.is_empty()).then(|| {
+        Finding::warn(Condition::ForwardingOpen, summary, hint).with_specifics(&listed(&paths))
+    })
 }
 
 /// Replaces a name that the shell or `nft` would interpret with a placeholder.
@@ -183,7 +188,7 @@ fn in_command(name: &str) -> &str {
 }
 
 /// Reports a fault that cuts these containers off from the bridge.
-pub fn broken(fault: BridgeFault, containers: &SortedSet<String>) -> Check {
+pub fn broken(fault: BridgeFault, containers: &SortedSet<String>) -> Finding {
     let cause = match fault {
         BridgeFault::Down => "`docker_gwbridge` is down or missing".to_owned(),
         BridgeFault::NoAddress(gateway) => format!("`docker_gwbridge` lacks its address {gateway}"),
@@ -192,11 +197,11 @@ pub fn broken(fault: BridgeFault, containers: &SortedSet<String>) -> Check {
     let containers = listed(&containers.iter().map(|name| format!("`{name}`")).collect());
     let detail = format!("{cause}, so there is no egress from {containers}");
     let hint = format!("{UNMANAGED_HINT}; then {RESTART} and the containers");
-    Check::fail("docker gateway", detail, hint)
+    Finding::fail(Condition::GatewayBridgeBroken, detail, hint)
 }
 
 /// Reports a probe that shows that Docker's rules for the bridge are missing.
-pub fn missing_rules(probe: &Probe) -> Option<Check> {
+pub fn missing_rules(probe: &Probe) -> Option<Finding> {
     let Subject::Egress(subnet) = probe.subject else { return None };
     let effect = match &probe.outcome {
         Outcome::NotMasqueraded => "are not masqueraded, so they get no replies",
@@ -218,12 +223,13 @@ pub fn missing_rules(probe: &Probe) -> Option<Check> {
          firewall reload; if /etc/docker/daemon.json has `\"iptables\": false`, first remove that \
          setting, or accept and masquerade {subnet} in your own rules"
     );
-    probe.uses_bridge.then(|| Check::fail("docker gateway", detail, hint))
+    probe.uses_bridge.then(|| Finding::fail(Condition::GatewayRulesMissing, detail, hint))
 }
 
 /// Keeps the check `repairs` from suggesting that egress works again while `checks` show otherwise.
-pub fn qualify_repairs(mut repairs: Check, checks: &[Check]) -> Check {
-    if repairs.hint.is_some() && checks.iter().any(|check| check.check == "docker gateway") {
+pub fn qualify_repairs(mut repairs: Finding, checks: &[Finding]) -> Finding {
+    let gateway = [Code::GatewayBridgeBroken, Code::GatewayRulesMissing, Code::GatewayUnreadable];
+    if repairs.code == Some(Code::RepairsRecent) && checks.iter().any(|it| it.is_any(&gateway)) {
         repairs.detail += "; Weft repairs only its own objects, so see also `docker gateway`";
     }
     repairs

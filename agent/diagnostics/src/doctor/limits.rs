@@ -1,15 +1,14 @@
 //! Checks the use of the cluster-wide limits.
 
-use weft_api::control::Check;
+use weft_agent_client::views::{Condition, Finding};
 use weft_node::limits::{self, Resource, Usage};
 use weft_node::{Node, release};
 
 const WARNING_PERCENT: usize = 80;
-const CHECK: &str = "cluster limits";
 const NEW_CLUSTER: &str = "this number does not shrink; move to a new cluster before the limit";
 
 /// Reports each limit that is nearly reached.
-pub fn of_node(node: &Node) -> Vec<Check> {
+pub fn of_node(node: &Node) -> Vec<Finding> {
     let older = || release::members_before_0_5(node);
     if !node.db().records().is_archiving() {
         let names: Vec<_> = older().map(|member| member.name.clone()).collect();
@@ -17,13 +16,17 @@ pub fn of_node(node: &Node) -> Vec<Check> {
     }
     let refused = older().filter(|member| !member.state.is_live()).map(|member| {
         let detail = format!("`{}` may run a release before 0.5.0, which is refused", member.name);
-        Check::warn(CHECK, detail, "upgrade that node, or remove it with `weft forget`")
+        Finding::warn(
+            Condition::ReleaseRefused(&member.name),
+            detail,
+            "upgrade that node, or remove it with `weft forget`",
+        )
     });
     checks(&limits::usage(node), &[]).into_iter().chain(refused).collect()
 }
 
 /// `older` names the members whose release keeps the cluster from archiving its old records.
-fn checks(usage: &[Usage], older: &[String]) -> Vec<Check> {
+fn checks(usage: &[Usage], older: &[String]) -> Vec<Finding> {
     let high = usage.iter().filter(|it| it.max > 0 && it.used * 100 >= it.max * WARNING_PERCENT);
     let records = if older.is_empty() {
         "remove unused networks and services, and the waiting policies in `weft policy ls`"
@@ -44,7 +47,11 @@ fn checks(usage: &[Usage], older: &[String]) -> Vec<Check> {
             Resource::OwnershipRecord => ("bytes in a record of range owners", NEW_CLUSTER),
         };
         let detail = format!("the cluster has {used} of at most {max} {what}");
-        if used < max { Check::warn(CHECK, detail, hint) } else { Check::fail(CHECK, detail, hint) }
+        if used < max {
+            Finding::warn(Condition::LimitNear, detail, hint)
+        } else {
+            Finding::fail(Condition::LimitReached, detail, hint)
+        }
     };
     high.map(check).collect()
 }

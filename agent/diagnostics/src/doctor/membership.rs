@@ -6,7 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use weft_agent_client::failed_nodes::FailedNodes;
-use weft_api::control::{Check, MemberResource, MemberState};
+use weft_agent_client::views::{BlockedProtocols, Condition, Finding};
+use weft_api::control::{MemberResource, MemberState};
 use weft_api::{ClusterId, NodeId};
 use weft_collections::SortedMap;
 
@@ -15,10 +16,13 @@ use crate::other_clusters::ForeignHost;
 /// How long a second cluster is reported after its last contact. It calls about every 20 s.
 const SECOND_CLUSTER_RETENTION: Duration = Duration::from_secs(180);
 
+/// The effect of a blocked gossip port.
+pub(super) const GOSSIP_EFFECT: &str = "creating networks and attaching containers can fail";
+
 /// Reports that no interface has the node's address.
-pub fn lost_address(address: IpAddr) -> Check {
-    Check::fail(
-        "address",
+pub fn lost_address(address: IpAddr) -> Finding {
+    Finding::fail(
+        Condition::AddressLost(&address.to_string()),
         format!("this node's address {address} is on no interface of the host"),
         "restore the address, or set `advertise` (behind NAT, `local_address`) to the new address \
          and restart the agent; if neither is set, the agent uses the address of the default \
@@ -46,19 +50,18 @@ pub(super) fn failed_peer(
     members: &[MemberResource],
     foreign: &[ForeignHost],
     forget: &str,
-) -> Check {
-    let check = format!("peer {}", peer.name);
+) -> Finding {
     let (address, id) = (peer.address, peer.id.short());
     if let Some(new) = replacement(peer, members) {
-        return Check::fail(
-            check,
+        return Finding::fail(
+            Condition::PeerReplaced(&peer.name),
             format!("node {id} is unreachable: node {} replaced it at {address}", new.id.short()),
             format!("{forget} to release the old node's addresses and endpoint names"),
         );
     }
     if foreign.iter().any(|host| host.address == address.ip()) {
-        return Check::fail(
-            check,
+        return Finding::fail(
+            Condition::PeerInOtherCluster(&peer.name),
             format!("the agent at {address} is in another cluster"),
             format!(
                 "if that host was reinstalled with `init = true`, remove that setting and run \
@@ -66,12 +69,15 @@ pub(super) fn failed_peer(
             ),
         );
     }
-    Check::fail(check, format!("{address} is unreachable"), super::reach_hint(address, forget))
+    let (detail, hint) = (format!("{address} is unreachable"), super::reach_hint(address, forget));
+    let mut finding = Finding::fail(Condition::PeerUnreachable(&peer.name), detail, hint);
+    finding.arguments.address = Some(address);
+    finding
 }
 
 /// Reports the capacity that failed nodes hold.
-pub fn failed_nodes(failed: &FailedNodes) -> Option<Check> {
-    Some(Check::warn("capacity", failed.details()?, failed.remedy()))
+pub fn failed_nodes(failed: &FailedNodes) -> Option<Finding> {
+    Some(Finding::warn(Condition::CapacityHeld, failed.details()?, failed.remedy()))
 }
 
 /// Reports other clusters that connect to this node.
@@ -79,7 +85,7 @@ pub fn failed_nodes(failed: &FailedNodes) -> Option<Check> {
 /// Such connections can be harmless, because a cluster keeps contacting its former hosts. They
 /// cause a warning only if this node has no peers, which suggests that it created a second cluster
 /// by mistake.
-pub fn other_clusters(foreign: &[ForeignHost], members: &[MemberResource]) -> Vec<Check> {
+pub fn other_clusters(foreign: &[ForeignHost], members: &[MemberResource]) -> Vec<Finding> {
     let mut clusters: SortedMap<ClusterId, Vec<String>> = SortedMap::new();
     for host in foreign {
         if let Some(cluster) = host.cluster {
@@ -90,12 +96,12 @@ pub fn other_clusters(foreign: &[ForeignHost], members: &[MemberResource]) -> Ve
         let detail =
             format!("another cluster, {cluster}, contacts this node from {}", hosts.join(", "));
         if members.len() > 1 {
-            return Check::ok("cluster", detail);
+            return Finding::ok(Condition::OtherClusterSeen, detail);
         }
         let hint = "a host reinstalled with `init = true` creates a second cluster; to return to \
              the original cluster, remove that setting, then run `weft leave` and `weft join \
              ADDR`";
-        Check::warn("cluster", detail, hint)
+        Finding::warn(Condition::OtherClusterSuspected, detail, hint)
     };
     clusters.into_iter().map(describe).collect()
 }
@@ -105,11 +111,11 @@ pub fn second_cluster(
     from: SocketAddr,
     age: Duration,
     members: &[MemberResource],
-) -> Option<Check> {
+) -> Option<Finding> {
     let has_rejoined = members.iter().any(|one| one.address == from && one.state.is_live());
     (age < SECOND_CLUSTER_RETENTION && !has_rejoined).then(|| {
-        Check::fail(
-            "cluster",
+        Finding::fail(
+            Condition::ClusterSplit,
             format!(
                 "a second cluster has this cluster's ID and includes {from}: the two have removed \
                  each other's nodes, and can assign the same addresses"
@@ -121,42 +127,46 @@ pub fn second_cluster(
 }
 
 /// Reports a live peer that does not answer this node on the gossip port.
-pub fn indirect_peer(name: &str, address: SocketAddr, protocols: &str) -> Check {
-    let (ip, port) = (address.ip(), address.port());
-    Check::fail(
-        format!("peer {name}"),
+pub fn indirect_peer(name: &str, address: SocketAddr, blocked: BlockedProtocols) -> Finding {
+    let (ip, port, protocols) = (address.ip(), address.port(), blocked.names());
+    let mut finding = Finding::fail(
+        Condition::PeerGossipBlocked(name),
         format!(
             "{ip} is listed as alive, but this node cannot reach it directly on {protocols} port \
-             {port}; creating networks and attaching containers can fail"
+             {port}; {GOSSIP_EFFECT}"
         ),
         format!(
             "if its agent is running, allow TCP and UDP port {port} between the two hosts in both \
              directions; hosts behind the same NAT need hairpinning"
         ),
-    )
+    );
+    finding.arguments.address = Some(address);
+    finding.arguments.blocked = Some(blocked);
+    finding
 }
 
-pub(super) fn duplicate_names(members: &[MemberResource]) -> Vec<Check> {
+pub(super) fn duplicate_names(members: &[MemberResource]) -> Vec<Finding> {
     let mut by_name: SortedMap<&str, Vec<String>> = SortedMap::new();
     for member in members.iter().filter(|member| member.state.is_live()) {
         let node = format!("{} at {}", member.id.short(), member.address);
         by_name.entry(&member.name).or_default().push(node);
     }
     let describe = |(name, nodes): (&str, Vec<String>)| {
-        Check::warn(
-            format!("peer {name}"),
-            format!("{} nodes have this name: {}", nodes.len(), nodes.join(", ")),
+        Finding::warn(
+            Condition::PeerNameDuplicate(name),
+            format!("{} nodes have this name", nodes.len()),
             "give each host its own hostname or `name`, and restart its agent",
         )
+        .with_specifics(&nodes.join(", "))
     };
     by_name.into_iter().filter(|(_, nodes)| nodes.len() > 1).map(describe).collect()
 }
 
 /// Reports a `weft evict` that did not finish. No node can join until the command is repeated.
-pub fn unfinished_eviction(evicted: &BTreeSet<NodeId>) -> Check {
+pub fn unfinished_eviction(evicted: &BTreeSet<NodeId>) -> Finding {
     let ids: Vec<String> = evicted.iter().map(|node| node.short()).collect();
-    Check::warn(
-        "cluster",
+    Finding::warn(
+        Condition::EvictionUnfinished,
         "an eviction is not finished, so no node can join",
         format!("run `weft evict {}` to finish it", ids.join(" ")),
     )

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use weft_agent_client::text::{closest, nearest};
-use weft_api::control::Check;
+use weft_agent_client::views::{Condition, Finding};
 use weft_collections::SortedSet;
 use weft_datapath::executor::PolicyStatus;
 use weft_policy::{Gaps, Selector, Topology};
@@ -101,7 +101,7 @@ pub enum Loss {
 }
 
 /// Reports a policy that was lost with its network.
-pub fn lost(network: &str, name: &str, cause: Loss) -> Check {
+pub fn lost(network: &str, name: &str, cause: Loss) -> Finding {
     let (cause, remedy) = match cause {
         Loss::OlderNode => ("a node ran release 0.3.0 or earlier", "apply the policy again"),
         Loss::UnnamedNetwork => (
@@ -114,8 +114,8 @@ pub fn lost(network: &str, name: &str, cause: Loss) -> Check {
         ),
     };
     let policy = format!("{name} --network {network}");
-    Check::warn(
-        "policy",
+    Finding::warn(
+        Condition::PolicyLost(name, network),
         format!("policy `{name}` was lost with its network `{network}`, because {cause}"),
         format!(
             "{remedy}; `weft policy inspect {policy}` prints the policy, and `weft policy rm \
@@ -130,96 +130,141 @@ pub(super) fn short_list(items: impl ExactSizeIterator<Item = String>) -> String
     items.take(LISTED_MAX).chain(rest).collect::<Vec<_>>().join(", ")
 }
 
-/// Describes the traffic that evades policies. Returns each finding with its remedy.
-pub fn describe_gaps(gaps: &Gaps) -> Vec<(String, String)> {
-    let partial = short_list(gaps.partial_policies.iter().map(|name| format!("`{name}`")));
-    let lists = [
-        (&gaps.uncovered, format!("add `interfaces: all` to policy {partial}")),
-        (&gaps.foreign, "disconnect the other network, or use a Weft network with a policy".into()),
-    ];
-    let unfiltered = lists.into_iter().filter(|(all, _)| !all.is_empty()).map(|(all, hint)| {
-        (format!("policies do not filter {}", short_list(all.iter().cloned())), hint)
-    });
-    let hint = "the label `weft.publish` opens a port that keeps the client's address";
-    let masqueraded = gaps.masqueraded.iter().take(LISTED_MAX);
-    let unreported = gaps.unreported.iter().take(LISTED_MAX).map(|service| {
-        let text = format!("rules for ports cannot match the routing mesh's ports of `{service}`");
-        (text, "start an agent of this release on a Swarm manager, which reports them".to_owned())
-    });
-    unfiltered
-        .chain(unreported)
-        .chain(masqueraded.map(|text| (text.clone(), hint.to_owned())))
-        .collect()
+/// The ways in which traffic evades policies.
+#[derive(Debug, Clone, Copy)]
+enum GapKind {
+    Uncovered,
+    Foreign,
+    Unreported,
+    Masqueraded,
 }
 
-/// Reports where policies are not in force. `conflicts` describe concurrent edits.
+/// Describes the traffic that evades policies. Returns each description with its remedy.
+pub fn describe_gaps(gaps: &Gaps) -> Vec<(String, String)> {
+    list_gaps(gaps).into_iter().map(|(_, detail, hint)| (detail, hint)).collect()
+}
+
+fn list_gaps(gaps: &Gaps) -> Vec<(GapKind, String, String)> {
+    let partial = short_list(gaps.partial_policies.iter().map(|name| format!("`{name}`")));
+    let disconnect = "disconnect the other network, or use a Weft network with a policy";
+    let mut all = Vec::new();
+    for (kind, interfaces, hint) in [
+        (GapKind::Uncovered, &gaps.uncovered, format!("add `interfaces: all` to policy {partial}")),
+        (GapKind::Foreign, &gaps.foreign, disconnect.to_owned()),
+    ] {
+        if !interfaces.is_empty() {
+            let listed = short_list(interfaces.iter().cloned());
+            all.push((kind, format!("policies do not filter {listed}"), hint));
+        }
+    }
+    for service in gaps.unreported.iter().take(LISTED_MAX) {
+        let text = format!("rules for ports cannot match the routing mesh's ports of `{service}`");
+        let hint = "start an agent of this release on a Swarm manager, which reports them";
+        all.push((GapKind::Unreported, text, hint.to_owned()));
+    }
+    for text in gaps.masqueraded.iter().take(LISTED_MAX) {
+        let hint = "the label `weft.publish` opens a port that keeps the client's address";
+        all.push((GapKind::Masqueraded, text.clone(), hint.to_owned()));
+    }
+    all
+}
+
+/// Reports concurrent edits of a policy. `edits` describes them.
+pub fn conflict(network: &str, name: &str, edits: &str) -> Finding {
+    Finding::warn(
+        Condition::PolicyConflict(name, network),
+        format!("policy `{name}` of network `{network}` {edits}"),
+        "apply the intended version with `weft policy apply`, or remove the policy again",
+    )
+}
+
+/// Reports where policies are not in force. `conflicts` are the results of [`conflict`].
 pub fn checks(
     status: &PolicyStatus,
     networks: &[NetworkObservation],
-    conflicts: &[String],
-) -> Vec<Check> {
+    conflicts: Vec<Finding>,
+) -> Vec<Finding> {
     let mut checks: Vec<_> = networks.iter().flat_map(|one| of_network(status, one)).collect();
     checks.extend(status.error.iter().map(|error| {
         let detail = format!("the policy filter is outdated: {error}");
-        Check::fail("policy", detail, "the agent retries every few seconds")
+        Finding::fail(
+            Condition::PolicyFilterOutdated,
+            detail,
+            "the agent retries every few seconds",
+        )
+        .with_error(error)
     }));
-    let hint = "apply the intended version with `weft policy apply`, or remove the policy again";
-    checks.extend(conflicts.iter().map(|conflict| Check::warn("policy", conflict.clone(), hint)));
+    checks.extend(conflicts);
     if checks.is_empty() && !networks.is_empty() {
         let mode = |one: &NetworkObservation| if one.is_enforced { "enforced" } else { "audited" };
         let modes = networks.iter().map(|one| format!("{} in `{}`", mode(one), one.name));
         let unmatched = networks.iter().flat_map(|one| &one.unmatched).take(LISTED_MAX);
         let notes: String = unmatched.flat_map(|one| ["; ", one.text.as_str()]).collect();
-        checks.push(Check::ok("policy", format!("policies are {}{notes}", short_list(modes))));
+        checks.push(Finding::ok(
+            Condition::PolicyOk,
+            format!("policies are {}{notes}", short_list(modes)),
+        ));
     }
     checks
 }
 
-fn of_network(status: &PolicyStatus, network: &NetworkObservation) -> Vec<Check> {
+fn of_network(status: &PolicyStatus, network: &NetworkObservation) -> Vec<Finding> {
     let NetworkObservation { name, containers, unidentified, .. } = network;
     if let Some(cause) = &status.unavailable {
         let hint = "run the containers on a host with eBPF; other hosts treat them as unidentified";
         if containers.is_empty() {
-            let detail = format!("this host cannot enforce the policies of `{name}`: {cause}");
-            return vec![Check::warn("policy", detail, hint)];
+            let summary = format!("this host cannot enforce the policies of `{name}`");
+            return vec![
+                Finding::warn(Condition::PolicyUnsupported(name), summary, hint).because(cause),
+            ];
         }
         let listed = short_list(containers.iter().map(|name| format!("`{name}`")));
         let detail = format!("these containers of `{name}` are unprotected: {listed}: {cause}");
-        return vec![Check::fail("policy", detail, hint)];
+        return vec![
+            Finding::fail(Condition::PolicyUnenforced(name), detail, hint).with_error(cause),
+        ];
     }
     let mut checks = Vec::new();
     checks.extend(network.error.iter().map(|error| {
         let detail = format!("the policies of `{name}` are not in force: {error}");
         let hint = "remove or simplify a policy; until then the last valid rules apply, or without \
                     those, all traffic is denied";
-        Check::fail("policy", detail, hint)
+        Finding::fail(Condition::PolicyInvalid(name), detail, hint).with_error(error)
     }));
     if !unidentified.is_empty() {
         let listed =
             short_list(unidentified.iter().map(|(node, name)| format!("`{name}` on `{node}`")));
-        checks.push(Check::warn(
-            "policy",
-            format!(
-                "these containers of `{name}` are unidentified, and may be unprotected: {listed}"
-            ),
+        checks.push(Finding::warn(Condition::PolicyContainersUnidentified(name), format!("these containers of `{name}` are unidentified, and may be unprotected"),
             "their node needs Weft 0.3.0 or later, eBPF, and access to the container engine's API; \
-             until then, no allow rule matches them by name or label",
-        ));
+             until then, no allow rule matches them by name or label").with_specifics(&listed));
     }
     if !network.unlabelled.is_empty() {
         let listed = short_list(network.unlabelled.iter().map(|name| format!("`{name}`")));
-        checks.push(Check::warn(
-            "policy",
-            format!("the `deploy.labels` of these tasks of `{name}` are unknown: {listed}"),
-            "start the agent on a Swarm manager; until then, every `label:` selector and \
+        checks.push(
+            Finding::warn(
+                Condition::PolicyLabelsUnknown(name),
+                format!("the `deploy.labels` of these tasks of `{name}` are unknown"),
+                "start the agent on a Swarm manager; until then, every `label:` selector and \
              `service:` prefix in deny rules and `isolate` matches these tasks",
-        ));
+            )
+            .with_specifics(&listed),
+        );
     }
-    let typos = network.unmatched.iter().filter(|one| one.is_typo).take(LISTED_MAX);
-    let hint = "correct the selector and apply the policy again, or start the container";
-    let typos = typos.map(|one| (one.text.clone(), hint.to_owned()));
-    for (detail, hint) in describe_gaps(&network.gaps).into_iter().chain(typos) {
-        checks.push(Check::warn("policy", format!("in `{name}`, {detail}"), hint));
+    for (kind, detail, hint) in list_gaps(&network.gaps) {
+        let condition = match kind {
+            GapKind::Uncovered => Condition::PolicyInterfacesUncovered(name),
+            GapKind::Foreign => Condition::PolicyForeignNetwork(name),
+            GapKind::Unreported => Condition::PolicyPortsUnknown(name),
+            GapKind::Masqueraded => Condition::PolicyClientsMasqueraded(name),
+        };
+        checks.push(Finding::warn(condition, format!("in `{name}`, {detail}"), hint));
+    }
+    for typo in network.unmatched.iter().filter(|one| one.is_typo).take(LISTED_MAX) {
+        checks.push(Finding::warn(
+            Condition::PolicySelectorUnmatched(name),
+            format!("in `{name}`, {}", typo.text),
+            "correct the selector and apply the policy again, or start the container",
+        ));
     }
     checks
 }

@@ -3,7 +3,8 @@
 
 use std::time::Instant;
 
-use weft_api::control::{Check, ContainerResource};
+use weft_agent_client::views::{Condition, Finding};
+use weft_api::control::ContainerResource;
 use weft_datapath::executor::{Eviction, TableKind};
 use weft_datapath::filters::{Health, ProgramStatus};
 use weft_datapath::programs::fast_path::{Obstacle, Status};
@@ -12,23 +13,36 @@ use super::{RECENT, short};
 
 /// Warns about each failing program. A host without eBPF is healthy; the checks of the features
 /// that it uses report what it lacks.
-pub fn checks(programs: &[ProgramStatus]) -> Vec<Check> {
+pub fn checks(programs: &[ProgramStatus]) -> Vec<Finding> {
     let (mut checks, mut running) = (Vec::new(), Vec::new());
     for ProgramStatus { name, health, refused_resizes, .. } in programs {
         let hint = "raise that setting, or restart the agent when the host is less busy";
-        checks.extend(refused_resizes.iter().map(|it| Check::warn("ebpf", it.clone(), hint)));
+        checks.extend(
+            refused_resizes
+                .iter()
+                .map(|it| Finding::warn(Condition::EbpfResizeRefused(name), it.clone(), hint)),
+        );
         match health {
             Health::Unused => {}
             Health::Ready => running.push(*name),
-            Health::Unsupported(cause) => return vec![Check::ok("ebpf", cause.clone())],
+            Health::Unsupported(cause) => {
+                return vec![Finding::ok(Condition::EbpfUnsupported, cause.clone())];
+            }
             Health::Retrying(error) => {
                 let hint = "the agent retries; check its limits for open files and memory";
-                checks.push(Check::warn("ebpf", format!("`{name}` has failed: {error}"), hint));
+                checks.push(
+                    Finding::warn(
+                        Condition::EbpfFailed(name),
+                        format!("`{name}` has failed"),
+                        hint,
+                    )
+                    .because(error),
+                );
             }
         }
     }
     if checks.is_empty() && !running.is_empty() {
-        checks.push(Check::ok("ebpf", format!("running: {}", running.join(", "))));
+        checks.push(Finding::ok(Condition::EbpfOk, format!("running: {}", running.join(", "))));
     }
     checks
 }
@@ -38,13 +52,15 @@ pub fn eviction<'a>(
     (table, eviction): (TableKind, Eviction),
     mut containers: impl Iterator<Item = &'a ContainerResource>,
     now: Instant,
-) -> Option<Check> {
+) -> Option<Finding> {
     let Eviction { at, network, address, held, evicted } = eviction;
     let ago = Some(now.saturating_duration_since(at)).filter(|ago| *ago < RECENT)?;
-    let (check, purpose) = match table {
-        TableKind::Services => ("services", "services"),
-        TableKind::Policies => ("policy", "policies"),
-        TableKind::ReturnPath => ("host-access", "exposed networks and published services"),
+    let (condition, purpose) = match table {
+        TableKind::Services => (Condition::BalancerTableFull, "services"),
+        TableKind::Policies => (Condition::PolicyTableFull, "policies"),
+        TableKind::ReturnPath => {
+            (Condition::HostAccessTableFull, "exposed networks and published services")
+        }
     };
     let user = containers
         .find(|one| Some(one.network_id) == network && one.addresses.contains(&address))
@@ -52,24 +68,25 @@ pub fn eviction<'a>(
             || address.to_string(),
             |one| format!("container `{}` in `{}` ({address})", one.name, one.network),
         );
-    let detail = format!(
-        "the connection table for {purpose} was nearly full {} ago: {user} had {held} TCP \
-         connections, of which {evicted} were evicted",
-        short(ago)
-    );
+    let summary = format!("the connection table for {purpose} was nearly full {} ago", short(ago));
+    let usage = format!("{user} had {held} TCP connections, of which {evicted} were evicted");
     let hint = "check that container for leaked connections, or raise `max_connections`";
-    Some(Check::warn(check, detail, hint))
+    Some(Finding::warn(condition, summary, hint).with_specifics(&usage))
 }
 
 /// Describes the fast path's status. `failure` is the reason why it is unavailable or restricted.
-pub fn shortcut(status: Option<&Status>, failure: Option<&str>) -> Check {
-    let name = "shortcut";
+pub fn shortcut(status: Option<&Status>, failure: Option<&str>) -> Finding {
     let Some(status) = status else {
-        let detail = match failure {
-            Some(failure) => format!("the eBPF fast path is unavailable: {failure}"),
-            None => "the eBPF fast path is off (`fast_path = false`)".to_owned(),
+        return match failure {
+            Some(failure) => Finding::ok(
+                Condition::FastPathUnavailable,
+                format!("the eBPF fast path is unavailable: {failure}"),
+            ),
+            None => Finding::ok(
+                Condition::FastPathOff,
+                "the eBPF fast path is off (`fast_path = false`)",
+            ),
         };
-        return Check::ok(name, detail);
     };
     let obstacle = status.obstacle.as_ref().map(|obstacle| match obstacle {
         Obstacle::NoUplink => "the uplink is not an Ethernet interface",
@@ -88,8 +105,11 @@ pub fn shortcut(status: Option<&Status>, failure: Option<&str>) -> Check {
     // packets first. The only symptom is that the fast path sends packets but receives none.
     let one_way = status.packets.to_hosts > 0 && status.packets.from_hosts == 0;
     match failure.or(one_way.then_some("the fast path has received no packet from other hosts")) {
-        Some(restriction) => Check::ok(name, format!("{detail}; {restriction}")),
-        None => Check::ok(name, detail),
+        Some(restriction) => {
+            Finding::ok(Condition::FastPathRestricted, format!("{detail}; {restriction}"))
+        }
+        None if obstacle.is_some() => Finding::ok(Condition::FastPathRestricted, detail),
+        None => Finding::ok(Condition::FastPathOn, detail),
     }
 }
 

@@ -5,7 +5,9 @@ use std::fmt;
 use weft_agent_client::docker_names::SWARM_PLUGIN;
 use weft_agent_client::engine::swarm::{SwarmNetwork, SwarmNode};
 use weft_agent_client::error::AgentError;
-use weft_api::control::{Check, ServiceResource};
+use weft_agent_client::error::AgentError;
+use weft_agent_client::views::{Condition, Finding};
+use weft_api::control::ServiceResource;
 
 use super::overlap;
 
@@ -42,8 +44,7 @@ pub struct Refusal {
 /// Reports the Swarm leader's allocation requests that Weft refused, except for networks that have
 /// since been allocated or removed. Also reports Swarm networks that remain unallocated for an
 /// unknown reason. `networks` is `None` if the Swarm's networks cannot be listed, as on a worker.
-pub fn allocations(refusals: &[Refusal], networks: Option<&[SwarmNetwork]>) -> Vec<Check> {
-    let name = "swarm allocation";
+pub fn allocations(refusals: &[Refusal], networks: Option<&[SwarmNetwork]>) -> Vec<Finding> {
     let unallocated = networks.into_iter().flatten().filter(|network| network.driver.is_empty());
     let mut waiting: Vec<&str> = unallocated.map(|network| network.name.as_str()).collect();
     let applies = |refusal: &&Refusal| match &refusal.refused {
@@ -59,15 +60,18 @@ pub fn allocations(refusals: &[Refusal], networks: Option<&[SwarmNetwork]>) -> V
             Refused::Address => "scale down, or use a larger subnet",
             Refused::Network(_) | Refused::Subnet => "remove the network, and create it again",
         });
-        checks.push(Check::warn(name, format!("{refused} refused: {}", error.message), hint));
+        checks.push(
+            Finding::warn(Condition::SwarmAllocationRefused, format!("{refused} refused"), hint)
+                .because(&error.message),
+        );
     }
     checks.extend(waiting.into_iter().map(|network| {
         let hint = format!(
             "run `weft doctor` on the leader; a Swarm needs the name `{SWARM_PLUGIN}` for both \
              --driver and --ipam-driver"
         );
-        Check::warn(
-            name,
+        Finding::warn(
+            Condition::SwarmNetworkUnallocated(network),
             format!(
                 "network `{network}` is not allocated by the Swarm, so tasks that use it cannot \
                  start"
@@ -79,7 +83,7 @@ pub fn allocations(refusals: &[Refusal], networks: Option<&[SwarmNetwork]>) -> V
 }
 
 /// Reports the Swarm nodes that lack Weft's Docker plugin, if the Swarm has a Weft network.
-pub fn plugins(nodes: &[SwarmNode], networks: &[SwarmNetwork]) -> Vec<Check> {
+pub fn plugins(nodes: &[SwarmNode], networks: &[SwarmNetwork]) -> Vec<Finding> {
     if networks.iter().all(|network| network.driver != SWARM_PLUGIN) {
         return Vec::new();
     }
@@ -91,22 +95,26 @@ pub fn plugins(nodes: &[SwarmNode], networks: &[SwarmNetwork]) -> Vec<Check> {
             "Swarm schedules no tasks that use Weft networks on it"
         };
         let detail = format!("node `{}` lacks the plugin `{SWARM_PLUGIN}`: {effect}", node.name);
-        Check::warn("swarm plugin", detail, "run `weft swarm setup` on that node")
+        Finding::warn(
+            Condition::SwarmPluginMissing(&node.name),
+            detail,
+            "run `weft swarm setup` on that node",
+        )
     });
     checks.collect()
 }
 
 /// Reports Weft networks whose subnet overlaps a network of another driver. This can happen because
 /// Weft's IPAM driver and the other IPAM driver do not know each other's subnets.
-pub fn subnets(networks: &[SwarmNetwork]) -> Vec<Check> {
+pub fn subnets(networks: &[SwarmNetwork]) -> Vec<Finding> {
     let (own, others): (Vec<_>, Vec<_>) =
         networks.iter().partition(|network| network.driver == SWARM_PLUGIN);
     let pairs = own.iter().flat_map(|one| others.iter().map(move |other| (one, other)));
     let checks = pairs.filter_map(|(one, other)| {
         let mut subnets = one.subnets.iter();
         let subnet = subnets.find(|a| other.subnets.iter().any(|b| overlap(**a, *b)))?;
-        Some(Check::warn(
-            "swarm subnet",
+        Some(Finding::warn(
+            Condition::SwarmSubnetOverlaps(&one.name),
             format!("{subnet} of network `{}` overlaps network `{}`", one.name, other.name),
             "do not attach a service to both networks, or recreate one of them with another \
              --subnet",
@@ -116,7 +124,7 @@ pub fn subnets(networks: &[SwarmNetwork]) -> Vec<Check> {
 }
 
 /// Reports Swarm services with several virtual IPs of one address family.
-pub fn virtual_ips(services: &[ServiceResource]) -> Vec<Check> {
+pub fn virtual_ips(services: &[ServiceResource]) -> Vec<Finding> {
     let checks = services.iter().filter_map(|service| {
         service.containers.first().and_then(crate::health::services::swarm_service)?;
         let vips = service.addresses.iter().filter(|address| address.is_ipv4());
@@ -129,23 +137,25 @@ pub fn virtual_ips(services: &[ServiceResource]) -> Vec<Check> {
         );
         let hint =
             format!("if this lasts after old tasks have stopped, scale `{name}` to 0 and back");
-        (vips.len() > 1).then(|| Check::warn("swarm service", detail, hint))
+        (vips.len() > 1)
+            .then(|| Finding::warn(Condition::SwarmVipMismatch(name, network), detail, hint))
     });
     checks.collect()
 }
 
 /// Reports a manager whose services cannot be read.
-pub fn unreadable_services(reason: &str) -> Check {
-    Check::warn(
-        "swarm service",
-        format!("cannot read the Swarm's services, so this node publishes no changes: {reason}"),
+pub fn unreadable_services(reason: &str) -> Finding {
+    Finding::warn(
+        Condition::SwarmServicesUnreadable,
+        "cannot read the Swarm's services, so this node publishes no changes",
         "check the Swarm with `docker service ls`; a socket proxy must allow `/services`",
     )
+    .because(reason)
 }
 
 /// Reports a network whose Swarm no longer exists. `is_taken` is set if Docker has given its name
 /// to a network of another driver.
-pub fn abandoned_network((name, is_provisioned, is_taken): &(String, bool, bool)) -> Check {
+pub fn abandoned_network((name, is_provisioned, is_taken): &(String, bool, bool)) -> Finding {
     let mut detail = format!("network `{name}` belongs to a Swarm that no longer exists");
     let mut reuse = if *is_provisioned {
         format!("run `weft network create {name} --docker`")
@@ -160,13 +170,13 @@ pub fn abandoned_network((name, is_provisioned, is_taken): &(String, bool, bool)
         "to keep its policies, {reuse} on a manager of the new Swarm; otherwise run `weft network \
          rm {name}`"
     );
-    Check::warn("swarm network", detail, hint)
+    Finding::warn(Condition::SwarmNetworkAbandoned(name), detail, hint)
 }
 
 /// Reports a running task that the engine has not connected to its network.
-pub fn task_without_network([task, service, network]: &[String; 3]) -> Check {
-    Check::warn(
-        "swarm task",
+pub fn task_without_network([task, service, network]: &[String; 3]) -> Finding {
+    Finding::warn(
+        Condition::SwarmTaskDetached(task, network),
         format!("Docker started task `{task}` without its network `{network}`"),
         format!("on a manager, run `docker service update --force {service}`"),
     )
@@ -186,7 +196,7 @@ mod tests {
         let error = AgentError::invalid("there is no option `mtu`");
         let refusals = [Refusal { refused: Refused::Network("blue".into()), error }];
         let waiting = [network("blue", "", "10.0.1.0/24"), network("red", "", "10.0.2.0/24")];
-        let [blue, red] = <[Check; 2]>::try_from(allocations(&refusals, Some(&waiting))).unwrap();
+        let [blue, red] = <[Finding; 2]>::try_from(allocations(&refusals, Some(&waiting))).unwrap();
         assert_eq!(blue.detail, "Swarm network `blue` refused: there is no option `mtu`");
         assert!(red.detail.starts_with("network `red` is not allocated"), "{red:?}");
         let allocated = [network("blue", SWARM_PLUGIN, "10.0.1.0/24")];

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use weft_api::control::Check;
+use weft_agent_client::views::{Condition, Finding};
 
 use super::{RECENT, short};
 
@@ -20,10 +20,17 @@ pub struct Restarts {
 }
 
 /// Warns about a task that was restarted in the last hour.
-pub fn check(Restarts { task, count, cause, last }: Restarts, now: Instant) -> Option<Check> {
+pub fn check(Restarts { task, count, cause, last }: Restarts, now: Instant) -> Option<Finding> {
     let age = Some(now.saturating_duration_since(last)).filter(|age| *age <= RECENT)?;
-    let detail = format!("task `{task}` was restarted {} ago ({count} times): {cause}", short(age));
-    Some(Check::warn("tasks", detail, "if this repeats, run `weft bugreport` and report a bug"))
+    let summary = format!("task `{task}` was restarted {} ago ({count} times)", short(age));
+    Some(
+        Finding::warn(
+            Condition::TaskRestarted(task),
+            summary,
+            "if this repeats, run `weft bugreport` and report a bug",
+        )
+        .because(&cause),
+    )
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use weft_api::{NetworkId, NodeId, Subnet, Vni};
 
 use super::*;
 
-fn network(name: &str, pool: &str, mtu: Option<u32>) -> NetworkResource {
+pub(crate) fn network(name: &str, pool: &str, mtu: Option<u32>) -> NetworkResource {
     NetworkResource {
         name: name.to_owned(),
         id: NetworkId::default(),
@@ -44,14 +44,14 @@ fn member(name: &str, state: MemberState) -> MemberResource {
 #[test]
 fn a_missing_feature_fails_unless_a_network_can_do_without() {
     for (feature, expected) in [
-        ("bridge", CheckStatus::Fail),
-        ("VXLAN over IPv4", CheckStatus::Fail),
-        ("VXLAN over IPv6", CheckStatus::Warn),
-        ("routing rules and masquerade by nftables", CheckStatus::Warn),
+        (FeatureKind::Bridge, CheckStatus::Fail),
+        (FeatureKind::VxlanIpv4, CheckStatus::Fail),
+        (FeatureKind::VxlanIpv6, CheckStatus::Warn),
+        (FeatureKind::Egress, CheckStatus::Warn),
     ] {
         assert_eq!(kernel(feature, Ok(())).status, CheckStatus::Ok);
         let check = kernel(feature, Err("not supported".to_owned()));
-        assert_eq!(check.status, expected, "{feature}");
+        assert_eq!(check.status, expected, "{feature:?}");
         assert!(check.hint.is_some());
     }
 }
@@ -69,14 +69,6 @@ fn private_mount_namespace_warns() {
         detail(Some(2), Some(1)),
         "an unknown namespace has its own message"
     );
-}
-
-#[test]
-fn dropping_firewall_chain_is_named() {
-    assert_eq!(obstacle("ip filter FORWARD", true).status, CheckStatus::Ok);
-    let check = obstacle("inet mine forward", false);
-    assert_eq!(check.status, CheckStatus::Warn);
-    assert_eq!(check.check, "firewall inet mine forward");
 }
 
 #[test]
@@ -188,7 +180,10 @@ fn probes_that_go_unanswered_warn_once_there_are_enough_of_them() {
 #[test]
 fn absent_agent_shows_the_last_exit_reason() {
     let hint = "start it";
-    assert_eq!(absent("no agent", hint, None), Check::fail("agent", "no agent", hint));
+    assert_eq!(
+        absent("no agent", hint, None),
+        Finding::fail(Condition::AgentUnreachable, "no agent", hint)
+    );
     let last = |ago| ExitReason { reason: "the disk is full".to_owned(), ago };
     let detail = |ago| absent("no agent", hint, Some(&last(ago))).detail;
     assert_eq!(detail(None), "no agent; the agent exited: the disk is full");
@@ -228,14 +223,6 @@ fn each_peer_that_does_not_answer_is_named_and_those_gone_are_not() {
 }
 
 #[test]
-fn a_frozen_network_is_reported() {
-    let mut lost = network("blue", "10.1.0.0/24", None);
-    assert!(frozen(std::slice::from_ref(&lost)).is_empty());
-    lost.frozen = true;
-    assert_eq!(frozen(&[lost]).len(), 1);
-}
-
-#[test]
 fn a_route_inside_or_around_a_subnet_is_reported_and_the_default_route_is_not() {
     let networks = [network("blue", "10.1.0.0/16", None)];
     let route = |text: &str| vec![("node-a".to_owned(), text.parse().unwrap())];
@@ -272,7 +259,7 @@ fn services_that_are_not_reached_are_named_with_the_reason() {
 
 #[test]
 fn missing_wireguard_fails_only_with_encrypted_networks() {
-    use crate::doctor::encryption::{host_support, ignored_encryption, remedy};
+    use crate::doctor::encryption::{Obstacle, host_support, ignored_encryption, remedy};
     use weft_datapath::kernel::error::NetlinkError;
     let plain = network("plain", "10.1.0.0/24", None);
     let asked = BTreeMap::from([("encrypted".to_owned(), String::new())]);
@@ -282,15 +269,15 @@ fn missing_wireguard_fails_only_with_encrypted_networks() {
         ..network("secret", "10.3.0.0/24", None)
     };
     let release = "6.1.0-18-amd64";
-    let lacks = || Err(NetlinkError::NoWireguard.to_string());
+    let lacks = || Err(NetlinkError::NoWireguard.into());
     assert_eq!(host_support(lacks(), release, slice::from_ref(&plain)).status, CheckStatus::Ok);
     let check = host_support(lacks(), release, &[plain.clone(), secret.clone()]);
     assert!(check.status == CheckStatus::Fail && check.detail.contains("`secret`"), "{check:?}");
     assert!(check.hint.unwrap().contains("modprobe wireguard"));
     assert_eq!(host_support(Ok(()), release, slice::from_ref(&secret)).status, CheckStatus::Ok);
-    let lacking = lacks().unwrap_err();
-    assert!(remedy(&lacking, "5.4.0-150-generic").contains("boot a newer kernel"));
-    assert!(remedy("UDP port 51820 is in use", release).contains("`wireguard_port`"));
+
+    assert!(remedy(Obstacle::Kernel, "5.4.0-150-generic").contains("boot a newer kernel"));
+    assert!(remedy(Obstacle::Port, release).contains("`wireguard_port`"));
     let found = ignored_encryption(&[plain, unencrypted, secret]);
     assert!(found.len() == 1 && found[0].check == "network old", "{found:?}");
 }

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use weft_agent_client::firewall;
+use weft_agent_client::views::{Condition, Finding};
 use weft_api::NodeId;
-use weft_api::control::{Check, CheckStatus};
+use weft_api::control::CheckStatus;
 use weft_datapath::routing::uplink::Queue;
 
 use crate::tunnels::{Fault, Path};
@@ -45,32 +46,32 @@ pub enum Outcome {
 }
 
 /// Reports that this node cannot receive probes.
-pub fn broken(why: &str) -> Check {
+pub fn broken(why: &str) -> Finding {
     let hint = "see the `port vxlan` check; the agent retries automatically";
-    Check::warn("tunnels", format!("not probed: {why}"), hint)
+    Finding::warn(Condition::TunnelsNotProbed, "not probed", hint).because(why)
 }
 
 /// Reports that the VXLAN port is blocked, but that no network needs it.
-pub fn unneeded(port: u16) -> Check {
+pub fn unneeded(port: u16) -> Finding {
     let detail = format!("all networks are encrypted, and none needs UDP port {port}");
-    Check::ok("tunnels", detail)
+    Finding::ok(Condition::TunnelsUnneeded, detail)
 }
 
 /// Returns a summary check, and one check for each tunnel that was not probed or does not carry
 /// full-size packets.
-pub fn judge(settings: &ProbeSettings, tried: &[PeerProbe]) -> Vec<Check> {
+pub fn judge(settings: &ProbeSettings, tried: &[PeerProbe]) -> Vec<Finding> {
     let whole = tried.iter().filter(|t| matches!(t.outcome, Outcome::Path(Path::Whole(_))));
     let (whole, size) = (whole.count(), settings.size);
     let detail = match tried.len() {
         0 => "no peer is reachable, so no tunnel was probed".to_owned(),
         all => format!("{whole} of {all} tunnels carry packets of {size} bytes"),
     };
-    let mut checks: Vec<Check> =
+    let mut checks: Vec<Finding> =
         tried.iter().filter_map(|tried| peer_check(settings, tried)).collect();
     let summary = if checks.iter().all(|check| check.status == CheckStatus::Ok) {
-        Check::ok("tunnels", detail)
+        Finding::ok(Condition::TunnelsOk, detail)
     } else {
-        Check::warn("tunnels", detail, "see the check of each tunnel")
+        Finding::warn(Condition::TunnelsFaulty, detail, "see the check of each tunnel")
     };
     checks.insert(0, summary);
     checks
@@ -105,19 +106,21 @@ pub fn congestion(
 
 /// Reports a tunnel that loses this percentage of its flows.
 #[doc(hidden)]
-pub fn lossy(peer: &str, percent: usize) -> Check {
-    Check::fail(
-        format!("tunnel {peer}"),
+pub fn lossy(peer: &str, percent: usize) -> Finding {
+    let mut finding = Finding::fail(
+        Condition::TunnelLossy(peer),
         format!("about {percent} % of flows are lost: only some UDP source ports pass"),
         "check each ECMP path and bond member between the hosts, and firewall rules on source ports",
-    )
+    );
+    finding.arguments.loss_percent = Some(percent);
+    finding
 }
 
 /// Reports a tunnel that works now, but that new connections avoid.
 #[doc(hidden)]
-pub fn flapping(peer: &str) -> Check {
-    Check::warn(
-        format!("tunnel {peer}"),
+pub fn flapping(peer: &str) -> Finding {
+    Finding::warn(
+        Condition::TunnelFlapping(peer),
         "the tunnel has failed repeatedly, so new connections avoid the peer for up to 30 s",
         format!("check the link and the load of both hosts, with `weft ping {peer}`"),
     )
@@ -135,32 +138,32 @@ pub fn explain(settings: &ProbeSettings, tried: &PeerProbe) -> (Option<String>, 
 
 /// Returns the `weft doctor` result for the tunnel to one peer, or `None` if the tunnel carries
 /// full-size packets and so has nothing to report.
-pub fn peer_check(settings: &ProbeSettings, tried: &PeerProbe) -> Option<Check> {
-    let check = format!("tunnel {}", tried.name);
+pub fn peer_check(settings: &ProbeSettings, tried: &PeerProbe) -> Option<Finding> {
+    let name = &tried.name;
     let port = settings.port;
     Some(match tried.outcome {
         Outcome::Path(Path::Whole(_)) => return None,
-        Outcome::Older => Check::ok(check, "older version, not probed"),
-        Outcome::Late => Check::warn(
-            check,
+        Outcome::Older => {
+            Finding::ok(Condition::TunnelProbeUnsupported(name), "older version, not probed")
+        }
+        Outcome::Late => Finding::warn(
+            Condition::TunnelProbeLate(name),
             "not probed in time: too many tunnels fail, or the peer cannot receive probes",
-            format!("run `weft doctor` on the peer, and then `weft ping {}` here", tried.name),
+            format!("run `weft doctor` on the peer, and then `weft ping {name}` here"),
         ),
-        Outcome::OtherPort(theirs) => Check::fail(
-            check,
+        Outcome::OtherPort(theirs) => Finding::fail(
+            Condition::TunnelPortMismatch(name),
             format!("the path is blocked: the peer uses VXLAN port {theirs}, and this node {port}"),
             format!("start all agents with the same port: `weft agent --vxlan-port {port}`"),
         ),
         Outcome::Path(Path::Narrow { passes, in_pieces }) => {
-            narrow(check, settings, passes, in_pieces)
+            narrow(name, settings, passes, in_pieces)
         }
-        Outcome::Path(Path::Blocked(fault)) => {
-            Check::fail(check, blocked(port, fault), open(port, fault))
-        }
+        Outcome::Path(Path::Blocked(fault)) => blocked(name, port, fault),
     })
 }
 
-fn narrow(check: String, settings: &ProbeSettings, passes: usize, in_pieces: bool) -> Check {
+fn narrow(peer: &str, settings: &ProbeSettings, passes: usize, in_pieces: bool) -> Finding {
     let ProbeSettings { size, uplink, .. } = settings;
     let passing = format!("packets of up to {passes} bytes pass, but containers send {size}");
     let (status, rest) = if in_pieces {
@@ -176,18 +179,33 @@ fn narrow(check: String, settings: &ProbeSettings, passes: usize, in_pieces: boo
         "raise the path's MTU, or lower the MTU of `{uplink}` on both hosts by {less}; new \
          networks can use `--mtu {passes}`"
     );
-    Check { check, status, detail: format!("{passing}: {rest}"), hint: Some(hint) }
+    let condition = Condition::TunnelMtuTooSmall(peer);
+    let mut finding = Finding::new(condition, status, format!("{passing}: {rest}"), Some(hint));
+    finding.arguments.packet_bytes_max = Some(passes);
+    finding
 }
 
-fn blocked(port: u16, fault: Fault) -> String {
-    let why = match fault {
-        Fault::Silence | Fault::TooLong => "probes get no reply on the VXLAN port",
-        Fault::Closed => "the peer does not listen on the VXLAN port",
-        Fault::Rejected => "a firewall rejects packets to the VXLAN port",
-        Fault::Forbidden => "this host's firewall blocks outgoing packets to the VXLAN port",
-        Fault::Unreachable => "this host has no route to the peer's address",
+fn blocked(peer: &str, port: u16, fault: Fault) -> Finding {
+    let (condition, why) = match fault {
+        Fault::Silence | Fault::TooLong => {
+            (Condition::TunnelNoReply(peer), "probes get no reply on the VXLAN port")
+        }
+        Fault::Closed => {
+            (Condition::TunnelPortClosed(peer), "the peer does not listen on the VXLAN port")
+        }
+        Fault::Rejected => {
+            (Condition::TunnelRejected(peer), "a firewall rejects packets to the VXLAN port")
+        }
+        Fault::Forbidden => (
+            Condition::TunnelBlockedLocally(peer),
+            "this host's firewall blocks outgoing packets to the VXLAN port",
+        ),
+        Fault::Unreachable => {
+            (Condition::TunnelNoRoute(peer), "this host has no route to the peer's address")
+        }
     };
-    format!("the path is blocked: {why} (the tunnel uses UDP port {port})")
+    let detail = format!("the path is blocked: {why} (the tunnel uses UDP port {port})");
+    Finding::fail(condition, detail, open(port, fault))
 }
 
 fn open(port: u16, fault: Fault) -> String {
@@ -203,7 +221,7 @@ fn open(port: u16, fault: Fault) -> String {
 mod tests {
     use super::*;
 
-    fn judged(outcome: Outcome) -> Vec<Check> {
+    fn judged(outcome: Outcome) -> Vec<Finding> {
         let settings = ProbeSettings { size: 1450, port: 4789, uplink: Some("eth0".to_owned()) };
         let tried = PeerProbe { id: NodeId::default(), name: "b".to_owned(), outcome };
         judge(&settings, &[tried])
@@ -213,7 +231,7 @@ mod tests {
     fn working_tunnel_yields_only_the_summary() {
         let checks = judged(Outcome::Path(Path::Whole(Duration::from_millis(1))));
         let all = "1 of 1 tunnels carry packets of 1450 bytes";
-        assert_eq!(checks, [Check::ok("tunnels", all)]);
+        assert_eq!(checks, [Finding::ok(Condition::TunnelsOk, all)]);
     }
 
     #[test]
@@ -238,6 +256,9 @@ mod tests {
             assert!(check.hint.as_ref().unwrap().contains(hint), "{check:?}");
         }
         let older = judged(Outcome::Older);
-        assert_eq!(older[1], Check::ok("tunnel b", "older version, not probed"));
+        assert_eq!(
+            older[1],
+            Finding::ok(Condition::TunnelProbeUnsupported("b"), "older version, not probed")
+        );
     }
 }

@@ -1,8 +1,7 @@
 //! Finds the networks, services and published ports that both sides of a partition created.
 
 use weft_agent_client::text::listed;
-use weft_agent_client::views::Severity;
-use weft_api::control::Check;
+use weft_agent_client::views::{Condition, Finding, Severity};
 use weft_api::{Definition, NetworkId};
 use weft_node::access::port_conflicts::{LostPort, remove_losers};
 use weft_node::access::{self, declarations, port_edits};
@@ -27,15 +26,20 @@ pub struct OpenConflict {
     pub network: NetworkId,
     /// The description.
     pub conflict: Conflict,
-    check: String,
-    hint: String,
+    /// The warning of `weft doctor`.
+    pub finding: Finding,
 }
 
 impl OpenConflict {
-    /// Returns the warning of `weft doctor`.
-    pub fn into_check(self) -> Check {
-        let Conflict { subject, text, .. } = self.conflict;
-        Check::warn(self.check, format!("{subject} {text}"), self.hint)
+    fn new(
+        network: NetworkId,
+        condition: Condition<'_>,
+        subject: String,
+        text: String,
+        hint: String,
+    ) -> Self {
+        let finding = Finding::warn(condition, format!("{subject} {text}"), hint);
+        Self { network, conflict: Conflict { subject, text, severity: Severity::Warning }, finding }
     }
 }
 
@@ -58,15 +62,12 @@ fn frozen(node: &Node, network: &Definition) -> Option<OpenConflict> {
         winner.name,
         winner.id.short()
     );
-    Some(OpenConflict {
-        network: network.id,
-        conflict: Conflict { subject: format!("network {id}"), text, severity: Severity::Warning },
-        check: format!("network {}", network.name),
-        hint: format!(
-            "detach its containers (`weft ps {id}`), run `weft network rm {id}`, and \
-             attach them again; with Docker, recreate the network on their hosts"
-        ),
-    })
+    let hint = format!(
+        "detach its containers (`weft ps {id}`), run `weft network rm {id}`, and attach them \
+         again; with Docker, recreate the network on their hosts"
+    );
+    let condition = Condition::NetworkFrozen(&network.name);
+    Some(OpenConflict::new(network.id, condition, format!("network {id}"), text, hint))
 }
 
 fn closed(node: &Node, LostPort { port, loser, winner }: LostPort) -> OpenConflict {
@@ -77,15 +78,12 @@ fn closed(node: &Node, LostPort { port, loser, winner }: LostPort) -> OpenConfli
         access::service_of(&winner.1),
         node.network_name(winner.0)
     );
-    OpenConflict {
-        network,
-        conflict: Conflict { subject, text, severity: Severity::Warning },
-        check: "conflict".to_owned(),
-        hint: format!(
-            "publish another port, or run `weft service rm {name} --network {}`",
-            network.short()
-        ),
-    }
+    let hint = format!(
+        "publish another port, or run `weft service rm {name} --network {}`",
+        network.short()
+    );
+    let network_name = node.network_name(network);
+    OpenConflict::new(network, Condition::PortConflict(name, &network_name), subject, text, hint)
 }
 
 /// Lists the services whose published ports two nodes changed concurrently, with their networks.

@@ -13,7 +13,7 @@ use weft_node::services::ServiceName;
 use weft_node::{Node, access};
 
 use super::placement::{Place, place};
-use super::reports::{Cause, Problem, Subject};
+use super::reports::{Cause, Noun, Problem, Subject};
 use super::syntax::{self, Kind};
 use crate::engine::Details;
 
@@ -157,7 +157,7 @@ pub(super) fn unread_services(node: &Node) -> Vec<Subject> {
         }
         problems.iter_mut().for_each(|problem| problem.cause = Cause::Pending);
         let network = Some(node.network_name(id));
-        subjects.push(Subject { noun: "service", name, network, labels, problems });
+        subjects.push(Subject { noun: Noun::Service, name, network, labels, problems });
     }
     subjects
 }
@@ -190,9 +190,9 @@ fn evaluate(
     places: &[Place<'_>],
 ) -> (Subject, SortedMap<EndpointId, Declaration>) {
     let (kind, noun, name) = match (&container.swarm_service, &container.compose_service) {
-        (Some(service), _) => (Kind::Task, "service", service.clone()),
-        (None, Some(service)) => (Kind::Container, "service", service.clone()),
-        (None, None) => (Kind::Container, "container", container.name.clone()),
+        (Some(service), _) => (Kind::Task, Noun::Service, service.clone()),
+        (None, Some(service)) => (Kind::Container, Noun::Service, service.clone()),
+        (None, None) => (Kind::Container, Noun::Container, container.name.clone()),
     };
     let mut labels = container.labels.clone();
     labels.extend(of_swarm.into_iter().flat_map(|service| service.labels.clone()));

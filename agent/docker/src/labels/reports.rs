@@ -1,10 +1,11 @@
 //! Reports labels without effect: in `weft doctor` while they exist, and once as an event.
 
+use std::fmt;
 use std::time::{Duration, Instant};
 
 use weft_agent_client::error::AgentError;
-use weft_agent_client::views::Severity;
-use weft_api::control::{Check, ErrorKind};
+use weft_agent_client::views::{Condition, Finding, Severity};
+use weft_api::control::ErrorKind;
 use weft_collections::SortedMap;
 
 use super::syntax::Labels;
@@ -59,10 +60,38 @@ impl Problem {
     }
 }
 
+/// The type of an object with labels.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Noun {
+    Container,
+    Service,
+    Network,
+}
+
+impl Noun {
+    const fn unusable_label(self, name: &str) -> Condition<'_> {
+        match self {
+            Self::Container => Condition::ContainerLabelUnusable(name),
+            Self::Service => Condition::ServiceLabelUnusable(name),
+            Self::Network => Condition::NetworkLabelUnusable(name),
+        }
+    }
+}
+
+impl fmt::Display for Noun {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Container => "container",
+            Self::Service => "service",
+            Self::Network => "network",
+        })
+    }
+}
+
 /// A container, Swarm service or network that has labels.
 #[derive(Debug, Clone)]
 pub(super) struct Subject {
-    pub(super) noun: &'static str,
+    pub(super) noun: Noun,
     pub(super) name: String,
     /// The network under which `weft events` lists the problems.
     pub(super) network: Option<String>,
@@ -85,7 +114,7 @@ pub(super) struct Reports {
 #[derive(Debug)]
 pub struct Report {
     /// The checks for `weft doctor`, which replace the earlier ones.
-    pub checks: Vec<Check>,
+    pub checks: Vec<Finding>,
     /// The new events: severity, network, subject and text.
     pub events: Vec<(Severity, Option<String>, String, String)>,
     /// When to run the next round if nothing changes.
@@ -108,7 +137,8 @@ impl Reports {
                 let Some(value) = labels.get(key) else { continue };
                 let label = shorten(&format!("{key}={value}"), LABEL_CHARS_MAX);
                 let reason = shorten(reason, 4 * LABEL_CHARS_MAX);
-                let text = format!("has an unusable label `{label}`: {reason}");
+                let unusable = format!("has an unusable label `{label}`");
+                let text = format!("{unusable}: {reason}");
                 let key = (name.clone(), label);
                 let since = before.get(&key).copied().unwrap_or(now);
                 self.since.insert(key.clone(), since);
@@ -129,7 +159,9 @@ impl Reports {
                     events.push((Severity::Warning, network.clone(), name.clone(), text.clone()));
                 }
                 let hint = hint.as_deref().unwrap_or("correct or remove the label, and redeploy");
-                checks.insert(key, Check::warn("label", format!("{noun} `{name}` {text}"), hint));
+                let summary = format!("{noun} `{name}` {unusable}");
+                let finding = Finding::warn(noun.unusable_label(name), summary, hint);
+                checks.insert(key, finding.because(&reason));
             }
         }
         Report { checks: checks.into_values().collect(), events, deadline: due.into_iter().min() }

@@ -98,11 +98,11 @@ pub(super) async fn nodes(node: &LocalNode, request: &Value) -> Outcome {
     let findings = Views(agent).doctor(&DoctorQuery::default()).await;
     agent.delete_network(NAME, HeldByEngine::Refuse).await?;
     let findings = findings?.checks;
-    let failed = findings.iter().filter(|one| one.check.status == CheckStatus::Fail);
-    let failed = failed.map(|one| format!("{} ({})", one.check.detail, one.nodes.join(", ")));
+    let failed = findings.iter().filter(|one| one.finding.status == CheckStatus::Fail);
+    let failed = failed.map(|one| format!("{} ({})", one.finding.detail, one.nodes.join(", ")));
     refuse("checks fail", failed, "run `weft doctor --cluster`")?;
     // Compare numbers, because a node's name and address can differ in Weft and in the Swarm.
-    let passed = findings.iter().filter(|one| one.check.status == CheckStatus::Ok);
+    let passed = findings.iter().filter(|one| one.finding.status == CheckStatus::Ok);
     let agents = passed.map(|one| one.nodes.len()).max().unwrap_or_default();
     let count = (agents < nodes.len()).then(|| format!("{agents} of {}", nodes.len()));
     refuse("too few agents respond", count, "compare `docker node ls` with `weft members`")

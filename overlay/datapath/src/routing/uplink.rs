@@ -131,33 +131,72 @@ pub struct Feature {
     pub outcome: Result<(), NetlinkError>,
 }
 
+/// Identifies a [`Feature`].
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FeatureKind {
+    /// Network namespaces, in which the other features are tested.
+    Namespaces,
+    /// Bridges.
+    Bridge,
+    /// Pairs of veth devices.
+    Veth,
+    /// VXLAN between IPv4 addresses.
+    VxlanIpv4,
+    /// VXLAN between IPv6 addresses.
+    VxlanIpv6,
+    /// The routing rules and nftables rules for egress.
+    Egress,
+}
+
+impl FeatureKind {
+    /// Returns the value of [`Feature::name`].
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Namespaces => "namespaces",
+            Self::Bridge => "bridge",
+            Self::Veth => "veth",
+            Self::VxlanIpv4 => "VXLAN over IPv4",
+            Self::VxlanIpv6 => "VXLAN over IPv6",
+            Self::Egress => "routing rules and masquerade by nftables",
+        }
+    }
+}
+
 /// Tests all features that the overlay needs, in temporary namespaces.
 ///
 /// # Errors
 /// When no namespace can be created, for example without root.
 pub async fn features() -> Result<Vec<Feature>, NetlinkError> {
+    let tested = test_features().await?.into_iter();
+    Ok(tested.map(|(kind, outcome)| Feature { name: kind.name(), outcome }).collect())
+}
+
+/// Like [`features`], but identifies each feature by its kind.
+#[doc(hidden)]
+pub async fn test_features() -> Result<Vec<(FeatureKind, Result<(), NetlinkError>)>, NetlinkError> {
     let (host, network) = (make_anonymous()?, make_anonymous()?);
     let mut outside = Connection::open(&host).await?;
     let mut inside = Connection::open(&network).await?;
     let mut features = Vec::new();
-    let mut add = |name, outcome| features.push(Feature { name, outcome });
+    let mut add = |kind, outcome| features.push((kind, outcome));
 
     let mtu = 1400;
     let mac = Mac::from_bytes([2, 0, 0, 0, 0, 1]);
     let shape = Bridge { name: "probe".to_owned(), mac, mtu, addresses: Vec::new() };
-    add("bridge", bridge::ensure(&mut inside, &shape).await);
+    add(FeatureKind::Bridge, bridge::ensure(&mut inside, &shape).await);
     let (near, far) = (veth::End::named("near"), veth::End::named("far"));
-    add("veth", veth::create(&mut outside, &near, &far, &network, mtu).await);
-    for (name, device, local) in [
-        ("VXLAN over IPv4", "vx4", IpAddr::V4(Ipv4Addr::LOCALHOST)),
-        ("VXLAN over IPv6", "vx6", IpAddr::V6(std::net::Ipv6Addr::LOCALHOST)),
+    add(FeatureKind::Veth, veth::create(&mut outside, &near, &far, &network, mtu).await);
+    for (kind, device, local) in [
+        (FeatureKind::VxlanIpv4, "vx4", IpAddr::V4(Ipv4Addr::LOCALHOST)),
+        (FeatureKind::VxlanIpv6, "vx6", IpAddr::V6(std::net::Ipv6Addr::LOCALHOST)),
     ] {
         let vni = Vni::new(u32::from(local.is_ipv6()) + 1).expect("1 and 2 are VNIs");
         let bridge = shape.name.clone();
         let origin = Origin::Host;
         let (name_of, floods) = (device.to_owned(), Flooded::Nothing);
         let wanted = Vxlan { name: name_of, vni, port: 4789, local, mtu, bridge, origin, floods };
-        add(name, vxlan::ensure(&mut outside, &mut inside, &network, &wanted).await);
+        add(kind, vxlan::ensure(&mut outside, &mut inside, &network, &wanted).await);
     }
     let pools = ["10.0.0.0/8", "fd00::/8"].map(|pool| pool.parse().expect("a pool"));
     let egress = Egress {
@@ -175,6 +214,6 @@ pub async fn features() -> Result<Vec<Feature>, NetlinkError> {
         }
         Err(error) => Err(error),
     };
-    add("routing rules and masquerade by nftables", outcome);
+    add(FeatureKind::Egress, outcome);
     Ok(features)
 }

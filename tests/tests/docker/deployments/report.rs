@@ -82,7 +82,7 @@ impl Cluster {
         let ran = self.live_host().weft(&["doctor", "--cluster", "--json"]);
         let Findings { checks } = serde_json::from_str(&ran.stdout).map_err(|_| ran.stderr)?;
         let mut missing = predicted.clone();
-        for check in checks.into_iter().map(|finding| finding.check) {
+        for check in checks.into_iter().map(|shared| shared.finding) {
             // The check `clock` rightly reports an overloaded test machine.
             if check.status != CheckStatus::Ok && check.check != "clock" {
                 let matches = |(id, words): &(&str, String)| {

@@ -8,11 +8,11 @@ use serde_json::Value;
 use tokio::time::timeout;
 use weft_agent_client::engine::swarm::items;
 use weft_agent_client::error::AgentError;
-use weft_agent_client::views::{ExpectedService, ExpectedServices};
+use weft_agent_client::views::{ExpectedService, ExpectedServices, Finding};
 use weft_agent_diagnostics::doctor::compose::{self, Volumes};
 use weft_agent_diagnostics::peer_messages::Call;
 use weft_agent_docker::engine::ContainerSummary;
-use weft_api::control::{Check, ContainerResource, ServiceQuery};
+use weft_api::control::{ContainerResource, ServiceQuery};
 use weft_collections::{SortedMap, SortedSet};
 use weft_node::access::swarm_services;
 
@@ -28,7 +28,7 @@ const STOPPED_MAX: usize = 500;
 
 impl Doctor {
     /// Checks the names that this host's stateful containers share with other hosts' containers.
-    pub(super) async fn stateful_names(&self, all: &[ContainerResource]) -> Answer<Vec<Check>> {
+    pub(super) async fn stateful_names(&self, all: &[ContainerResource]) -> Answer<Vec<Finding>> {
         let services = self.services.list_services(ServiceQuery::default()).await?;
         let mut names = compose::shared_names(all, &services);
         // The check `docker names` reports an unreadable engine.
@@ -73,7 +73,7 @@ impl Doctor {
     }
 
     /// Reports the containers that were stopped when `docker network prune` removed their network.
-    pub(super) async fn stranded_containers(&self) -> Vec<Check> {
+    pub(super) async fn stranded_containers(&self) -> Vec<Finding> {
         let snapshot = self.engine.snapshot();
         let networks = snapshot.networks.get().into_iter().flat_map(|all| all.iter());
         let networks: Vec<_> = networks.filter(|it| it.is_provisioned()).collect();

@@ -12,6 +12,7 @@ use tokio::time::timeout;
 use weft_agent_client::docker_names::{SWARM_PLUGIN, is_engine_local};
 use weft_agent_client::engine::EngineError;
 use weft_agent_client::engine::swarm::SwarmNode;
+use weft_agent_client::views::Finding;
 use weft_agent_diagnostics::doctor::compose::{self, NetworksByName};
 use weft_agent_diagnostics::doctor::engine::{self, EngineNetworks, SocketListener};
 use weft_agent_diagnostics::doctor::swarm;
@@ -21,7 +22,7 @@ use weft_agent_docker::identity;
 use weft_agent_docker::swarm::{abandoned_networks, tasks_without_network};
 use weft_api::NetworkId;
 use weft_api::control::{
-    Check, ContainerQuery, MemberResource, MemberState, NetworkResource, ServiceQuery,
+    ContainerQuery, MemberResource, MemberState, NetworkResource, ServiceQuery,
 };
 use weft_node::endpoints::Endpoints;
 
@@ -38,7 +39,7 @@ pub(super) const TIMEOUTS: Timeouts = Timeouts::from_millis(1000, 1500);
 pub(in crate::diagnostics) const ENGINE_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Doctor {
-    pub(super) async fn engine_checks(&self) -> Answer<Vec<Check>> {
+    pub(super) async fn engine_checks(&self) -> Answer<Vec<Finding>> {
         let networks = self.engine_networks().await?;
         let plugin = match &self.settings.docker {
             Some(docker) => {
@@ -89,7 +90,7 @@ impl Doctor {
         Ok(checks)
     }
 
-    async fn image_labels(&self) -> Vec<Check> {
+    async fn image_labels(&self) -> Vec<Finding> {
         let (containers, networks) = (self.engine.containers(), self.surveys.enforcer.networks());
         let checks = self.core.with_node(move |node, _| {
             let policies = networks.iter().flat_map(|(id, network)| {
@@ -115,7 +116,7 @@ impl Doctor {
         named.await
     }
 
-    pub(super) async fn swarm_checks(&self) -> Answer<Vec<Check>> {
+    pub(super) async fn swarm_checks(&self) -> Answer<Vec<Finding>> {
         let services = self.services.list_services(ServiceQuery { network: None }).await?;
         let mut checks = swarm::virtual_ips(&services);
         let engine = self.engine.snapshot();
@@ -188,7 +189,7 @@ impl Doctor {
         &self,
         members: &[MemberResource],
         networks: &[NetworkResource],
-    ) -> Answer<Vec<Check>> {
+    ) -> Answer<Vec<Finding>> {
         let alive = || members.iter().filter(|member| member.state == MemberState::Alive);
         let mut containers =
             list_containers(&self.core, &self.definitions, ContainerQuery::default()).await?;

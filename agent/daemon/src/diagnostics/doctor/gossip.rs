@@ -6,10 +6,10 @@ use std::net::{IpAddr, SocketAddr};
 use futures_util::future::select_ok;
 use futures_util::{StreamExt, stream};
 use tokio::time::{sleep, timeout};
+use weft_agent_client::views::{BlockedProtocols, Finding};
 use weft_agent_diagnostics::doctor::membership;
 use weft_agent_diagnostics::host_probe::connect_from;
 use weft_agent_diagnostics::peer_messages::{Call, DoctorDepth, PeerMessage};
-use weft_api::control::Check;
 use weft_collections::SharedSort;
 use weft_networkdb::{Member, MemberState};
 use weft_node::release::is_older;
@@ -24,7 +24,7 @@ const TIMEOUTS: Timeouts = Timeouts::from_millis(3000, 3000);
 const CONNECTIONS: u32 = 6;
 
 impl Doctor {
-    pub(super) async fn gossip_checks(&self, depth: DoctorDepth) -> Answer<Vec<Check>> {
+    pub(super) async fn gossip_checks(&self, depth: DoctorDepth) -> Answer<Vec<Finding>> {
         let peers = self.core.with_node(|node, _| {
             let mut peers: Vec<Member> = node.db().members().cloned().collect();
             peers.retain(|peer| peer.id != node.id() && peer.state == MemberState::Alive);
@@ -41,9 +41,9 @@ impl Doctor {
             let (tcp, udp) = tokio::join!(tcp, self.answers_datagrams(&peer));
             let blocked = match (tcp, udp) {
                 (true, true) => return None,
-                (true, false) => "UDP",
-                (false, true) => "TCP",
-                (false, false) => "TCP and UDP",
+                (true, false) => BlockedProtocols::Udp,
+                (false, true) => BlockedProtocols::Tcp,
+                (false, false) => BlockedProtocols::Both,
             };
             Some((peer.id, membership::indirect_peer(&peer.name, peer.addr, blocked)))
         });

@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 use ipnetwork::IpNetwork;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
+use weft_agent_client::views::{Condition, Finding};
 use weft_agent_diagnostics::doctor::{self, host_paths};
 use weft_agent_diagnostics::peer_messages::DoctorDepth;
 use weft_agent_docker::engine::Network;
-use weft_api::control::{Check, NetworkResource};
+use weft_api::control::NetworkResource;
 use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::firewall::{Handled, forward_policy};
 use weft_datapath::kernel::error::NetlinkError;
@@ -69,18 +70,22 @@ impl HostPaths {
         Clients { pools, containers }: Clients,
         networks: &[NetworkResource],
         depth: DoctorDepth,
-    ) -> Vec<Check> {
-        let retry = |check, error: NetlinkError| {
-            vec![Check::warn(check, error.to_string(), "run `weft doctor` again")]
+    ) -> Vec<Finding> {
+        let retry = |condition, error: NetlinkError| {
+            let error = error.to_string();
+            vec![Finding::warn(condition, &error, "run `weft doctor` again").with_error(&error)]
         };
         let mut used = EgressUse { own: settings.local_address, pools, bridge: None };
         let bridge = bridge_checks(&containers, &mut used).await;
-        let mut checks = bridge.unwrap_or_else(|error| retry("docker gateway", error));
+        let mut checks = bridge.unwrap_or_else(|error| retry(Condition::GatewayUnreadable, error));
         let firewall = self.firewall(&used, networks, depth).await;
         checks.extend(firewall.unwrap_or_else(|error| {
             let hint = "run `modprobe nf_tables`; networks with egress need nftables";
-            let detail = format!("cannot read the nftables ruleset: {error}");
-            vec![Check::warn("firewall", detail, hint)]
+            let summary = "cannot read the nftables ruleset";
+            vec![
+                Finding::warn(Condition::FirewallUnreadable, summary, hint)
+                    .because(&error.to_string()),
+            ]
         }));
         let routing = async {
             let host = Namespace::current()?;
@@ -92,7 +97,9 @@ impl HostPaths {
             );
             Ok(checks)
         };
-        checks.extend(routing.await.unwrap_or_else(|error| retry("routing", error)));
+        checks.extend(
+            routing.await.unwrap_or_else(|error| retry(Condition::RoutingUnreadable, error)),
+        );
         checks
     }
 
@@ -101,7 +108,7 @@ impl HostPaths {
         &self,
         (sandbox, name): (&str, String),
         to: IpAddr,
-    ) -> Result<Option<Check>, NetlinkError> {
+    ) -> Result<Option<Finding>, NetlinkError> {
         let host = Namespace::current()?;
         let bridge = match inspect_gateway(&host, &[sandbox], to).await?.pop().flatten() {
             None => return Ok(None),
@@ -122,20 +129,23 @@ impl HostPaths {
         used: &EgressUse,
         networks: &[NetworkResource],
         depth: DoctorDepth,
-    ) -> Result<Vec<Check>, NetlinkError> {
+    ) -> Result<Vec<Finding>, NetlinkError> {
         let host = Namespace::current()?;
         let mut handled = uplink::obstacles(&host).await?;
         let probes = self.probes(&host, used, depth).await;
         let mut checks = match &probes {
             Ok(probes) => host_paths::firewall(probes, networks),
-            Err(error) => vec![Check::warn(
-                "firewall",
-                format!("cannot probe the host's firewall: {error}"),
-                "the probe needs CAP_NET_RAW, and `modprobe -a sch_ingress cls_u32 act_mirred`",
-            )],
+            Err(error) => vec![
+                Finding::warn(
+                    Condition::FirewallNotProbed,
+                    "cannot probe the host's firewall",
+                    "the probe needs CAP_NET_RAW, and `modprobe -a sch_ingress cls_u32 act_mirred`",
+                )
+                .because(&error.to_string()),
+            ],
         };
         handled.retain(|obstacle| checks.is_empty() && obstacle.handled == Handled::ByUs);
-        checks.extend(handled.iter().map(|obstacle| doctor::obstacle(&obstacle.chain, true)));
+        checks.extend(handled.iter().map(|obstacle| doctor::open_chain(&obstacle.chain)));
         checks.extend(probes.ok().as_deref().and_then(host_paths::forwarding));
         checks.extend(
             forward_policy::is_open_with_docker(&host).await?.then(doctor::open_forwarding),
@@ -187,7 +197,7 @@ impl HostPaths {
 async fn bridge_checks(
     containers: &SortedMap<String, String>,
     used: &mut EgressUse,
-) -> Result<Vec<Check>, NetlinkError> {
+) -> Result<Vec<Finding>, NetlinkError> {
     let sandboxes: Vec<_> = containers.keys().map(String::as_str).collect();
     let paths = inspect_gateway(&Namespace::current()?, &sandboxes, INTERNET[0]).await?;
     let mut faults = SortedMap::<_, SortedSet<String>>::new();

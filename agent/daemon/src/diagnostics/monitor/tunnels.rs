@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
-use weft_agent_client::views::{Severity, Topic};
+use weft_agent_client::views::{Condition, Finding, Severity, Topic};
 use weft_agent_diagnostics::doctor::encryption::no_keys;
 use weft_agent_diagnostics::doctor::tunnels::{self, Outcome, PeerProbe};
 use weft_agent_diagnostics::tunnels::{Path, Peer, ends};
-use weft_api::control::{Check, CheckStatus};
+use weft_api::control::CheckStatus;
 use weft_collections::{SharedSort, SortedMap};
 use weft_networkdb::MemberState;
 use weft_node::Node;
@@ -31,7 +31,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The result of a tunnel's last check.
 #[derive(Debug, Default)]
 pub(super) struct Status {
-    pub(super) problem: Option<Check>,
+    pub(super) problem: Option<Finding>,
     /// The tunnel drops only large packets, so only a full-size probe can show that it has
     /// recovered.
     is_narrow: bool,
@@ -177,14 +177,15 @@ impl Monitor {
         if let Some((check, (detail, hint))) =
             problem.as_mut().zip(tunnels::congestion(&settings, outcome, queue))
         {
-            (check.detail, check.hint) = (detail, Some(hint));
+            let condition = Condition::TunnelCongested(&target.name);
+            *check = Finding::new(condition, check.status, detail, Some(hint));
         }
         let is_narrow = loss.is_none() && matches!(outcome, Outcome::Path(Path::Narrow { .. }));
         Some(Status { problem, is_narrow, is_lossy: loss.is_some(), was_silent: false })
     }
 
     /// Returns the checks of the tunnels that new connections avoid although they look healthy.
-    pub(in crate::diagnostics) async fn avoided_tunnels(&self) -> Vec<Check> {
+    pub(in crate::diagnostics) async fn avoided_tunnels(&self) -> Vec<Finding> {
         let all = self.prober.tunnels.verdicts().borrow().tunnels.clone();
         let (mut targets, _) = self.targets(all).await.unwrap_or_default();
         targets.shared_sort_by_key(|it| (it.tunnel.is_encrypted, it.tunnel.node));

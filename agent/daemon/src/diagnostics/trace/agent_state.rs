@@ -230,7 +230,7 @@ impl Tracer {
     /// Returns the problem if the unencrypted tunnel to a host loses some of its flows.
     async fn flow_loss(&self, network: &Definition, far: Option<&RemoteEndpoint>) -> Option<Check> {
         let far = far.filter(|_| !network.is_encrypted())?;
-        Some(lossy(&far.host, self.prober.lost_flows(far.peer, far.port).await?))
+        Some(lossy(&far.host, self.prober.lost_flows(far.peer, far.port).await?).into())
     }
 
     /// Returns the watches that keep the pings out of both hosts' flow logs. They capture nothing.

@@ -5,10 +5,10 @@ use std::sync::{Arc, Mutex};
 
 use weft_agent_client::access::Locality;
 use weft_agent_client::error::AgentError;
-use weft_agent_client::views::ServiceView;
+use weft_agent_client::views::{Finding, ServiceView};
 use weft_agent_diagnostics::health;
 use weft_agent_docker::labels::check_service_support;
-use weft_api::control::{Check, ServiceCreate, ServiceQuery, ServiceResource};
+use weft_api::control::{ServiceCreate, ServiceQuery, ServiceResource};
 use weft_api::{Definition, NetworkId, Subnet};
 use weft_collections::SharedSort;
 use weft_ipam::Want;
@@ -34,7 +34,7 @@ pub(crate) struct Services {
     pub(crate) definitions: Arc<Definitions>,
     pub(crate) addresses: Arc<Addresses>,
     /// The warnings about labels without effect.
-    pub(crate) label_checks: Mutex<Vec<Check>>,
+    pub(crate) label_checks: Mutex<Vec<Finding>>,
 }
 
 impl Services {
@@ -317,11 +317,11 @@ impl Services {
         written.await?.map_err(|error| record_error("the service", &error))
     }
 
-    pub(crate) fn label_checks(&self) -> Vec<Check> {
+    pub(crate) fn label_checks(&self) -> Vec<Finding> {
         locked(&self.label_checks).clone()
     }
 
-    pub(crate) fn set_label_checks(&self, checks: Vec<Check>) {
+    pub(crate) fn set_label_checks(&self, checks: Vec<Finding>) {
         *locked(&self.label_checks) = checks;
     }
 }

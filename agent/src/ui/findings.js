@@ -1,0 +1,78 @@
+// Reads the codes and subjects of the doctor's findings.
+
+/** @import { Finding, Problem } from "./api.js" */
+/** @import { Workload } from "./workloads.js" */
+
+const PEER_FAULTS = [
+  "peer_suspect",
+  "peer_unreachable",
+  "peer_replaced",
+  "peer_in_other_cluster",
+  "peer_gossip_blocked",
+  "peer_name_duplicate",
+];
+
+const TUNNEL_FAULTS = [
+  "tunnel_congested",
+  "tunnel_lossy",
+  "tunnel_probe_late",
+  "tunnel_mtu_too_small",
+  "tunnel_handshake_failed",
+  "tunnel_rejected",
+  "tunnel_no_reply",
+  "tunnel_source_rejected",
+  "tunnel_port_closed",
+  "tunnel_port_mismatch",
+  "tunnel_no_route",
+  "tunnel_blocked_locally",
+  "tunnel_flapping",
+];
+
+/**
+ * Returns a finding's code and subject. Release 0.5.0 sends neither, so its fixed texts supply
+ * those without which the page would hide an outage, or draw a failing tunnel as healthy.
+ * @type {(finding: Finding) => Pick<Finding, "code" | "subject">}
+ */
+function valuesOf(finding) {
+  if (finding.code) return finding;
+  const { check, detail } = finding;
+  const service = /^service `(.+?)` in `(.+?)` has no healthy backend/.exec(detail);
+  if (check === "services" && service) {
+    return { code: "service_down", subject: { name: service[1], network: service[2] } };
+  }
+  if (check === "docker names" && detail === "the engine is stopped") {
+    return { code: "docker_engine_stopped" };
+  }
+  const peer = /^(?:encrypted )?tunnel (.+)$/.exec(check)?.[1];
+  return peer ? { code: "tunnel_no_reply", subject: { name: peer } } : {};
+}
+
+/**
+ * Returns whether the finding is that a workload has no backend.
+ * @type {(finding: Finding, workload: Workload) => boolean}
+ */
+export function reportsNoBackend(finding, { services }) {
+  const { code, subject } = valuesOf(finding);
+  return (
+    code === "service_down" &&
+    services.some(({ name, network }) => subject?.name === name && subject.network === network)
+  );
+}
+
+/** @param {Finding} finding */
+export const reportsStoppedEngine = (finding) => valuesOf(finding).code === "docker_engine_stopped";
+
+/**
+ * Returns the peer at the other end of the tunnel, if the finding is a tunnel's fault.
+ * @param {Finding} finding
+ */
+export function tunnelPeer(finding) {
+  const { code = "", subject } = valuesOf(finding);
+  return TUNNEL_FAULTS.includes(code) ? subject?.name : undefined;
+}
+
+/**
+ * Returns the peers whose missing data a problem explains.
+ * @param {Problem} problem
+ */
+export const faultyPeers = ({ code = "", peers }) => (PEER_FAULTS.includes(code) ? peers : []);

@@ -1,0 +1,29 @@
+// Rewrites the agent's responses before the page reads them. The query `?wording=` selects how.
+
+const TEXT_FIELDS = ["detail", "hint", "reason", "effects", "summary", "specifics"];
+
+const WORDINGS = {
+  original: (text) => text,
+  appended: (text) => `${text} today`,
+  replaced: () => "reworded",
+};
+
+const wording = new URLSearchParams(location.search).get("wording");
+
+function rewrite(key, value) {
+  if (wording === "0.5.0") return ["code", "subject", "arguments"].includes(key) ? undefined : value;
+  if (!TEXT_FIELDS.includes(key)) return value;
+  return Array.isArray(value) ? value.map(WORDINGS[wording]) : WORDINGS[wording](value);
+}
+
+const fetchOriginal = fetch;
+globalThis.fetch = async (path, options) => {
+  const response = await fetchOriginal(path, options);
+  if (!response.ok || !["api/cluster/doctor", "api/cluster/containers"].includes(path)) {
+    return response;
+  }
+  const body = await response.json();
+  // The test's hosts have no Docker Engine, so the test supplies that finding.
+  body.checks?.push(globalThis.stoppedEngine);
+  return Response.json(JSON.parse(JSON.stringify(body), rewrite));
+};
