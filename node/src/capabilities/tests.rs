@@ -43,7 +43,7 @@ fn capabilities(record: Option<&[u8]>, boot: Boot) -> Vec<Capability> {
 }
 
 fn record_of_0_4() -> Vec<u8> {
-    codec::encode(&((1_u64, 4789_u16), ([7_u8; 32], 51820_u16, 0_u64), None::<u32>, None::<&str>))
+    codec::encode(&((1_u64, 4789_u16), ([7_u8; 32], 51820_u16, 1_u64), None::<u32>, None::<&str>))
 }
 
 fn record_of_0_5() -> Vec<u8> {
