@@ -103,7 +103,7 @@ pub fn routes(client: Client, token: &Secret) -> Router {
         get "/containers" () => client.containers(&ContainerQuery::default());
         get "/traffic" () => client.traffic();
         get "/doctor" () => Views(client).local_doctor();
-        post "/trace" (Json(request): Json<TraceRequest>) => client.trace(&request);
+        post "/trace" (Json(request): Json<TraceRequest>) => Views(client).trace_report(&request);
         get "/flows" () => Policies(client).flows(&Default::default());
         get "/exposures" () => Access(client).exposures();
         get "/policies" () => Policies(client).list();

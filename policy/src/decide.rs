@@ -6,10 +6,9 @@ use crate::labels::extensions_match;
 use crate::perimeter::Perimeter;
 use crate::policy::{Policy, Rule};
 use crate::ports::Port;
+use crate::reason::{Cause, Judgement, MatchedRule, Mismatch, Reason, Role};
 use crate::scoped::{Interfaces, PolicySet, Scope};
 use crate::topology::{Match, Party, Zone};
-
-const NO_ALLOW_RULE: &str = "no allow rule matches";
 
 /// What happens to a connection. The numbers are those of the data path's flow records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -46,7 +45,7 @@ pub struct Decision {
 /// Decides whether `from` may open a connection to `to`.
 pub fn decide(policies: &[&Policy], (from, to): (&Party, &Party), port: Port) -> Decision {
     let policies = PolicySet::unscoped(policies);
-    decide_in((&policies, Scope::Network), &Perimeter::default(), (from, to), port)
+    decide_in((&policies, Scope::Network), &Perimeter::default(), (from, to), port).into()
 }
 
 pub(crate) fn decide_in(
@@ -54,35 +53,47 @@ pub(crate) fn decide_in(
     perimeter: &Perimeter,
     (from, to): (&Party, &Party),
     port: Port,
-) -> Decision {
+) -> Judgement {
     let evaluate = |all: &PolicySet<'_>| evaluate((all, scope), perimeter, (from, to), port);
-    let (verdict, mut reason) = match evaluate(&policies.enforced()) {
-        Err(reason) => (Verdict::Denied, reason),
+    let (verdict, cause) = match evaluate(&policies.enforced()) {
+        Err(cause) => (Verdict::Denied, cause),
         Ok(_) => match evaluate(policies) {
-            Err(reason) => (Verdict::WouldDeny, reason),
-            Ok(reason) => (Verdict::Allowed, reason),
+            Err(cause) => (Verdict::WouldDeny, cause),
+            Ok(cause) => (Verdict::Allowed, cause),
         },
     };
-    let ends = [("client", from), ("server", to)];
+    let mut reason = Reason::new(cause);
     if verdict != Verdict::Allowed {
-        let rules = || policies.all().flat_map(|policy| &policy.allow);
-        let mut otherwise_matching =
-            rules().filter(|rule| matches_selectors(rule, (from, to), port) == Match::Yes);
-        if let Some((end, _)) = ends.iter().find(|(_, party)| party.is_unidentified()) {
-            reason += &format!("; the names and labels of the {end} are unknown");
-        } else if let Some((end, _)) = ends.iter().find(|(_, party)| party.has_unknown_labels()) {
-            reason += &format!("; the `deploy.labels` of the {end} are unknown");
-        } else if rules().any(|rule| matches(rule, (from, to), port) == Match::Maybe) {
-            reason += "; image labels and host names do not count in allow rules";
-        } else if let Some(label) = otherwise_matching.find_map(Rule::same)
-            && reason.ends_with(NO_ALLOW_RULE)
-            && ends.iter().all(|(_, party)| party.zone == Zone::Container)
-            && rules().all(|rule| matches(rule, (from, to), port) == Match::No)
-        {
-            reason += &format!("; the two ends do not have the same `{label}`");
-        }
+        reason.mismatch = mismatch(policies, &reason.cause, (from, to), port);
     }
-    Decision { verdict, reason }
+    Judgement { verdict, reason }
+}
+
+/// Returns why no allow rule matches a denied connection, if the rules do not show that.
+fn mismatch(
+    policies: &PolicySet<'_>,
+    cause: &Cause,
+    (from, to): (&Party, &Party),
+    port: Port,
+) -> Option<Mismatch> {
+    let ends = [(Role::Client, from), (Role::Server, to)];
+    if let Some((end, _)) = ends.iter().find(|(_, party)| party.is_unidentified()) {
+        return Some(Mismatch::Unidentified(*end));
+    }
+    if let Some((end, _)) = ends.iter().find(|(_, party)| party.has_unknown_labels()) {
+        return Some(Mismatch::UnknownServiceLabels(*end));
+    }
+    let rules = || policies.all().flat_map(|policy| &policy.allow);
+    if rules().any(|rule| matches(rule, (from, to), port) == Match::Maybe) {
+        return Some(Mismatch::UntrustedMatch);
+    }
+    let mut otherwise_matching =
+        rules().filter(|rule| matches_selectors(rule, (from, to), port) == Match::Yes);
+    let label = otherwise_matching.find_map(Rule::same)?;
+    let is_only_obstacle = matches!(cause, Cause::Isolated { .. })
+        && ends.iter().all(|(_, party)| party.zone == Zone::Container)
+        && rules().all(|rule| matches(rule, (from, to), port) == Match::No);
+    is_only_obstacle.then(|| Mismatch::NotSame(label.to_string()))
 }
 
 /// Returns why the connection is allowed, or as the error why it is denied.
@@ -91,43 +102,39 @@ fn evaluate(
     perimeter: &Perimeter,
     ends: (&Party, &Party),
     port: Port,
-) -> Result<String, String> {
-    let find = |kind: &str, policy: &Policy, rules: &[Rule], ends, needed| {
+) -> Result<Cause, Cause> {
+    let find = |policy: &Policy, rules: &[Rule], ends, needed| {
         let (number, rule) = (1..).zip(rules).find(|(_, it)| matches(it, ends, port) >= needed)?;
-        Some(format!("{kind} rule {number} of policy `{}` matches: {rule}", policy.name))
+        Some(MatchedRule { policy: policy.name.clone(), number, yaml: rule.to_string() })
     };
     let former = (perimeter.former(ends.0), perimeter.former(ends.1));
     let former = (former.0.as_ref().unwrap_or(ends.0), former.1.as_ref().unwrap_or(ends.1));
     for (policy, interfaces) in &policies.0 {
-        let denial = |ends| find("deny", policy, &policy.deny, ends, Match::Maybe);
+        let denial = |ends| find(policy, &policy.deny, ends, Match::Maybe);
         let found = match interfaces {
             Interfaces::All => denial(ends),
             Interfaces::Network if scope == Scope::Engine => None,
             Interfaces::Network => denial(ends).or_else(|| denial(former)),
         };
-        found.map_or(Ok(()), Err)?;
+        if let Some(rule) = found {
+            return Err(Cause::DenyRule(rule));
+        }
     }
-    if let Some(reason) =
-        policies.all().find_map(|it| find("allow", it, &it.allow, ends, Match::Yes))
-    {
-        return Ok(reason);
+    if let Some(rule) = policies.all().find_map(|it| find(it, &it.allow, ends, Match::Yes)) {
+        return Ok(Cause::AllowRule(rule));
     }
     let isolating =
         policies.0.iter().filter(|it| scope == Scope::Network || it.1 == Interfaces::All);
     for (Policy { name, isolate, .. }, _) in isolating {
-        let sides = [
-            ("egress", "client", ends.0, &isolate.egress),
-            ("ingress", "server", ends.1, &isolate.ingress),
-        ];
-        for (direction, end, party, selectors) in sides {
+        let sides =
+            [(Role::Client, ends.0, &isolate.egress), (Role::Server, ends.1, &isolate.ingress)];
+        for (end, party, selectors) in sides {
             if party.zone == Zone::Container && party.matches_any(selectors) >= Match::Maybe {
-                return Err(format!(
-                    "policy `{name}` isolates the {end}'s {direction}, and {NO_ALLOW_RULE}"
-                ));
+                return Err(Cause::Isolated { policy: name.clone(), end });
             }
         }
     }
-    Ok("no policy isolates either end, and no deny rule matches".to_owned())
+    Ok(Cause::NotIsolated)
 }
 
 pub(crate) fn matches(rule: &Rule, (from, to): (&Party, &Party), port: Port) -> Match {

@@ -17,6 +17,7 @@ mod perimeter;
 mod policy;
 mod ports;
 mod predict;
+mod reason;
 mod review;
 mod same;
 mod scoped;
@@ -50,6 +51,7 @@ pub use {
     overlap::adds_to,
     perimeter::{Binding, Perimeter, PublishedPort, Publisher},
     predict::{Prediction, Predictor},
+    reason::{Judgement, Reason, ReasonCode},
     review::{run_tests, unmatched},
     scoped::{Interfaces, PolicySet, ScopedPolicy},
     site::{Interface, Site, Via},

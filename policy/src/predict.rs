@@ -15,6 +15,7 @@ use crate::check::Checked;
 use crate::compile::{Rules, TooLarge};
 use crate::decide::{Decision, Verdict, decide_in};
 use crate::ports::Port;
+use crate::reason::{self, Judgement, Reason, ReasonCode};
 use crate::scoped::PolicySet;
 use crate::selector::Selector;
 use crate::site::{Site, Via};
@@ -36,14 +37,20 @@ pub struct Prediction {
     /// Why a real client may see another result.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uncertain: Option<String>,
+    /// The kind of the reason for the direct path's verdict. `None` from release 0.5.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub code: Option<ReasonCode>,
+    /// The rule that decides the direct path, as YAML.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rule: Option<String>,
     #[serde(skip)]
-    direct: Option<Decision>,
+    direct: Option<Judgement>,
 }
 
 impl Prediction {
-    /// The decision for the path to exactly the given destination. It is not serialised.
-    pub fn direct(&self) -> &Decision {
-        self.direct.as_ref().unwrap_or(&self.checked.decision)
+    /// The verdict for the path to exactly the given destination. `None` after deserialisation.
+    pub const fn direct(&self) -> Option<&Judgement> {
+        self.direct.as_ref()
     }
 
     /// Records why a real client may see another result.
@@ -196,18 +203,26 @@ impl<'a> Predictor<'a> {
         names: &[SortedSet<&String>; 2],
     ) -> Prediction {
         let mut reason = match outcome.cause {
-            Cause::Fixed(text) => text.to_owned(),
+            Cause::Fixed(cause) => Reason::new(reason::Cause::Path(cause)),
             Cause::Rules { from, to, port, scope } => {
                 let ends = (&self.ends.samples[&from], &self.ends.samples[&to]);
                 decide_in((&self.policies, scope), &self.site.perimeter, ends, port).reason
             }
         };
-        reason.extend(outcome.note.iter().flat_map(|note| ["; ", note]));
-        let direct = Some(Decision { verdict: outcome.verdict, reason: reason.clone() });
-        reason.extend(bypass.iter().flat_map(|path| ["; but ", path.as_str()]));
+        reason.translation = outcome.note;
+        let text = match &bypass {
+            Some(path) => format!("{reason}; but {path}"),
+            None => reason.to_string(),
+        };
         let [from, to] = names.each_ref().map(|all| all.iter().copied().cloned().collect());
-        let checked = Checked { from, to, decision: Decision { verdict: overall, reason } };
-        let mut row = Prediction { checked, bypass, uncertain: None, direct };
+        let mut row = Prediction {
+            checked: Checked { from, to, decision: Decision { verdict: overall, reason: text } },
+            bypass,
+            uncertain: None,
+            code: Some(reason.code()),
+            rule: reason.rule().map(str::to_owned),
+            direct: Some(Judgement { verdict: outcome.verdict, reason }),
+        };
         if let Some(doubt) = doubt {
             row.add_doubt(&doubt);
         }

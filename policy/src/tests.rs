@@ -1,6 +1,7 @@
 //! The compiled tables against rule-by-rule evaluation, and examples of the rules' meaning.
 
 mod projects;
+mod reasons;
 mod updates;
 
 use std::net::IpAddr;

@@ -84,6 +84,7 @@ pub use runtime::{Runtime, of, pod};
 pub use sandbox::{Sandbox, SteadyPing, addresses};
 pub use server::{Server, bind_in};
 pub use systemd::Systemd;
+pub use trace::Trace;
 
 use ground::UnderlayBridge;
 

@@ -4,9 +4,10 @@ pub mod file;
 
 use hyper::Method;
 use serde::{Deserialize, Serialize};
-use weft_policy::{Interfaces, Mode, Port, Prediction, ScopedPolicy, Selector, Verdict};
+use weft_policy::{Interfaces, Mode, Port, Prediction, Reason, ScopedPolicy, Selector, Verdict};
 
 use crate::client::{Called, Client, Target, segment};
+use crate::views::{Subject, SubjectKind};
 
 /// The body of `POST /policies`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,6 +74,33 @@ pub struct PolicySummary {
     /// The policy waits for the next network of that name.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub waiting: bool,
+}
+
+/// One row of the response of `POST /networks/{network}/policy-check`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckResult {
+    /// The ends, the verdict and its reason.
+    #[serde(flatten)]
+    pub prediction: Prediction,
+    /// The deciding policy, or else the network. `None` from release 0.5.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subject: Option<Subject>,
+}
+
+impl CheckResult {
+    /// Adds the subject to a prediction for `network`.
+    pub fn new(network: &str, prediction: Prediction) -> Self {
+        let subject = verdict_subject(network, prediction.direct().map(|direct| &direct.reason));
+        Self { prediction, subject: Some(subject) }
+    }
+}
+
+/// Returns the subject of a verdict in `network`: the deciding policy, or else the network.
+pub fn verdict_subject(network: &str, reason: Option<&Reason>) -> Subject {
+    match reason.and_then(Reason::policy) {
+        Some(policy) => Subject::new(SubjectKind::Policy, policy).in_network(network),
+        None => Subject::new(SubjectKind::Network, network),
+    }
 }
 
 /// The body of `POST /networks/{network}/policy-check`.
@@ -181,7 +209,7 @@ impl Policies<'_> {
     }
 
     /// Evaluates a network's policies for a connection, without sending packets.
-    pub async fn check(self, network: &str, request: &CheckRequest) -> Called<Vec<Prediction>> {
+    pub async fn check(self, network: &str, request: &CheckRequest) -> Called<Vec<CheckResult>> {
         let target = Target::new(format!("/networks/{}/policy-check", segment(network)));
         self.0.send(Method::POST, target, request).await
     }

@@ -33,7 +33,10 @@ pub use finding::{
     SharedFinding,
 };
 pub use subject::{Subject, SubjectKind};
-pub use trace::{Backend, Destination, Outcome, Port, Protocol, Trace, TraceStatus};
+pub use trace::{
+    Backend, Destination, HopKind, Outcome, PathReport, Port, Protocol, Trace, TraceCode,
+    TraceFinding, TraceStatus,
+};
 
 /// A wrapper of the client that requests cluster-wide data from one agent.
 #[derive(Debug, Clone, Copy)]

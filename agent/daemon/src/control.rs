@@ -16,7 +16,7 @@ use async_trait::async_trait;
 use axum::Router;
 use tokio::sync::mpsc;
 use weft_agent_client::ports::PublishedAttachmentAdd;
-use weft_agent_client::views::NodeReport;
+use weft_agent_client::views::{NodeReport, PathReport};
 use weft_api::control::{
     AttachRequest, AttachmentAdd, AttachmentGc, AttachmentRef, AttachmentResource,
     AttachmentStatus, AttachmentsGone, ClusterResource, ContainerQuery, ContainerResource,
@@ -88,6 +88,11 @@ pub trait ControlApi: Send + Sync + 'static {
     async fn trace(&self, request: TraceRequest) -> ApiResult<TraceReport> {
         let error = format!("this agent cannot trace the path from `{}`", request.from);
         Err(ControlError::new(ErrorKind::NotImplemented, error))
+    }
+    /// Like [`Self::trace`], but with the findings' codes and subjects.
+    #[doc(hidden)]
+    async fn trace_findings(&self, request: TraceRequest) -> ApiResult<PathReport> {
+        self.trace(request).await.map(Into::into)
     }
     /// Returns this node's status.
     async fn status(&self) -> ApiResult<StatusResource>;

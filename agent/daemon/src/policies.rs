@@ -13,7 +13,8 @@ use std::sync::Arc;
 use tokio::sync::{Mutex, watch};
 use weft_agent_client::error::AgentError;
 use weft_agent_client::policy::{
-    Applied, ApplyRequest, CheckRequest, FlowQuery, Flows, LearnRequest, Learned, PolicySummary,
+    Applied, ApplyRequest, CheckRequest, CheckResult, FlowQuery, Flows, LearnRequest, Learned,
+    PolicySummary,
 };
 use weft_agent_client::text::nearest;
 use weft_agent_diagnostics::peer_messages::SurveyDepth;
@@ -24,8 +25,8 @@ use weft_node::access::BY_NAME;
 use weft_node::policies::waiting::{self, Unbound};
 use weft_node::policies::{self, Version};
 use weft_policy::{
-    Interfaces, Isolation, Mode, Perimeter, Policy, PolicySet, Port, Prediction, Predictor,
-    ScopedPolicy, Selector, Site, TooLarge, Verdict, keep_general_rules, omit_project_flows,
+    Interfaces, Isolation, Mode, Perimeter, Policy, PolicySet, Port, Predictor, ScopedPolicy,
+    Selector, Site, TooLarge, Verdict, keep_general_rules, omit_project_flows,
 };
 
 use crate::control::{Answer, NetworkRef};
@@ -95,9 +96,10 @@ impl Policies {
         &self,
         network: NetworkRef,
         request: CheckRequest,
-    ) -> Answer<Vec<Prediction>> {
+    ) -> Answer<Vec<CheckResult>> {
         let network = self.definitions.resolve(&network).await?;
-        self.surveys.predict(&network, (request.from, request.to), request.port).await
+        let rows = self.surveys.predict(&network, (request.from, request.to), request.port).await?;
+        Ok(rows.into_iter().map(|row| CheckResult::new(&network.name, row)).collect())
     }
 
     pub(crate) async fn flows(&self, mut query: FlowQuery) -> Answer<Flows> {

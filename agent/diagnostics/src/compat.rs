@@ -123,7 +123,7 @@ pub enum Part {
 impl From<Part> for HostResult {
     fn from(part: Part) -> Self {
         match part {
-            Part::Told(value) => Self::Observed(value),
+            Part::Told(value) => Self::Observed(crate::trace::SideReport::from_released(value)),
             Part::Older => Self::OlderRelease,
             Part::Unheard(value) => Self::GossipBlocked(value),
             Part::Untold(value) => Self::Failed(value),
@@ -136,7 +136,7 @@ impl From<Part> for HostResult {
 
 /// See [`report::report`].
 pub fn report(from: TraceEnd, to: TraceEnd, near: Part, far: Part) -> TraceReport {
-    report::report(from, to, near.into(), far.into())
+    report::report(from, to, near.into(), far.into()).into()
 }
 
 impl crate::tunnels::Tunnels {

@@ -5,6 +5,10 @@
 //! node checks DNS resolution ([`name`]), finds where each connection attempt failed ([`locate`]),
 //! and combines the results ([`summary`]).
 
+#[cfg(not(weft_program_only))]
+#[doc(hidden)]
+pub mod compat;
+pub mod denial;
 pub mod locate;
 pub mod name;
 pub mod report;
@@ -15,14 +19,18 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use weft_agent_client::text::listed;
-use weft_api::control::{HopState, TraceHop};
+use weft_agent_client::views::{Subject, SubjectKind, TraceCode, TraceFinding};
+use weft_api::control::{HopState, TraceEnd};
+
+#[cfg(not(weft_program_only))]
+pub use self::compat::Side;
 
 /// One host's results for the traced path, from its local container to the path's other end.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Side {
+pub struct SideReport {
     /// The trace hops (the individual checks along the path), in the order in which an outgoing
     /// packet passes the checked components.
-    pub hops: Vec<TraceHop>,
+    pub hops: Vec<TraceFinding>,
     /// Pings from the container to the other end.
     pub pings: Vec<Ping>,
     /// The container's MTU, if its interface could be inspected.
@@ -44,7 +52,7 @@ pub struct Side {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostPath {
     /// The result of each check.
-    pub hops: Vec<TraceHop>,
+    pub hops: Vec<TraceFinding>,
     /// The tunnel carries small packets, but not full-size ones.
     pub is_narrow: bool,
 }
@@ -83,37 +91,84 @@ impl Ping {
     }
 }
 
-/// Builds trace hops (the individual checks along a path) that are attributed to one host.
-#[derive(Debug, Clone, Copy)]
-pub struct Hops<'a> {
-    /// The host's name.
-    pub host: &'a str,
+/// Returns the container, node, service or outside address at one end of a trace.
+pub fn subject_of(end: &TraceEnd) -> Subject {
+    match (&end.host, &end.network) {
+        (Some(_), Some(_)) => Subject::new(SubjectKind::Container, &end.name),
+        (Some(_), None) => Subject::new(SubjectKind::Node, &end.name),
+        (None, Some(network)) => Subject::new(SubjectKind::Service, &end.name).in_network(network),
+        (None, None) => Subject::new(SubjectKind::Address, &end.name),
+    }
 }
 
-impl Hops<'_> {
-    /// Builds a hop in any state.
+/// Builds findings that are attributed to one host, and are about one subject.
+#[derive(Debug, Clone)]
+pub struct Hops<'a> {
+    host: &'a str,
+    subject: Subject,
+}
+
+impl<'a> Hops<'a> {
+    /// Attributes findings to a host, whose node is their subject.
+    pub fn on(host: &'a str) -> Self {
+        Self { host, subject: Subject::new(SubjectKind::Node, host) }
+    }
+
+    /// Replaces the subject.
+    #[must_use]
+    pub const fn about(&self, subject: Subject) -> Self {
+        Self { host: self.host, subject }
+    }
+
+    /// Replaces the subject with a named object.
+    #[must_use]
+    pub fn named(&self, kind: SubjectKind, name: &str) -> Self {
+        self.about(Subject::new(kind, name))
+    }
+
+    /// Builds a finding in any state.
     pub fn make(
-        self,
-        hop: &str,
+        &self,
+        code: TraceCode,
         state: HopState,
         detail: String,
         hint: Option<String>,
-    ) -> TraceHop {
-        TraceHop { host: self.host.to_owned(), hop: hop.to_owned(), state, detail, hint }
+    ) -> TraceFinding {
+        TraceFinding {
+            host: self.host.to_owned(),
+            hop: code.hop(),
+            state,
+            detail,
+            hint,
+            code: Some(code),
+            subject: Some(self.subject.clone()),
+            explained_by: Vec::new(),
+        }
     }
 
-    /// Builds a hop that passed.
-    pub fn ok(self, hop: &str, detail: impl Into<String>) -> TraceHop {
-        self.make(hop, HopState::Ok, detail.into(), None)
+    /// Builds the finding of a check that passed.
+    pub fn ok(&self, code: TraceCode, detail: impl Into<String>) -> TraceFinding {
+        self.make(code, HopState::Ok, detail.into(), None)
     }
 
-    fn unknown(self, hop: &str, detail: impl Into<String>, hint: impl Into<String>) -> TraceHop {
-        self.make(hop, HopState::Unknown, detail.into(), Some(hint.into()))
+    /// Builds the finding of a check that has no certain result.
+    pub fn unknown(
+        &self,
+        code: TraceCode,
+        detail: impl Into<String>,
+        hint: impl Into<String>,
+    ) -> TraceFinding {
+        self.make(code, HopState::Unknown, detail.into(), Some(hint.into()))
     }
 
-    /// Builds a hop that failed.
-    pub fn fault(self, hop: &str, detail: impl Into<String>, hint: impl Into<String>) -> TraceHop {
-        self.make(hop, HopState::Fault, detail.into(), Some(hint.into()))
+    /// Builds the finding of a check that failed.
+    pub fn fault(
+        &self,
+        code: TraceCode,
+        detail: impl Into<String>,
+        hint: impl Into<String>,
+    ) -> TraceFinding {
+        self.make(code, HopState::Fault, detail.into(), Some(hint.into()))
     }
 }
 

@@ -7,12 +7,12 @@ use weft_agent_client::client::{Client, Detail};
 use weft_agent_client::failed_nodes::abridged_to;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::policy::{
-    Applied, ApplyRequest, CheckRequest, LearnRequest, Policies, PolicySummary, file,
+    Applied, ApplyRequest, CheckRequest, CheckResult, LearnRequest, Policies, PolicySummary, file,
 };
 use weft_agent_client::progress::with_progress;
 use weft_agent_client::text;
 use weft_collections::SortedSet;
-use weft_policy::{Mode, Policy, Prediction, ScopedPolicy, Verdict};
+use weft_policy::{Mode, Policy, ScopedPolicy, Verdict};
 
 use crate::cli::{
     PolicyApplyArgs, PolicyAuditArgs, PolicyCheckArgs, PolicyCommand, PolicyInspectArgs,
@@ -160,13 +160,13 @@ async fn check(args: PolicyCheckArgs) -> Result<(), Failure> {
     let all =
         with_progress("querying all nodes", Policies(&client).check(&network, &request)).await?;
     let few = |names: &[String]| abridged_to(names, if names.len() > 2 { 1 } else { 2 });
-    output::list(&args.output, &all, &["FROM", "TO", "VERDICT", "REASON"], |row: &Prediction| {
-        let doubt = if row.uncertain.is_some() { " (uncertain)" } else { "" };
-        let row = &row.checked;
+    output::list(&args.output, &all, &["FROM", "TO", "VERDICT", "REASON"], |row: &CheckResult| {
+        let doubt = if row.prediction.uncertain.is_some() { " (uncertain)" } else { "" };
+        let row = &row.prediction.checked;
         let verdict = format!("{}{doubt}", row.decision.verdict.words());
         vec![few(&row.from), few(&row.to), verdict, row.decision.reason.clone()]
     })?;
-    if all.iter().any(|row| row.checked.decision.verdict == Verdict::Denied) {
+    if all.iter().any(|row| row.prediction.checked.decision.verdict == Verdict::Denied) {
         let CheckRequest { from, to, port } = request;
         return Err(Failure::failed(format!("{port} from `{from}` to `{to}` is denied")));
     }

@@ -9,10 +9,10 @@ use weft_agent_client::client::{Client, ClientError};
 use weft_agent_client::failure::Failure;
 use weft_agent_client::progress::with_progress;
 use weft_agent_client::runtime_info::RuntimeInfo;
-use weft_agent_client::views::{Backend, Destination, Trace, TraceStatus, Views};
+use weft_agent_client::views::{Backend, Destination, Trace, TraceFinding, TraceStatus, Views};
 use weft_agent_daemon::diagnostics::OfflineTracer;
 use weft_agent_diagnostics::terms::display_name;
-use weft_api::control::{ControlError, HopState, TraceHop, TraceRequest};
+use weft_api::control::{ControlError, HopState, TraceRequest};
 
 use crate::cli::{TraceArgs, TraceDetail};
 use crate::commands::output::{self, printable};
@@ -136,8 +136,13 @@ fn mark(state: HopState) -> String {
     mark.to_owned()
 }
 
-fn hop_row(hop: &TraceHop) -> Vec<String> {
-    vec![hop.host.clone(), display_name(&hop.hop).to_owned(), mark(hop.state), hop.detail.clone()]
+fn hop_row(hop: &TraceFinding) -> Vec<String> {
+    vec![
+        hop.host.clone(),
+        display_name(hop.hop.id()).to_owned(),
+        mark(hop.state),
+        hop.detail.clone(),
+    ]
 }
 
 fn backend_row(one: &Backend) -> Vec<String> {

@@ -286,16 +286,17 @@ pub mod trace {
     /// Combines the hosts' observations.
     pub mod report {
         pub use weft_agent_diagnostics::compat::{Part, report};
-        pub use weft_agent_diagnostics::trace::report::{
+        pub use weft_agent_diagnostics::trace::compat::{
             has_only_timeouts as is_hasty, no_common_network as apart, without_agent as unattended,
         };
     }
 
     /// One host's observations.
     pub mod side {
+        pub use weft_agent_diagnostics::trace::compat::judge;
         pub use weft_agent_diagnostics::trace::side::{
             ContainerState as Inside, Elsewhere, HostObservation as Seen, Interface, Kernel,
-            Lookup, Outside, PeerLocation as Far, Underlay, judge,
+            Lookup, Outside, PeerLocation as Far, Underlay,
         };
     }
 }

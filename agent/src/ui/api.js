@@ -23,7 +23,7 @@
  *   waiting?: boolean, error?: string, isolate: {ingress: string[], egress: string[]},
  *   allow: Rule[], deny: Rule[]}} Policy
  * @typedef {"allowed" | "would_deny" | "denied"} Verdict
- * @typedef {{verdict: Verdict, reason: string}} Prediction
+ * @typedef {{verdict: Verdict, reason: string, code?: string, rule?: string}} Prediction
  * @typedef {{network: string, source: string, destination: string, port: string, verdict: Verdict,
  *   count: number, last_ms: number}} Flow
  * @typedef {{items: Flow[], missing: {node: string}[]}} Flows

@@ -30,8 +30,9 @@ const yamlWord = (word) => (/^\w[\w.:/=-]*\w$/.test(word) ? word : JSON.stringif
  */
 function allowRule({ source, destination, port }, predictions) {
   const refused = predictions.filter((one) => one.verdict !== "allowed");
-  if (!refused.length) return [];
-  if (refused.some((one) => one.reason.includes("deny rule")))
+  // An agent of release 0.5.0 sends no code, so the effect of an allow rule is unknown.
+  if (!refused.length || refused.some((one) => !one.code)) return [];
+  if (refused.some((one) => one.code === "deny_rule"))
     return [faint("p", "To allow this connection, change the deny rule.")];
   const [from, to, ports] = [source, destination, shortPort(port)].map(yamlWord);
   return [
@@ -63,13 +64,13 @@ function decidingRules({ policies }, connection) {
   const distinct = [...new Map(predictions.map((one) => [one.reason, one])).values()];
   const differs = distinct.every((one) => one.verdict !== connection.verdict);
   return [
-    ...distinct.map(({ verdict, reason }) =>
+    ...distinct.map(({ verdict, reason, rule }) =>
       html(
         "p",
         { class: "reason" },
         badge(verdict),
         " ",
-        ...prose(reason.replace(/\{.*\}/, "`$&`")),
+        ...prose(rule ? reason.replace(rule, "`$&`") : reason),
       ),
     ),
     faint(

@@ -11,24 +11,37 @@ use crate::decide::Verdict;
 use crate::perimeter::{PublishedPort, Publisher};
 use crate::policy::Mode;
 use crate::ports::{Port, Protocol};
+use crate::reason::{PathCause, Translation};
 use crate::scoped::Scope;
 use crate::site::{Interface, Via};
 use crate::topology::Zone;
 
-const NOT_COVERED: &str = "only policies with `interfaces: all` filter Docker's ports and egress";
-const UNFILTERED: &str = "the connection uses another network, which no policy filters";
-const NEIGHBOUR: &str = "containers cannot reach each other directly on Docker's interfaces";
-const AS_HOST: &str = "through the published port, the client matches `host`";
-const AS_MESH: &str = "through Swarm's routing mesh, every client matches `outside`";
-const AS_PROXY: &str =
-    "IPv6 clients of Docker's proxy match `host`, unless you publish the port on `0.0.0.0`";
-const OTHER_POLICY: &str = "the policies of the container's other network can deny the connection";
-const VARIES: &str = "the result depends on the backend, or on the host's source address";
+/// Why the result on one path is uncertain.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Doubt {
+    DockerFirewall,
+    NotConnected,
+    OtherPolicy,
+    Varies,
+}
+
+impl Doubt {
+    fn text(self) -> String {
+        String::from(match self {
+            Self::DockerFirewall => "Docker's firewall blocks this connection by default",
+            Self::NotConnected => "that network may not connect the two ends",
+            Self::OtherPolicy => {
+                "the policies of the container's other network can deny the connection"
+            }
+            Self::Varies => "the result depends on the backend, or on the host's source address",
+        })
+    }
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Cause {
     Rules { from: Class, to: Class, port: Port, scope: Scope },
-    Fixed(&'static str),
+    Fixed(PathCause),
 }
 
 /// The result on one path.
@@ -37,12 +50,12 @@ pub(super) struct Outcome {
     pub(super) verdict: Verdict,
     pub(super) cause: Cause,
     /// What the ends matched, if the selectors do not show that.
-    pub(super) note: Option<&'static str>,
-    doubt: Option<&'static str>,
+    pub(super) note: Option<Translation>,
+    doubt: Option<Doubt>,
 }
 
 impl Outcome {
-    const fn fixed(verdict: Verdict, reason: &'static str) -> Self {
+    const fn fixed(verdict: Verdict, reason: PathCause) -> Self {
         Self { verdict, cause: Cause::Fixed(reason), note: None, doubt: None }
     }
 
@@ -60,7 +73,7 @@ impl Outcome {
 
     /// Combines two paths, either of which a connection can take.
     fn or(self, other: Self) -> Self {
-        let varies = (self.verdict != other.verdict).then_some(VARIES);
+        let varies = (self.verdict != other.verdict).then_some(Doubt::Varies);
         Self { doubt: self.doubt.or(other.doubt).or(varies), ..self.min(other) }
     }
 }
@@ -75,15 +88,22 @@ impl Predictor<'_> {
         let own = self.judge((from, to), port, Scope::Network);
         let outcome = match via {
             Via::Network => return own,
-            Via::Unfiltered => return Outcome::fixed(Verdict::Allowed, UNFILTERED),
-            Via::OtherPolicy => Outcome::fixed(Verdict::Allowed, "the path is in another network"),
+            Via::Unfiltered => {
+                return Outcome::fixed(Verdict::Allowed, PathCause::UnfilteredNetwork);
+            }
+            Via::OtherPolicy => Outcome::fixed(Verdict::Allowed, PathCause::OtherNetwork),
             Via::Bridge | Via::Mesh => match self.judge((from, to), port, Scope::Engine) {
-                it if it.verdict < own.verdict => Outcome::fixed(it.verdict, NOT_COVERED),
+                it if it.verdict < own.verdict => {
+                    Outcome::fixed(it.verdict, PathCause::DockerInterfaceNotCovered)
+                }
                 it => it,
             },
         };
         let has_other = self.interfaces(at).iter().any(|it| it.via == Via::OtherPolicy);
-        Outcome { doubt: (has_other && !outcome.is_denied()).then_some(OTHER_POLICY), ..outcome }
+        Outcome {
+            doubt: (has_other && !outcome.is_denied()).then_some(Doubt::OtherPolicy),
+            ..outcome
+        }
     }
 
     fn judge(&self, (from, to): (Class, Class), port: Port, scope: Scope) -> Outcome {
@@ -97,7 +117,7 @@ impl Predictor<'_> {
             return self.filter((to, via), (from, to.class), port);
         }
         let outcome = self.filter((to, via), (self.ends.outside, to.class), port);
-        Outcome { note: Some(AS_MESH), ..outcome }
+        Outcome { note: Some(Translation::ClientAsOutside), ..outcome }
     }
 
     /// Returns the interface through which a container reaches a host or the outside.
@@ -142,16 +162,15 @@ impl Predictor<'_> {
     }
 
     /// Returns why no policy can affect a connection.
-    pub(super) fn exemption(&self, from: &End, to: &End, port: Port) -> Option<&'static str> {
+    pub(super) fn exemption(&self, from: &End, to: &End, port: Port) -> Option<PathCause> {
         let is_single = from.names.len() + to.names.len() == 2;
         let is_loopback = from.is_container() && to.address.is_some_and(|ip| ip.is_loopback());
         if is_loopback || (is_single && from.container.is_some() && from.container == to.container)
         {
-            return Some("a container can always connect to itself");
+            return Some(PathCause::SameContainer);
         }
         let is_external = !from.is_container() && !to.is_container();
-        (is_external && self.backends(from, to, port).is_empty())
-            .then_some("neither end is a container of the network")
+        (is_external && self.backends(from, to, port).is_empty()).then_some(PathCause::NoContainer)
     }
 
     /// Judges the path to exactly the address or the container that the destination names.
@@ -163,12 +182,17 @@ impl Predictor<'_> {
             || self.site.perimeter.is_on_bridge(&self.ends.samples[&to.class]);
         if from.is_container() && is_neighbour {
             let verdict = match self.policies.engine_mode() {
-                Some(Mode::Enforce) => return Outcome::fixed(Verdict::Denied, NEIGHBOUR),
+                Some(Mode::Enforce) => {
+                    return Outcome::fixed(Verdict::Denied, PathCause::DockerInterfaceNeighbour);
+                }
                 Some(Mode::Audit) => Verdict::WouldDeny,
                 None => Verdict::Allowed,
             };
-            let doubt = Some("Docker's firewall blocks this connection by default");
-            return Outcome { doubt, ..Outcome::fixed(verdict, NOT_COVERED) };
+            let doubt = Some(Doubt::DockerFirewall);
+            return Outcome {
+                doubt,
+                ..Outcome::fixed(verdict, PathCause::DockerInterfaceNotCovered)
+            };
         }
         if to.is_container() {
             return self.arrival(from.class, to, port, to.via);
@@ -200,11 +224,11 @@ impl Predictor<'_> {
             let mut outcome = self.filter((from, via), ends, target);
             if via == Via::Network {
                 let detour = self.judge(ends, target, self.policies.detour_scope());
-                let text = "only policies with `interfaces: all` isolate through published ports";
+                let cause = PathCause::PublishedPortNotCovered;
                 let is_weaker = detour.verdict < outcome.verdict;
-                outcome = if is_weaker { Outcome::fixed(detour.verdict, text) } else { detour };
+                outcome = if is_weaker { Outcome::fixed(detour.verdict, cause) } else { detour };
             }
-            Outcome { note: Some("the server is a backend of the published port"), ..outcome }
+            Outcome { note: Some(Translation::ServerAsBackend), ..outcome }
         });
         let first = self.filter((from, via), (from.class, host.class), port);
         Some(to_backends.chain([last]).fold(first, Outcome::and))
@@ -232,7 +256,8 @@ impl Predictor<'_> {
         }
         let sources = self.sources(from, dialled, is_proxied).into_iter();
         let outcomes = sources.map(|class| self.arrival(class, backend, target, via));
-        let note = Some(if is_outside { AS_PROXY } else { AS_HOST });
+        let note =
+            Some(if is_outside { Translation::ClientAsProxy } else { Translation::ClientAsHost });
         Some(Outcome { note, ..outcomes.reduce(Outcome::or)? })
     }
 
@@ -291,7 +316,7 @@ impl Predictor<'_> {
             if is_shared || (is_own_host && matches!(via, Via::Bridge | Via::Unfiltered)) {
                 let mut outcome = self.arrival(from.class, to, target, *via);
                 if *via == Via::Unfiltered {
-                    outcome.doubt = Some("that network may not connect the two ends");
+                    outcome.doubt = Some(Doubt::NotConnected);
                 }
                 found.push((outcome, None));
             }
@@ -320,13 +345,14 @@ impl Predictor<'_> {
             direct: direct.verdict,
             overall: direct.verdict,
             bypass: None,
-            doubt: direct.doubt.map(str::to_owned),
+            doubt: direct.doubt.map(Doubt::text),
         };
         let name = |port: Option<Port>, outcome: Outcome| {
             let path = port.map(|port| format!("the published port {port}"));
             let path = path.unwrap_or_else(|| "the server's other interface".to_owned());
             match (outcome.cause, outcome.note) {
-                (Cause::Fixed(text), _) | (_, Some(text)) => format!("{path} ({text})"),
+                (Cause::Fixed(cause), _) => format!("{path} ({cause})"),
+                (Cause::Rules { .. }, Some(note)) => format!("{path} ({note})"),
                 (Cause::Rules { .. }, None) => path,
             }
         };
@@ -337,7 +363,7 @@ impl Predictor<'_> {
             Some((open, port)) if direct.is_denied() => {
                 summary.overall = open.verdict;
                 summary.bypass = Some(format!("the client connects through {}", name(port, open)));
-                summary.doubt = open.doubt.map(str::to_owned);
+                summary.doubt = open.doubt.map(Doubt::text);
             }
             Some((closed, port)) => {
                 summary.doubt = Some(format!("the client is denied at {}", name(port, closed)));

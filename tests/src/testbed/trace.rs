@@ -1,8 +1,24 @@
 //! `weft trace` on a test host.
 
-use weft_agent_client::views::Trace;
+use serde::Deserialize;
+use weft_agent_client::views::{Backend, Port, TraceStatus};
+use weft_api::control::TraceReport;
 
 use super::Host;
+
+/// The JSON of `weft trace`, with the report in its released shape.
+#[derive(Debug, Clone, Deserialize)]
+pub struct Trace {
+    /// The hops, the fault and the verdict.
+    #[serde(flatten)]
+    pub report: TraceReport,
+    /// The overall result.
+    pub status: TraceStatus,
+    /// The tested port.
+    pub port: Option<Port>,
+    /// The result at each address.
+    pub backends: Vec<Backend>,
+}
 
 impl Host {
     /// Runs a trace, and checks that its exit code matches its result.

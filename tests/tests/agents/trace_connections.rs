@@ -1,11 +1,11 @@
 //! `weft trace` with a port.
 
 use serde_json::json;
-use weft_agent_client::views::{Outcome, Trace, TraceStatus};
+use weft_agent_client::views::{Outcome, TraceStatus};
 use weft_api::control::NetworkCreate;
 use weft_tests::testbed::lookup::{name_server, resolve};
 use weft_tests::testbed::{
-    Cut, Runtime, Sandbox, Server, Testbed, addresses, eventually, knows, pod,
+    Cut, Runtime, Sandbox, Server, Testbed, Trace, addresses, eventually, knows, pod,
 };
 
 /// `app` on h1 and `db` on h2, in the dual-stack network `blue`. h3 has no container.

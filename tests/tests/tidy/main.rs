@@ -9,6 +9,7 @@ mod layers;
 mod pages;
 mod release;
 mod released_api;
+mod trace_codes;
 mod vocabulary;
 
 use std::collections::BTreeSet;

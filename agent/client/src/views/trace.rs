@@ -1,11 +1,21 @@
 //! The destination and the result of a trace.
 
+mod code;
+mod finding;
+mod hop_kind;
+
 use std::fmt;
 use std::net::IpAddr;
 
+use hyper::Method;
 use serde::{Deserialize, Serialize};
-use weft_api::control::{ControlError, HopState, TraceReport};
+use weft_api::control::{ControlError, HopState, TraceReport, TraceRequest};
 
+pub use self::code::TraceCode;
+pub use self::finding::{PathReport, TraceFinding};
+pub use self::hop_kind::HopKind;
+use super::{Subject, Views};
+use crate::client::{Called, Target};
 use crate::text::split_port;
 
 /// The maximum length of a DNS name (RFC 1035).
@@ -161,15 +171,21 @@ pub struct Backend {
     pub state: HopState,
     /// The explanation.
     pub detail: String,
+    /// The condition that `detail` describes. `None` from release 0.5.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub code: Option<TraceCode>,
+    /// The object that has the condition. `None` from release 0.5.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subject: Option<Subject>,
 }
 
 /// The response of `POST /cluster/trace`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trace {
-    /// The fields that older releases also return. If there are several backends, `hops` is the
-    /// path to the first backend that has a fault.
+    /// The response of `POST /trace`. If there are several backends, `hops` is the path to the
+    /// first backend that has a fault.
     #[serde(flatten)]
-    pub report: TraceReport,
+    pub report: PathReport,
     /// The overall result.
     pub status: TraceStatus,
     /// The port that was connected to. `None` if only pings were sent.
@@ -178,9 +194,22 @@ pub struct Trace {
     pub backends: Vec<Backend>,
 }
 
+impl Views<'_> {
+    /// Like [`Client::trace`](crate::client::Client::trace), but keeps the codes and subjects.
+    pub async fn trace_report(self, request: &TraceRequest) -> Called<PathReport> {
+        self.0.send(Method::POST, Target::new("/trace"), request).await
+    }
+}
+
 impl From<TraceReport> for Trace {
-    /// Converts the report of a trace that sent only pings, so it has no port and no backends.
     fn from(report: TraceReport) -> Self {
+        PathReport::from(report).into()
+    }
+}
+
+impl From<PathReport> for Trace {
+    /// Converts the report of a trace that sent only pings, so it has no port and no backends.
+    fn from(report: PathReport) -> Self {
         let status = match (&report.fault, report.passes) {
             (None, Some(true)) => TraceStatus::Ok,
             (None, _) => TraceStatus::Unknown,

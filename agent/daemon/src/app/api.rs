@@ -13,8 +13,7 @@ use tokio::sync::mpsc;
 use weft_agent_client::docker_networks::{EngineState, SWARM_OPTION, is_provisioned};
 use weft_agent_client::error::AgentError;
 use weft_agent_client::ports::PublishedAttachmentAdd;
-use weft_agent_client::views::ContainerView;
-use weft_agent_client::views::NodeReport;
+use weft_agent_client::views::{ContainerView, NodeReport, PathReport};
 use weft_agent_diagnostics::peer_messages::DoctorDepth;
 use weft_agent_docker::swarm::is_abandoned;
 use weft_api::Definition;
@@ -204,7 +203,11 @@ impl<S: HandlerSource> ControlApi for S {
     }
 
     async fn trace(&self, request: TraceRequest) -> ApiResult<TraceReport> {
-        Ok(self.handlers().tracer.trace(request).await.map(|trace| trace.report)?)
+        self.trace_findings(request).await.map(Into::into)
+    }
+
+    async fn trace_findings(&self, request: TraceRequest) -> ApiResult<PathReport> {
+        Ok(self.handlers().tracer.trace(request).await?.report)
     }
 
     async fn doctor(&self) -> ApiResult<DoctorReport> {

@@ -106,7 +106,7 @@ fn cluster(api: &Arc<dyn ControlApi>) -> Router<Context> {
         GET "/cluster/token" (Query(NoParams {})) => found(api.token());
         GET "/members" (Query(NoParams {})) => found(api.members());
         POST "/members/{member}/ping" (Path(member), Body(body)) => found(api.ping(member, body));
-        POST "/trace" (Body(body)) => found(api.trace(body));
+        POST "/trace" (Body(body)) => found(api.trace_findings(body));
         GET "/traffic" () => found(api.traffic());
         GET "/status" (Query(NoParams {})) => found(api.status());
         GET "/doctor" (Query(NoParams {})) => found(api.findings());

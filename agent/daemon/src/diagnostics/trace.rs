@@ -23,7 +23,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use weft_agent_client::error::AgentError;
-use weft_agent_client::views::{Destination, Port, Protocol, Trace, TraceStatus};
+use weft_agent_client::views::{
+    Destination, HopKind, PathReport, Port, Protocol, Trace, TraceFinding, TraceStatus,
+};
 use weft_agent_diagnostics::doctor::unserved;
 use weft_agent_diagnostics::peer_messages::{Call, FarEnd, PathRequest, PeerMessage};
 use weft_agent_diagnostics::probe::resolver::Resolution;
@@ -31,9 +33,9 @@ use weft_agent_diagnostics::trace::name;
 use weft_agent_diagnostics::trace::report::{HostResult, has_only_timeouts, report};
 use weft_agent_diagnostics::trace::summary::{Parts, Tested};
 use weft_agent_diagnostics::tunnels::Peer;
-use weft_agent_diagnostics::tunnels::ends::ports;
+
 use weft_api::NodeId;
-use weft_api::control::{ContainerResource, HopState, TraceHop, TraceReport, TraceRequest};
+use weft_api::control::{ContainerResource, TraceRequest};
 use weft_networkdb::MemberState;
 
 use self::ends::{End, Pair, Paired, Resolved, describe, end, matching, pair, single};
@@ -73,16 +75,12 @@ const CONNECT_TIMEOUTS: Timeouts = Timeouts::from_millis(1500, 15_000);
 /// The result of resolving the destination's name in the source.
 enum NameCheck {
     /// The DNS step of the trace report, and whether the name resolves to the destination.
-    Done(TraceHop, bool),
-    /// The agent on the source's host did not respond when asked to resolve this name. That agent
-    /// may run release 0.2.0, which has no separate request for name resolution and resolves names
-    /// only while it traces a path.
-    Unanswered(String),
+    Done(TraceFinding, bool),
     Skipped,
 }
 
 impl NameCheck {
-    fn hop(&self) -> Option<&TraceHop> {
+    fn hop(&self) -> Option<&TraceFinding> {
         if let Self::Done(hop, _) = self { Some(hop) } else { None }
     }
 
@@ -92,7 +90,7 @@ impl NameCheck {
 }
 
 impl Pair {
-    fn report(&self, results: (HostResult, HostResult), name: Option<&TraceHop>) -> TraceReport {
+    fn report(&self, results: (HostResult, HostResult), name: Option<&TraceFinding>) -> PathReport {
         let (mut near, far) = results;
         if let (HostResult::Observed(side), Some(hop)) = (&mut near, name) {
             side.hops.insert(0, hop.clone());
@@ -138,6 +136,7 @@ impl Tracer {
         }
         let mut trace = self.trace_from(directory, request, from, destination).await?;
         trace.report.verdict.extend(choice.map(|choice| format!(". {choice}")));
+        trace.report.link_causes();
         Ok(trace)
     }
 
@@ -200,10 +199,9 @@ impl Tracer {
                 };
                 let is_better = |path: &Trace| path.report.fault.is_some() && !lacks_a_host(path);
                 return Ok(match path.filter(is_better) {
-                    Some(path) => Trace {
-                        report: TraceReport { passes: Some(false), ..path.report },
-                        ..trace
-                    },
+                    Some(path) => {
+                        Trace { report: PathReport { passes: Some(false), ..path.report }, ..trace }
+                    }
                     None => trace,
                 });
             }
@@ -283,17 +281,10 @@ impl Tracer {
     }
 
     async fn trace_one(&self, pair: &Pair, name: impl Future<Output = NameCheck>) -> Trace {
-        let (results, name) = tokio::join!(self.observe(pair, None, false), name);
-        let is_service = matches!(&pair.to, End::Container(to) if !to.serves.is_empty());
-        let unresolved = match &name {
-            NameCheck::Unanswered(name) if matches!(results.0, HostResult::Observed(_)) => {
-                Some(&**name).filter(|_| !is_service)
-            }
-            NameCheck::Unanswered(_) | NameCheck::Done(..) | NameCheck::Skipped => None,
-        };
+        let (results, name) = tokio::join!(self.observe(pair, false), name);
         let mut report = pair.report(results, name.hop());
-        if unresolved.is_some() || (has_only_timeouts(&report) && report.passes != Some(true)) {
-            report = pair.report(self.observe(pair, unresolved, true).await, name.hop());
+        if has_only_timeouts(&report) && report.passes != Some(true) {
+            report = pair.report(self.observe(pair, true).await, name.hop());
         }
         let mut trace = Trace::from(report);
         if !name.is_usable() {
@@ -358,26 +349,19 @@ impl Tracer {
                 name::judge(&source.host, &expected, &found),
                 name::is_usable(&expected, &found),
             ),
-            Err(error) if error.kind() == ErrorKind::Timeout => {
-                NameCheck::Unanswered(expected.name)
-            }
+
             Ok(None) | Err(_) => NameCheck::Skipped,
         }
     }
 
     /// Traces one path, without a second attempt.
-    async fn trace_path(&self, pair: &Pair) -> TraceReport {
-        pair.report(self.observe(pair, None, false).await, None)
+    async fn trace_path(&self, pair: &Pair) -> PathReport {
+        pair.report(self.observe(pair, false).await, None)
     }
 
     /// Asks the source's host and the destination's host to inspect their parts of the path.
-    async fn observe(
-        &self,
-        pair: &Pair,
-        name: Option<&str>,
-        again: bool,
-    ) -> (HostResult, HostResult) {
-        let part = async |own: &End, other: &End, to: &[IpAddr], name: Option<&str>| {
+    async fn observe(&self, pair: &Pair, again: bool) -> (HostResult, HostResult) {
+        let part = async |own: &End, other: &End, to: &[IpAddr]| {
             let End::Container(own) = own else { return HostResult::External };
             let far = match other {
                 End::Container(other) => {
@@ -385,12 +369,12 @@ impl Tracer {
                 }
                 End::Outside(_) => None,
             };
-            let (endpoint, to, name) = (own.endpoint, to.to_vec(), name.map(str::to_owned));
-            self.query_host(own.node, PathRequest { endpoint, far, to, name, again }).await
+            let (endpoint, to) = (own.endpoint, to.to_vec());
+            self.query_host(own.node, PathRequest { endpoint, far, to, name: None, again }).await
         };
         tokio::join!(
-            part(&pair.from, &pair.to, &pair.to_addresses, name),
-            part(&pair.to, &pair.from, &pair.from_addresses, None)
+            part(&pair.from, &pair.to, &pair.to_addresses),
+            part(&pair.to, &pair.from, &pair.from_addresses)
         )
     }
 
@@ -399,9 +383,9 @@ impl Tracer {
         let known = self.core.with_node(move |node, _| {
             let member = node.db().member(host);
             let is_alive = member.is_some_and(|member| member.state == MemberState::Alive);
-            (node.id(), member.map(|one| one.addr), ports(node).contains_key(&host), is_alive)
+            (node.id(), member.map(|one| one.addr), is_alive)
         });
-        let Ok((own, Some(address), answers_probes, is_alive)) = known.await else {
+        let Ok((own, Some(address), is_alive)) = known.await else {
             return HostResult::NoResponse;
         };
         if host == own {
@@ -414,19 +398,16 @@ impl Tracer {
         let response =
             self.peers.request(host, if is_alive { TIMEOUTS } else { TIMEOUTS_FAILED }, message);
         // Also probe the peer's tunnel port. The request uses the gossip port, so if the peer
-        // answers the probe but not the request, the gossip port is blocked. Older releases answer
-        // neither.
+        // answers the probe but not the request, the gossip port is blocked.
         let probed = async {
             let peer = Peer { asker: own, address: address.ip() };
-            answers_probes && self.prober.tunnels.ask(peer, PROBE_SIZE).await.is_ok()
+            self.prober.tunnels.ask(peer, PROBE_SIZE).await.is_ok()
         };
         match tokio::join!(response, probed) {
             (Ok(side), _) => HostResult::Observed(side),
             (Err(RequestError::Failed(reason)), _) => HostResult::Failed(reason),
             (Err(RequestError::Silent), true) => HostResult::GossipBlocked(address.port()),
-            (Err(RequestError::Silent), false) if is_alive && !answers_probes => {
-                HostResult::OlderRelease
-            }
+
             (Err(RequestError::Silent), false) => HostResult::NoResponse,
         }
     }
@@ -435,7 +416,7 @@ impl Tracer {
 /// Whether the trace failed and its report shows that the agent of a host on the path did not
 /// respond.
 fn lacks_a_host(trace: &Trace) -> bool {
-    let is_silent = |hop: &TraceHop| hop.hop == "agent" && hop.state == HopState::Fault;
+    let is_silent = |hop: &TraceFinding| hop.hop == HopKind::Agent && hop.is_fault();
     trace.status == TraceStatus::Failed && trace.report.hops.iter().any(is_silent)
 }
 

@@ -5,8 +5,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use weft_agent_client::policy::FlowQuery;
-use weft_agent_client::views::Destination;
-use weft_api::control::TraceHop;
+use weft_agent_client::views::{Destination, TraceFinding};
 use weft_api::{EndpointId, NetworkId, NodeId, Stamp};
 
 use super::{FarEnd, SurveyDepth};
@@ -141,5 +140,5 @@ pub struct Observations {
     pub endpoints: Vec<(EndpointId, Observation)>,
     /// The connections that the host's policy filter denied or would deny, by source port.
     #[serde(default)]
-    pub denials: Vec<(u16, TraceHop)>,
+    pub denials: Vec<(u16, TraceFinding)>,
 }

@@ -1,42 +1,71 @@
 //! Reads a namespace's counters of discarded packets, under the names that `nstat` prints.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use weft_agent_client::views::Protocol;
 use weft_datapath::kernel::namespace::Namespace;
 
 use super::sockets::read;
 
-/// The cause that the checksum counters stand for.
-pub const BAD_CHECKSUM: &str = "bad checksums";
 /// Counts the packets that were dropped because an accept queue was full.
 pub(crate) const LISTEN_OVERFLOWS: &str = "TcpExtListenOverflows";
 const TCP: Option<Protocol> = Some(Protocol::Tcp);
 const UDP: Option<Protocol> = Some(Protocol::Udp);
 /// Each counter with its protocol and its cause. Specific counters precede those that include them.
-const COUNTERS: [(&str, Option<Protocol>, &str); 15] = [
-    ("TcpInCsumErrors", TCP, BAD_CHECKSUM),
-    ("UdpInCsumErrors", UDP, BAD_CHECKSUM),
-    ("Udp6InCsumErrors", UDP, BAD_CHECKSUM),
-    ("IpExtInCsumErrors", None, BAD_CHECKSUM),
-    ("TcpExtIPReversePathFilter", None, "the reverse path filter"),
-    (LISTEN_OVERFLOWS, TCP, "a full accept queue"),
-    ("TcpExtTCPReqQFullDrop", TCP, "a full SYN queue"),
-    ("TcpExtTCPMinTTLDrop", TCP, "the socket's minimum TTL"),
-    ("TcpExtTCPMD5NotFound", TCP, "a missing TCP MD5 signature"),
-    ("UdpRcvbufErrors", UDP, "a full receive buffer"),
-    ("Udp6RcvbufErrors", UDP, "a full receive buffer"),
-    ("IpInHdrErrors", None, "invalid IP headers"),
-    ("Ip6InHdrErrors", None, "invalid IP headers"),
-    ("IpExtInTruncatedPkts", None, "truncation"),
-    ("Ip6InTruncatedPkts", None, "truncation"),
+const COUNTERS: [(&str, Option<Protocol>, DropCause); 15] = [
+    ("TcpInCsumErrors", TCP, DropCause::BadChecksum),
+    ("UdpInCsumErrors", UDP, DropCause::BadChecksum),
+    ("Udp6InCsumErrors", UDP, DropCause::BadChecksum),
+    ("IpExtInCsumErrors", None, DropCause::BadChecksum),
+    ("TcpExtIPReversePathFilter", None, DropCause::ReversePathFilter),
+    (LISTEN_OVERFLOWS, TCP, DropCause::FullAcceptQueue),
+    ("TcpExtTCPReqQFullDrop", TCP, DropCause::FullSynQueue),
+    ("TcpExtTCPMinTTLDrop", TCP, DropCause::MinimumTtl),
+    ("TcpExtTCPMD5NotFound", TCP, DropCause::MissingSignature),
+    ("UdpRcvbufErrors", UDP, DropCause::FullReceiveBuffer),
+    ("Udp6RcvbufErrors", UDP, DropCause::FullReceiveBuffer),
+    ("IpInHdrErrors", None, DropCause::InvalidHeader),
+    ("Ip6InHdrErrors", None, DropCause::InvalidHeader),
+    ("IpExtInTruncatedPkts", None, DropCause::Truncation),
+    ("Ip6InTruncatedPkts", None, DropCause::Truncation),
 ];
+
+/// Why the kernel discarded packets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DropCause {
+    BadChecksum,
+    ReversePathFilter,
+    FullAcceptQueue,
+    FullSynQueue,
+    MinimumTtl,
+    MissingSignature,
+    FullReceiveBuffer,
+    InvalidHeader,
+    Truncation,
+}
+
+impl fmt::Display for DropCause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::BadChecksum => "bad checksums",
+            Self::ReversePathFilter => "the reverse path filter",
+            Self::FullAcceptQueue => "a full accept queue",
+            Self::FullSynQueue => "a full SYN queue",
+            Self::MinimumTtl => "the socket's minimum TTL",
+            Self::MissingSignature => "a missing TCP MD5 signature",
+            Self::FullReceiveBuffer => "a full receive buffer",
+            Self::InvalidHeader => "invalid IP headers",
+            Self::Truncation => "truncation",
+        })
+    }
+}
 
 /// Values by counter name.
 pub type Counters = BTreeMap<String, u64>;
 
 /// Returns the name, the value and the cause of the most specific counter.
-pub fn explain(counters: &Counters) -> Option<(&'static str, u64, &'static str)> {
+pub(crate) fn explain(counters: &Counters) -> Option<(&'static str, u64, DropCause)> {
     COUNTERS.iter().find_map(|(name, _, cause)| Some((*name, *counters.get(*name)?, *cause)))
 }
 

@@ -65,8 +65,8 @@ pub struct Observation {
     pub progress: SortedMap<u16, Progress>,
     /// The namespace's listening sockets for the traced protocol, TCP or UDP.
     pub listeners: Vec<Listener>,
-    /// Why the namespace may have dropped packets. Release 0.3.0 does not report this.
-    pub drops: Option<Drops>,
+    /// Why the namespace may have dropped packets.
+    pub drops: Drops,
 }
 
 /// The evidence for the cause of a drop inside a namespace.
@@ -126,7 +126,7 @@ impl Observer {
     pub fn finish(self, chain: Option<String>) -> Observation {
         let Self { namespace, flows, role, capture, datagrams_read, errors } = self;
         let counters = counters::since(&namespace, flows.port.protocol, &errors);
-        let drops = Some(Drops { counters, chain });
+        let drops = Drops { counters, chain };
         let sightings = capture.finish(&flows);
         if role == Role::Transit {
             return Observation { sightings, drops, ..Observation::default() };

@@ -10,8 +10,8 @@ use simple_dns::rdata::{OPT, RData};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
+use weft_agent_client::views::TraceFinding;
 use weft_api::cidr::unspecified;
-use weft_api::control::TraceHop;
 use weft_datapath::kernel::namespace::{Namespace, visit};
 
 /// The address of Weft's and Docker's DNS server in each container.
@@ -84,7 +84,7 @@ pub struct Resolution {
     /// The servers that were queried first, and timed out or failed.
     pub failed_servers: Vec<IpAddr>,
     /// The policy that denied a query, if there is one.
-    pub denial: Option<TraceHop>,
+    pub denial: Option<TraceFinding>,
 }
 
 /// Identifies the queries for one name, so that they do not count as the container's traffic.

@@ -9,30 +9,25 @@ mod server;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use weft_agent_client::views::{Outcome, Protocol};
-use weft_api::control::{HopState, TraceHop};
+use weft_agent_client::views::{
+    HopKind, Outcome, Protocol, Subject, SubjectKind, TraceCode, TraceFinding,
+};
+use weft_api::control::HopState;
 
 use super::{Hops, listed};
 use crate::probe::capture::Sighting;
 use crate::probe::connection::{RETRANSMITTED_AFTER, SocketResult};
 use crate::probe::observer::{Drops, Listener, Progress};
 
-pub(super) const CONNECTION: &str = "connection";
-pub(super) const SERVICE: &str = "service";
-const LISTENER: &str = "listener";
-const FIREWALL: &str = "firewall";
-/// The names of the trace hops that check something inside a container.
-const INSIDE: [&str; 6] = ["container", "interface", "address", "route", "neighbour", "way out"];
-/// The names of the trace hops that rely only on pings. A fault there proves little, because a
-/// working container may ignore pings.
-pub const BY_PING: [&str; 3] = ["packets", FIREWALL, "outside"];
 /// The name of Docker's userland proxy. It accepts a connection to a published port before it
 /// connects to the container.
 const DOCKER_PROXY: &str = "docker-proxy";
 
 /// A client or a server: a container, a host, or an outside address.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub struct Party {
+    /// The container, node, service or address, as the subject of findings.
+    pub subject: Subject,
     /// The name for messages.
     pub name: String,
     /// The client's or server's IP addresses in the cluster.
@@ -83,12 +78,19 @@ pub struct Evidence {
     /// The state of the server's socket.
     pub progress: Option<Progress>,
     /// The results of the separate trace of the network path between client and server.
-    pub path: Vec<TraceHop>,
+    pub path: Vec<TraceFinding>,
     /// The pings from the trace of the network path got a reply.
     pub answers_pings: bool,
 }
 
-type Finding = (Outcome, TraceHop);
+impl Party {
+    /// Attributes findings about this client or server to its host.
+    fn hops(&self) -> Hops<'_> {
+        Hops::on(&self.host).about(self.subject.clone())
+    }
+}
+
+type Finding = (Outcome, TraceFinding);
 
 impl Evidence {
     /// Returns the outcome of the connection attempt as the client sees it, and the trace hop (one
@@ -106,21 +108,22 @@ impl Evidence {
     }
 
     /// Whether a hop of the path has a fault that also affects TCP and UDP.
-    pub fn is_path_fault(&self, hop: &TraceHop) -> bool {
-        let is_partial = hop.hop == "packets" && self.answers_pings;
-        hop.state == HopState::Fault && (is_partial || !BY_PING.contains(&hop.hop.as_str()))
+    pub fn is_path_fault(&self, hop: &TraceFinding) -> bool {
+        let is_partial = hop.hop == HopKind::Packets && self.answers_pings;
+        hop.state == HopState::Fault && (is_partial || !hop.hop.relies_on_pings())
     }
 
     fn at_client(&self) -> Hops<'_> {
-        Hops { host: &self.client.host }
+        self.client.hops()
+    }
+
+    /// Attributes findings about the server to the client's host.
+    fn towards_server(&self) -> Hops<'_> {
+        self.at_client().about(self.server.subject.clone())
     }
 
     fn at_server(&self) -> Hops<'_> {
-        if self.server.host.is_empty() {
-            self.at_client()
-        } else {
-            Hops { host: &self.server.host }
-        }
+        if self.server.host.is_empty() { self.towards_server() } else { self.server.hops() }
     }
 
     fn listener(&self) -> Option<&Listener> {
@@ -129,29 +132,35 @@ impl Evidence {
 
     /// Returns the first fault that the trace of the network path found inside this client's or
     /// server's container.
-    fn cause_inside(&self, party: &Party) -> Option<TraceHop> {
-        let is_inside = |hop: &&TraceHop| hop.host == party.host && INSIDE.contains(&&*hop.hop);
+    fn cause_inside(&self, party: &Party) -> Option<TraceFinding> {
+        let is_inside =
+            |hop: &&TraceFinding| hop.host == party.host && hop.hop.is_inside_container();
         self.path.iter().filter(is_inside).find(|hop| hop.state == HopState::Fault).cloned()
     }
 
     /// Returns the most likely root cause among the faults that the trace of the network path
     /// found.
-    fn cause_on_path(&self) -> Option<TraceHop> {
-        let faults = self.path.iter().filter(|hop| self.is_path_fault(hop) && hop.hop != "agent");
-        faults.min_by_key(|hop| super::report::cause_rank(hop)).cloned()
+    fn cause_on_path(&self) -> Option<TraceFinding> {
+        let faults =
+            self.path.iter().filter(|hop| self.is_path_fault(hop) && hop.hop != HopKind::Agent);
+        faults.min_by_key(|hop| hop.hop.cause_rank()).cloned()
     }
 
     /// Returns a fault if a NAT rule inside the client's container sent the request to another
     /// address.
-    fn redirected(&self) -> Option<TraceHop> {
+    fn redirected(&self) -> Option<TraceFinding> {
         let sent_to =
             self.client.seen?.request_out.filter(|sent_to| {
                 ![self.to, self.dialled].contains(sent_to) && !self.is_from_host
             })?;
         let Party { name, .. } = &self.client;
         let detail = format!("a rule inside `{name}` redirects {} to {sent_to}", self.to);
-        let hop = if self.is_virtual { SERVICE } else { FIREWALL };
-        Some(self.at_client().fault(hop, detail, inspect_rules(name)))
+        let code = if self.is_virtual {
+            TraceCode::VirtualAddressRedirected
+        } else {
+            TraceCode::RequestRedirected
+        };
+        Some(self.at_client().fault(code, detail, inspect_rules(name)))
     }
 
     fn after_reply(&self) -> Finding {
@@ -161,14 +170,15 @@ impl Evidence {
 
     /// Returns a hop that explains why the reply may not be from the intended server, if there is
     /// such a reason.
-    fn uncertain_server_hop(&self) -> Option<TraceHop> {
+    fn uncertain_server_hop(&self) -> Option<TraceFinding> {
         if let Some(hop) = self.redirected() {
             let state = if self.server.seen.is_some() { hop.state } else { HopState::Unknown };
-            return Some(TraceHop { state, ..hop });
+            return Some(TraceFinding { state, ..hop });
         }
         let (name, to) = (&self.server.name, self.to);
-        let (detail, hint) = match self.server.seen {
+        let (code, detail, hint) = match self.server.seen {
             None if !self.server.host.is_empty() => (
+                TraceCode::ServerNotVerified,
                 format!(
                     "{to} responded, but the trace could not verify that the response came from \
                      `{name}`"
@@ -176,12 +186,13 @@ impl Evidence {
                 "run `weft doctor` on the server's node".to_owned(),
             ),
             Some(_) if !self.is_host && self.listener().is_none() => (
+                TraceCode::ResponseWithoutListener,
                 format!("`{name}` responded, but nothing listens on {to}; a rule may redirect it"),
                 inspect_rules(name),
             ),
             None | Some(_) => return None,
         };
-        Some(self.at_server().unknown(CONNECTION, detail, hint))
+        Some(self.at_server().unknown(code, detail, hint))
     }
 
     fn judge_reply(&self) -> Finding {
@@ -192,12 +203,12 @@ impl Evidence {
             let cause = self.redirected().or_else(|| self.cause_on_path());
             return (
                 Outcome::Misdirected,
-                cause.unwrap_or(self.at_client().fault(CONNECTION, detail, hint)),
+                cause.unwrap_or(self.towards_server().fault(TraceCode::WrongServer, detail, hint)),
             );
         }
         if self.protocol == Protocol::Udp {
             let detail = format!("{} replied to a datagram", self.describe_server());
-            return (Outcome::Replied, self.at_server().ok(CONNECTION, detail));
+            return (Outcome::Replied, self.at_server().ok(TraceCode::DatagramAnswered, detail));
         }
         let is_answered = self.result == SocketResult::Answered;
         let hop = match self.progress.filter(|_| !is_answered) {
@@ -219,12 +230,12 @@ impl Evidence {
             Some(Progress::Taken | Progress::Closed) => self.accepted(),
             None if is_answered => self.accepted(),
             None if self.result == SocketResult::Reset => self.at_server().unknown(
-                CONNECTION,
+                TraceCode::ConnectionReset,
                 format!("{to} reset the connection after the handshake"),
                 "some servers do that if the client sends no data; check the server's log",
             ),
             None => self.at_server().unknown(
-                CONNECTION,
+                TraceCode::AcceptNotConfirmed,
                 format!(
                     "the TCP handshake with {to} succeeded, but the trace could not confirm that \
                      the server process accepted the connection"
@@ -235,25 +246,30 @@ impl Evidence {
         (Outcome::Connected, hop)
     }
 
-    fn accepted(&self) -> TraceHop {
+    fn accepted(&self) -> TraceFinding {
         let (hops, server) = (self.at_server(), self.describe_server());
         let forwarded = self.server.seen.and_then(|seen| seen.request_out).filter(|_| self.is_host);
         let process = self.listener().and_then(|listener| listener.process.as_deref());
         if self.time.is_some_and(|time| time > RETRANSMITTED_AFTER) {
             let detail = format!("{server} accepted the connection only after a packet was lost");
-            return self.cause_on_path().unwrap_or(hops.fault(CONNECTION, detail, "trace again"));
+            let own = hops.fault(TraceCode::AcceptedAfterLoss, detail, "trace again");
+            return self.cause_on_path().unwrap_or(own);
         }
         let by_server = forwarded.filter(|to| *to != self.to).map(|to| (&self.server.name, to));
         let by_forwarder = self.forwarder.as_ref().map(|host| (host, self.to));
         match by_forwarder.or(by_server).or(self.translated().map(|to| (&self.client.host, to))) {
-            Some((host, to)) => hops
-                .ok(CONNECTION, format!("`{host}` forwarded the connection, and {to} accepted it")),
+            Some((host, to)) => hops.ok(
+                TraceCode::ConnectionAccepted,
+                format!("`{host}` forwarded the connection, and {to} accepted it"),
+            ),
             None if process == Some(DOCKER_PROXY) => hops.unknown(
-                CONNECTION,
+                TraceCode::AcceptedByProxy,
                 format!("{server} accepted the connection, but its container was not tested"),
                 "run `weft trace` with the container's name and port as the destination",
             ),
-            None => hops.ok(CONNECTION, format!("{server} accepted the connection")),
+            None => {
+                hops.ok(TraceCode::ConnectionAccepted, format!("{server} accepted the connection"))
+            }
         }
     }
 
@@ -278,16 +294,17 @@ impl Evidence {
         let verb = if self.protocol == Protocol::Tcp { "accept connections" } else { "read" };
         let detail = format!("{} listens, but its process does not {verb}", self.describe_server());
         let hint = "check whether the container is paused, or its process is stopped or overloaded";
-        (Outcome::NotAccepted, self.at_server().fault(LISTENER, detail, hint))
+        (Outcome::NotAccepted, self.at_server().fault(TraceCode::ListenerStalled, detail, hint))
     }
 
     /// Explains packets that were lost later in a connection. The place of the loss is unknown,
     /// because a capture shows only whether any packet of the connection passed.
-    fn lost_later(&self, what: &str) -> TraceHop {
+    fn lost_later(&self, what: &str) -> TraceFinding {
         let hint = "look for firewall rules that match established connections, in both \
              containers and on both hosts";
         let detail = format!("{what}; the cause is unknown");
-        self.cause_on_path().unwrap_or(self.at_server().fault(CONNECTION, detail, hint))
+        let own = self.at_server().fault(TraceCode::LostAfterHandshake, detail, hint);
+        self.cause_on_path().unwrap_or(own)
     }
 
     fn without_reply(&self) -> Finding {
@@ -308,7 +325,8 @@ impl Evidence {
             return (outcome, self.cause_inside(&self.client).unwrap_or(hop));
         }
         // A request without masquerading can reach a node's host, which then cannot reply.
-        if let Some(hop) = self.cause_inside(&self.client).filter(|hop| hop.hop == "way out") {
+        if let Some(hop) = self.cause_inside(&self.client).filter(|hop| hop.hop == HopKind::Egress)
+        {
             return (outcome, hop);
         }
         match self.server.seen.filter(|seen| seen.request_in) {
@@ -319,7 +337,7 @@ impl Evidence {
 
     /// Returns a fault if the client sent its request from a source address that is not its own,
     /// and the server container did not reply.
-    fn wrong_source(&self) -> Option<TraceHop> {
+    fn wrong_source(&self) -> Option<TraceFinding> {
         let Party { name, addresses, seen, .. } = &self.client;
         let is_direct = !self.is_host && self.forwarder.is_none();
         let is_container = is_direct && !self.is_from_host && !self.server.host.is_empty();
@@ -327,23 +345,27 @@ impl Evidence {
             (*seen)?.request_from.filter(|from| is_container && !addresses.contains(from))?;
         let has_replied = self.server.seen.is_some_and(|seen| seen.reply_out);
         let detail = format!("`{name}` sends from {from}, which is not its address in the network");
-        (!has_replied).then(|| self.at_client().fault("address", detail, inspect_rules(name)))
+        (!has_replied).then(|| {
+            self.at_client().fault(TraceCode::WrongSourceAddress, detail, inspect_rules(name))
+        })
     }
 
-    fn stopped_in_client(&self, error: Option<&str>) -> TraceHop {
+    fn stopped_in_client(&self, error: Option<&str>) -> TraceFinding {
         let (hops, name, to) = (self.at_client(), &self.client.name, self.to);
         if let Some(cause) = self.cause_inside(&self.client) {
             return cause;
         }
         if self.result == SocketResult::NoRoute {
             let hint = format!("run `ip route get {}` in `{name}`", to.ip());
-            return hops.fault("route", format!("`{name}` has no route to {}", to.ip()), hint);
+            let detail = format!("`{name}` has no route to {}", to.ip());
+            return hops.fault(TraceCode::RouteMissing, detail, hint);
         }
         if self.result == SocketResult::NoLocalPort {
             let hint = format!(
                 "in `{name}`, compare `ss -tuan` with `sysctl net.ipv4.ip_local_port_range`"
             );
-            return hops.fault(CONNECTION, format!("`{name}` has no free local port"), hint);
+            let detail = format!("`{name}` has no free local port");
+            return hops.fault(TraceCode::NoLocalPort, detail, hint);
         }
         if self.is_virtual && self.unresolved == Some(to.ip()) {
             return self.not_translated();
@@ -351,7 +373,8 @@ impl Evidence {
         if let Some(next) = self.unresolved {
             let detail = format!("`{name}` gets no reply to ARP or neighbour discovery for {next}");
             let hint = "check with `weft ps` that a container has this address";
-            return self.cause_on_path().unwrap_or(hops.fault("neighbour", detail, hint));
+            let own = hops.fault(TraceCode::NeighbourUnresolved, detail, hint);
+            return self.cause_on_path().unwrap_or(own);
         }
         let detail = match error {
             Some(error) => format!("the request does not leave `{name}`: {error}"),
@@ -360,13 +383,13 @@ impl Evidence {
         self.client.explain_unsent(&detail)
     }
 
-    fn not_translated(&self) -> TraceHop {
+    fn not_translated(&self) -> TraceFinding {
         let (name, address) = (&self.client.name, self.to.ip());
         let detail =
             format!("`{name}` does not translate the virtual address {address} to a backend");
         let hint = "run `weft doctor` on the client's host; on a host without eBPF, also run `nft \
                     list ruleset` in the client, and look for `notrack` rules";
-        self.at_client().fault(SERVICE, detail, hint)
+        self.at_client().fault(TraceCode::VirtualAddressNotTranslated, detail, hint)
     }
 
     fn stopped_on_the_way(&self, outcome: Outcome, error: Option<&str>) -> Finding {
@@ -388,21 +411,23 @@ impl Evidence {
             let detail =
                 format!("`{host}` forwarded the request to {}, and it was {fate}", self.to);
             let host = if has_reached_host == Some(true) { &server.host } else { host };
-            unknown_cause(Hops { host }, CONNECTION, &detail)
+            let hops = Hops::on(host).about(server.subject.clone());
+            unknown_cause(&hops, TraceCode::RequestLost, &detail)
         } else if has_left_host == Some(false) || !is_remote {
             let detail = format!("the request left `{from}`, and was {fate} on its host");
-            unknown_cause(self.at_client(), CONNECTION, &detail)
+            unknown_cause(&self.towards_server(), TraceCode::RequestLost, &detail)
         } else if has_reached_host == Some(true) {
             let detail =
                 format!("the request reached `{}`, and was {fate} before `{name}`", server.host);
-            unknown_cause(self.at_server(), CONNECTION, &detail)
+            unknown_cause(&self.at_server(), TraceCode::RequestLost, &detail)
         } else if has_reached_host == Some(false) && client.on_host.is_some() {
             let (near, far) = (&client.host, &server.host);
             let detail = format!("the request left `{near}`, and was {fate} before `{far}`");
-            unknown_cause(self.at_client(), "underlay", &detail)
+            let hops = self.at_client().named(SubjectKind::Node, far);
+            unknown_cause(&hops, TraceCode::RequestLostBetweenHosts, &detail)
         } else if server.seen.is_some() {
             let detail = format!("the request left `{from}`, and was {fate} before `{name}`");
-            unknown_cause(self.at_client(), CONNECTION, &detail)
+            unknown_cause(&self.towards_server(), TraceCode::RequestLost, &detail)
         } else {
             return self.unobserved(outcome, error);
         };
@@ -416,29 +441,32 @@ impl Evidence {
             Some(to) => format!("{to} (translated from {} on `{}`)", self.to, self.client.host),
             None => self.to.to_string(),
         };
-        let hops = self.at_client();
+        let hops = self.towards_server();
         let at_edge = self.client.on_host.or(self.client.seen).unwrap_or_default();
         if error.is_none() && at_edge.reply_in {
             return (outcome, self.reply_lost());
         }
         let hint = "check the server, and the firewalls on the way to it";
         match error {
-            Some(error) => (outcome, hops.fault(CONNECTION, format!("{to}: {error}"), hint)),
+            Some(error) => {
+                (outcome, hops.fault(TraceCode::ConnectionError, format!("{to}: {error}"), hint))
+            }
             None if self.protocol == Protocol::Udp => {
                 let detail = format!(
                     "datagrams to {to} got no reply; the trace cannot determine whether they \
                      arrived"
                 );
-                (Outcome::NoReply, hops.unknown(CONNECTION, detail, hint))
+                (Outcome::NoReply, hops.unknown(TraceCode::DatagramUnanswered, detail, hint))
             }
             None => {
                 let detail = format!("the request to {to} was sent, and no reply arrived");
-                (outcome, hops.fault(CONNECTION, format!("{detail}; the cause is unknown"), hint))
+                let detail = format!("{detail}; the cause is unknown");
+                (outcome, hops.fault(TraceCode::ConnectionTimedOut, detail, hint))
             }
         }
     }
 
-    fn reply_lost(&self) -> TraceHop {
+    fn reply_lost(&self) -> TraceFinding {
         let Self { client, server, .. } = self;
         let (from, name) = (&client.name, &server.name);
         if client.seen.is_some_and(|seen| seen.reply_in) {
@@ -449,16 +477,19 @@ impl Evidence {
         let is_remote = client.host != server.host;
         let has_left_host = server.on_host.map(|seen| seen.reply_out);
         let has_reached_host = client.on_host.map(|seen| seen.reply_in);
-        let (hops, hop, place) = match (has_left_host, has_reached_host) {
-            (_, Some(true)) => (self.at_client(), CONNECTION, format!("on `{}`", client.host)),
-            (Some(true), Some(false)) if is_remote && self.forwarder.is_none() => {
-                (self.at_server(), "underlay", format!("before `{}`", client.host))
+        let (hops, code, place) = match (has_left_host, has_reached_host) {
+            (_, Some(true)) => {
+                (self.towards_server(), TraceCode::ReplyLost, format!("on `{}`", client.host))
             }
-            (Some(false), _) => (self.at_server(), CONNECTION, "on its host".to_owned()),
-            _ => (self.at_server(), CONNECTION, format!("before `{from}`")),
+            (Some(true), Some(false)) if is_remote && self.forwarder.is_none() => {
+                let hops = self.at_server().named(SubjectKind::Node, &client.host);
+                (hops, TraceCode::ReplyLostBetweenHosts, format!("before `{}`", client.host))
+            }
+            (Some(false), _) => (self.at_server(), TraceCode::ReplyLost, "on its host".to_owned()),
+            _ => (self.at_server(), TraceCode::ReplyLost, format!("before `{from}`")),
         };
         let detail = format!("the reply left `{name}`, and was dropped {place}");
-        self.cause_on_path().unwrap_or(unknown_cause(hops, hop, &detail))
+        self.cause_on_path().unwrap_or(unknown_cause(&hops, code, &detail))
     }
 }
 
@@ -473,10 +504,11 @@ fn inspect_rules(name: &str) -> String {
     format!("in `{name}`, check `nft list ruleset`, `iptables-save`, `ip rule` and `tc`")
 }
 
-fn unknown_cause(hops: Hops<'_>, hop: &str, detail: &str) -> TraceHop {
-    let hint = match hop {
-        "underlay" => "check the network between the hosts, and its firewalls or security groups",
-        _ => "check `nft list ruleset` and the `tc` filters on that host, and run `weft doctor`",
+fn unknown_cause(hops: &Hops<'_>, code: TraceCode, detail: &str) -> TraceFinding {
+    let hint = if code.hop().is_between_hosts() {
+        "check the network between the hosts, and its firewalls or security groups"
+    } else {
+        "check `nft list ruleset` and the `tc` filters on that host, and run `weft doctor`"
     };
-    hops.fault(hop, format!("{detail}; the cause is unknown"), hint)
+    hops.fault(code, format!("{detail}; the cause is unknown"), hint)
 }

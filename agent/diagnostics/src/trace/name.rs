@@ -4,12 +4,11 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use weft_agent_client::failed_nodes::abridged_to;
-use weft_api::control::TraceHop;
+use weft_agent_client::views::{SubjectKind, TraceCode, TraceFinding};
 
 use super::{Hops, listed};
 use crate::probe::resolver::{FilesOrigin, Resolution, WEFT_SERVER};
 
-pub(super) const NAME: &str = "name";
 /// The maximum number of addresses in a message.
 const SHOWN_MAX: usize = 4;
 
@@ -49,10 +48,15 @@ pub fn is_usable(expected: &Expected, found: &Resolution) -> bool {
 
 /// Returns the trace hop for a destination that is a node's name, if the client container on `host`
 /// cannot resolve that name.
-pub fn of_node(host: &str, name: &str) -> TraceHop {
+pub fn of_node(host: &str, name: &str) -> TraceFinding {
     let detail =
         format!("`{name}` does not resolve in the client, so the node's address was tested");
-    Hops { host }.unknown(NAME, detail, "the application must use the node's address")
+    let hops = Hops::on(host).named(SubjectKind::Name, name);
+    hops.unknown(
+        TraceCode::NodeNameUnresolved,
+        detail,
+        "the application must use the node's address",
+    )
 }
 
 /// The hint for a name outside the cluster, for which no DNS server gave an answer.
@@ -70,24 +74,35 @@ fn upstream_hint(name: &str, asks_weft: bool) -> String {
 
 /// Compares what a DNS name resolved to with the expected addresses, and returns the result as a
 /// trace hop. `host` is the client's host.
-pub fn judge(host: &str, expected: &Expected, found: &Resolution) -> TraceHop {
-    let (hops, name) = (Hops { host }, &expected.name);
+pub fn judge(host: &str, expected: &Expected, found: &Resolution) -> TraceFinding {
+    let name = &expected.name;
+    let hops = Hops::on(host).named(SubjectKind::Name, name);
     let is_ours = |server: &IpAddr| *server == IpAddr::from(WEFT_SERVER);
     let use_weft = format!("set `nameserver {WEFT_SERVER}` in the container's /etc/resolv.conf");
     let failed = listed(&found.failed_servers);
     let source = found.server.map_or("/etc/hosts".to_owned(), |one| format!("DNS server {one}"));
     if found.addresses.is_empty() && found.server.is_none() && found.failed_servers.is_empty() {
         let detail = format!("`{name}` does not resolve: /etc/nsswitch.conf turns DNS off");
-        return hops.fault(NAME, detail, "add `dns` to the `hosts` line of that file");
+        return hops.fault(
+            TraceCode::DnsDisabled,
+            detail,
+            "add `dns` to the `hosts` line of that file",
+        );
     }
     if let Some(denial) = found.denial.as_ref().filter(|_| found.addresses.is_empty()) {
         let detail = format!("`{name}` does not resolve, and its DNS query to {}", denial.detail);
-        return TraceHop { detail, ..denial.clone() };
+        return TraceFinding { detail, code: Some(TraceCode::DnsQueryDenied), ..denial.clone() };
     }
     if found.addresses.is_empty() {
-        let detail = match found.server {
-            Some(_) => format!("`{name}` does not resolve: {source} has no record for it"),
-            None => format!("`{name}` does not resolve: DNS server {failed} fails or is silent"),
+        let (code, detail) = match found.server {
+            Some(_) => (
+                TraceCode::NameNotFound,
+                format!("`{name}` does not resolve: {source} has no record for it"),
+            ),
+            None => (
+                TraceCode::DnsServerFailed,
+                format!("`{name}` does not resolve: DNS server {failed} fails or is silent"),
+            ),
         };
         let asks_weft = found.server.iter().chain(&found.failed_servers).any(is_ours);
         let hint = match (expected.addresses.is_empty(), asks_weft) {
@@ -98,18 +113,22 @@ pub fn judge(host: &str, expected: &Expected, found: &Resolution) -> TraceHop {
                           `weft ps` lists the containers"
                 .to_owned(),
         };
-        return hops.fault(NAME, detail, hint);
+        return hops.fault(code, detail, hint);
     }
     let detail = format!("{source} resolves `{name}` to {}", short_list(&found.addresses));
     if !is_usable(expected, found) {
         let detail = format!("{detail}, but `{name}` has {}", short_list(&expected.addresses));
         let remove = "remove the entry from the container's /etc/hosts, or its `--add-host`";
-        return hops.fault(NAME, detail, found.server.map_or(remove, |_| &use_weft));
+        return hops.fault(
+            TraceCode::NameWrongAddress,
+            detail,
+            found.server.map_or(remove, |_| &use_weft),
+        );
     }
     if !found.failed_servers.is_empty() {
         let detail = format!("{detail}, but only after DNS server {failed} has failed");
         return hops.fault(
-            NAME,
+            TraceCode::DnsServerSkipped,
             detail,
             "remove that server from the container's /etc/resolv.conf",
         );
@@ -120,16 +139,18 @@ pub fn judge(host: &str, expected: &Expected, found: &Resolution) -> TraceHop {
             short_list(&expected.addresses)
         );
         return hops.unknown(
-            NAME,
+            TraceCode::NameOutsideNetwork,
             detail,
             "check the container's other networks and search domains",
         );
     }
     match found.origin {
-        FilesOrigin::Container => hops.ok(NAME, detail),
-        FilesOrigin::NoProcess => hops.ok(NAME, format!("{detail}; no process runs in the client")),
+        FilesOrigin::Container => hops.ok(TraceCode::NameResolved, detail),
+        FilesOrigin::NoProcess => {
+            hops.ok(TraceCode::NameResolved, format!("{detail}; no process runs in the client"))
+        }
         FilesOrigin::Hidden => hops.unknown(
-            NAME,
+            TraceCode::ResolverFilesUnread,
             format!("{detail}, but the client's /etc/hosts and /etc/resolv.conf were not read"),
             "an agent in a container or plugin can read them only with the host's PID namespace",
         ),

@@ -2,13 +2,15 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use weft_agent_client::views::{Backend, Destination, Outcome, Protocol, Trace, TraceStatus};
+use weft_agent_client::views::{
+    Backend, Destination, HopKind, Outcome, PathReport, Protocol, Trace, TraceCode, TraceFinding,
+    TraceStatus,
+};
 use weft_api::EndpointId;
-use weft_api::control::{HopState, TraceEnd, TraceHop, TraceReport};
+use weft_api::control::{HopState, TraceEnd};
 
-use super::locate::{CONNECTION, Evidence, SERVICE};
-use super::report::cause_rank;
-use super::{Hops, HostPath};
+use super::locate::Evidence;
+use super::{Hops, HostPath, subject_of};
 use crate::probe::observer::Listener;
 use crate::terms::display_name;
 
@@ -37,9 +39,9 @@ pub struct Tested {
     /// What the client observed.
     pub outcome: Outcome,
     /// The trace hop (one check along the path) that explains the outcome.
-    pub finding: TraceHop,
+    pub finding: TraceFinding,
     /// The other checks along the path to this address.
-    pub hops: Vec<TraceHop>,
+    pub hops: Vec<TraceFinding>,
     /// The round-trip time, in microseconds.
     pub round_trip_us: Option<u64>,
     /// Full-size pings got a reply.
@@ -50,7 +52,7 @@ impl Tested {
     /// Builds the result for an address that was tested with a TCP or UDP connection attempt.
     pub fn by_connection(end: TraceEnd, owner: Owner, evidence: &Evidence) -> Self {
         let (outcome, finding) = evidence.locate();
-        let is_ok = |hop: &TraceHop| hop.hop == "packets" && hop.state == HopState::Ok;
+        let is_ok = |hop: &TraceFinding| hop.hop == HopKind::Packets && hop.state == HopState::Ok;
         let mut hops = evidence.path.clone();
         hops.retain(|hop| hop.state != HopState::Fault || evidence.is_path_fault(hop));
         let round_trip_us = evidence.time.and_then(|time| time.as_micros().try_into().ok());
@@ -60,7 +62,7 @@ impl Tested {
 
     /// Builds the result for an address that was tested only with pings. Returns `None` if the
     /// report has no hops.
-    pub fn by_ping(report: TraceReport) -> Option<Self> {
+    pub fn by_ping(report: PathReport) -> Option<Self> {
         let passes = report.passes == Some(true);
         let outcome = match (passes, &report.fault) {
             (true, _) => Outcome::Replied,
@@ -85,14 +87,15 @@ impl Tested {
         path: HostPath,
         listeners: Option<&[Listener]>,
     ) -> Self {
-        let (at, name) = (Hops { host: end.host.as_deref().unwrap_or_default() }, &end.name);
+        let at = Hops::on(end.host.as_deref().unwrap_or_default()).about(subject_of(&end));
+        let name = &end.name;
         let faults = path.hops.iter().filter(|hop| hop.state == HopState::Fault);
         let listens = listeners.map(|all| all.iter().any(|one| one.covers(to)));
-        let (outcome, finding) = match (faults.min_by_key(|hop| cause_rank(hop)), listens) {
+        let (outcome, finding) = match (faults.min_by_key(|hop| hop.hop.cause_rank()), listens) {
             (_, Some(false)) => {
                 let hint = "check the target port, and that the server has started";
                 let detail = format!("nothing listens on {to} in `{name}`");
-                (Outcome::Refused, at.fault("listener", detail, hint))
+                (Outcome::Refused, at.fault(TraceCode::NoListener, detail, hint))
             }
             (Some(fault), _) if path.is_narrow => (Outcome::NoReply, fault.clone()),
             (Some(fault), _) => (Outcome::Dropped, fault.clone()),
@@ -100,7 +103,14 @@ impl Tested {
                 let detail = format!(
                     "no fault was found on the way to `{name}`, but no connection was made"
                 );
-                (Outcome::NoReply, at.unknown(CONNECTION, detail, "connect from the real client"))
+                (
+                    Outcome::NoReply,
+                    at.unknown(
+                        TraceCode::ConnectionNotAttempted,
+                        detail,
+                        "connect from the real client",
+                    ),
+                )
             }
         };
         let (owner, hops) = (Owner::Container(end.endpoint.unwrap_or_default()), path.hops);
@@ -108,7 +118,7 @@ impl Tested {
     }
 
     /// Adds the policy's verdict. A denial explains only a connection that got no reply.
-    pub fn apply_policy(&mut self, hop: TraceHop) {
+    pub fn apply_policy(&mut self, hop: TraceFinding) {
         if hop.state != HopState::Fault {
             self.hops.push(hop);
         } else if self.round_trip_us.is_none() {
@@ -120,10 +130,11 @@ impl Tested {
     /// sends no connections to.
     pub fn mark_unhealthy(&mut self) {
         if self.finding.state != HopState::Fault {
-            let hops = Hops { host: self.end.host.as_deref().unwrap_or_default() };
+            let host = self.end.host.as_deref().unwrap_or_default();
+            let hops = Hops::on(host).about(subject_of(&self.end));
             let detail = format!("`{}` is reachable, but is not a healthy backend", self.end.name);
             self.finding = hops.fault(
-                SERVICE,
+                TraceCode::BackendUnhealthy,
                 detail,
                 "check the service's health check, and that the container listens on its port",
             );
@@ -136,7 +147,8 @@ impl Tested {
             let detail = format!("service `{}` has no healthy backend", self.end.name);
             let hint =
                 "`weft service ls` shows the health check's port and the backends that are down";
-            self.finding = Hops { host }.fault(SERVICE, detail, hint);
+            let hops = Hops::on(host).about(subject_of(&self.end));
+            self.finding = hops.fault(TraceCode::NoHealthyBackend, detail, hint);
         }
     }
 
@@ -176,7 +188,7 @@ pub struct Parts {
     /// The destination as it was given, with the port that was tested.
     pub destination: Destination,
     /// The result of resolving the name, if the destination is a name.
-    pub name: Option<TraceHop>,
+    pub name: Option<TraceFinding>,
     /// False if DNS does not resolve the name to the destination's addresses in the client.
     pub is_name_usable: bool,
     /// The result of each test. A service's virtual address is tested several times.
@@ -200,7 +212,7 @@ impl Parts {
         // A named cause at one backend often explains a lost packet at another.
         let worst = |state| {
             let found = ranked().filter(|one| one.finding.state == state);
-            found.min_by_key(|one| one.finding.hop == CONNECTION && !is_unbalanced(one))
+            found.min_by_key(|one| one.finding.hop == HopKind::Connection && !is_unbalanced(one))
         };
         let shown = worst(HopState::Fault).or(worst(HopState::Unknown)).or(ranked().next());
         let problem = |state| {
@@ -221,10 +233,10 @@ impl Parts {
         };
         let explanation = fault.or(problem(HopState::Unknown));
         let verdict = self.verdict(status, &direct, explanation, shown);
-        let mut hops: Vec<TraceHop> = self.name.iter().cloned().collect();
+        let mut hops: Vec<TraceFinding> = self.name.iter().cloned().collect();
         hops.extend(shown.iter().flat_map(|one| one.hops.clone()));
         hops.extend(shown.map(|one| one.finding.clone()).filter(|last| !hops.contains(last)));
-        let report = TraceReport {
+        let report = PathReport {
             from: self.from.clone(),
             to: self.end(shown),
             hops,
@@ -277,6 +289,8 @@ impl Parts {
             outcome: one.outcome,
             state: if one.has_fallback(self) { HopState::Unknown } else { one.finding.state },
             detail: one.finding.detail.clone(),
+            code: one.finding.code,
+            subject: one.finding.subject.clone(),
         })
     }
 
@@ -284,7 +298,7 @@ impl Parts {
         &self,
         status: TraceStatus,
         direct: &[&Tested],
-        explanation: Option<&TraceHop>,
+        explanation: Option<&TraceFinding>,
         shown: Option<&Tested>,
     ) -> String {
         let mut owners: Vec<(Owner, bool)> = Vec::new();
@@ -312,8 +326,8 @@ impl Parts {
             _ => {}
         }
         match (explanation, shown) {
-            (Some(TraceHop { host, hop, detail, state: HopState::Fault, .. }), _) => {
-                parts.push(format!("{detail} (`{}` on `{host}`)", display_name(hop)));
+            (Some(TraceFinding { host, hop, detail, state: HopState::Fault, .. }), _) => {
+                parts.push(format!("{detail} (`{}` on `{host}`)", display_name(hop.id())));
             }
             (Some(hop), _) => parts.push(hop.detail.clone()),
             (None, Some(one)) if owners.len() == 1 => parts.push(one.finding.detail.clone()),
@@ -336,7 +350,7 @@ impl Parts {
         let services = || self.tested.iter().filter(|one| one.is_service());
         let by_ping = direct.iter().all(|one| one.passes_full_size);
         let mut hops = direct.iter().flat_map(|one| &one.hops);
-        let has_tunnel = hops.any(|hop| hop.hop == "underlay" && hop.state == HopState::Ok);
+        let has_tunnel = hops.any(|hop| hop.hop == HopKind::Underlay && hop.state == HopState::Ok);
         let tested = [
             ("name resolution", self.name.is_some()),
             ("the virtual address", services().any(|one| one.end.host.is_none())),

@@ -1,6 +1,9 @@
+mod independence;
+
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_api::control::{HopState, TraceEnd, TraceHop, TraceReport};
+use weft_agent_client::views::{HopKind, PathReport, TraceCode, TraceFinding};
+use weft_api::control::{HopState, TraceEnd};
 use weft_api::{Mac, Vni};
 use weft_datapath::kernel::neigh::CachedNeighbour;
 use weft_datapath::kernel::route::RouteLookup;
@@ -92,55 +95,64 @@ fn device(seen: &mut HostObservation) -> &mut ObservedVxlan {
     kernel(seen).there.vxlans.get_mut("wx1").unwrap()
 }
 
+type Plant = fn(&mut HostObservation);
+
+/// Each fault with its released hop ID and its code.
+const FAULTS: [(&str, TraceCode, Plant); 16] = [
+    ("name", TraceCode::NameWrongAddress, |seen| {
+        seen.lookup.as_mut().unwrap().outcome = Err("unknown".to_owned())
+    }),
+    ("container", TraceCode::NamespaceMissing, |seen| seen.inside = ContainerState::Gone),
+    ("container", TraceCode::EndpointNotJoined, |seen| seen.inside = ContainerState::Nowhere),
+    ("interface", TraceCode::InterfaceMissing, |seen| seen.inside = ContainerState::Bare),
+    ("interface", TraceCode::InterfaceDown, |seen| {
+        // A link that is down also loses its addresses and carrier. These effects must not be
+        // reported as further faults.
+        let interface = interface(seen);
+        (interface.up, interface.addresses) = (false, BTreeSet::new());
+        kernel(seen).there.ports.get_mut("wp1").unwrap().carrier = false;
+    }),
+    ("address", TraceCode::AddressMissing, |seen| interface(seen).addresses.clear()),
+    ("route", TraceCode::RouteMissing, |seen| {
+        interface(seen).ways = BTreeMap::from([(ip("10.64.0.3"), None)])
+    }),
+    ("neighbour", TraceCode::NeighbourWrongMac, |seen| interface(seen).memory[0].mac = Some(OTHER)),
+    ("port", TraceCode::PortMissing, |seen| kernel(seen).there.ports.clear()),
+    ("port", TraceCode::PortDetached, |seen| {
+        kernel(seen).there.ports.get_mut("wp1").unwrap().bridge.clear()
+    }),
+    ("bridge", TraceCode::BridgeDamaged, |seen| {
+        let (namespace, bridge) = ("weft-1".to_owned(), bridge());
+        kernel(seen).amiss.push(KernelOp::EnsureBridge { namespace, bridge });
+    }),
+    ("tunnel", TraceCode::VxlanDamaged, |seen| kernel(seen).there.vxlans.clear()),
+    ("tunnel neighbour", TraceCode::TunnelNeighbourMissing, |seen| device(seen).neighbours.clear()),
+    ("tunnel fdb", TraceCode::FdbMissing, |seen| device(seen).fdb.clear()),
+    ("tunnel fdb", TraceCode::FdbStale, |seen| {
+        device(seen).fdb = BTreeSet::from([FdbEntry { mac: FAR, vtep: ip("192.0.2.9") }]);
+    }),
+    ("encryption", TraceCode::HandshakeFailed, |seen| {
+        let PeerLocation::Elsewhere(far) = &mut seen.far else {
+            panic!("the other end should be remote")
+        };
+        far.underlay = Underlay::Encrypted { agreed: false, port: Some(51820) };
+    }),
+];
+
 #[test]
 fn each_injected_fault_is_the_only_one_reported() {
-    type Plant = fn(&mut HostObservation);
-    let cases: [(&str, Plant); 16] = [
-        ("name", |seen| seen.lookup.as_mut().unwrap().outcome = Err("unknown".to_owned())),
-        ("container", |seen| seen.inside = ContainerState::Gone),
-        ("container", |seen| seen.inside = ContainerState::Nowhere),
-        ("interface", |seen| seen.inside = ContainerState::Bare),
-        ("interface", |seen| {
-            // A link that is down also loses its addresses and carrier. These effects must not be
-            // reported as further faults.
-            let interface = interface(seen);
-            (interface.up, interface.addresses) = (false, BTreeSet::new());
-            kernel(seen).there.ports.get_mut("wp1").unwrap().carrier = false;
-        }),
-        ("address", |seen| interface(seen).addresses.clear()),
-        ("route", |seen| interface(seen).ways = BTreeMap::from([(ip("10.64.0.3"), None)])),
-        ("neighbour", |seen| interface(seen).memory[0].mac = Some(OTHER)),
-        ("port", |seen| kernel(seen).there.ports.clear()),
-        ("port", |seen| kernel(seen).there.ports.get_mut("wp1").unwrap().bridge.clear()),
-        ("bridge", |seen| {
-            let (namespace, bridge) = ("weft-1".to_owned(), bridge());
-            kernel(seen).amiss.push(KernelOp::EnsureBridge { namespace, bridge });
-        }),
-        ("tunnel", |seen| kernel(seen).there.vxlans.clear()),
-        ("tunnel neighbour", |seen| device(seen).neighbours.clear()),
-        ("tunnel fdb", |seen| device(seen).fdb.clear()),
-        ("tunnel fdb", |seen| {
-            device(seen).fdb = BTreeSet::from([FdbEntry { mac: FAR, vtep: ip("192.0.2.9") }]);
-        }),
-        ("encryption", |seen| {
-            let PeerLocation::Elsewhere(far) = &mut seen.far else {
-                panic!("the other end should be remote")
-            };
-            far.underlay = Underlay::Encrypted { agreed: false, port: Some(51820) };
-        }),
-    ];
     assert!(
         judge(&healthy()).iter().all(|hop| hop.state == HopState::Ok),
         "{:#?}",
         judge(&healthy())
     );
-    for (wanted, plant) in cases {
+    for (wanted, code, plant) in FAULTS {
         let mut seen = healthy();
         plant(&mut seen);
         let judged = judge(&seen);
         let faults: Vec<_> = judged.iter().filter(|hop| hop.state == HopState::Fault).collect();
         let [fault] = &faults[..] else { panic!("{wanted}: {judged:#?}") };
-        assert_eq!(fault.hop, wanted, "{fault:?}");
+        assert_eq!((fault.hop.id(), fault.code), (wanted, Some(code)), "{fault:?}");
         assert!(fault.hint.is_some(), "{fault:?}");
     }
 }
@@ -177,24 +189,28 @@ fn end(name: &str, host: &str) -> TraceEnd {
     }
 }
 
-fn side(host: &str, hops: &[(&str, HopState)], time_us: Option<u64>) -> Side {
-    let of = |(hop, state): &(&str, HopState)| TraceHop {
+/// Returns a response as release 0.5.0 sends it, without codes.
+fn side(host: &str, hops: &[(&str, HopState)], time_us: Option<u64>) -> SideReport {
+    let of = |(hop, state): &(&str, HopState)| TraceFinding {
         host: host.to_owned(),
-        hop: (*hop).to_owned(),
+        hop: HopKind::from((*hop).to_owned()),
         state: *state,
         detail: format!("{hop} of {host}"),
         hint: None,
+        code: None,
+        subject: None,
+        explained_by: Vec::new(),
     };
     let ping = Ping { to: ip("10.64.0.3"), time_us, size: Some(1450), whole: time_us.is_some() };
-    Side { hops: hops.iter().map(of).collect(), pings: vec![ping], ..Side::default() }
+    SideReport { hops: hops.iter().map(of).collect(), pings: vec![ping], ..SideReport::default() }
 }
 
-fn reported(near: HostResult, far: HostResult) -> TraceReport {
+fn reported(near: HostResult, far: HostResult) -> PathReport {
     report(end("web", "h1"), end("db", "h2"), near, far)
 }
 
-fn named(report: &TraceReport) -> Option<(&str, &str)> {
-    report.fault.as_ref().map(|fault| (fault.host.as_str(), fault.hop.as_str()))
+fn named(report: &PathReport) -> Option<(&str, &str)> {
+    report.fault.as_ref().map(|fault| (fault.host.as_str(), fault.hop.id()))
 }
 
 #[test]
@@ -203,7 +219,7 @@ fn remote_hops_are_in_arrival_order() {
     let near = HostResult::Observed(side("h1", &way, Some(300)));
     let far = HostResult::Observed(side("h2", &way, Some(400)));
     let report = reported(near, far);
-    let hops: Vec<_> = report.hops.iter().map(|hop| hop.hop.as_str()).collect();
+    let hops: Vec<_> = report.hops.iter().map(|hop| hop.hop.id()).collect();
     let (there, back) = (["interface", "port", "tunnel"], ["tunnel", "port", "interface"]);
     let all = [&there[..], &["underlay"], &back, &["underlay", "packets"]].concat();
     assert_eq!(hops, all);
@@ -224,7 +240,7 @@ fn kernel_faults_rank_before_timeouts() {
 
 #[test]
 fn unreachable_agent_is_reported_instead_of_its_probes() {
-    let silent = |time_us, host_answers| Side {
+    let silent = |time_us, host_answers| SideReport {
         is_silent: true,
         host_answers: Some(host_answers),
         ..side("h1", &[("underlay", HopState::Fault)], time_us)
@@ -242,7 +258,8 @@ fn unreachable_agent_is_reported_instead_of_its_probes() {
 
 #[test]
 fn container_firewall_is_distinguished_from_packet_loss() {
-    let mute = Side { answers_here: Some(false), ..side("h2", &[("port", HopState::Ok)], None) };
+    let mute =
+        SideReport { answers_here: Some(false), ..side("h2", &[("port", HopState::Ok)], None) };
     let near = || HostResult::Observed(side("h1", &[("port", HopState::Ok)], None));
     assert_eq!(named(&reported(near(), HostResult::Observed(mute))), Some(("h2", "firewall")));
     let far = side("h2", &[("port", HopState::Ok)], None);
@@ -254,7 +271,7 @@ fn small_container_mtu_is_not_a_fault() {
     let mut near = side("h1", &[], Some(300));
     near.pings[0].whole = false;
     let report = |far_mtu| {
-        let far = Side { mtu: Some(far_mtu), pings: Vec::new(), ..side("h2", &[], None) };
+        let far = SideReport { mtu: Some(far_mtu), pings: Vec::new(), ..side("h2", &[], None) };
         reported(HostResult::Observed(near.clone()), HostResult::Observed(far))
     };
     assert_eq!(named(&report(1450)), Some(("h1", "packets")));
@@ -264,7 +281,8 @@ fn small_container_mtu_is_not_a_fault() {
 #[test]
 fn host_with_an_explicit_error_is_reported() {
     let knows = || side("h2", &[("underlay", HopState::Fault)], None);
-    let silent = || Side { is_silent: true, ..side("h1", &[("underlay", HopState::Fault)], None) };
+    let silent =
+        || SideReport { is_silent: true, ..side("h1", &[("underlay", HopState::Fault)], None) };
     let report = reported(HostResult::Observed(silent()), HostResult::Observed(knows()));
     assert_eq!(named(&report), Some(("h2", "underlay")));
 }
@@ -272,11 +290,53 @@ fn host_with_an_explicit_error_is_reported() {
 #[test]
 fn valid_session_keys_do_not_hide_a_blocked_tunnel() {
     let keys = [("encryption", HopState::Ok)];
-    let deaf = || HostResult::Observed(Side { deaf_at: Some(51820), ..side("h2", &keys, None) });
+    let deaf =
+        || HostResult::Observed(SideReport { deaf_at: Some(51820), ..side("h2", &keys, None) });
     let report = reported(HostResult::Observed(side("h1", &keys, None)), deaf());
     assert_eq!(named(&report), Some(("h2", "encryption")));
     // If a fault on h1 stops its packets, h2 receives nothing, but the tunnel must not be blamed.
     let report =
         reported(HostResult::Observed(side("h1", &[("port", HopState::Fault)], None)), deaf());
-    assert!(report.hops.iter().any(|hop| hop.hop == "encryption" && hop.state == HopState::Ok));
+    assert!(
+        report.hops.iter().any(|hop| hop.hop == HopKind::Encryption && hop.state == HopState::Ok)
+    );
+}
+
+#[test]
+fn containers_on_one_host_share_their_identical_rows() {
+    let beside = |name: &str| {
+        let seen = HostObservation {
+            name: name.to_owned(),
+            far: PeerLocation::Here(Some(FAR)),
+            ..healthy()
+        };
+        HostResult::Observed(SideReport { hops: judge(&seen), ..SideReport::default() })
+    };
+    let report = report(end("web", "h1"), end("db", "h1"), beside("web"), beside("db"));
+    let count = |kind| report.hops.iter().filter(|hop| hop.hop == kind).count();
+    assert_eq!([HopKind::Container, HopKind::Interface, HopKind::Bridge].map(count), [2, 1, 1]);
+}
+
+#[test]
+fn a_fault_explains_the_lost_pings() {
+    let mut seen = healthy();
+    device(&mut seen).fdb.clear();
+    let near = SideReport { hops: judge(&seen), ..side("h1", &[], None) };
+    let mut report = reported(HostResult::Observed(near), HostResult::NoResponse);
+    report.link_causes();
+    let explained = report.hops.iter().filter(|hop| !hop.explained_by.is_empty());
+    let explained: Vec<_> = explained.map(|hop| (hop.code.unwrap(), &*hop.explained_by)).collect();
+    assert_eq!(explained, [(TraceCode::PingsUnanswered, &[TraceCode::FdbMissing][..])]);
+    assert_eq!(report.fault.unwrap().subject, Some(Subject::new(SubjectKind::Component, "wx1")));
+}
+
+#[test]
+fn released_functions_replace_the_repair_hint_without_an_agent() {
+    let mut seen = healthy();
+    kernel(&mut seen).there.ports.clear();
+    interface(&mut seen).addresses.clear();
+    let side = compat::without_agent("h1", Side { hops: compat::judge(&seen), ..Side::default() });
+    let hint = |id: &str| side.hops.iter().find(|hop| hop.hop == id).unwrap().hint.clone().unwrap();
+    assert!(hint("port").starts_with("start the agent"), "{side:#?}");
+    assert!(hint("address").starts_with("restart the container"), "{side:#?}");
 }

@@ -3,11 +3,11 @@
 use std::net::{TcpListener, TcpStream};
 
 use socket2::SockRef;
-use weft_agent_client::views::{Outcome, Trace, TraceStatus};
+use weft_agent_client::views::{Outcome, TraceStatus};
 use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::policy::{Sink, send};
 use weft_tests::testbed::reporter::{ATTEMPT, Reporter};
-use weft_tests::testbed::{Cut, eventually, reporter};
+use weft_tests::testbed::{Cut, Trace, eventually, reporter};
 
 use super::fixture::{Fixture, PORT, PUBLISHED, sh, weft};
 

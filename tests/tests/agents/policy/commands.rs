@@ -5,6 +5,8 @@ use std::process::Stdio;
 
 use serde_json::{Value, json};
 use weft_agent_client::policy::{Applied, Flow};
+use weft_agent_client::views::Views;
+use weft_api::control::TraceRequest;
 use weft_tests::testbed::policy::send;
 use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
 use weft_tests::testbed::{PATIENCE, Runtime, eventually, pod};
@@ -64,6 +66,21 @@ async fn a_policy_is_learned_in_audit_mode_and_then_enforced() {
     }
     host.enforce(&format!("{learned}deny: [{{from: name:web, to: all}}]"));
     assert!(weft(host, "trace web db:5432").stdout.contains("deny rule 1 of policy `test`"));
+
+    let json = |line| serde_json::from_str::<serde_json::Value>(&weft(host, line).stdout).unwrap();
+    let policy = serde_json::json!({"kind": "policy", "name": "test", "network": "blue"});
+    let check = json("policy check web db 5432 --json");
+    assert_eq!((&check[0]["code"], &check[0]["subject"]), (&"deny_rule".into(), &policy));
+    let trace = json("trace web db:5432 --json");
+    for finding in [&trace["fault"], &trace["backends"][0]] {
+        assert_eq!((&finding["code"], &finding["subject"]), (&"policy_denied".into(), &policy));
+    }
+    let request = TraceRequest { from: "web".to_owned(), to: "db:5432".to_owned() };
+    let report = Views(&host.client).trace_report(&request).await.unwrap();
+    assert!(
+        report.hops.iter().all(|hop| hop.code.is_some() && hop.subject.is_some()),
+        "{report:#?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

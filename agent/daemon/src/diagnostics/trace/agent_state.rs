@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use weft_agent_client::config::SystemHost;
 use weft_agent_client::error::AgentError;
-use weft_agent_client::views::{Port, Protocol};
+use weft_agent_client::views::{HopKind, Port, Protocol, SubjectKind, TraceCode, TraceFinding};
 use weft_agent_diagnostics::doctor::membership::lost_address;
 use weft_agent_diagnostics::doctor::tunnels::{Outcome, PeerProbe, congestion, lossy};
 use weft_agent_diagnostics::peer_messages::{
@@ -19,13 +19,13 @@ use weft_agent_diagnostics::peer_messages::{
 };
 use weft_agent_diagnostics::probe::capture::Flows;
 use weft_agent_diagnostics::probe::observer::Role;
-use weft_agent_diagnostics::trace::name::{self, Expected};
+
 use weft_agent_diagnostics::trace::side::{
-    ContainerState, Elsewhere, HostObservation, Kernel, Lookup, PeerLocation, Underlay, judge,
+    ContainerState, Elsewhere, HostObservation, Kernel, PeerLocation, Underlay, judge,
 };
-use weft_agent_diagnostics::trace::{Hops, HostPath, Side};
+use weft_agent_diagnostics::trace::{Hops, HostPath, SideReport};
 use weft_agent_diagnostics::tunnels::{Path, Peer, ends};
-use weft_api::control::{Check, ContainerResource, HopState, TraceHop};
+use weft_api::control::{Check, ContainerResource, HopState};
 use weft_api::driver::DriverError;
 use weft_api::{Definition, Mac, NetworkId, NodeId};
 use weft_collections::SortedMap;
@@ -40,8 +40,6 @@ use crate::core::containers::containers;
 use crate::peer_calls::Timeouts;
 
 const TIMEOUTS: Timeouts = Timeouts::from_millis(1500, 8000);
-/// The hops that check a host's entries for a remote container.
-const ENTRIES: [&str; 2] = ["tunnel neighbour", "tunnel fdb"];
 
 /// The counters of packets that an IPsec policy discarded, each with its cause.
 const COUNTERS: [(&str, &str); 4] = [
@@ -85,10 +83,12 @@ pub(super) struct RemoteEndpoint {
 }
 
 /// Replaces the result of the tunnel probes, which is a matter of chance if flows are lost.
-fn note_loss(hops: &mut [TraceHop], loss: Option<Check>) {
-    if let Some((hop, loss)) = hops.iter_mut().find(|hop| hop.hop == "underlay").zip(loss) {
+fn note_loss(hops: &mut [TraceFinding], loss: Option<Check>) {
+    let Some(loss) = loss else { return };
+    if let Some(hop) = hops.iter_mut().find(|hop| hop.hop == HopKind::Underlay) {
         let detail = format!("{}: {}", loss.check, loss.detail);
-        (hop.state, hop.detail, hop.hint) = (HopState::Fault, detail, loss.hint);
+        (hop.code, hop.state) = (Some(TraceCode::TunnelFlowLoss), HopState::Fault);
+        (hop.detail, hop.hint) = (detail, loss.hint);
     }
 }
 
@@ -175,7 +175,7 @@ impl Tracer {
     }
 
     /// Inspects the path from a local endpoint, and sends probes along it.
-    pub(crate) async fn side(&self, question: PathRequest) -> Answer<Side> {
+    pub(crate) async fn side(&self, question: PathRequest) -> Answer<SideReport> {
         let is_pending = |(plan, kernel): &(Plan, Result<Kernel, DriverError>)| {
             kernel.as_ref().is_ok_and(|kernel| is_update_pending(kernel, plan))
         };
@@ -189,7 +189,7 @@ impl Tracer {
             kernel: kernel.ok(),
             pace: if question.again { SLOW } else { QUICK },
         };
-        let lookup = async { self.look_up(&plan, question.name.as_deref()?).await };
+
         let decrypted_bytes = self.decrypted_bytes(&plan).await;
         let mut congested = None;
         let far = async {
@@ -205,7 +205,7 @@ impl Tracer {
         };
         let watches = self.ping_watches(&plan).await?;
         let ipsec = Drops::read();
-        let walk = self.watched(watches, Box::pin(plan.walk.take(context, far, lookup)));
+        let walk = self.watched(watches, Box::pin(plan.walk.take(context, far)));
         let remote = if let Location::Elsewhere(far) = &plan.far { Some(far) } else { None };
         let ((mut side, _), loss) =
             tokio::join!(walk, self.flow_loss(&plan.walk.definition, remote));
@@ -216,15 +216,16 @@ impl Tracer {
         }
         let own = self.settings.local_address;
         let is_lost = matches!(plan.far, Location::Elsewhere(_)) && SystemHost::lacks_address(own);
-        let lost = is_lost.then(|| lost_address(own));
-        if let Some((detail, hint)) =
-            lost.and_then(|check| Some((check.detail, check.hint?))).or(congested)
-        {
-            side.hops.push(Hops { host: &plan.walk.host }.fault("uplink", detail, hint));
+        let hops = Hops::on(&plan.walk.host);
+        if is_lost {
+            let (code, check) = (TraceCode::UplinkAddressLost, lost_address(own));
+            side.hops.push(hops.make(code, HopState::Fault, check.detail, check.hint));
+        } else if let Some((detail, hint)) = congested {
+            side.hops.push(hops.fault(TraceCode::UplinkCongested, detail, hint));
         }
         let received_nothing =
             decrypted_bytes.is_some() && decrypted_bytes == self.decrypted_bytes(&plan).await;
-        Ok(Side { deaf_at: received_nothing.then_some(self.settings.wireguard_port), ..side })
+        Ok(SideReport { deaf_at: received_nothing.then_some(self.settings.wireguard_port), ..side })
     }
 
     /// Returns the problem if the unencrypted tunnel to a host loses some of its flows.
@@ -264,20 +265,6 @@ impl Tracer {
         let plan = self.core.with_node(move |node, _| Plan::of(node, question)).await??;
         let kernel = self.overlay.inspect(plan.walk.endpoint.network).await;
         Ok((plan, kernel))
-    }
-
-    /// Resolves the destination's name in the source container, as part of a request to trace a
-    /// path. Only peers that run release 0.2.0 ask for this; later releases send a separate
-    /// request.
-    async fn look_up(&self, plan: &Plan, name: &str) -> Option<Lookup> {
-        let expected = Expected { name: name.to_owned(), addresses: plan.walk.to.clone() };
-        let found = self.resolve_in(Some(plan.walk.endpoint.id), &expected).await.ok()??;
-        let outcome = if found.addresses.iter().any(|ip| expected.addresses.contains(ip)) {
-            Ok(())
-        } else {
-            Err(name::judge(&plan.walk.host, &expected, &found).detail)
-        };
-        Some(Lookup { name: expected.name, outcome })
     }
 
     /// Returns the MTU of a network's containers.
@@ -354,12 +341,12 @@ impl Tracer {
         for (host, cause) in missing {
             let detail = format!("`{host}` was not inspected: {cause}");
             let hint = format!("check that `{host}` is up, and run `weft doctor` there");
-            let agent = Hops { host }.fault("agent", detail, hint);
+            let agent = Hops::on(host).fault(TraceCode::AgentNoResponse, detail, hint);
             // Only an agent replies to tunnel probes, so their loss says nothing about the tunnel.
             let mut faults = path.hops.iter_mut().filter(|hop| hop.state == HopState::Fault);
-            match faults.find(|hop| hop.hop == "underlay" && !path.is_narrow) {
+            match faults.find(|hop| hop.hop == HopKind::Underlay && !path.is_narrow) {
                 Some(hop) => *hop = agent,
-                None => path.hops.push(TraceHop { state: HopState::Unknown, ..agent }),
+                None => path.hops.push(TraceFinding { state: HopState::Unknown, ..agent }),
             }
         }
         path
@@ -368,7 +355,7 @@ impl Tracer {
     /// Inspects this host's part: that of the sender, of the container, or both.
     pub(crate) async fn host_path_part(&self, request: HostPathRequest) -> Answer<HostPath> {
         let may_be_pending =
-            |hop: &TraceHop| hop.state == HopState::Fault && ENTRIES.contains(&&*hop.hop);
+            |hop: &TraceFinding| hop.state == HopState::Fault && hop.hop.is_tunnel_entry();
         let is_pending = |path: &HostPath| path.hops.iter().any(may_be_pending);
         self.await_entries(|| self.inspect_host_path(request), is_pending).await
     }
@@ -408,10 +395,10 @@ impl Tracer {
         });
         note_loss(&mut hops, loss);
         if endpoint.is_some() {
-            hops.retain(|hop| hop.hop != "route" && !ENTRIES.contains(&&*hop.hop));
+            hops.retain(|hop| hop.hop != HopKind::Route && !hop.hop.is_tunnel_entry());
             hops.reverse();
         } else {
-            hops.retain(|hop| hop.hop != "container");
+            hops.retain(|hop| hop.hop != HopKind::Container);
         }
         Ok(HostPath { hops, is_narrow })
     }
@@ -450,34 +437,40 @@ fn is_update_pending(kernel: &Kernel, plan: &Plan) -> bool {
 }
 
 /// Adds the bridge's faults to the hops of a path to the outside, and corrects their hints.
-pub(super) async fn explain(this: &Tracer, walk: &Walk, side: &mut Side) -> Answer<()> {
+pub(super) async fn explain(this: &Tracer, walk: &Walk, side: &mut SideReport) -> Answer<()> {
     let (Some(engine), Some(sandbox)) = (&walk.endpoint.engine, &walk.endpoint.sandbox) else {
         return Ok(());
     };
     let network = engine.engine_network.clone();
     let provider = this.core.with_endpoints(move |all| Some(all.hold(&network)?.way_out)).await?;
     if provider == Some(EgressProvider::Engine) {
-        set_hint(side, "firewall", FIREWALL_HINT);
+        set_hint(side, &HopKind::Firewall, FIREWALL_HINT);
         if walk.to.iter().all(|ip| ip.is_ipv6()) {
-            set_hint(side, "route", IPV6_HINT);
+            set_hint(side, &HopKind::Route, IPV6_HINT);
         }
     }
     let lost = side.pings.iter().find(|ping| ping.to.is_ipv4() && ping.time_us.is_none());
     let Some(lost) = lost else { return Ok(()) };
     let container = (&*sandbox.key, walk.endpoint.called());
     let found = this.host_paths.gateway_fault(container, lost.to).await;
-    let (state, detail, hint) = match found {
+    let (code, state, detail, hint) = match found {
         Ok(None) => return Ok(()),
-        Ok(Some(check)) => (HopState::Fault, check.detail, check.hint),
-        Err(why) => (HopState::Unknown, format!("cannot inspect `docker_gwbridge`: {why}"), None),
+        Ok(Some(check)) => {
+            (TraceCode::GatewayBridgeFaulty, HopState::Fault, check.detail, check.hint)
+        }
+        Err(why) => {
+            let detail = format!("cannot inspect `docker_gwbridge`: {why}");
+            (TraceCode::GatewayBridgeNotInspected, HopState::Unknown, detail, None)
+        }
     };
-    side.hops.retain(|hop| state != HopState::Fault || hop.hop != "firewall");
-    side.hops.push(Hops { host: &walk.host }.make("way out", state, detail, hint));
+    side.hops.retain(|hop| state != HopState::Fault || hop.hop != HopKind::Firewall);
+    let hops = Hops::on(&walk.host).named(SubjectKind::Component, "docker_gwbridge");
+    side.hops.push(hops.make(code, state, detail, hint));
     Ok(())
 }
 
-fn set_hint(side: &mut Side, name: &str, hint: &str) {
-    let faults = side.hops.iter_mut().filter(|hop| hop.hop == name && hop.state == HopState::Fault);
+fn set_hint(side: &mut SideReport, kind: &HopKind, hint: &str) {
+    let faults = side.hops.iter_mut().filter(|hop| hop.hop == *kind && hop.is_fault());
     faults.for_each(|hop| hop.hint = Some(hint.to_owned()));
 }
 
@@ -493,10 +486,8 @@ impl Drops {
     }
 
     /// Returns a fault if the path between the hosts failed, and a counter has risen meanwhile.
-    pub(super) fn explain(&self, hops: &[TraceHop]) -> Option<TraceHop> {
-        let is_failed_tunnel = |hop: &&TraceHop| {
-            hop.state == HopState::Fault && ["underlay", "encryption"].contains(&&*hop.hop)
-        };
+    pub(super) fn explain(&self, hops: &[TraceFinding]) -> Option<TraceFinding> {
+        let is_failed_tunnel = |hop: &&TraceFinding| hop.is_fault() && hop.hop.is_between_hosts();
         let host = &hops.iter().find(is_failed_tunnel)?.host;
         let mut all = COUNTERS.into_iter().zip(self.0.into_iter().zip(Self::read().0));
         let ((name, cause), _) =
@@ -504,7 +495,7 @@ impl Drops {
         let detail = format!("the tunnel fails while an IPsec policy {cause} (`{name}` rose)");
         let hint = "if a policy in `ip xfrm policy` covers the peer's address, restore its tunnel \
                     or exempt the peer; otherwise check that the peer is up";
-        Some(Hops { host }.fault("ipsec", detail, hint))
+        Some(Hops::on(host).fault(TraceCode::IpsecDrops, detail, hint))
     }
 }
 

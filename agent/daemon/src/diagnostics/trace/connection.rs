@@ -10,7 +10,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 use weft_agent_client::error::AgentError;
-use weft_agent_client::views::{Destination, Outcome, Port, Trace, TraceStatus};
+use weft_agent_client::views::{
+    Destination, HopKind, Outcome, Port, Trace, TraceFinding, TraceStatus,
+};
 use weft_agent_diagnostics::peer_messages::{Observations, WatchRequest};
 use weft_agent_diagnostics::probe::capture::{FLOWS_MAX, Flows};
 use weft_agent_diagnostics::probe::connection::{Connector, failure};
@@ -19,7 +21,7 @@ use weft_agent_diagnostics::probe::observer::Role;
 use weft_agent_diagnostics::trace::name;
 use weft_agent_diagnostics::trace::report::no_common_network;
 use weft_agent_diagnostics::trace::summary::{Parts, Tested};
-use weft_api::control::{ContainerResource, TraceEnd, TraceHop};
+use weft_api::control::{ContainerResource, TraceEnd};
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SharedSort, SortedMap, SortedSet};
 use weft_datapath::kernel::namespace::Namespace;
@@ -184,7 +186,7 @@ impl Tracer {
         client: &Client,
         directory: &Directory,
         hosts: &[Host],
-    ) -> Answer<(Vec<IpAddr>, Option<(TraceHop, bool)>)> {
+    ) -> Answer<(Vec<IpAddr>, Option<(TraceFinding, bool)>)> {
         if let Ok(address) = text.parse() {
             return Ok((vec![address], None));
         }
@@ -256,10 +258,10 @@ impl Tracer {
             record.judge_all(targets, attempts, &mut tested);
             (faulty, untested) = record.inspect_unreached(&tested);
         }
-        // The routing mesh, and nodes that run 0.3.0, report no verdicts.
+        // The routing mesh reports no verdicts.
         let is_unexplained = |one: &Tested| {
             matches!(one.outcome, Outcome::Dropped | Outcome::NoReply)
-                && one.finding.hop == "connection"
+                && one.finding.hop == HopKind::Connection
         };
         if let Some(&Target { address, server: Server::Host(host) }) = targets.first()
             && tested.iter().all(is_unexplained)

@@ -11,11 +11,12 @@ use tokio::time::timeout;
 use weft_agent_client::client::segment;
 use weft_agent_client::engine::EngineError;
 use weft_agent_client::error::AgentError;
+use weft_agent_client::views::PathReport;
 use weft_agent_diagnostics::peer_messages::Call;
 use weft_agent_diagnostics::trace::report::no_common_network;
 use weft_agent_docker::engine::Inspection;
 use weft_api::Definition;
-use weft_api::control::{ContainerResource, TraceEnd, TraceReport, TraceRequest};
+use weft_api::control::{ContainerResource, TraceEnd, TraceRequest};
 use weft_api::definition::Subnet;
 use weft_node::Node;
 use weft_node::endpoints::Endpoint;
@@ -61,7 +62,7 @@ pub(super) struct Pair {
 /// connects them.
 pub(super) enum Paired {
     Connected(Box<Pair>),
-    Isolated(Box<TraceReport>),
+    Isolated(Box<PathReport>),
 }
 
 impl Pair {

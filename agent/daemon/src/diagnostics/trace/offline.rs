@@ -8,12 +8,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use weft_agent_client::error::AgentError;
 use weft_agent_client::runtime_info::RuntimeInfo;
+use weft_agent_client::views::PathReport;
 use weft_agent_diagnostics::probe::resolver::{
     Files, FilesOrigin, LOCAL_TIMEOUT, QueryIds, resolve,
 };
 use weft_agent_diagnostics::trace::report::{HostResult, report, without_agent};
 use weft_agent_diagnostics::trace::side::{Elsewhere, Kernel, PeerLocation, Underlay};
-use weft_api::control::{ContainerResource, TraceEnd, TraceReport, TraceRequest};
+use weft_api::control::{ContainerResource, TraceEnd, TraceRequest};
 use weft_api::{Definition, EndpointId, Mac, NetworkId, NodeId};
 use weft_collections::SortedMap;
 use weft_datapath::kernel::namespace::Namespace;
@@ -68,7 +69,7 @@ impl OfflineTracer {
     }
 
     /// Traces the local part of a packet's path.
-    pub async fn trace(&self, request: &TraceRequest) -> Answer<TraceReport> {
+    pub async fn trace(&self, request: &TraceRequest) -> Answer<PathReport> {
         let (from, to) = (self.find_local(&request.from), self.find_local(&request.to));
         let (from, to) = match (from.is_empty(), to.is_empty()) {
             (false, false) => {
@@ -105,7 +106,10 @@ impl OfflineTracer {
             let end = describe(end, addresses);
             TraceEnd { endpoint: end.endpoint.filter(|id| *id != EndpointId::default()), ..end }
         };
-        Ok(report(trace_end(&from, &from_addresses), trace_end(&to, &to_addresses), near, far))
+        let (from, to) = (trace_end(&from, &from_addresses), trace_end(&to, &to_addresses));
+        let mut report = report(from, to, near, far);
+        report.link_causes();
+        Ok(report)
     }
 
     /// Returns the local containers that `text` matches.
@@ -222,9 +226,6 @@ impl OfflineTracer {
             kernel: Some(Kernel { there, amiss: Vec::new(), is_unattended: true }),
             pace: SLOW,
         };
-        HostResult::Observed(without_agent(
-            &own.host,
-            walk.take(context, far, async { None }).await,
-        ))
+        HostResult::Observed(without_agent(&own.host, walk.take(context, far).await))
     }
 }

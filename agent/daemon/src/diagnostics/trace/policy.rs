@@ -6,16 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use weft_agent_client::views::{self, Trace, TraceStatus};
+use weft_agent_client::views::{self, Trace, TraceFinding, TraceStatus};
 use weft_agent_diagnostics::peer_messages::SurveyDepth;
-use weft_agent_diagnostics::trace::Hops;
-use weft_agent_diagnostics::trace::locate::BY_PING;
+use weft_agent_diagnostics::trace::denial::Denial;
 use weft_agent_diagnostics::trace::report::verdict;
 use weft_api::NetworkId;
-use weft_api::control::{HopState, TraceHop};
+use weft_api::control::HopState;
 use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::executor::FlowRecord;
-use weft_policy::{Decision, Port, Predictor, Protocol, Selector, Site, Topology, Verdict, Zone};
+use weft_policy::{Port, Predictor, Protocol, Selector, Site, Topology, Verdict, Zone};
 
 use super::Tracer;
 use crate::control::Answer;
@@ -60,7 +59,7 @@ async fn explain(
     site: Site,
     host: String,
     flows: SortedSet<Flow>,
-) -> SortedMap<Flow, TraceHop> {
+) -> SortedMap<Flow, TraceFinding> {
     let explained = tokio::task::spawn_blocking(move || {
         let ends = |flow: &Flow| [flow.from, flow.to].map(|ip| Selector::Cidr(ip.into()));
         let selectors: Vec<_> = flows.iter().flat_map(ends).collect();
@@ -75,55 +74,32 @@ async fn explain(
                 let rows = predictor
                     .iter()
                     .flat_map(|it| it.with_verdict((&from, &to), flow.port, verdict));
-                all.extend(rows.map(|row| row.direct().clone()));
+                all.extend(rows.filter_map(|row| row.direct().cloned()));
             }
-            let decision = match flow.recorded {
-                None => all.into_iter().min_by_key(|one| one.verdict)?,
-                Some(verdict) => {
-                    let reason = "the policy filter reports this verdict".to_owned();
-                    let same = all.into_iter().find(|one| one.verdict == verdict);
-                    same.unwrap_or(Decision { verdict, reason })
+            let (verdict, judgement) = match flow.recorded {
+                None => {
+                    let weakest = all.iter().min_by_key(|one| one.verdict)?;
+                    (weakest.verdict, Some(weakest))
                 }
+                Some(verdict) => (verdict, all.iter().find(|one| one.verdict == verdict)),
             };
-            Some((flow, hop((&network, &site.topology), (&host, flow.from), flow.port, decision)?))
+            let denial = Denial {
+                network: &network.name,
+                policies: network.scoped().map(|one| &*one.name).collect(),
+                from: flow.from,
+                client: match site.topology.zone_of(flow.from.into()) {
+                    Zone::Outside => Selector::Outside,
+                    Zone::Host | Zone::Container => selector_at(&site.topology, flow.from),
+                },
+                port: flow.port,
+                verdict,
+                reason: judgement.map(|one| &one.reason),
+            };
+            Some((flow, denial.judge(&host)?))
         });
         hops.collect()
     });
     explained.await.unwrap_or_default()
-}
-
-fn hop(
-    (network, topology): (&Enforced, &Topology),
-    (host, from): (&str, IpAddr),
-    port: Port,
-    Decision { verdict, mut reason }: Decision,
-) -> Option<TraceHop> {
-    let (state, verb) = match verdict {
-        Verdict::Allowed => return None,
-        Verdict::WouldDeny => (HopState::Ok, "would be"),
-        Verdict::Denied => (HopState::Fault, "is"),
-    };
-    if !reason.contains("policy `") {
-        let names = network.scoped().map(|one| format!("policy `{}`", one.name));
-        reason += &format!(" (`{}` has {})", network.name, Vec::from_iter(names).join(", "));
-    }
-    let client = match topology.zone_of(from.into()) {
-        Zone::Outside => Selector::Outside,
-        Zone::Host | Zone::Container => selector_at(topology, from),
-    };
-    // The reason has a note if the client matches something else than its address suggests.
-    if !reason.contains("client matches `") && !reason.contains("proxy match `") {
-        reason += &format!("; the client {from} matches `{client}`");
-    }
-    let hint = if port.protocol == Protocol::ICMP {
-        "to test an allowed port instead of pings, add `:PORT` to the destination".to_owned()
-    } else if client == Selector::Host {
-        "allow `host`, or give an outside client's address as the trace's source".to_owned()
-    } else {
-        format!("`weft flows --denied --network {}` lists the denied real traffic", network.name)
-    };
-    let detail = format!("{port} {verb} denied: {reason}");
-    Some(Hops { host }.make("policy", state, detail, (state == HopState::Fault).then_some(hint)))
 }
 
 impl Tracer {
@@ -131,7 +107,7 @@ impl Tracer {
     pub(super) async fn explain_records(
         &self,
         records: Vec<(u16, FlowRecord)>,
-    ) -> Answer<Vec<(u16, TraceHop)>> {
+    ) -> Answer<Vec<(u16, TraceFinding)>> {
         let host = self.core.with_node(|node, _| node.member_name(node.id())).await?;
         let mut all = Vec::new();
         for (id, network) in self.enforcer.networks() {
@@ -160,7 +136,7 @@ impl Tracer {
         id: NetworkId,
         (host, from): (&str, &[IpAddr]),
         (to, port): (&[IpAddr], Port),
-    ) -> Option<SortedMap<IpAddr, TraceHop>> {
+    ) -> Option<SortedMap<IpAddr, TraceFinding>> {
         let network = self.enforcer.networks().remove(&id)?;
         let definition = self.core.with_node(move |node, _| node.db().definition(id).cloned());
         let definition = definition.await.ok()??;
@@ -179,7 +155,7 @@ impl Tracer {
         client: (&str, &[IpAddr]),
         address: IpAddr,
         port: views::Port,
-    ) -> Option<TraceHop> {
+    ) -> Option<TraceFinding> {
         let to = (&[address][..], port_of(Some(port)));
         let each =
             self.enforcer.networks().into_keys().map(|id| self.predict_denials(id, client, to));
@@ -189,7 +165,7 @@ impl Tracer {
 
     /// Replaces the guessed cause of lost pings with the policy that denies them.
     pub(super) async fn explain_lost_pings(&self, mut trace: Trace) -> Trace {
-        let is_guess = |hop: &TraceHop| hop.state != HopState::Ok && BY_PING.contains(&&*hop.hop);
+        let is_guess = |hop: &TraceFinding| hop.state != HopState::Ok && hop.hop.relies_on_pings();
         let has_other_cause = trace.report.fault.as_ref().is_some_and(|hop| !is_guess(hop));
         if trace.report.passes == Some(true) || has_other_cause {
             return trace;
@@ -203,7 +179,7 @@ impl Tracer {
         trace
     }
 
-    async fn ping_denial(&self, trace: &Trace) -> Option<TraceHop> {
+    async fn ping_denial(&self, trace: &Trace) -> Option<TraceFinding> {
         let (from, to) = (&trace.report.from, &trace.report.to);
         let networks = self.enforcer.networks();
         let (id, _) = networks.iter().find(|(_, it)| from.network.as_ref() == Some(&it.name))?;

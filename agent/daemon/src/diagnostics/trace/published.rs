@@ -13,7 +13,9 @@ use std::net::{IpAddr, SocketAddr};
 use futures_util::future::join_all;
 use weft_agent_client::error::AgentError;
 use weft_agent_client::text::listed;
-use weft_agent_client::views::{Destination, Outcome, Port, Protocol, Trace};
+use weft_agent_client::views::{
+    Destination, Outcome, Port, Protocol, Subject, SubjectKind, Trace, TraceCode, TraceFinding,
+};
 use weft_agent_diagnostics::peer_messages::Observations;
 use weft_agent_diagnostics::probe::capture::Flows;
 use weft_agent_diagnostics::probe::expected::ExpectedProbes;
@@ -21,7 +23,7 @@ use weft_agent_diagnostics::probe::observer::Role;
 use weft_agent_diagnostics::trace::summary::{Owner, Parts, Tested};
 use weft_agent_diagnostics::trace::{Hops, HostPath};
 use weft_api::access::PortMapping;
-use weft_api::control::{ContainerResource, HopState, TraceEnd, TraceHop};
+use weft_api::control::{ContainerResource, TraceEnd};
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::SortedMap;
 use weft_node::{Node, access};
@@ -236,9 +238,14 @@ fn address_for(host: &Host, client: IpAddr) -> IpAddr {
 /// Judges a destination that is not the published port of a Weft service.
 fn unpublished(host: &str, target: &Target<'_>, port: Port) -> Tested {
     let address = target.address;
+    let hops = Hops::on(host).named(SubjectKind::Address, &address.to_string());
     if matches!(target.server, Server::Container { .. } | Server::Service(_)) {
         let detail = format!("{address} is in a Weft network, which outside clients cannot reach");
-        return result(target, Outcome::Dropped, Hops { host }.fault("way in", detail, HINT));
+        return result(
+            target,
+            Outcome::Dropped,
+            hops.fault(TraceCode::AddressNotPublic, detail, HINT),
+        );
     }
     let detail = format!(
         "no Weft service publishes port {} at {address}, and other ports cannot be tested from an \
@@ -246,11 +253,11 @@ fn unpublished(host: &str, target: &Target<'_>, port: Port) -> Tested {
         port.number
     );
     let hint = "trace from another node, or connect from the real client";
-    let hop = Hops { host }.fault("way in", detail, hint);
-    result(target, Outcome::NoReply, TraceHop { state: HopState::Unknown, ..hop })
+
+    result(target, Outcome::NoReply, hops.unknown(TraceCode::PortNotPublished, detail, hint))
 }
 
-fn result(target: &Target<'_>, outcome: Outcome, finding: TraceHop) -> Tested {
+fn result(target: &Target<'_>, outcome: Outcome, finding: TraceFinding) -> Tested {
     let (end, owner, hops) = (target.end(), Owner::Machine, Vec::new());
     Tested { end, owner, outcome, finding, hops, round_trip_us: None, passes_full_size: false }
 }
@@ -258,6 +265,7 @@ fn result(target: &Target<'_>, outcome: Outcome, finding: TraceHop) -> Tested {
 /// This node's view of exposed networks and published services.
 pub(super) struct AccessRecords {
     node: NodeId,
+    network_names: SortedMap<NetworkId, String>,
     exposed: BTreeSet<NetworkId>,
     published: Vec<(NetworkId, String, PublishedService)>,
     /// The ports of Swarm's routing mesh, with the live nodes that may run their tasks.
@@ -282,7 +290,8 @@ impl AccessRecords {
                 nodes.retain(|id| node.db().member(*id).is_some_and(|one| one.state.is_live()));
                 (it.mesh_ports, nodes)
             });
-        Self { node: node.id(), exposed, published, mesh: mesh.collect() }
+        let network_names = node.db().definitions().map(|one| (one.id, one.name.clone())).collect();
+        Self { node: node.id(), network_names, exposed, published, mesh: mesh.collect() }
     }
 
     /// Lists the nodes to which the routing mesh may forward a host's port.
@@ -299,7 +308,7 @@ impl AccessRecords {
         client: &TraceEnd,
         target: &Target<'_>,
         port: Port,
-    ) -> Option<TraceHop> {
+    ) -> Option<TraceFinding> {
         let (id, network) = match target.server {
             Server::Host(host) => return self.explain_port(client, (host, target.address), port),
             Server::Service(view) => (view.service.network_id, &view.service.network),
@@ -312,7 +321,8 @@ impl AccessRecords {
         (!self.exposed.contains(&id)).then(|| {
             let detail = format!("network `{network}` is not exposed to `{host}`");
             let hint = format!("run `weft expose {network}` on `{host}`");
-            Hops { host }.fault("expose", detail, hint)
+            let hops = Hops::on(host).named(SubjectKind::Network, network);
+            hops.fault(TraceCode::NetworkNotExposed, detail, hint)
         })
     }
 
@@ -384,8 +394,8 @@ impl AccessRecords {
         client: &TraceEnd,
         (host, address): (&Host, IpAddr),
         port: Port,
-    ) -> Option<TraceHop> {
-        let ((_, name, service), _) = self.published_at(address, port)?;
+    ) -> Option<TraceFinding> {
+        let ((network, name, service), _) = self.published_at(address, port)?;
         let from = &service.publication.from;
         let is_allowed = |ip: &_| from.iter().any(|prefix| prefix.contains(*ip));
         // Check only hosts against the allowed source addresses. A container's address may be
@@ -394,17 +404,20 @@ impl AccessRecords {
             && client.endpoint.is_none()
             && client.addresses.iter().any(|ip| ip.is_ipv4() == address.is_ipv4())
             && !client.addresses.iter().any(is_allowed);
-        let cause = if service.backends.is_empty() {
-            "has no healthy backend".to_owned()
+        let (code, cause) = if service.backends.is_empty() {
+            (TraceCode::NoHealthyBackend, "has no healthy backend".to_owned())
         } else if service.slots(address.is_ipv6()).is_empty() {
-            format!("has no backend with an IPv{} address", if address.is_ipv6() { 6 } else { 4 })
+            let version = if address.is_ipv6() { 6 } else { 4 };
+            (TraceCode::NoBackendInFamily, format!("has no backend with an IPv{version} address"))
         } else if is_denied {
-            format!("accepts only clients from {}", listed(from))
+            (TraceCode::ClientNotAllowed, format!("accepts only clients from {}", listed(from)))
         } else {
             return None;
         };
         let detail = format!("service `{name}` publishes port {}, but {cause}", port.number);
         let hint = format!("run `weft service inspect {name}`");
-        Some(Hops { host: &host.name }.fault("service", detail, hint))
+        let network = self.network_names.get(network).cloned();
+        let subject = Subject { network, ..Subject::new(SubjectKind::Service, name) };
+        Some(Hops::on(&host.name).about(subject).fault(code, detail, hint))
     }
 }

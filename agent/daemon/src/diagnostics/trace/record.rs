@@ -3,15 +3,15 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use weft_agent_client::views::{Outcome, Port};
+use weft_agent_client::views::{HopKind, Outcome, PathReport, Port, TraceCode, TraceFinding};
 use weft_agent_diagnostics::peer_messages::Observations;
 use weft_agent_diagnostics::probe::capture::Sighting;
 use weft_agent_diagnostics::probe::connection::SocketResult;
 use weft_agent_diagnostics::probe::observer::Observation;
-use weft_agent_diagnostics::trace::Hops;
 use weft_agent_diagnostics::trace::locate::{Evidence, Party};
 use weft_agent_diagnostics::trace::summary::{Owner, Tested};
-use weft_api::control::{HopState, TraceEnd, TraceHop, TraceReport};
+use weft_agent_diagnostics::trace::{Hops, subject_of};
+use weft_api::control::{HopState, TraceEnd};
 use weft_api::{EndpointId, NodeId};
 use weft_collections::SortedMap;
 
@@ -37,7 +37,7 @@ pub(super) struct Record<'a> {
     pub(super) port: Port,
     pub(super) observations: SortedMap<NodeId, Observations>,
     /// The trace of the path to each address.
-    pub(super) paths: SortedMap<IpAddr, TraceReport>,
+    pub(super) paths: SortedMap<IpAddr, PathReport>,
     pub(super) host_paths: HostPaths,
     pub(super) entrances: &'a [Entrance<'a>],
 }
@@ -72,12 +72,13 @@ impl Record<'_> {
             Some(sightings.get(&source_port).copied().unwrap_or_default())
         };
         Party {
+            subject: subject_of(end),
             name: end.name.clone(),
             addresses: end.addresses.clone(),
             host: end.host.clone().unwrap_or_default(),
             seen: seen(end.endpoint),
             on_host: seen(None).filter(|_| is_readable && end.endpoint.is_some()),
-            drops: node.and_then(|node| self.observation(node, end.endpoint)?.drops.clone()),
+            drops: node.and_then(|node| Some(self.observation(node, end.endpoint)?.drops.clone())),
         }
     }
 
@@ -171,7 +172,7 @@ impl Record<'_> {
             let (name, port) = (&host.name, self.port.number);
             let detail = format!("`{name}` publishes port {port}, but did not forward the request");
             let hint = format!("check the service's `--from`, and run `weft doctor {name}`");
-            tested.finding = Hops { host: name }.fault("connection", detail, hint);
+            tested.finding = Hops::on(name).fault(TraceCode::RequestNotForwarded, detail, hint);
             if tested.outcome.passes() {
                 tested.outcome = Outcome::Dropped;
             }
@@ -191,14 +192,15 @@ impl Record<'_> {
         // exposure, though, no rule could allow the connection.
         if !tested.outcome.passes() {
             let cause = self.client.access.explain(&self.client.end, target, self.port);
-            let cause = cause.filter(|it| tested.finding.hop != "policy" || it.hop == "expose");
+            let cause = cause
+                .filter(|it| tested.finding.hop != HopKind::Policy || it.hop == HopKind::Expose);
             tested.finding = cause.unwrap_or(tested.finding);
         }
         tested
     }
 
     /// Returns the strictest verdict that a policy filter recorded for a connection.
-    fn denial(&self, source_port: u16) -> Option<TraceHop> {
+    fn denial(&self, source_port: u16) -> Option<TraceFinding> {
         let all = self.observations.values().flat_map(|one| &one.denials);
         let own = all.filter(|(port, _)| *port == source_port).map(|(_, hop)| hop);
         own.min_by_key(|hop| hop.state != HopState::Fault).cloned()

@@ -6,14 +6,14 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use weft_agent_client::views::{HopKind, SubjectKind, TraceCode, TraceFinding};
 use weft_agent_diagnostics::ping::{Families, PingTiming, Probe, Source};
 use weft_agent_diagnostics::probe::expected::ExpectedProbes;
 use weft_agent_diagnostics::trace::side::{
-    ContainerState, HostObservation, Interface, Kernel, Lookup, Macs, Outside, PeerLocation,
-    Underlay, judge_with_macs,
+    ContainerState, HostObservation, Interface, Kernel, Macs, Outside, PeerLocation, Underlay,
+    judge_with_macs,
 };
-use weft_agent_diagnostics::trace::{Hops, Loss, Ping, Side};
-use weft_api::control::TraceHop;
+use weft_agent_diagnostics::trace::{Hops, Loss, Ping, SideReport};
 use weft_api::{Definition, Mac};
 use weft_collections::SortedMap;
 use weft_datapath::firewall::Handled;
@@ -84,14 +84,13 @@ pub(super) struct HostContext<'a> {
 }
 
 impl Walk {
-    /// Inspects the container and sends the probes. The futures `far`, which locates the other end,
-    /// and `lookup`, which resolves its name, run concurrently with the probes.
+    /// Inspects the container and sends the probes. The future `far`, which locates the other end,
+    /// runs concurrently with the probes.
     pub(super) async fn take(
         &self,
         context: HostContext<'_>,
         far: impl Future<Output = PeerLocation>,
-        lookup: impl Future<Output = Option<Lookup>>,
-    ) -> Side {
+    ) -> SideReport {
         let opened = open(&self.endpoint);
         let (before, mac) = match &opened {
             Ok(namespace) => inspect(namespace, &self.endpoint, &self.to).await,
@@ -99,7 +98,7 @@ impl Walk {
         };
         let drops = qdisc_drops(opened.as_ref().ok(), &before).await;
         let sent = self.send(&context, opened.as_ref().ok(), &before);
-        let (sent, far, lookup) = tokio::join!(sent, far, lookup);
+        let (sent, far) = tokio::join!(sent, far);
         let mut seen = HostObservation {
             host: self.host.clone(),
             name: self.endpoint.called(),
@@ -109,7 +108,7 @@ impl Walk {
             port: names::port(self.endpoint.id),
             bridge: device(&self.definition, self.own().first(), names::bridge),
             kernel: context.kernel,
-            lookup,
+            lookup: None,
             far,
             pings: sent.pings.clone(),
         };
@@ -131,7 +130,12 @@ impl Walk {
             matches!(&seen.far, PeerLocation::Elsewhere(far) if far.underlay.is_silent());
         let mtu =
             if let ContainerState::Interface(it) = &seen.inside { Some(it.mtu) } else { None };
-        Side { hops, mtu, is_silent, ..sent }
+        SideReport { hops, mtu, is_silent, ..sent }
+    }
+
+    /// Builds findings about the container.
+    fn hops(&self) -> Hops<'_> {
+        Hops::on(&self.host).named(SubjectKind::Container, &self.endpoint.called())
     }
 
     /// Blames the container's qdisc if it dropped packets while some pings passed and others were
@@ -141,8 +145,8 @@ impl Walk {
         namespace: Option<&Namespace>,
         inside: &ContainerState,
         drops_before: Option<u32>,
-        sent: &Side,
-    ) -> Option<TraceHop> {
+        sent: &SideReport,
+    ) -> Option<TraceFinding> {
         let loses_large = sent.pings.iter().any(|ping| ping.time_us.is_some() && !ping.is_well());
         let before = drops_before.filter(|_| loses_large || sent.loss.is_some())?;
         let drops = qdisc_drops(namespace, inside).await?.wrapping_sub(before);
@@ -151,13 +155,13 @@ impl Walk {
         let detail = format!("{lost} were lost, and the qdisc in `{name}` dropped {drops} packets");
         let hint = "check `tc -s qdisc` in the container; a `tbf` drops packets that exceed its \
                     `burst`";
-        (drops > 0).then(|| Hops { host: &self.host }.fault("qdisc", detail, hint))
+        (drops > 0).then(|| self.hops().fault(TraceCode::QdiscDrops, detail, hint))
     }
 
     /// Keeps lost pings from being blamed on a firewall that does not exist. `silent` is the
     /// container, if it ignores pings from its own host.
-    async fn verify_firewalls(&self, hops: &mut Vec<TraceHop>, silent: Option<Namespace>) {
-        if let Some(at) = hops.iter().position(|hop| hop.hop == "firewall")
+    async fn verify_firewalls(&self, hops: &mut Vec<TraceFinding>, silent: Option<Namespace>) {
+        if let Some(at) = hops.iter().position(|hop| hop.hop == HopKind::Firewall)
             && let Ok(host) = Namespace::current()
             && dropping_chain(&host, Packets::Forwarded).await.is_none()
             && dropping_chain(&host, Packets::Local).await.is_none()
@@ -168,7 +172,7 @@ impl Walk {
             && dropping_chain(&container, Packets::Local).await.is_none()
         {
             let detail = format!("no rule in `{}` drops packets", self.endpoint.called());
-            hops.push(Hops { host: &self.host }.ok("firewall", detail));
+            hops.push(self.hops().ok(TraceCode::NoDropRules, detail));
         }
     }
 
@@ -215,7 +219,7 @@ impl Walk {
         context: &HostContext<'_>,
         namespace: Option<&Namespace>,
         inside: &ContainerState,
-    ) -> Side {
+    ) -> SideReport {
         let (pace, id) = (context.pace, self.ids.single);
         let size = match (inside, self.destination) {
             (ContainerState::Interface(interface), Destination::Network(_)) => {
@@ -249,7 +253,7 @@ impl Walk {
         };
         let (pings, answers_here, host_answers) = tokio::join!(pings, here, host);
         let (pings, loss) = pings.unwrap_or_default();
-        Side { pings, loss, answers_here, host_answers, ..Side::default() }
+        SideReport { pings, loss, answers_here, host_answers, ..SideReport::default() }
     }
 
     /// Measures partial packet loss on a working path to another host.

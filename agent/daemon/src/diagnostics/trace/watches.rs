@@ -12,11 +12,11 @@ use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 use tracing::info;
 use weft_agent_client::error::AgentError;
+use weft_agent_client::views::TraceFinding;
 use weft_agent_diagnostics::peer_messages::{Call, Observations, WatchRequest};
 use weft_agent_diagnostics::probe::capture::{FLOWS_MAX, Flows};
 use weft_agent_diagnostics::probe::expected::ExpectedProbes;
 use weft_agent_diagnostics::probe::observer::{Observer, Role};
-use weft_api::control::TraceHop;
 use weft_api::{EndpointId, Mac, NodeId};
 use weft_collections::SortedMap;
 use weft_datapath::firewall::drop_rules::{Packets, dropping_chain};
@@ -184,7 +184,7 @@ impl Tracer {
     }
 
     /// Returns the probes that this host's filter denied or would deny, by source port.
-    pub(super) async fn denied_probes(&self, id: u64) -> Answer<Vec<(u16, TraceHop)>> {
+    pub(super) async fn denied_probes(&self, id: u64) -> Answer<Vec<(u16, TraceFinding)>> {
         if self.enforcer.networks().is_empty() {
             return Ok(Vec::new());
         }

@@ -1,10 +1,10 @@
 //! Explains a drop inside the client's or the server's namespace. A cause needs evidence: a kernel
 //! counter that rose, a reply from another address, or a firewall chain that can drop packets.
 
-use weft_api::control::TraceHop;
+use weft_agent_client::views::{TraceCode, TraceFinding};
 
-use super::{CONNECTION, Evidence, FIREWALL, Hops, Party, inspect_rules};
-use crate::probe::counters::{self, BAD_CHECKSUM, LISTEN_OVERFLOWS};
+use super::{Evidence, Party, inspect_rules};
+use crate::probe::counters::{self, DropCause, LISTEN_OVERFLOWS};
 use crate::probe::observer::Drops;
 
 impl Party {
@@ -14,7 +14,7 @@ impl Party {
     }
 
     /// Explains why a packet that entered the namespace had no effect.
-    pub(super) fn explain_drop(&self, what: &str) -> TraceHop {
+    pub(super) fn explain_drop(&self, what: &str) -> TraceFinding {
         let Drops { counters, chain } = self.drops.clone().unwrap_or_default();
         let Some((counter, increase, cause)) = counters::explain(&counters) else {
             return self.explain_unsent(what);
@@ -26,38 +26,44 @@ impl Party {
              {increase}){}",
             also.unwrap_or_default()
         );
-        let hops = Hops { host: &self.host };
-        if cause == BAD_CHECKSUM {
+        let hops = self.hops();
+        if cause == DropCause::BadChecksum {
             let hint = "look for rules and `tc` filters that rewrite packets, and try `ethtool -K \
                         UPLINK tx off` on the sending host";
-            return hops.fault("checksum", detail, hint);
+            return hops.fault(TraceCode::BadChecksums, detail, hint);
         }
-        hops.fault("kernel", detail, format!("watch `nstat {counter}` in `{}`", self.name))
+        hops.fault(
+            TraceCode::KernelDrops,
+            detail,
+            format!("watch `nstat {counter}` in `{}`", self.name),
+        )
     }
 
     /// Explains a rejection, or a packet that did not leave. No error counter covers those.
-    pub(super) fn explain_unsent(&self, what: &str) -> TraceHop {
-        let (hop, cause) = match self.drops.as_ref().map(|drops| &drops.chain) {
-            Some(Some(chain)) => (FIREWALL, format!("`{chain}` can drop or reject packets")),
+    pub(super) fn explain_unsent(&self, what: &str) -> TraceFinding {
+        let (code, cause) = match self.drops.as_ref().map(|drops| &drops.chain) {
+            Some(Some(chain)) => {
+                (TraceCode::FirewallDrops, format!("`{chain}` can drop or reject packets"))
+            }
             Some(None) => (
-                CONNECTION,
+                TraceCode::DroppedInNamespace,
                 "no input or output rule there drops packets, and the cause is unknown".to_owned(),
             ),
-            None => (CONNECTION, "the cause is unknown".to_owned()),
+            None => (TraceCode::DroppedInNamespace, "the cause is unknown".to_owned()),
         };
-        Hops { host: &self.host }.fault(hop, format!("{what}; {cause}"), inspect_rules(&self.name))
+        self.hops().fault(code, format!("{what}; {cause}"), inspect_rules(&self.name))
     }
 }
 
 impl Evidence {
     /// Returns a fault if the reply reached the client from an address that it did not send to.
-    pub(super) fn reply_from_elsewhere(&self) -> Option<TraceHop> {
+    pub(super) fn reply_from_elsewhere(&self) -> Option<TraceFinding> {
         let (seen, to) = (self.client.seen?, self.dialled);
         let from = seen.reply_in_from.filter(|it| *it != to && Some(*it) != seen.request_out)?;
         let name = &self.client.name;
         let detail = format!("the reply reached `{name}` from {from} instead of {to}");
         let hint = "the reply took another path than the request; check `ip rule` and `ip route` \
                     in the server, or bind it to each address separately";
-        Some(self.at_server().fault("route", detail, hint))
+        Some(self.at_server().fault(TraceCode::AsymmetricReply, detail, hint))
     }
 }

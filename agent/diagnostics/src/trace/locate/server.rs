@@ -2,10 +2,9 @@
 
 use std::net::SocketAddr;
 
-use weft_agent_client::views::{Outcome, Protocol};
-use weft_api::control::TraceHop;
+use weft_agent_client::views::{Outcome, Protocol, TraceCode, TraceFinding};
 
-use super::{CONNECTION, Evidence, Finding, LISTENER, describe, inspect_rules, listed};
+use super::{Evidence, Finding, describe, inspect_rules, listed};
 use crate::probe::capture::Sighting;
 use crate::probe::observer::Progress;
 
@@ -20,7 +19,7 @@ impl Evidence {
             let detail =
                 format!("`{name}` replies from {from} instead of {to}, so the client ignores it");
             let hint = format!("bind the server to {}, or check its routes and NAT rules", to.ip());
-            return (outcome, hops.fault(LISTENER, detail, hint));
+            return (outcome, hops.fault(TraceCode::ListenerWrongSource, detail, hint));
         }
         if seen.reply_out {
             return (outcome, self.reply_lost());
@@ -41,7 +40,7 @@ impl Evidence {
                 None if self.is_host => "publish the port on that host, and check its firewall",
                 None => "check the port number, and that the server has started",
             };
-            return (outcome, hops.fault(LISTENER, detail, hint));
+            return (outcome, hops.fault(TraceCode::NoListener, detail, hint));
         };
         let server = self.describe_server();
         if seen.rejection_out {
@@ -49,14 +48,14 @@ impl Evidence {
             let may_be_v6_only = listener.address.is_ipv6() && to.is_ipv4();
             let also = if may_be_v6_only { "; the server may also be IPv6-only" } else { "" };
             let hop = self.server.explain_unsent(&detail);
-            return (outcome, TraceHop { hint: hop.hint.map(|hint| hint + also), ..hop });
+            return (outcome, TraceFinding { hint: hop.hint.map(|hint| hint + also), ..hop });
         }
         match (self.protocol, self.progress) {
             (Protocol::Udp, Some(Progress::Taken)) if !self.is_host => {
                 let detail = format!("delivered, no reply: {server} read the datagram");
                 let hint = "many servers ignore the test datagram; if this one should reply, \
                      check its outgoing firewall rules";
-                (Outcome::Delivered, hops.unknown(CONNECTION, detail, hint))
+                (Outcome::Delivered, hops.unknown(TraceCode::DatagramDelivered, detail, hint))
             }
             (Protocol::Udp, _) if listener.queued > 0 => self.not_taken(),
             _ if listener.queued > 0 && self.server.may_have_full_accept_queue() => {
@@ -66,7 +65,10 @@ impl Evidence {
                 let detail = format!(
                     "the datagram reached {server}, and got no reply; it may be dropped there"
                 );
-                (Outcome::NoReply, hops.unknown(CONNECTION, detail, inspect_rules(name)))
+                (
+                    Outcome::NoReply,
+                    hops.unknown(TraceCode::DatagramUnanswered, detail, inspect_rules(name)),
+                )
             }
             _ => {
                 let detail =
@@ -87,8 +89,11 @@ impl Evidence {
         let hint =
             "run `weft trace` to the name and port of the container that publishes this port";
         if self.protocol == Protocol::Udp && !has_replied {
-            return (Outcome::NoReply, self.at_server().unknown(CONNECTION, detail, hint));
+            return (
+                Outcome::NoReply,
+                self.at_server().unknown(TraceCode::DatagramUnanswered, detail, hint),
+            );
         }
-        (outcome, self.at_server().fault(CONNECTION, detail, hint))
+        (outcome, self.at_server().fault(TraceCode::ForwardedRequestFailed, detail, hint))
     }
 }
