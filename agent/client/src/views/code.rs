@@ -14,7 +14,7 @@ mod table;
 
 use serde::{Deserialize, Serialize};
 
-use self::table::{codes, for_each};
+use self::table::{codes, for_each, is_present};
 use super::{Subject, SubjectKind};
 
 /// A peer is marked as failed.

@@ -51,7 +51,7 @@ impl IntoReleased<Vec<Check>> for Vec<Finding> {
 /// Defines, for each row, a function that calls its namesake in the module and converts the result.
 macro_rules! released {
     ($($module:ident::$name:ident($($argument:ident: $type:ty),*) -> $result:ty;)+) => {$(
-        #[doc = concat!("Evaluates the input of the check `", stringify!($name), "`.")]
+        /// Evaluates observations for `weft doctor`, and returns the result in its released form.
         pub fn $name($($argument: $type),*) -> $result {
             $module::$name($($argument),*).into_released()
         }

@@ -234,9 +234,12 @@ fn of_network(status: &PolicyStatus, network: &NetworkObservation) -> Vec<Findin
     if !unidentified.is_empty() {
         let listed =
             short_list(unidentified.iter().map(|(node, name)| format!("`{name}` on `{node}`")));
-        checks.push(Finding::warn(Condition::PolicyContainersUnidentified(name), format!("these containers of `{name}` are unidentified, and may be unprotected"),
-            "their node needs Weft 0.3.0 or later, eBPF, and access to the container engine's API; \
-             until then, no allow rule matches them by name or label").with_specifics(&listed));
+        let summary =
+            format!("these containers of `{name}` are unidentified, and may be unprotected");
+        let hint = "their node needs Weft 0.3.0 or later, eBPF, and access to the container \
+                    engine's API; until then, no allow rule matches them by name or label";
+        let finding = Finding::warn(Condition::PolicyContainersUnidentified(name), summary, hint);
+        checks.push(finding.with_specifics(&listed));
     }
     if !network.unlabelled.is_empty() {
         let listed = short_list(network.unlabelled.iter().map(|name| format!("`{name}`")));

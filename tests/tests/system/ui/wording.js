@@ -1,6 +1,7 @@
 // Rewrites the agent's responses before the page reads them. The query `?wording=` selects how.
 
 const TEXT_FIELDS = ["detail", "hint", "reason", "effects", "summary", "specifics"];
+const NEW_FIELDS = ["code", "subject", "arguments"];
 
 const WORDINGS = {
   original: (text) => text,
@@ -11,7 +12,7 @@ const WORDINGS = {
 const wording = new URLSearchParams(location.search).get("wording");
 
 function rewrite(key, value) {
-  if (wording === "0.5.0") return ["code", "subject", "arguments"].includes(key) ? undefined : value;
+  if (wording === "0.5.0") return NEW_FIELDS.includes(key) ? undefined : value;
   if (!TEXT_FIELDS.includes(key)) return value;
   return Array.isArray(value) ? value.map(WORDINGS[wording]) : WORDINGS[wording](value);
 }

@@ -6,6 +6,16 @@ macro_rules! for_each {
     ($selector:ident, $($result:tt)*) => { $($result)* };
 }
 
+/// Expands to whether an optional part of the table's row is present.
+macro_rules! is_present {
+    () => {
+        false
+    };
+    ($part:ident) => {
+        true
+    };
+}
+
 /// Declares the codes. The module `code` describes the syntax of a row.
 macro_rules! codes {
     ($(
@@ -37,9 +47,9 @@ macro_rules! codes {
             pub const fn row(self) -> &'static Row {
                 const ROWS: &[Row] = &[$(Row {
                     subject: SubjectKind::$kind,
-                    is_named: false $(|| for_each!($name, true))?,
+                    is_named: is_present!($($name)?),
                     check: $check,
-                    check_has_name: false $(|| for_each!($suffix, true))?,
+                    check_has_name: is_present!($($suffix)?),
                     explained_by: &[$($($causes),+)?],
                 }),+];
                 &ROWS[self as usize]
@@ -62,4 +72,4 @@ macro_rules! codes {
     };
 }
 
-pub(super) use {codes, for_each};
+pub(super) use {codes, for_each, is_present};
