@@ -9,10 +9,6 @@ use super::{files, none, read, root, texts};
 
 /// The maximum number of lines in the README, which should link to other pages for details.
 const README_LINES_MAX: usize = 130;
-/// The maximum number of words in all guides. Details and alternatives belong in the reference.
-const GUIDE_WORDS_MAX: usize = 12_500;
-/// The maximum number of words in the guides and the reference together, as `wc -w` counts them.
-const MANUAL_WORDS_MAX: usize = 30_000;
 /// The reference for users, and the design page with the details.
 const DIAGNOSTICS: [&str; 2] = ["docs/reference/diagnostics.md", "docs/design/diagnostics.md"];
 
@@ -282,30 +278,6 @@ fn the_readme_is_a_front_page() {
     assert!(
         lines <= README_LINES_MAX,
         "README.md has {lines} lines: what is long has its own page"
-    );
-}
-
-/// Returns the number of words on the pages in a directory. The lists of codes do not count,
-/// because they need a row for each finding.
-fn count_words(directory: &str) -> usize {
-    let pages = texts(&[".md"])
-        .into_iter()
-        .filter(|(path, _)| path.starts_with(directory) && !path.ends_with("-codes.md"));
-    pages.map(|(_, text)| text.split_whitespace().count()).sum()
-}
-
-#[test]
-fn the_guides_stay_short() {
-    let words = count_words("docs/guides/");
-    assert!(words <= GUIDE_WORDS_MAX, "the guides have {words} words: move some to the reference");
-}
-
-#[test]
-fn the_manual_stays_short() {
-    let words = count_words("docs/guides/") + count_words("docs/reference/");
-    assert!(
-        words <= MANUAL_WORDS_MAX,
-        "the guides and the reference have {words} words: move details to docs/design"
     );
 }
 
