@@ -1,5 +1,6 @@
-//! Decodes the markers of the releases that announce no [capabilities], and writes those that
-//! release 0.5.0 reads (ADR 85). No other module tests a release, and no marker is to be added.
+//! Decodes the markers of the releases that announce no [capabilities](crate::capabilities), and
+//! writes those that release 0.5.0 reads (ADR 85). No other module tests a release, and no marker
+//! is to be added.
 //!
 //! | Marker | Since |
 //! | --- | --- |
@@ -11,7 +12,7 @@
 use weft_api::Boot;
 use weft_networkdb::{FIRST_RENEWAL, Markers, Member, NetworkDb};
 
-use crate::capabilities::{self, Capability};
+use crate::capabilities::Capability;
 use crate::{Node, tunnel_ends};
 
 /// The releases that cannot share a cluster with this one, for messages.
@@ -128,18 +129,8 @@ pub(crate) fn require_archive(db: &mut NetworkDb) {
 }
 
 /// Returns whether a boot nonce lacks the marker, as those of release 0.3.0 and earlier do.
-pub const fn is_older(nonce: u64) -> bool {
+const fn is_older(nonce: u64) -> bool {
     (nonce & !ENCRYPTS) >> MARKER_SHIFT != MARKER
-}
-
-/// Lists the members that lack the archive. Use [`capabilities::members_without`] instead.
-pub fn members_before_0_5(node: &Node) -> impl Iterator<Item = &Member> {
-    capabilities::members_without(node, Capability::Archive)
-}
-
-/// Returns whether a member follows an added `--docker`. Use [`capabilities::supports`] instead.
-pub fn runs_0_5(node: &Node, member: &Member) -> bool {
-    capabilities::supports(node, member, Capability::AddedDockerFlag)
 }
 
 #[cfg(test)]

@@ -14,8 +14,6 @@ use weft_collections::SortedMap;
 use weft_node::policies::perimeter::{ContainerPorts, HostAddresses};
 use weft_policy::{Interface, Member, Port, Via};
 
-use crate::doctor::policy::Bypass;
-
 pub use call::{Call, DoctorDepth, HostPathRequest, NetworkChange, Observations, WatchRequest};
 
 /// Maximum size of a received message, in bytes.
@@ -70,7 +68,7 @@ pub enum PeerMessage {
         request_id: u64,
     },
     /// A remote call of one of the types in `Call`. The response is a `Result` with a control API
-    /// error. Agents of release 0.2.0 ignore this message.
+    /// error.
     #[serde(rename = "call")]
     Call {
         /// Matches a response to its request.
@@ -197,8 +195,7 @@ pub struct Received {
 
 /// Characters per response chunk.
 const CHUNK_LEN: usize = 600;
-/// The number of response chunks that are sent at once. Agents of release 0.2.0 reject a response
-/// with more chunks than this.
+/// The number of response chunks that are sent at once.
 pub const WINDOW: usize = 64;
 /// Maximum number of chunks in a response. This is enough to list about 20,000 containers.
 pub const CHUNKS_MAX: usize = 16_384;
@@ -294,11 +291,12 @@ pub struct Survey {
     pub members: Vec<Member>,
     /// Why the node cannot enforce policies.
     pub unavailable: Option<String>,
-    /// The containers' unfiltered interfaces, for a caller of release 0.3.0.
-    pub bypasses: Vec<Bypass>,
+    /// Always empty. Release 0.5.0 cannot decode a survey without this field.
+    #[serde(skip_deserializing)]
+    pub bypasses: [(); 0],
     /// The containers' open TCP connections.
     pub connections: Vec<Connections>,
-    /// `None` from release 0.3.0.
+    /// The interfaces and ports through which the containers can be reached.
     pub paths: Option<SurveyedPaths>,
     /// How many seconds ago the node lost the network's recorded flows in a reboot.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -233,6 +233,8 @@ codes! {
     LimitReached: Cluster, "cluster limits";
     /// A failed node may run a release that the cluster refuses.
     ReleaseRefused(name): Node, "cluster limits";
+    /// A member last ran release 0.3.0 or earlier.
+    ReleaseUnsupported(name): Node, "release" + name;
 
     // Tunnels
 

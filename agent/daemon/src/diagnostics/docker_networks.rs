@@ -10,7 +10,8 @@ use weft_agent_diagnostics::peer_messages::{Call, NetworkChange};
 use weft_agent_docker::provisioning::has_docker_flag;
 use weft_collections::SharedSort;
 use weft_networkdb::Member;
-use weft_node::{Node, access, release};
+use weft_node::capabilities::{Capability, supports};
+use weft_node::{Node, access};
 
 use crate::control::Answer;
 use crate::core::CoreHandle;
@@ -48,23 +49,21 @@ impl EngineWaiter {
         let read = self.core.with_node(move |node, _| {
             let is_added = access::has_added_docker(node, id);
             // Release 0.4.0 ignores a flag that was added later, and would report success.
-            let is_older = |member: &Member| {
-                release::is_older(member.boot.nonce)
-                    || (is_added && !release::runs_0_5(node, member))
-            };
+            let ignores_flag =
+                |member: &Member| is_added && !supports(node, member, Capability::AddedDockerFlag);
             let members = node.db().members().filter(|member| !member.state.is_gone());
-            let members: Vec<_> = members.map(|one| (one.clone(), is_older(one))).collect();
+            let members: Vec<_> = members.map(|one| (one.clone(), ignores_flag(one))).collect();
             (members, node.db().is_deleted(id))
         });
         let (mut members, is_deleted) = read.await?;
         // Older agents have nothing to remove, and need not create a Swarm's network.
         if is_deleted || network.is_swarms {
-            members.retain(|(_, is_older)| !is_older);
+            members.retain(|(_, ignores_flag)| !ignores_flag);
         }
         members.shared_sort_by(|one, other| one.0.name.cmp(&other.0.name));
         let change = &NetworkChange { id, name: network.name, is_deleted };
-        let calls = stream::iter(members).map(|(member, is_older)| async move {
-            let state = if is_older {
+        let calls = stream::iter(members).map(|(member, ignores_flag)| async move {
+            let state = if ignores_flag {
                 EngineState::Unavailable(OLDER.to_owned())
             } else {
                 self.await_engine_of(&member, change).await

@@ -97,8 +97,7 @@ impl Events {
                 MemberState::Left | MemberState::Forgotten => return events,
             };
             let Some(response) = response else {
-                break "sent no events for the period before this time: the node is unreachable, \
-                     or runs 0.1.0";
+                break "sent no events for the period before this time: the node is unreachable";
             };
             events.extend(response.events);
             let Some(until_ms) = response.more_until_ms else { return events };

@@ -1,8 +1,5 @@
 //! The checks of network policies.
 
-use std::net::IpAddr;
-
-use serde::{Deserialize, Serialize};
 use weft_agent_client::text::{closest, nearest};
 use weft_agent_client::views::{Condition, Finding};
 use weft_collections::SortedSet;
@@ -10,17 +7,6 @@ use weft_datapath::executor::PolicyStatus;
 use weft_policy::{Gaps, Selector, Topology};
 
 const LISTED_MAX: usize = 4;
-
-/// A container's interface that no policy filters.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Bypass {
-    /// The container's name.
-    pub container: String,
-    /// The interface's name.
-    pub interface: String,
-    /// One of the interface's addresses.
-    pub address: IpAddr,
-}
 
 /// What this node knows about a network that has a policy.
 #[derive(Debug, Clone, Default)]

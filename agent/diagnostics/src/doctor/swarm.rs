@@ -5,7 +5,6 @@ use std::fmt;
 use weft_agent_client::docker_names::SWARM_PLUGIN;
 use weft_agent_client::engine::swarm::{SwarmNetwork, SwarmNode};
 use weft_agent_client::error::AgentError;
-use weft_agent_client::error::AgentError;
 use weft_agent_client::views::{Condition, Finding};
 use weft_api::control::ServiceResource;
 

@@ -12,7 +12,6 @@ use weft_agent_diagnostics::host_probe::connect_from;
 use weft_agent_diagnostics::peer_messages::{Call, DoctorDepth, PeerMessage};
 use weft_collections::SharedSort;
 use weft_networkdb::{Member, MemberState};
-use weft_node::release::is_older;
 
 use super::Doctor;
 use crate::control::Answer;
@@ -55,12 +54,10 @@ impl Doctor {
         Ok(found.map(|(_, check)| check).collect())
     }
 
-    /// Skips the peers of earlier releases, some of which ignore the request.
     async fn answers_datagrams(&self, peer: &Member) -> bool {
         let message = |request_id| PeerMessage::Call { request_id, call: Call::ProbeStatus };
-        is_older(peer.boot.nonce)
-            || self.peers.request::<serde_json::Value>(peer.id, TIMEOUTS, message).await
-                != Err(RequestError::Silent)
+        self.peers.request::<serde_json::Value>(peer.id, TIMEOUTS, message).await
+            != Err(RequestError::Silent)
     }
 }
 

@@ -149,7 +149,7 @@ impl Monitor {
     ///
     /// Returns `None` if the peer's agent was not ready to answer probes the whole time, as during
     /// its restart. A live peer that ignores status requests for two rounds is probed anyway: it is
-    /// unreachable from this node only, or runs release 0.2.0.
+    /// unreachable from this node only.
     async fn confirm_failure(&self, target: &Target, size: u32) -> Option<Status> {
         let id = target.tunnel.node;
         let before = self.prober.probe_status(id).await.ok();
