@@ -11,6 +11,7 @@ mod release;
 mod released_api;
 mod trace_codes;
 mod vocabulary;
+mod wording;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
