@@ -24,6 +24,7 @@ use weft_node::Node;
 use weft_node::access::BY_NAME;
 use weft_node::policies::waiting::{self, Unbound};
 use weft_node::policies::{self, Version};
+use weft_node::release::{UNSUPPORTED, unsupported_members};
 use weft_policy::{
     Interfaces, Isolation, Mode, Perimeter, Policy, PolicySet, Port, Predictor, ScopedPolicy,
     Selector, Site, TooLarge, Verdict, keep_general_rules, omit_project_flows,
@@ -143,6 +144,20 @@ impl Policies {
         let Policy { name, network, .. } = &policy.policy;
         check_network_name(network)?;
         check_name(name)?;
+        // Beside such a member, releases 0.4.0 and 0.5.0 mark every waiting policy as lost. Any peer
+        // can be rolled back to them.
+        let unsupported = self
+            .core
+            .with_node(|node, _| unsupported_members(node).next().map(|one| one.name.clone()));
+        if let Some(member) = unsupported.await? {
+            return Err(AgentError::forbidden(format!(
+                "policy `{name}` cannot wait for network `{network}`, because node `{member}` last \
+                 ran {UNSUPPORTED}"
+            ))
+            .with_hint(format!(
+                "create the network first, upgrade that node, or run `weft forget {member}`"
+            )));
+        }
         let current = self.unbound(network).await?;
         let current = current.iter().filter(|one| !one.is_lost).map(decode);
         let mut others = current.collect::<Answer<Vec<_>>>()?;

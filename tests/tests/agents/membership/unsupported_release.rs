@@ -68,6 +68,8 @@ mod tier_long {
         testbed.hosts[0].is_one_of(1).await;
         sees_failed(&testbed.hosts[0], second).await;
         weft(&testbed.hosts[0], "quorum enable").fails(1, UPGRADE_PATH);
+        let waiting = "network: later\nisolate: {ingress: all}";
+        testbed.hosts[0].apply_policy(waiting, &["--before-network"]).refuses(&["weft forget h2"]);
 
         // The old release does not join this one.
         switch(&mut testbed.hosts[2], &old).await;
@@ -78,5 +80,6 @@ mod tier_long {
         testbed.hosts[1].stop();
         weft(&testbed.hosts[0], "forget h2 --force").done();
         weft(&testbed.hosts[0], "quorum enable").done();
+        testbed.hosts[0].apply_policy(waiting, &["--before-network"]).done();
     }
 }
