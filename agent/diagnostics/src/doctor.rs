@@ -38,6 +38,7 @@ use weft_agent_client::exit_reason::ExitReason;
 use weft_agent_client::failed_nodes::{needs_force, remedy};
 use weft_agent_client::text::listed;
 use weft_agent_client::views::{Condition, Finding};
+use weft_api::NodeId;
 pub use weft_api::cidr::overlap;
 use weft_api::control::{MemberResource, MemberState, NetworkResource};
 use weft_collections::SortedSet;
@@ -383,14 +384,15 @@ pub fn clock(lateness: Duration, last: Option<Stall>, now: Instant) -> Finding {
 
 /// Returns a summary check for all peers, and one check for each peer with a problem.
 pub fn peers(members: &[MemberResource]) -> Vec<Finding> {
-    peer_checks(members, &[], remedy(needs_force(members.iter().map(|member| member.state))))
+    peer_checks(members, &[], &[], remedy(needs_force(members.iter().map(|member| member.state))))
 }
 
-/// Like [`peers`], but also uses `foreign`, the hosts known to be in another cluster, to explain
-/// failed peers. `forget` is the hint that removes them.
+/// Like [`peers`], but also explains failed peers with `foreign`, the hosts known to be in another
+/// cluster, and with the members of `unsupported` releases. `forget` is the hint that removes them.
 pub fn peer_checks(
     members: &[MemberResource],
     foreign: &[ForeignHost],
+    unsupported: &[NodeId],
     forget: &str,
 ) -> Vec<Finding> {
     let others: Vec<&MemberResource> = members.iter().filter(|member| !member.this).collect();
@@ -416,7 +418,7 @@ pub fn peer_checks(
                 "check again in a few seconds",
             )),
             MemberState::Failed => {
-                checks.push(membership::failed_peer(member, members, foreign, forget))
+                checks.push(membership::failed_peer(member, members, foreign, unsupported, forget));
             }
         }
     }

@@ -8,6 +8,7 @@ const PEER_FAULTS = [
   "peer_unreachable",
   "peer_replaced",
   "peer_in_other_cluster",
+  "peer_release_unsupported",
   "peer_gossip_blocked",
   "peer_name_duplicate",
 ];

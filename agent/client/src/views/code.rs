@@ -18,7 +18,12 @@ use self::table::{codes, for_each, is_present};
 use super::{Subject, SubjectKind};
 
 /// A peer is marked as failed.
-const FAILED_PEER: &[Code] = &[Code::PeerUnreachable, Code::PeerReplaced, Code::PeerInOtherCluster];
+const FAILED_PEER: &[Code] = &[
+    Code::PeerUnreachable,
+    Code::PeerReplaced,
+    Code::PeerInOtherCluster,
+    Code::PeerReleaseUnsupported,
+];
 /// The gossip path to a live peer is blocked.
 const BLOCKED_GOSSIP: &[Code] = &[Code::PeerGossipBlocked];
 /// Another program has a port of Weft.
@@ -203,6 +208,8 @@ codes! {
     PeerReplaced(name): Node, "peer" + name, explained by FAILED_PEER;
     /// The agent at a failed peer's address is in another cluster.
     PeerInOtherCluster(name): Node, "peer" + name, explained by FAILED_PEER;
+    /// A peer last ran release 0.3.0 or earlier, which this node refuses.
+    PeerReleaseUnsupported(name): Node, "peer" + name, explained by FAILED_PEER;
     /// A live peer does not reply on the gossip port.
     PeerGossipBlocked(name): Node, "peer" + name, explained by FAILED_PEER;
     /// Several live nodes have this name.
@@ -233,8 +240,6 @@ codes! {
     LimitReached: Cluster, "cluster limits";
     /// A failed node may run a release that the cluster refuses.
     ReleaseRefused(name): Node, "cluster limits";
-    /// A member last ran release 0.3.0 or earlier.
-    ReleaseUnsupported(name): Node, "release" + name;
 
     // Tunnels
 

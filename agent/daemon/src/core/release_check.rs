@@ -79,7 +79,11 @@ pub(crate) async fn check_upgrade(
     );
     let hint =
         format!("reinstall this host's previous release, then upgrade all nodes {UPGRADE_PATH}");
-    Ok(Some(Failure::failed(message).with_hint(hint)))
+    // systemd does not restart the agent after a usage error. It would otherwise repeat this check
+    // until the old agents happen to be down. A closed stream can also be a stopping peer.
+    let is_certain = replies.iter().any(|(_, reply)| *reply == Reply::Unsupported);
+    let failure = if is_certain { Failure::usage(message) } else { Failure::failed(message) };
+    Ok(Some(failure.with_hint(hint)))
 }
 
 /// Returns a join address at which an unsupported release runs, unless a supported one answers at

@@ -161,7 +161,15 @@ impl Doctor {
         let members = self.cluster.members().await?;
         let foreign = self.core.with_core(|core, _| core.foreign_hosts()).await?;
         let failed = self.core.with_node(|node, _| crate::core::failed_nodes::all(node)).await?;
-        checks.extend(doctor::peer_checks(&members, &foreign, failed.remedy()));
+        let unsupported = self.core.with_node(|node, _| {
+            weft_node::release::unsupported_members(node).map(|one| one.id).collect::<Vec<_>>()
+        });
+        checks.extend(doctor::peer_checks(
+            &members,
+            &foreign,
+            &unsupported.await?,
+            failed.remedy(),
+        ));
         checks.extend(membership::other_clusters(&foreign, &members));
         if let Some((from, at)) = self.core.with_node(|node, _| node.db().second_cluster()).await? {
             checks.extend(membership::second_cluster(from, at.elapsed(), &members));

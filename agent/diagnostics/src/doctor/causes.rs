@@ -20,12 +20,13 @@ use self::paths::PathFault;
 const REDUNDANT: [Code; 4] =
     [Code::ChecksMissing, Code::ProbesLost, Code::TunnelsFaulty, Code::TunnelsNotProbed];
 /// The findings about membership, which precede the others of their status.
-const MEMBERSHIP: [Code; 7] = [
+const MEMBERSHIP: [Code; 8] = [
     Code::PeersCutOff,
     Code::PeerSuspect,
     Code::PeerUnreachable,
     Code::PeerReplaced,
     Code::PeerInOtherCluster,
+    Code::PeerReleaseUnsupported,
     Code::PeerGossipBlocked,
     Code::PeerNameDuplicate,
 ];

@@ -1,32 +1,15 @@
 //! Checks the use of the cluster-wide limits.
 
 use weft_agent_client::views::{Condition, Finding};
-use weft_node::Node;
 use weft_node::capabilities::{Capability, members_without};
 use weft_node::limits::{self, Resource, Usage};
-use weft_node::release::{self, UNSUPPORTED, UPGRADE_PATH};
+use weft_node::{Node, release};
 
 const WARNING_PERCENT: usize = 80;
 const NEW_CLUSTER: &str = "this number does not shrink; move to a new cluster before the limit";
 
-/// Reports each limit that is nearly reached, and each member whose release the cluster refuses.
+/// Reports each limit that is nearly reached.
 pub fn of_node(node: &Node) -> Vec<Finding> {
-    let mut findings = of_records(node);
-    findings.extend(release::unsupported_members(node).map(|member| unsupported(&member.name)));
-    findings
-}
-
-fn unsupported(member: &str) -> Finding {
-    Finding::warn(
-        Condition::ReleaseUnsupported(member),
-        format!(
-            "`{member}` last ran {UNSUPPORTED}, which cannot share a cluster with this release"
-        ),
-        format!("upgrade that node {UPGRADE_PATH}; or remove it with `weft forget {member}`"),
-    )
-}
-
-fn of_records(node: &Node) -> Vec<Finding> {
     let older = || members_without(node, Capability::Archive);
     if !node.db().records().is_archiving() {
         let names: Vec<_> = older().map(|member| member.name.clone()).collect();

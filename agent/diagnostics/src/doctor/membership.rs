@@ -7,9 +7,11 @@ use std::time::Duration;
 
 use weft_agent_client::failed_nodes::FailedNodes;
 use weft_agent_client::views::{BlockedProtocols, Condition, Finding};
+use weft_api::NodeId;
 use weft_api::control::{MemberResource, MemberState};
 use weft_api::{ClusterId, NodeId};
 use weft_collections::SortedMap;
+use weft_node::release::{UNSUPPORTED, UPGRADE_PATH};
 
 use crate::other_clusters::ForeignHost;
 
@@ -49,6 +51,7 @@ pub(super) fn failed_peer(
     peer: &MemberResource,
     members: &[MemberResource],
     foreign: &[ForeignHost],
+    unsupported: &[NodeId],
     forget: &str,
 ) -> Finding {
     let (address, id) = (peer.address, peer.id.short());
@@ -67,6 +70,13 @@ pub(super) fn failed_peer(
                 "if that host was reinstalled with `init = true`, remove that setting and run \
                  `weft leave` and `weft join` on it; then, {forget}"
             ),
+        );
+    }
+    if unsupported.contains(&peer.id) {
+        return Finding::fail(
+            Condition::PeerReleaseUnsupported(&peer.name),
+            format!("{address} last ran {UNSUPPORTED}, which this release refuses"),
+            format!("upgrade that node {UPGRADE_PATH}; or stop its agent and containers; {forget}"),
         );
     }
     let (detail, hint) = (format!("{address} is unreachable"), super::reach_hint(address, forget));

@@ -44,7 +44,7 @@ mod tier_long {
         testbed.hosts[0].install(&current);
         for _ in 0..2 {
             testbed.hosts[0].start(&[]);
-            assert_eq!(testbed.hosts[0].ends().await, Some(1));
+            assert_eq!(testbed.hosts[0].ends().await, Some(2));
         }
         let log = testbed.hosts[0].log();
         assert!(log.contains("runs on `h2`") && log.contains(UPGRADE_PATH), "{log}");
@@ -68,6 +68,8 @@ mod tier_long {
         testbed.hosts[0].is_one_of(1).await;
         sees_failed(&testbed.hosts[0], second).await;
         weft(&testbed.hosts[0], "quorum enable").fails(1, UPGRADE_PATH);
+        let report = weft(&testbed.hosts[0], "doctor").stdout;
+        assert!(report.contains(UPGRADE_PATH) && !report.contains("start its agent"), "{report}");
         let waiting = "network: later\nisolate: {ingress: all}";
         testbed.hosts[0].apply_policy(waiting, &["--before-network"]).refuses(&["weft forget h2"]);
 
