@@ -254,8 +254,8 @@ codes! {
     TunnelsNotProbed: Node, "tunnels", explained by BUSY_PORT;
     /// The uplink's transmit queue delays or drops probes.
     UplinkCongested: Node, "tunnels";
-    /// The peer's release does not reply to tunnel probes.
-    TunnelProbeUnsupported(name): Node, "tunnel" + name;
+    /// The peer's VXLAN port has not arrived yet, so the tunnel was not probed.
+    TunnelPortUnknown(name): Node, "tunnel" + name;
     /// The uplink's transmit queue made the tunnel's background check fail.
     TunnelCongested(name): Node, "tunnel" + name, explained by FAILED_PEER;
     /// Only some UDP source ports pass.

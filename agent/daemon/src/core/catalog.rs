@@ -10,7 +10,6 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use serde_json::json;
 use tokio::sync::watch;
 use weft_agent_client::atomic_file;
 use weft_api::NodeId;
@@ -79,15 +78,6 @@ impl Publisher {
         }
         let catalog = node.map_or_else(Catalog::without_cluster, |node| node.catalog().clone());
         self.snapshots.send_replace(Snapshot { revision: last.revision + 1, node: id, catalog });
-    }
-}
-
-impl Drop for Publisher {
-    fn drop(&mut self) {
-        let last = self.snapshots.borrow();
-        if let Some(Err(error)) = last.node.map(|id| self.file.store_backends(id, &last.catalog)) {
-            tracing::warn!(%error, "cannot store the backends for a rollback");
-        }
     }
 }
 
@@ -168,22 +158,6 @@ impl CatalogFile {
         Ok(())
     }
 
-    /// Writes the peers' backends as release 0.3.0 reads them, so that a rollback does not close
-    /// the published ports until the peers' records arrive.
-    fn store_backends(&self, own: NodeId, catalog: &Catalog) -> io::Result<()> {
-        let mut backends = Vec::new();
-        for (network, all) in catalog.networks() {
-            let selected = all.backends().into_iter();
-            let selected = selected.flat_map(|(ip, all)| all.into_iter().map(move |it| (ip, it)));
-            for (ip, it) in selected.filter(|(_, it)| it.node != own) {
-                let names = json!({"names": it.names, "addresses": it.addresses, "serves": [ip]});
-                backends.push(json!({"network": network, "node": it.node, "hostnames": names}));
-            }
-        }
-        let [_, path] = &self.legacy;
-        if backends.is_empty() { Ok(()) } else { fs::write(path, serde_json::to_vec(&backends)?) }
-    }
-
     fn remove(&mut self) {
         self.log = None;
         self.legacy.iter().chain([&self.path]).for_each(|path| drop(fs::remove_file(path)));
@@ -192,6 +166,7 @@ impl CatalogFile {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
     use weft_api::{EndpointId, NetworkId};
 
     use super::*;

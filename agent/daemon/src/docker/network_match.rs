@@ -115,8 +115,8 @@ impl NetworkSpec {
                 pool: data.pool?,
                 gateway,
                 // If the Swarm's own IPAM driver allocates the addresses, Weft must allocate none.
-                // A network option states this, but nodes of release 0.2.0 ignore that option. For
-                // them, limit the allocation range to the gateway's address, which is never free.
+                // A network option states this. Stored definitions also have a range of only the
+                // gateway's address, and a request must have it too in order to match them.
                 range: gateway.filter(|_| has_swarm_ipam).map(Into::into),
                 auxiliary,
             })

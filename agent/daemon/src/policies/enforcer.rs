@@ -217,7 +217,6 @@ impl Enforcer {
     pub(crate) async fn save(&self) {
         let mut state = self.state.lock().await;
         state.save_flows(Duration::ZERO);
-        state.cache.store_members(&self.networks());
         if state.inherited.is_empty() {
             state.cache.store_tables(&self.networks(), Duration::ZERO).await;
         }

@@ -222,8 +222,8 @@ fn of_network(status: &PolicyStatus, network: &NetworkObservation) -> Vec<Findin
             short_list(unidentified.iter().map(|(node, name)| format!("`{name}` on `{node}`")));
         let summary =
             format!("these containers of `{name}` are unidentified, and may be unprotected");
-        let hint = "their node needs Weft 0.3.0 or later, eBPF, and access to the container \
-                    engine's API; until then, no allow rule matches them by name or label";
+        let hint = "their node needs eBPF, and access to the container engine's API; until \
+                    then, no allow rule matches them by name or label";
         let finding = Finding::warn(Condition::PolicyContainersUnidentified(name), summary, hint);
         checks.push(finding.with_specifics(&listed));
     }

@@ -129,8 +129,8 @@ pub fn flapping(peer: &str) -> Finding {
 /// Returns the problem and a hint if full-size packets do not reach a peer.
 pub fn explain(settings: &ProbeSettings, tried: &PeerProbe) -> (Option<String>, Option<String>) {
     if tried.outcome == Outcome::Older {
-        let why = "the peer's release does not reply to probes".to_owned();
-        return (Some(why), Some("upgrade the peer; container traffic is not affected".to_owned()));
+        let why = "the peer has not announced its tunnel's port yet".to_owned();
+        return (Some(why), Some("try again in a few seconds".to_owned()));
     }
     let check = peer_check(settings, tried);
     check.map_or((None, None), |check| (Some(check.detail), check.hint))
@@ -144,7 +144,7 @@ pub fn peer_check(settings: &ProbeSettings, tried: &PeerProbe) -> Option<Finding
     Some(match tried.outcome {
         Outcome::Path(Path::Whole(_)) => return None,
         Outcome::Older => {
-            Finding::ok(Condition::TunnelProbeUnsupported(name), "older version, not probed")
+            Finding::ok(Condition::TunnelPortUnknown(name), "its port is not known yet, not probed")
         }
         Outcome::Late => Finding::warn(
             Condition::TunnelProbeLate(name),
@@ -258,7 +258,7 @@ mod tests {
         let older = judged(Outcome::Older);
         assert_eq!(
             older[1],
-            Finding::ok(Condition::TunnelProbeUnsupported("b"), "older version, not probed")
+            Finding::ok(Condition::TunnelPortUnknown("b"), "its port is not known yet, not probed")
         );
     }
 }

@@ -106,13 +106,6 @@ async fn upgrade_and_roll_back(release: Release) {
             connections.push(stream);
         }
         testbed.hosts[host].stop();
-        if host == 0 {
-            let stored = std::fs::read_to_string(testbed.hosts[0].run_dir().join("backends.json"));
-            assert!(
-                stored.expect("the file is readable").contains("10.74.0.200"),
-                "the next agent needs these backends"
-            );
-        }
         testbed.hosts[host].install(program);
         testbed.hosts[host].start(&[]);
         testbed.settled().await;

@@ -76,16 +76,6 @@ impl Cache {
         self.stored = write.await.unwrap_or(false).then(|| (good, Instant::now()));
     }
 
-    /// After a rollback without this file, release 0.3.0 would deny the peers' containers until
-    /// their records arrive. This release deletes the file when it starts.
-    pub(super) fn store_members(&self, networks: &Networks) {
-        let members = networks.iter().map(|(id, network)| (id, &network.topology.members));
-        let members: SortedMap<_, _> = members.collect();
-        if !members.is_empty() {
-            store(&self.tables.with_file_name("policy-members.json"), &members);
-        }
-    }
-
     pub(super) fn flow_losses(&self) -> FlowLosses {
         load(&self.flows.with_file_name(FLOW_LOSSES))
     }
