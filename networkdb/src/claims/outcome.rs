@@ -141,3 +141,12 @@ fn list(nodes: &[NodeId]) -> String {
     let names: Vec<String> = nodes.iter().map(NodeId::short).collect();
     if names.is_empty() { "no node".to_owned() } else { names.join(", ") }
 }
+
+impl ClaimError {
+    /// Returns whether the cluster had no room for another record. This released enum cannot gain a
+    /// variant for that refusal.
+    #[doc(hidden)]
+    pub fn is_cluster_full(&self) -> bool {
+        matches!(self, Self::Invalid { what: crate::RECORDS_FULL, .. })
+    }
+}

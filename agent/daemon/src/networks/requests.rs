@@ -15,7 +15,7 @@ use weft_ipam::{BlockWant, Purpose, Shortage, Space};
 use weft_networkdb::{ClaimError, ClaimId, Outcome};
 use weft_node::endpoints::{Call, Endpoint, EndpointCommand, Refusal, Reply};
 use weft_node::services::ServiceName;
-use weft_node::{Node, holders, limits};
+use weft_node::{Node, holders};
 
 use crate::control::{Answer, ErrorKind};
 use crate::core::CoreHandle;
@@ -102,12 +102,9 @@ async fn silent_members(core: &CoreHandle, members: &[NodeId], names: &Names) ->
         ))
 }
 
-async fn is_cluster_full(core: &CoreHandle) -> bool {
-    core.with_node(|node, _| limits::check_room(node).is_err()).await == Ok(true)
-}
-
 pub(crate) async fn proposal_error(core: &CoreHandle, error: ClaimError) -> AgentError {
     let names = core.node_names().await;
+    let is_cluster_full = error.is_cluster_full();
     match error {
         ClaimError::NameTaken { name, id } => AgentError::conflict(format!(
             "network `{name}` already exists with different settings{} (id {})",
@@ -143,7 +140,7 @@ pub(crate) async fn proposal_error(core: &CoreHandle, error: ClaimError) -> Agen
         ClaimError::NoSuchNetwork(id) => {
             AgentError::not_found(format!("network `{id}` no longer exists"))
         }
-        ClaimError::Invalid { name, what } if is_cluster_full(core).await => {
+        ClaimError::Invalid { name, what } if is_cluster_full => {
             cluster_full(format!("cannot create network `{name}`: {what}"))
         }
         error @ ClaimError::Invalid { .. } => AgentError::invalid(error.to_string()),
