@@ -37,7 +37,8 @@ async fn an_engine_that_keeps_rejecting_a_pool_gets_an_error() {
 /// The error of this request has a specific hint, which names the failed node.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_for_an_address_is_repeated_until_the_owner_of_the_range_returns() {
-    let (mut testbed, mut callers) = plugins(3, LOCAL, "").await;
+    let (mut testbed, mut callers) =
+        plugins(3, LOCAL, "log = \"info,weft_agent::docker=debug\"").await;
     testbed.hosts[1].weft(&["network", "create", "blue", "--subnet", "10.82.0.0/29"]).done();
     knows(&testbed.hosts[0].client, "blue").await;
     let caller = callers.remove(0);
@@ -55,6 +56,9 @@ async fn a_request_for_an_address_is_repeated_until_the_owner_of_the_range_retur
         }
         caller.refused("IpamDriver.RequestAddress", request, &["all addresses are in use"]);
     });
+    let is_repeated =
+        async || testbed.hosts[0].log().contains("call failed; retrying").then_some(());
+    eventually("the agent repeats the call", is_repeated).await;
     start_again(&mut testbed, 1, LOCAL).await;
     requests.join().expect("every address of the subnet is granted");
 }
