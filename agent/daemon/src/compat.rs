@@ -4,15 +4,18 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::net::UdpSocket;
-use tokio::sync::{broadcast, mpsc};
+use tokio::sync::{broadcast, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::config;
 use weft_agent_client::views::Event;
 use weft_api::control::{ControlError, EventKind, EventQuery, EventResource};
 use weft_ipam::ClusterPools;
+use weft_node::Node;
+use weft_node::endpoints::{Answer, Call, OperationId, Outcome};
 
 use crate::app::api::{HandlerSource, Handlers};
 use crate::app::controller::Controller;
+use crate::core::calls::Caller;
 use crate::core::cluster::MembershipError;
 use crate::core::gossip::streams::{Incoming, SharedSecrets};
 use crate::core::store::Store;
@@ -104,6 +107,24 @@ pub struct Ends {
 }
 
 impl Core {
+    /// Sends the node a request about endpoints, networks or addresses. Outside a cluster, `answer`
+    /// is dropped.
+    pub fn ask(
+        &mut self,
+        ask: impl FnOnce(&mut Node, Call, Instant),
+        answer: oneshot::Sender<Answer>,
+        now: Instant,
+    ) {
+        self.submit(ask, Caller { answer, driver_error: None }, now);
+    }
+
+    /// Passes a driver operation's result to the `Node`. Discards the result if this node has left
+    /// the cluster or changed its identity since it requested the operation, so that `membership`
+    /// is outdated.
+    pub fn worked(&mut self, membership: u64, id: OperationId, outcome: Outcome, now: Instant) {
+        self.finish_operation(membership, id, outcome.map_err(Into::into), now);
+    }
+
     /// Creates the core. A node that was in a cluster resumes its membership.
     ///
     /// # Errors

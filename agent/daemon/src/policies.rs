@@ -144,8 +144,8 @@ impl Policies {
         let Policy { name, network, .. } = &policy.policy;
         check_network_name(network)?;
         check_name(name)?;
-        // Beside such a member, releases 0.4.0 and 0.5.0 mark every waiting policy as lost. Any peer
-        // can be rolled back to them.
+        // Beside such a member, releases 0.4.0 and 0.5.0 mark every waiting policy as lost. Any
+        // peer can be rolled back to them.
         let unsupported = self
             .core
             .with_node(|node, _| unsupported_members(node).next().map(|one| one.name.clone()));

@@ -8,7 +8,7 @@ use weft_agent_client::error::AgentError;
 use weft_api::{NodeId, Space};
 use weft_ipam::{BlockWant, Granted, Request, Ticket};
 use weft_networkdb::{ClaimId, TableEvent, WatchFilter, WatchId};
-use weft_node::endpoints::{Answer, Call, Done, OperationId, Outcome};
+use weft_node::endpoints::{Answer, Call, Done, OperationId};
 use weft_node::{AGENTS_CHANNEL, Node};
 
 use super::{Core, PEER_MESSAGES_QUEUED_MAX, WATCH_QUEUED_MAX};
@@ -96,18 +96,8 @@ impl Core {
         Ticket(self.next_ticket)
     }
 
-    /// Sends the node a request about endpoints, networks or addresses. Outside a cluster, `answer`
+    /// Sends the node a request about endpoints, networks or addresses. Outside a cluster, `caller`
     /// is dropped.
-    pub fn ask(
-        &mut self,
-        ask: impl FnOnce(&mut Node, Call, Instant),
-        answer: oneshot::Sender<Answer>,
-        now: Instant,
-    ) {
-        self.submit(ask, Caller { answer, driver_error: None }, now);
-    }
-
-    /// Like [`Self::ask`], for a caller that also receives a driver's error.
     pub(crate) fn submit(
         &mut self,
         request: impl FnOnce(&mut Node, Call, Instant),
@@ -121,7 +111,9 @@ impl Core {
         request(node, call, now);
     }
 
-    /// Like [`Self::worked`]. An error also goes directly to the callers that await the operation.
+    /// Passes a driver operation's result to the `Node`, and an error also to the callers that
+    /// await the operation. Discards the result if this node has left the cluster or changed its
+    /// identity since it requested the operation, so that `membership` is outdated.
     pub(crate) fn finish_operation(
         &mut self,
         membership: u64,
@@ -129,8 +121,11 @@ impl Core {
         result: Result<Done, AgentError>,
         now: Instant,
     ) {
-        let node = self.node.as_ref().filter(|_| membership == self.membership);
-        if let (Some(node), Err(error)) = (node, &result) {
+        self.operations.finish();
+        let Some(node) = self.node.as_mut().filter(|_| membership == self.membership) else {
+            return;
+        };
+        if let Err(error) = &result {
             for call in node.calls_awaiting(id) {
                 let caller = self.answers.get_mut(&call);
                 if let Some(sender) = caller.and_then(|caller| caller.driver_error.take()) {
@@ -139,17 +134,7 @@ impl Core {
                 }
             }
         }
-        self.worked(membership, id, result.map_err(Into::into), now);
-    }
-
-    /// Passes a driver operation's result to the `Node`. Discards the result if this node has left
-    /// the cluster or changed its identity since it requested the operation, so that `membership`
-    /// is outdated.
-    pub fn worked(&mut self, membership: u64, id: OperationId, outcome: Outcome, now: Instant) {
-        self.operations.finish();
-        if let Some(node) = self.node.as_mut().filter(|_| membership == self.membership) {
-            node.worked(id, outcome, now);
-        }
+        node.worked(id, result.map_err(Into::into), now);
     }
 
     /// Proposes a cluster-wide change that peers must accept. Outside a cluster, `answer` is

@@ -6,7 +6,7 @@ use weft_node::endpoints::{Operation, OperationId};
 /// A command for the task that runs driver operations.
 #[derive(Debug)]
 pub enum Task {
-    /// Runs an operation, and passes its result to [`Core::worked`](super::Core::worked).
+    /// Runs an operation, and returns its result to the core.
     Work {
         /// Identifies the cluster membership during which the node requested the operation.
         membership: u64,

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use weft_agent_client::failed_nodes::FailedNodes;
 use weft_agent_client::views::{BlockedProtocols, Condition, Finding};
-use weft_api::NodeId;
 use weft_api::control::{MemberResource, MemberState};
 use weft_api::{ClusterId, NodeId};
 use weft_collections::SortedMap;
