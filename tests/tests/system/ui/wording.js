@@ -3,14 +3,16 @@
 const TEXT_FIELDS = ["detail", "hint", "reason", "effects", "summary", "specifics"];
 const NEW_FIELDS = ["code", "subject", "arguments"];
 
+/** @type {Record<string, (text: string) => string>} */
 const WORDINGS = {
   original: (text) => text,
   appended: (text) => `${text} today`,
   replaced: () => "reworded",
 };
 
-const wording = new URLSearchParams(location.search).get("wording");
+const wording = new URLSearchParams(location.search).get("wording") ?? "original";
 
+/** @type {(key: string, value: any) => any} */
 function rewrite(key, value) {
   if (wording === "0.5.0") return NEW_FIELDS.includes(key) ? undefined : value;
   if (!TEXT_FIELDS.includes(key)) return value;
@@ -20,11 +22,11 @@ function rewrite(key, value) {
 const fetchOriginal = fetch;
 globalThis.fetch = async (path, options) => {
   const response = await fetchOriginal(path, options);
-  if (!response.ok || !["api/cluster/doctor", "api/cluster/containers"].includes(path)) {
+  if (!response.ok || !["api/cluster/doctor", "api/cluster/containers"].includes(`${path}`)) {
     return response;
   }
   const body = await response.json();
   // The test's hosts have no Docker Engine, so the test supplies that finding.
-  body.checks?.push(globalThis.stoppedEngine);
+  body.checks?.push(Reflect.get(globalThis, "stoppedEngine"));
   return Response.json(JSON.parse(JSON.stringify(body), rewrite));
 };
