@@ -115,6 +115,8 @@ pub(super) struct ContainerConfig {
     #[serde(default)]
     pub(super) labels: Option<BTreeMap<String, String>>,
     pub(super) stop_signal: Option<String>,
+    /// In seconds. With a negative value, the engine never kills the container.
+    pub(super) stop_timeout: Option<i64>,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]

@@ -13,8 +13,11 @@ use super::{Container, ContainerSummary, Details};
 
 /// Docker's default network, which has no DNS names.
 const DEFAULT_BRIDGE: &str = "bridge";
-/// A container that still runs this long after its stop signal has ignored the signal.
-const STOPPING_MAX: Duration = Duration::from_secs(60);
+/// The minimum time for which a container counts as stopping after its stop signal. The engine does
+/// not report a timeout that `docker stop --timeout` has set.
+const STOPPING_MIN: Duration = Duration::from_secs(60);
+/// The time for the engine to report that it has killed a container after its stop timeout.
+const KILL_DELAY: Duration = Duration::from_secs(5);
 
 /// A container's attachment to one of the engine's networks.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -144,14 +147,26 @@ impl Containers {
         self.update(id, |_| {});
     }
 
+    /// Returns when a container that still runs is known to have ignored a signal. `None` if the
+    /// engine would wait for the container indefinitely.
+    fn expiry_of(&self, id: &str, signalled: Instant) -> Option<Instant> {
+        let details = self.all.get(id).and_then(|container| container.details.as_ref());
+        let timeout = details.map_or(Duration::ZERO, |details| details.stop_timeout);
+        signalled.checked_add(timeout.saturating_add(KILL_DELAY).max(STOPPING_MIN))
+    }
+
     pub(super) fn signal_expiry(&self) -> Option<Instant> {
-        self.signals.values().min().map(|at| *at + STOPPING_MAX)
+        self.signals.iter().filter_map(|((id, _), at)| self.expiry_of(id, *at)).min()
     }
 
     pub(super) fn expire_signals(&mut self, now: Instant) {
-        let expired = self.signals.extract_if(.., |_, at| *at + STOPPING_MAX <= now);
-        for ((id, _), _) in expired.collect::<Vec<_>>() {
-            self.update(&id, |_| {});
+        let expired = self
+            .signals
+            .iter()
+            .filter(|((id, _), at)| self.expiry_of(id, **at).is_some_and(|expiry| expiry <= now));
+        for key in expired.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+            self.signals.remove(&key);
+            self.update(&key.0, |_| {});
         }
     }
 
@@ -281,7 +296,10 @@ fn matches(known: &Container, listed: &ContainerSummary) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use nix::sys::signal::Signal;
+
     use super::*;
+    use crate::engine::container::Inspection;
 
     fn container(places: &[(&str, &str, &str)]) -> Option<Container> {
         let places = places.iter().map(|(network, endpoint, name)| ContainerNetwork {
@@ -291,6 +309,36 @@ mod tests {
             ..ContainerNetwork::default()
         });
         Some(Container { places: places.collect(), ..Container::default() })
+    }
+
+    /// Returns whether a container is still stopping some seconds after its stop signal.
+    #[expect(clippy::disallowed_methods, reason = "the start of virtual time has no other source")]
+    fn is_stopping_after(stop_timeout: Option<i64>, seconds: u64) -> bool {
+        let inspection = serde_json::json!({
+            "Id": "a", "Name": "/web", "State": {"Running": true},
+            "Config": {"StopTimeout": stop_timeout},
+            "NetworkSettings": {"Networks": {"blue": {"NetworkID": "n", "EndpointID": "e"}}},
+        });
+        let inspection: Inspection = serde_json::from_value(inspection).unwrap();
+        let (mut containers, signalled) = (Containers::default(), Instant::now());
+        containers.put("a", Some(inspection.into_container(&[])));
+        containers.note_signal("a", Signal::SIGTERM as i32, signalled);
+        let now = signalled + Duration::from_secs(seconds);
+        containers.expire_signals(now);
+        assert!(containers.signal_expiry().is_none_or(|expiry| expiry > now));
+        containers.is_stopping("e")
+    }
+
+    #[test]
+    fn a_container_is_stopping_for_its_whole_stop_timeout() {
+        assert!(is_stopping_after(Some(120), 120));
+        assert!(!is_stopping_after(Some(120), 130));
+        assert!(is_stopping_after(Some(-1), 1_000_000));
+        assert!(is_stopping_after(Some(i64::MAX), 1_000_000));
+        for short in [None, Some(0)] {
+            assert!(is_stopping_after(short, 59));
+            assert!(!is_stopping_after(short, 60));
+        }
     }
 
     #[test]

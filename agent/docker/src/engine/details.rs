@@ -1,6 +1,7 @@
 //! The properties of a running container that do not depend on a network.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use weft_agent_client::docker_names::SHORT_ID_LENGTH;
@@ -12,6 +13,7 @@ use super::container::{Inspection, Mount, SERVICE, SERVICE_ID};
 pub(super) const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 /// Marks a container of `docker compose run`, which has its service's labels but is no backend.
 pub(super) const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
+const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Labels = BTreeMap<String, String>;
 
@@ -43,6 +45,8 @@ pub struct Details {
     /// The engine's timestamp, which identifies one run of the container.
     pub(super) started_at: String,
     stop_signal: Option<i32>,
+    /// How long the engine waits after the stop signal before it kills the container.
+    pub(super) stop_timeout: Duration,
     /// Whether the container has received its stop signal.
     pub is_stopping: bool,
 }
@@ -74,6 +78,9 @@ impl Details {
             ports: ports_of(container),
             started_at: container.state.started_at.clone(),
             stop_signal: signal_number(container.config.stop_signal.as_deref().unwrap_or("TERM")),
+            stop_timeout: container.config.stop_timeout.map_or(DEFAULT_STOP_TIMEOUT, |seconds| {
+                u64::try_from(seconds).map_or(Duration::MAX, Duration::from_secs)
+            }),
             is_stopping: false,
         }
     }
