@@ -253,7 +253,7 @@ impl App {
             .zip(plugin_server)
             .map(|(docker, server)| (server, controller.new_plugin(docker, trust)));
         let health = cloned!(controller => HealthChecker {
-            core, engine, endpoints; connect_interval: limits.health_connect_interval()
+            core, engine, endpoints, services; connect_interval: limits.health_connect_interval()
         });
         Ok(Self {
             config,

@@ -8,6 +8,8 @@ use socket2::{Domain, SockRef, Socket, Type};
 use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::{PATIENCE, Sandbox, Testbed, addresses, eventually, with_subnets};
 
+use crate::port_filter::compile_launcher;
+
 const PORT: u16 = 80;
 /// A time that spans five health checks.
 const SEVERAL_CHECKS: Duration = Duration::from_millis(2500);
@@ -80,6 +82,24 @@ async fn a_listener_is_checked_without_a_connection() {
     assert_eq!(accept_all(&listener), 0);
     drop(listener);
     fixture.becomes([false, false]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_check_that_cannot_look_up_the_listener_connects_and_is_reported() {
+    let mut fixture = Fixture::new("").await;
+    let code = include_str!("health_checks/without_sock_diag.c");
+    let launcher = compile_launcher(&fixture.testbed, code);
+    fixture.testbed.upgrade_to(&launcher).await;
+    let listener = fixture.listen("[::]:80");
+    fixture.create_service();
+    fixture.becomes([true, true]).await;
+    let host = &fixture.testbed.hosts[0];
+    host.finds("services", "cannot look up listeners").await;
+    assert!(host.log().contains("Permission denied"), "the log names the cause");
+    drop(listener);
+    fixture.becomes([false, false]).await;
+    host.weft(&["service", "rm", "web", "--network", "blue"]).done();
+    host.finds_well("services").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

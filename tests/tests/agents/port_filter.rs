@@ -19,8 +19,13 @@ fn sh(sandbox: &Sandbox, script: &str) {
 
 /// Builds a program that runs `weft` with the `bpf` system call disabled.
 pub(super) fn launcher_without_bpf(testbed: &Testbed) -> PathBuf {
-    let (source, launcher) = (testbed.path("without_bpf.c"), testbed.path("weft"));
-    std::fs::write(&source, include_str!("port_filter/without_bpf.c")).expect("a file");
+    compile_launcher(testbed, include_str!("port_filter/without_bpf.c"))
+}
+
+/// Compiles a C program that runs the agent, whose path it gets in the macro `WEFT`.
+pub(super) fn compile_launcher(testbed: &Testbed, code: &str) -> PathBuf {
+    let (source, launcher) = (testbed.path("launcher.c"), testbed.path("weft"));
+    std::fs::write(&source, code).expect("a file");
     let define = format!("-DWEFT=\"{}\"", weft_binary().display());
     let compiled = Command::new("cc").args([&define, "-o"]).args([&launcher, &source]).status();
     assert!(compiled.expect("cc starts").success());

@@ -365,6 +365,10 @@ codes! {
     BalancerOutdated: Node, "services";
     /// The services' connection table was nearly full in the last hour.
     BalancerTableFull: Node, "services";
+    /// Health checks open connections, because the agent cannot look up listeners.
+    HealthCheckConnects: Node, "services";
+    /// Health checks cannot run, so backends keep their last state.
+    HealthCheckFailed: Node, "services";
     /// A service has no healthy backend.
     ServiceDown(name, network): Service, "services",
         explained by FAILED_PEER | BLOCKED_GOSSIP | TUNNEL_FAULT | ALL_TUNNELS;

@@ -147,7 +147,7 @@ impl Controller {
             Arc::new(cloned!(Tables { core, registry, tasks, definitions, subscriptions }));
         let services = Arc::new(cloned!(Services {
             core, journal, definitions, addresses;
-            label_checks: Default::default()
+            label_checks: Default::default(), health_check_findings: Default::default()
         }));
         let restorer = Arc::new(cloned!(Restorer {
             core, settings, overlay, tasks, third_party, routing, wireguard, attachments;

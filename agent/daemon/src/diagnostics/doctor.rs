@@ -238,6 +238,7 @@ impl Doctor {
             ]
         });
         checks.extend(health.await?.concat());
+        checks.extend(self.services.health_check_findings());
         checks.extend(self.services.label_checks());
         checks.extend(self.access_checks().await?);
         checks.extend(self.surveys.checks().await?);

@@ -67,6 +67,45 @@ pub fn stuck_resolver(ago: Duration) -> Finding {
     )
 }
 
+/// Why a backend's health check did not run as usual. The text is the operating system's error.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum HealthCheckError {
+    /// The listener could not be looked up, so the check connected instead.
+    Lookup(String),
+    /// The check did not run, so the backend kept its state.
+    Check(String),
+}
+
+/// Reports the health checks that do not run as usual. Each error comes with its container's name.
+pub fn health_check_errors(errors: &[(String, HealthCheckError)]) -> Vec<Finding> {
+    let (mut lookups, mut checks) = (Vec::new(), Vec::new());
+    for (container, error) in errors {
+        match error {
+            HealthCheckError::Lookup(cause) => lookups.push((container, cause)),
+            HealthCheckError::Check(cause) => checks.push((container, cause)),
+        }
+    }
+    let finding = |affected: Vec<(&String, &String)>, condition, summary: &str, hint: &str| {
+        let (_, cause) = affected.first()?;
+        let names: Vec<_> = affected.iter().map(|(name, _)| format!("`{name}`")).collect();
+        let summary = format!("the health checks of {} {summary}", abridged(&names));
+        Some(Finding::warn(condition, summary, hint).because(cause))
+    };
+    let connecting = finding(
+        lookups,
+        Condition::HealthCheckConnects,
+        "open connections, because the agent cannot look up listeners",
+        "allow the agent to use NETLINK_SOCK_DIAG sockets in SELinux, AppArmor or seccomp",
+    );
+    let failed = finding(
+        checks,
+        Condition::HealthCheckFailed,
+        "cannot run, so these backends keep their last state",
+        "allow the agent to open TCP sockets in the containers' network namespaces",
+    );
+    connecting.into_iter().chain(failed).collect()
+}
+
 /// Reports network namespaces in which load balancing to services does not work. `faults` maps each
 /// namespace's path to its error.
 pub fn services(faults: &BTreeMap<String, String>) -> Option<Finding> {

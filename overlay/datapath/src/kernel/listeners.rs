@@ -39,17 +39,9 @@ pub struct Listeners {
 }
 
 impl Listeners {
-    /// Opens the netlink socket.
-    ///
-    /// # Errors
-    /// The namespace cannot be entered, or the process has no descriptor left.
-    pub fn open(namespace: Namespace) -> io::Result<Self> {
-        let open = || Socket::new(NETLINK_SOCK_DIAG);
-        let socket = match visit(&namespace, open).map_err(io::Error::other)? {
-            Err(error) if error.raw_os_error() == Some(EPROTONOSUPPORT) => None,
-            opened => Some(opened?),
-        };
-        Ok(Self { namespace, socket })
+    /// Takes the namespace. The first lookup opens the netlink socket.
+    pub const fn new(namespace: Namespace) -> Self {
+        Self { namespace, socket: None }
     }
 
     /// Returns whether the namespace is still at the path from which it was opened.
@@ -60,7 +52,7 @@ impl Listeners {
     /// Creates a socket in the namespace that can connect to `to`.
     ///
     /// # Errors
-    /// As for [`Self::open`].
+    /// The namespace cannot be entered, or the process has no descriptor left.
     pub fn tcp_socket(&self, to: SocketAddr) -> io::Result<TcpSocket> {
         let open = if to.is_ipv4() { TcpSocket::new_v4 } else { TcpSocket::new_v6 };
         visit(&self.namespace, open).map_err(io::Error::other)?
@@ -70,9 +62,27 @@ impl Listeners {
     /// wildcard addresses and `IPV6_V6ONLY`.
     ///
     /// # Errors
-    /// The request failed. Drop the value then, because its socket may hold unread responses.
-    pub fn find(&self, at: SocketAddr) -> io::Result<Listener> {
-        let Some(socket) = &self.socket else { return Ok(Listener::Invisible) };
+    /// The netlink socket cannot be opened, or the request failed.
+    pub fn find(&mut self, at: SocketAddr) -> io::Result<Listener> {
+        let socket = match self.socket.take() {
+            Some(socket) => socket,
+            None => {
+                let open = || Socket::new(NETLINK_SOCK_DIAG);
+                match visit(&self.namespace, open).map_err(io::Error::other)? {
+                    Err(error) if error.raw_os_error() == Some(EPROTONOSUPPORT) => {
+                        return Ok(Listener::Invisible);
+                    }
+                    opened => opened?,
+                }
+            }
+        };
+        // After an error, the socket is closed, because it may hold unread responses.
+        let listener = Self::look_up(&socket, at)?;
+        self.socket = Some(socket);
+        Ok(listener)
+    }
+
+    fn look_up(socket: &Socket, at: SocketAddr) -> io::Result<Listener> {
         let (mut full_family, mut cookies) = (None, Vec::new());
         let family = if at.is_ipv4() { AF_INET } else { AF_INET6 } as u8;
         let found = request(socket, 0, family, at, &mut |listener| {

@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use weft_agent_diagnostics::doctor::endpoints::{HealthCheckError, health_check_errors};
 use weft_api::{EndpointId, NetworkId, NodeId};
-use weft_collections::SortedMap;
+use weft_collections::{SharedSort, SortedMap};
 use weft_node::access::declarations::health_check_ports;
 use weft_node::access::stopping;
 use weft_node::catalog::{Catalog, Network};
@@ -16,6 +17,7 @@ use weft_node::endpoints::Endpoint;
 use weft_node::services::Service;
 use weft_node::{Node, SERVES_MAX};
 
+use super::Services;
 use super::port_checks::{Health, PortChecker};
 use crate::control::Answer;
 use crate::core::{CoreHandle, Revision};
@@ -45,12 +47,17 @@ struct LastRound {
     /// busy.
     inconclusive: BTreeSet<EndpointId>,
     checkers: SortedMap<EndpointId, PortChecker>,
+    /// Backends whose check had an error. One round is tolerated, because the container may have
+    /// just exited.
+    with_error: BTreeSet<EndpointId>,
 }
 
 /// A container that may be a service's backend.
 #[derive(Debug, Clone)]
 struct Candidate {
     endpoint: EndpointId,
+    /// The container's name, for messages.
+    name: String,
     engine_endpoint: Option<String>,
     network: NetworkId,
     /// The container's DNS names, in lower case.
@@ -72,6 +79,7 @@ pub(crate) struct HealthChecker {
     pub(crate) core: CoreHandle,
     pub(crate) engine: EngineState,
     pub(crate) endpoints: Arc<Endpoints>,
+    pub(crate) services: Arc<Services>,
     /// The setting `health_connect_interval_ms`.
     pub(crate) connect_interval: Duration,
 }
@@ -135,18 +143,39 @@ impl HealthChecker {
             .buffer_unordered(CONCURRENT_CHECKS)
             .collect::<Vec<_>>();
         let mut inconclusive = BTreeSet::new();
-        for ((mut serves, is_inconclusive), checker, candidate) in checked.await {
+        let (mut with_error, mut lasting_errors) = (BTreeSet::new(), Vec::new());
+        for ((mut serves, is_inconclusive), mut checker, candidate) in checked.await {
+            if let Some(error) = checker.take_error() {
+                with_error.insert(candidate.endpoint);
+                if known.with_error.contains(&candidate.endpoint) {
+                    lasting_errors.push((candidate.name.clone(), error));
+                }
+            }
             known.checkers.insert(candidate.endpoint, checker);
             if let Some(kept) = draining.get(&candidate.endpoint) {
                 serves.retain(|address| kept.contains(address));
             }
-            inconclusive.extend(is_inconclusive.then_some(candidate.endpoint));
+            if is_inconclusive {
+                inconclusive.insert(candidate.endpoint);
+            }
             if serves != candidate.published {
                 self.endpoints.set_served(candidate.endpoint, serves).await?;
             }
         }
         known.inconclusive = inconclusive;
+        known.with_error = with_error;
+        self.report(lasting_errors);
         Ok(())
+    }
+
+    /// Passes the errors to doctor, and logs each new finding.
+    fn report(&self, mut errors: Vec<(String, HealthCheckError)>) {
+        errors.shared_sort_by(|one, other| one.0.cmp(&other.0));
+        let findings = health_check_errors(&errors);
+        let earlier = self.services.replace_health_check_findings(findings.clone());
+        for finding in findings.iter().filter(|finding| !earlier.contains(finding)) {
+            tracing::warn!(cause = finding.detail, "health checks do not run as usual");
+        }
     }
 
     /// Returns the containers that are stopping, each with the virtual IPs that it keeps serving
@@ -234,6 +263,7 @@ impl Candidate {
         let sandbox = endpoint.sandbox.as_ref()?;
         Some(Self {
             endpoint: endpoint.id,
+            name: endpoint.called(),
             engine_endpoint: endpoint.engine.as_ref().map(|engine| engine.engine_endpoint.clone()),
             network: endpoint.network,
             names: endpoint.hostnames().iter().map(|name| name.to_ascii_lowercase()).collect(),

@@ -1,10 +1,11 @@
 //! Checks whether a container's TCP ports accept connections. Connects only to a port whose
-//! listener is invisible (ADR 81).
+//! listener is invisible, or cannot be looked up (ADR 81).
 
 use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use weft_agent_diagnostics::doctor::endpoints::HealthCheckError;
 use weft_agent_dns::open_namespace;
 use weft_collections::SortedMap;
 use weft_datapath::kernel::listeners::{Listener, Listeners};
@@ -34,6 +35,8 @@ pub(super) struct PortChecker {
     queues: SortedMap<SocketAddr, Vec<u64>>,
     /// When each invisible listener last accepted a check's connection.
     connected: SortedMap<SocketAddr, Instant>,
+    /// The last error since [`Self::take_error`].
+    error: Option<HealthCheckError>,
 }
 
 impl PortChecker {
@@ -44,8 +47,19 @@ impl PortChecker {
         at: SocketAddr,
         interval: Duration,
     ) -> Health {
-        let checked = self.try_check(sandbox, at, interval).await;
-        checked.inspect_err(|_| self.opened = None).unwrap_or(Health::Unchecked)
+        match self.try_check(sandbox, at, interval).await {
+            Ok(health) => health,
+            Err(error) => {
+                self.opened = None;
+                self.error = Some(HealthCheckError::Check(error.to_string()));
+                Health::Unchecked
+            }
+        }
+    }
+
+    /// Returns why a check since the last call could not run as usual.
+    pub(super) const fn take_error(&mut self) -> Option<HealthCheckError> {
+        self.error.take()
     }
 
     async fn try_check(
@@ -57,12 +71,19 @@ impl PortChecker {
         if !self.opened.as_ref().is_some_and(|(path, it)| path == sandbox && it.is_current()) {
             *self = Self::default();
             if let Some(namespace) = open_namespace(sandbox).map_err(io::Error::other)? {
-                self.opened = Some((sandbox.to_owned(), Listeners::open(namespace)?));
+                self.opened = Some((sandbox.to_owned(), Listeners::new(namespace)));
             }
         }
-        let Some((_, listeners)) = &self.opened else { return Ok(Health::Inconclusive) };
+        let Some((_, listeners)) = &mut self.opened else { return Ok(Health::Inconclusive) };
         let (queue, connected) = (self.queues.remove(&at), self.connected.remove(&at));
-        Ok(match (listeners.find(at)?, connected) {
+        let listener = match listeners.find(at) {
+            Ok(listener) => listener,
+            Err(error) => {
+                self.error = Some(HealthCheckError::Lookup(error.to_string()));
+                Listener::Invisible
+            }
+        };
+        Ok(match (listener, connected) {
             (Listener::Ready, _) => Health::Healthy,
             (Listener::Full(now), _) => {
                 // A full queue admits a connection only after the server has accepted another.
@@ -88,7 +109,7 @@ impl PortChecker {
                     Ok(Err(it)) if it.kind() == io::ErrorKind::ConnectionRefused => {
                         Health::Unhealthy
                     }
-                    Ok(Err(it)) if is_shortage(it.raw_os_error()) => Health::Unchecked,
+                    Ok(Err(it)) if is_shortage(it.raw_os_error()) => return Err(it),
                     Ok(Err(_)) | Err(_) => Health::Inconclusive,
                 }
             }

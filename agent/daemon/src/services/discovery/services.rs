@@ -35,6 +35,8 @@ pub(crate) struct Services {
     pub(crate) addresses: Arc<Addresses>,
     /// The warnings about labels without effect.
     pub(crate) label_checks: Mutex<Vec<Finding>>,
+    /// The warnings about health checks that do not run as usual.
+    pub(crate) health_check_findings: Mutex<Vec<Finding>>,
 }
 
 impl Services {
@@ -323,6 +325,15 @@ impl Services {
 
     pub(crate) fn set_label_checks(&self, checks: Vec<Finding>) {
         *locked(&self.label_checks) = checks;
+    }
+
+    pub(crate) fn health_check_findings(&self) -> Vec<Finding> {
+        locked(&self.health_check_findings).clone()
+    }
+
+    /// Returns the earlier findings.
+    pub(super) fn replace_health_check_findings(&self, findings: Vec<Finding>) -> Vec<Finding> {
+        std::mem::replace(&mut locked(&self.health_check_findings), findings)
     }
 }
 
