@@ -20,7 +20,8 @@ function rewrite(key, value) {
 }
 
 const fetchOriginal = fetch;
-globalThis.fetch = async (path, options) => {
+/** @type {typeof fetch} */
+const fetchReworded = async (path, options) => {
   const response = await fetchOriginal(path, options);
   if (!response.ok || !["api/cluster/doctor", "api/cluster/containers"].includes(`${path}`)) {
     return response;
@@ -30,3 +31,4 @@ globalThis.fetch = async (path, options) => {
   body.checks?.push(Reflect.get(globalThis, "stoppedEngine"));
   return Response.json(JSON.parse(JSON.stringify(body), rewrite));
 };
+globalThis.fetch = fetchReworded;
