@@ -17,7 +17,7 @@ pub fn endpoints(endpoints: &[EndpointResource]) -> Vec<Finding> {
     stale
         .map(|endpoint| {
             Finding::warn(
-                Condition::EndpointStale(&endpoint.called()),
+                Condition::EndpointStale(endpoint.called()),
                 "the container no longer exists or has lost its interface, but its addresses are \
                  still reserved",
                 format!(
