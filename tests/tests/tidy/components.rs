@@ -7,6 +7,8 @@ use super::texts;
 const DAEMON: &str = "agent/daemon/src/";
 /// The maximum number of functions in a type's inherent `impl` blocks, outside `compat`.
 const METHODS_MAX: usize = 60;
+/// A builder with one job, and one method for each kind of nftables expression.
+const EXEMPT: &str = "Expressions";
 /// The directories whose types are limited, each with one type that the count must find.
 const LIMITED: [(&str, &str); 2] = [(DAEMON, "Controller"), ("overlay/datapath/src/", "Executor")];
 
@@ -65,7 +67,7 @@ fn no_component_has_more_than_sixty_methods() {
         let code = files.join("\n");
         let mut counts = count_methods(&code);
         assert!(counts.contains_key(expected), "`{expected}` is not in {directory}");
-        counts.retain(|_, count| *count > METHODS_MAX);
+        counts.retain(|name, count| *count > METHODS_MAX && *name != EXEMPT);
         assert!(counts.is_empty(), "split these types in {directory}: {counts:?}");
     }
 }
