@@ -24,7 +24,11 @@ const EXEMPT: [&str; 2] = [
 ];
 
 fn searches_text(line: &str) -> bool {
-    let is_called = |field, search| line.contains(&format!("{field}.{search}("));
+    let is_called = |field, search| {
+        let call = format!("{field}.{search}(");
+        // A name such as `with_error` is usually a collection.
+        line.match_indices(&call).any(|(at, _)| !line[..at].ends_with('_'))
+    };
     FIELDS.iter().any(|field| SEARCHES.iter().any(|search| is_called(field, search)))
 }
 
