@@ -28,7 +28,7 @@ const fetchReworded = async (path, options) => {
   }
   const body = await response.json();
   // Whether the test's agents share the machine's mount namespace depends on where the test runs.
-  body.checks &&= body.checks.filter((/** @type {any} */ one) => one.check !== "mounts");
+  body.problems &&= body.problems.filter((/** @type {any} */ one) => one.check !== "mounts");
   // The test's hosts have no Docker Engine, so the test supplies that finding.
   body.checks?.push(Reflect.get(globalThis, "stoppedEngine"));
   return Response.json(JSON.parse(JSON.stringify(body), rewrite));
