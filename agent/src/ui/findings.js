@@ -41,7 +41,7 @@ function valuesOf(finding) {
   if (check === "services" && service) {
     return { code: "service_down", subject: { name: service[1], network: service[2] } };
   }
-  if (check === "docker names" && detail === "the engine is stopped") {
+  if (check === "docker names" && /the engine is stopped/.test(detail)) {
     return { code: "docker_engine_stopped" };
   }
   const peer = /^(?:encrypted )?tunnel (.+)$/.exec(check)?.[1];

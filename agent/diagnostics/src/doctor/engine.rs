@@ -82,15 +82,24 @@ pub fn names(engine: &Path, result: Result<(), String>) -> Finding {
             Condition::DockerEngineOk,
             format!("container names are read from the engine at `{}`", engine.display()),
         ),
-        Err(error) => Finding::warn(
-            Condition::DockerEngineUnreadable,
-            "cannot read container names from the engine",
-            "check that `docker inspect` responds, and that `docker_engine` is the engine's own \
-             socket; an agent in a container needs it mounted \
-             (`-v /run/docker.sock:/run/docker.sock`)",
-        )
-        .because(&error),
+        Err(error) => unreadable(Condition::DockerEngineUnreadable, &error),
     }
+}
+
+/// Returns the warning that replaces the [`names`] check after the agent has seen the engine stop.
+pub fn stopping(error: &str) -> Finding {
+    unreadable(Condition::DockerEngineStopped, error)
+}
+
+fn unreadable(condition: Condition<'_>, error: &str) -> Finding {
+    Finding::warn(
+        condition,
+        "cannot read container names from the engine",
+        "check that `docker inspect` responds, and that `docker_engine` is the engine's own \
+         socket; an agent in a container needs it mounted \
+         (`-v /run/docker.sock:/run/docker.sock`)",
+    )
+    .because(error)
 }
 
 /// Reports the containers whose images cannot be read, and those that rely on an upgraded host's

@@ -17,7 +17,7 @@ use weft_agent_diagnostics::doctor::compose::{self, NetworksByName};
 use weft_agent_diagnostics::doctor::engine::{self, EngineNetworks, SocketListener};
 use weft_agent_diagnostics::doctor::swarm;
 use weft_agent_diagnostics::peer_messages::Call;
-use weft_agent_docker::engine::{FailureKind, Part, Status};
+use weft_agent_docker::engine::{Failure, FailureKind, Part, Status};
 use weft_agent_docker::identity;
 use weft_agent_docker::swarm::{abandoned_networks, tasks_without_network};
 use weft_api::NetworkId;
@@ -29,6 +29,7 @@ use weft_node::endpoints::Endpoints;
 use super::Doctor;
 use crate::control::Answer;
 use crate::core::containers::list_containers;
+use crate::engine::describe;
 use crate::engine::has_unallocated;
 use crate::peer_calls::Timeouts;
 
@@ -55,10 +56,12 @@ impl Doctor {
         if let Some(api) = api.filter(|api| api.socket().exists() || !networks.is_empty()) {
             let read = async {
                 let ping = async { api.client().await?.ping().await };
-                ping.await.map_err(|error| error.to_string())?;
+                ping.await
+                    .map_err(|error| Failure { reason: error.to_string(), ..describe(error) })?;
                 let known = self.engine.snapshot();
                 if let Some((id, reason)) = known.containers.failures.iter().next() {
-                    return Err(format!("the inspection of container `{id:.12}` failed: {reason}"));
+                    let reason = format!("the inspection of container `{id:.12}` failed: {reason}");
+                    return Err(Failure { kind: FailureKind::Response, reason });
                 }
                 if matches!(known.status, Status::Unknown | Status::Running) {
                     return Ok(());
@@ -67,11 +70,9 @@ impl Doctor {
                 let fresh = api.refresh(&[Part::Plugins]).await;
                 match (fresh.status, fresh.plugins.require()) {
                     (Status::Unreadable(failure), _) if failure.kind == FailureKind::Response => {
-                        Err(failure.reason)
+                        Err(failure)
                     }
-                    (_, Err(failure)) if failure.kind != FailureKind::Response => {
-                        Err(failure.reason)
-                    }
+                    (_, Err(failure)) if failure.kind != FailureKind::Response => Err(failure),
                     _ => Ok(()),
                 }
             };
@@ -79,9 +80,16 @@ impl Doctor {
             if matches!(result, Ok(Ok(()))) {
                 checks.extend(self.stranded_containers().await);
             }
-            checks.push(match result.unwrap_or_else(|_| Err("the request timed out".to_owned())) {
+            let result = result.unwrap_or_else(|_| {
+                Err(Failure {
+                    kind: FailureKind::Response,
+                    reason: "the request timed out".to_owned(),
+                })
+            });
+            checks.push(match result {
                 Err(_) if api.is_stopped() => engine::stopped(),
-                result => engine::names(api.socket(), result),
+                Err(Failure { kind: FailureKind::Stopped, reason }) => engine::stopping(&reason),
+                result => engine::names(api.socket(), result.map_err(|failure| failure.reason)),
             });
         }
         checks.extend(engine::networks(&networks));
