@@ -61,6 +61,27 @@ mod tier_long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn stopping_backends_get_connections_again_once_no_other_is_left() {
+        let docker = Docker::cluster(2).await;
+        let (host, engines) = (&docker.testbed.hosts[0], &docker.engines);
+        weft(host, CREATE).done();
+        // The servers ignore the signal, and count as stopping for longer than the test waits.
+        let flags = "--network=shop --network-alias=web --label=weft.service=web --init=false \
+                     --stop-timeout=3600";
+        let flags = Vec::from_iter(flags.split(' '));
+        let [near, far, other] =
+            [0, 1, 0].map(|index| engines[index].run_program(&flags, &["sh", "-c", SERVER]));
+        let client = engines[0].run(&["--network=shop"]);
+        balances(host, "web", &client, &[&near, &far, &other]).await;
+        for (engine, server) in engines.iter().zip([&near, &far]) {
+            cli(engine, &format!("kill --signal=TERM {}", server.id)).done();
+        }
+        balances(host, "web", &client, &[&other]).await;
+        cli(&engines[0], &format!("kill {}", other.id)).done();
+        balances(host, "web", &client, &[&near, &far]).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn flag_is_added_later_and_reaches_an_older_peer_with_its_upgrade() {
         let older = Release::V0_4_0.binary();
         let mut docker = Docker::hosts(2).await;

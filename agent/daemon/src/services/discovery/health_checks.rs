@@ -178,8 +178,8 @@ impl HealthChecker {
         }
     }
 
-    /// Returns the containers that are stopping, each with the virtual IPs that it keeps serving
-    /// because they have no other backend.
+    /// Returns the containers that are stopping, each with the virtual IPs that it may serve
+    /// because all their backends are stopping.
     async fn draining(&self, known: &LastRound) -> Answer<SortedMap<EndpointId, Vec<IpAddr>>> {
         let stopping: SortedMap<_, _> = {
             let containers = self.engine.containers();
@@ -192,18 +192,26 @@ impl HealthChecker {
         if stopping.is_empty() {
             return Ok(SortedMap::new());
         }
-        let catalog = self.core.with_node(|node, _| node.catalog().clone()).await?;
-        let kept = stopping.values().map(|candidate| {
-            let (network, mut kept) =
-                (catalog.network(candidate.network), candidate.published.clone());
-            for (id, other) in network.containers() {
-                if other.is_reachable && !stopping.contains_key(&id) {
-                    kept.retain(|address| !other.serves.contains(address));
+        let read = self.core.with_node(move |node, _| {
+            let kept = stopping.values().map(|candidate| {
+                let all = candidate.services.iter().flat_map(|(addresses, _)| addresses);
+                let mut kept: Vec<IpAddr> = all.copied().collect();
+                for (id, other) in node.catalog().network(candidate.network).containers() {
+                    // Stopping backends on two hosts would otherwise take turns without end.
+                    let is_stopping = || {
+                        stopping.contains_key(&id)
+                            || stopping::contains(node, candidate.network, id)
+                    };
+                    let shares_service = kept.iter().any(|address| other.serves.contains(address));
+                    if shares_service && other.is_reachable && !is_stopping() {
+                        kept.retain(|address| !other.serves.contains(address));
+                    }
                 }
-            }
-            (candidate.endpoint, kept)
+                (candidate.endpoint, kept)
+            });
+            kept.collect()
         });
-        Ok(kept.collect())
+        read.await
     }
 
     /// Reads the services and the changed candidates, if the core's state has changed since the
