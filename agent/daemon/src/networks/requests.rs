@@ -14,6 +14,7 @@ use weft_api::{Definition, EndpointId, NetworkId, NodeId, Subnet};
 use weft_ipam::{BlockWant, Purpose, Shortage, Space};
 use weft_networkdb::{ClaimError, ClaimId, Outcome};
 use weft_node::endpoints::{Call, Endpoint, EndpointCommand, Refusal, Reply};
+use weft_node::release::{UNSUPPORTED, UPGRADE_PATH, unsupported_members};
 use weft_node::services::ServiceName;
 use weft_node::{Node, holders};
 
@@ -92,14 +93,26 @@ async fn settings_summary(core: &CoreHandle, id: NetworkId) -> String {
 }
 
 async fn silent_members(core: &CoreHandle, members: &[NodeId], names: &Names) -> AgentError {
+    let message = format!("no answer from {}", listed(members, names));
+    // A peer of release 0.5.0 still counts such a member as alive, so the proposal needs it.
+    let unsupported =
+        core.with_node(|node, _| unsupported_members(node).map(|one| one.id).collect::<Vec<_>>());
+    let mut unsupported = unsupported.await.unwrap_or_default();
+    unsupported.retain(|member| members.contains(member));
+    if !unsupported.is_empty() {
+        return AgentError::new(ErrorKind::Timeout, message).with_hint(format!(
+            "{UNSUPPORTED} runs on {}, and this release refuses it; stop that agent, or upgrade it \
+             {UPGRADE_PATH}",
+            listed(&unsupported, names)
+        ));
+    }
     let first = members.first().copied();
     let port = core.with_node(move |node, _| Some(node.db().member(first?)?.addr.port())).await;
     let port = port.ok().flatten().unwrap_or(weft_agent_client::seed::DEFAULT_PORT);
-    AgentError::new(ErrorKind::Timeout, format!("no answer from {}", listed(members, names)))
-        .with_hint(format!(
-            "try again when those nodes respond, or when `weft members` lists them as failed; if \
+    AgentError::new(ErrorKind::Timeout, message).with_hint(format!(
+        "try again when those nodes respond, or when `weft members` lists them as failed; if \
              they stay alive, allow TCP and UDP port {port} between them and this host"
-        ))
+    ))
 }
 
 pub(crate) async fn proposal_error(core: &CoreHandle, error: ClaimError) -> AgentError {
