@@ -67,15 +67,10 @@ pub(super) struct Agent {
 impl Agent {
     /// Creates an attachment.
     pub(super) fn add(&self, request: &NamedAttachmentAdd) -> CallResult<AttachmentResource> {
-        if !request.names.is_empty() {
-            match self.across_restart(|| self.post("/attachments/named", request)) {
-                // An agent of release 0.1.0 lacks this route, so fall back to attaching without DNS
-                // names.
-                Err(CallError::Refused(error)) if error.kind() == ErrorKind::NotFound => {}
-                ended => return ended,
-            }
+        if request.names.is_empty() {
+            return self.across_restart(|| self.post("/attachments", &request.attachment));
         }
-        self.across_restart(|| self.post("/attachments", &request.attachment))
+        self.across_restart(|| self.post("/attachments/named", request))
     }
 
     /// Creates an attachment, and publishes its ports if it has any.
@@ -88,12 +83,12 @@ impl Agent {
             return self.add(request);
         }
         let request = PublishedAttachmentAdd::new(request.clone(), ports.to_vec());
-        self.across_restart(|| self.post("/attachments/published", &request)).map_err(if_outdated)
+        self.across_restart(|| self.post("/attachments/published", &request))
     }
 
     /// Finds or creates the network that an attachment with this request would join.
     pub(super) fn ensure_network(&self, request: &NetworkCreate) -> CallResult<NetworkResource> {
-        self.across_restart(|| self.post("/attachments/network", request)).map_err(if_outdated)
+        self.across_restart(|| self.post("/attachments/network", request))
     }
 
     /// Runs `call`, and retries it while a marker file shows that the agent is restarting. If the
@@ -211,17 +206,6 @@ impl Agent {
     fn explain(&self, error: &io::Error) -> String {
         format!("control socket `{}`: {error}", self.socket.display())
     }
-}
-
-/// Adds an upgrade hint to a "not found" error. An agent of release 0.2.0 or earlier returns this
-/// error because it lacks the requested API route.
-fn if_outdated(mut error: CallError) -> CallError {
-    if let CallError::Refused(refused) = &mut error
-        && refused.kind() == ErrorKind::NotFound
-    {
-        refused.hint.get_or_insert_with(|| "upgrade the agent to the plugin's version".to_owned());
-    }
-    error
 }
 
 fn response_body(answer: &Response) -> CallResult<Vec<u8>> {
