@@ -36,6 +36,8 @@ pub mod error;
 pub mod id;
 pub mod ipam;
 pub mod plugin;
+#[doc(hidden)]
+pub mod ranking;
 pub mod store;
 
 pub use definition::{Definition, Stamp, Subnet};

@@ -71,7 +71,7 @@ groups:
           description: Run `weft doctor --cluster`, which shows the cause and a fix.
 
       - alert: WeftServiceDown
-        expr: max by (job, network, service) (weft_service_backends{job="weft", state="healthy"}) == 0
+        expr: max by (job, network, service) (weft_service_backends{job="weft", state=~"healthy|unchecked"}) == 0
         for: 2m
         labels:
           severity: critical

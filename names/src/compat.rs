@@ -81,6 +81,7 @@ impl TryFrom<Update> for Told {
             | Update::SwarmServices(_)
             | Update::TaskReadiness(..)
             | Update::Avoided(..)
+            | Update::ContainerStatus(..)
             | Update::Service(_)
             | Update::EgressFilters(_) => {
                 return Err(update);

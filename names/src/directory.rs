@@ -54,15 +54,18 @@ impl Directory {
         let tasks = self.zone.swarm.readiness.iter();
         let tasks =
             tasks.map(|(&(of, id), &is_ready)| Update::TaskReadiness(of, id, Some(is_ready)));
+        let statuses = self.zone.statuses().flat_map(|(network, endpoint, status)| {
+            let avoided =
+                (!status.state.probably_works()).then_some(Update::Avoided(network, endpoint));
+            [Update::ContainerStatus(network, endpoint, status)].into_iter().chain(avoided)
+        });
         [balanced, services, Update::EgressFilters(self.egress_filters.clone())]
             .into_iter()
             .chain(tasks)
             .chain(views)
             .chain(identities)
             .chain(self.records())
-            .chain(
-                self.zone.avoided().map(|(network, endpoint)| Update::Avoided(network, endpoint)),
-            )
+            .chain(statuses)
     }
 
     /// Applies an update. Returns whether the sandboxes or their DNS search settings (views) may
@@ -112,7 +115,10 @@ impl Directory {
                 self.identities.remove((network, endpoint));
                 self.zone.swarm.readiness.remove(&(network, endpoint));
             }
-            Update::Avoided(network, endpoint) => self.zone.set_avoided(network, endpoint, true),
+            Update::ContainerStatus(network, endpoint, status) => {
+                self.zone.set_status(network, endpoint, status);
+            }
+            Update::Avoided(network, endpoint) => self.zone.set_avoided(network, endpoint),
             Update::EgressFilters(all) => self.egress_filters = all,
             Update::SwarmServices(all) => self.zone.swarm.set_services(all),
             Update::TaskReadiness(network, endpoint, Some(is_ready)) => {

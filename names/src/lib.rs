@@ -27,5 +27,7 @@ pub use query::{addresses, ask, unqualify};
 pub use update::Update;
 pub use view::{Inspection, View, ViewNetwork};
 #[doc(hidden)]
+pub use zone::ContainerStatus;
+#[doc(hidden)]
 pub use zone::swarm::{SwarmRecord, service_of_task};
 pub use zone::{ContainerRecord, InNetwork, ServiceRecord, TASKS, Zone};

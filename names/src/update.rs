@@ -9,7 +9,7 @@ use crate::clients::{Host, Sandbox};
 use crate::egress::EgressFilter;
 use crate::view::View;
 use crate::zone::swarm::SwarmRecord;
-use crate::zone::{ContainerRecord, ServiceRecord};
+use crate::zone::{ContainerRecord, ContainerStatus, ServiceRecord};
 
 /// A change to a [`Directory`](crate::Directory).
 ///
@@ -94,7 +94,7 @@ pub enum Update {
     /// Whether a Swarm task is ready, if its node reports that. Precedes the task's record.
     #[doc(hidden)]
     TaskReadiness(NetworkId, EndpointId, Option<bool>),
-    /// New connections avoid a container's host. Follows the container's record, which resets this.
+    /// New connections avoid a container's host. Only handovers with release 0.5.0 use this.
     #[doc(hidden)]
     Avoided(NetworkId, EndpointId),
     /// Replaces the policies' verdicts for forwarded queries.
@@ -103,4 +103,7 @@ pub enum Update {
     /// Adds or replaces one of the `Services`. A record without addresses removes the service.
     #[doc(hidden)]
     Service(ServiceRecord),
+    /// Replaces a container's status. Follows the container's record.
+    #[doc(hidden)]
+    ContainerStatus(NetworkId, EndpointId, ContainerStatus),
 }

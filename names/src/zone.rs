@@ -1,12 +1,15 @@
 //! The DNS records of all containers known to this node, indexed by name and by address.
 
 pub(crate) mod swarm;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
-use weft_api::{EndpointId, NetworkId};
+use weft_api::ranking::{BackendState, Ranking};
+use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SortedMap, SortedSet};
 
 use crate::search::{Identities, Search};
@@ -26,6 +29,34 @@ pub struct ContainerRecord {
     /// The virtual IPs of the services for which the container is a backend.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub serves: Vec<IpAddr>,
+}
+
+/// What the agent knows about a container's faults.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContainerStatus {
+    /// The container's node.
+    pub node: NodeId,
+    /// The input of the [`Ranking`].
+    pub state: BackendState,
+    /// Established UDP flows stay with the container even if it receives no new ones.
+    pub keeps_udp_flows: bool,
+    /// The container's host is lost, so its connections must be reset.
+    pub is_gone: bool,
+}
+
+/// Which of the containers with one name a DNS response lists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// Those that receive new connections.
+    Connecting,
+    /// Also the unchecked ones, because clustered programs find their peers by `tasks.NAME`.
+    Discovery,
+}
+
+impl Purpose {
+    fn of(name: &str) -> Self {
+        if name.starts_with(TASKS) { Self::Discovery } else { Self::Connecting }
+    }
 }
 
 /// A network that a DNS client is attached to.
@@ -91,18 +122,37 @@ struct Entry {
     record: ContainerRecord,
     /// The agent on the container's host is unreachable.
     is_unreachable: bool,
-    /// The tunnel to the container's host does not answer probes.
-    is_avoided: bool,
+    /// `None` until the agent has sent it, and for programs that use only the released API.
+    status: Option<ContainerStatus>,
     /// Whether the record is left over from before the current full synchronisation, and the agent
     /// has not sent the record again yet.
     is_unconfirmed: bool,
 }
 
 impl Entry {
-    /// Only the entries with the highest rank are selected. An avoided host may be a false alarm,
-    /// so it is preferred to one that gossip has lost.
-    fn rank(&self) -> (bool, bool) {
-        (!self.is_unreachable && !self.is_unconfirmed, !self.is_avoided)
+    /// Returns the entry's node and state as a backend.
+    fn backend(&self) -> (NodeId, BackendState) {
+        let implied =
+            if self.is_unreachable { BackendState::Offline } else { BackendState::Healthy };
+        self.status.map_or((NodeId::default(), implied), |status| (status.node, status.state))
+    }
+
+    /// Like [`Self::backend`], but an unconfirmed record resolves only if no other does.
+    fn name_owner(&self) -> (NodeId, BackendState) {
+        let (node, state) = self.backend();
+        (node, if self.is_unconfirmed { BackendState::Offline } else { state })
+    }
+}
+
+/// Returns a test for whether a DNS response lists one of these entries.
+fn selector(
+    entries: &mut dyn Iterator<Item = &Entry>,
+    purpose: Purpose,
+) -> impl Fn(&Entry) -> bool + use<> {
+    let ranking = Ranking::of(&mut entries.map(Entry::name_owner));
+    move |entry| {
+        let (_, state) = entry.name_owner();
+        ranking.selects(state) || (purpose == Purpose::Discovery && state.probably_works())
     }
 }
 
@@ -113,9 +163,9 @@ impl Zone {
             && entry.record == record
         {
             entry.is_unconfirmed = false;
-            self.set_avoided(network, endpoint, false);
             return self.set_unreachable(network, endpoint, false);
         }
+        let status = self.entry_mut(network, endpoint).and_then(|entry| entry.status);
         self.remove(network, endpoint);
         let names = self.networks.entry(network).or_default();
         self.revision += u64::from(names.changes_backends(&record));
@@ -128,8 +178,7 @@ impl Zone {
         for address in &record.addresses {
             names.by_address.entry(*address).or_default().insert(endpoint);
         }
-        let entry =
-            Entry { record, is_unreachable: false, is_avoided: false, is_unconfirmed: false };
+        let entry = Entry { record, is_unreachable: false, status, is_unconfirmed: false };
         names.entries.insert(endpoint, entry);
     }
 
@@ -168,11 +217,21 @@ impl Zone {
         self.revision += u64::from(changes_backends);
     }
 
-    pub(crate) fn set_avoided(&mut self, network: NetworkId, endpoint: EndpointId, value: bool) {
-        let Some(entry) = self.entry_mut(network, endpoint) else { return };
-        let has_changed = std::mem::replace(&mut entry.is_avoided, value) != value;
+    pub(crate) fn set_status(&mut self, network: NetworkId, id: EndpointId, new: ContainerStatus) {
+        let Some(entry) = self.entry_mut(network, id) else { return };
+        let has_changed = entry.status.replace(new) != Some(new);
         let changes_backends = has_changed && !entry.record.serves.is_empty();
         self.revision += u64::from(changes_backends);
+    }
+
+    /// Derives a status from the handover of a resolver of release 0.5.0.
+    pub(crate) fn set_avoided(&mut self, network: NetworkId, endpoint: EndpointId) {
+        let entry = self.entry_mut(network, endpoint);
+        if entry.is_some_and(|entry| entry.status.is_none() && !entry.is_unreachable) {
+            let (node, state) = (NodeId::default(), BackendState::Unreachable);
+            let status = ContainerStatus { node, state, keeps_udp_flows: false, is_gone: false };
+            self.set_status(network, endpoint, status);
+        }
     }
 
     fn entry_mut(&mut self, network: NetworkId, endpoint: EndpointId) -> Option<&mut Entry> {
@@ -202,10 +261,11 @@ impl Zone {
         });
     }
 
-    pub(crate) fn avoided(&self) -> impl Iterator<Item = (NetworkId, EndpointId)> {
+    pub(crate) fn statuses(
+        &self,
+    ) -> impl Iterator<Item = (NetworkId, EndpointId, ContainerStatus)> {
         self.networks.iter().flat_map(|(network, names)| {
-            let avoided = names.entries.iter().filter(|(_, entry)| entry.is_avoided);
-            avoided.map(|(endpoint, _)| (*network, *endpoint))
+            names.entries.iter().filter_map(|(id, entry)| Some((*network, *id, entry.status?)))
         })
     }
 
@@ -232,8 +292,8 @@ impl Zone {
         if found.is_empty() {
             return None;
         }
-        let best = found.iter().map(|entry| entry.rank()).max();
-        let there = found.iter().filter(|entry| Some(entry.rank()) == best);
+        let is_listed = selector(&mut found.iter().copied(), Purpose::of(&name));
+        let there = found.iter().filter(|entry| is_listed(entry));
         Some(there.flat_map(|entry| entry.record.addresses.iter().copied()).collect())
     }
 
@@ -281,10 +341,12 @@ impl Zone {
             addresses.filter(|address| names.by_virtual.contains_key(address)).collect();
         if !addresses.is_empty() {
             let backends = addresses.iter().flat_map(|address| &names.by_virtual[address]);
-            return Some(Selection { endpoints: names.prefer_reachable(backends), addresses });
+            let endpoints = names.listed(backends, Purpose::Connecting);
+            return Some(Selection { endpoints, addresses });
         }
+        let purpose = Purpose::of(name);
         let name = name.strip_prefix(TASKS).filter(|of| service(of).is_some()).unwrap_or(name);
-        self.swarm.select(network, names, name)
+        self.swarm.select(network, names, name, purpose)
     }
 
     /// The virtual IPs of the service with a lower-case name, whether or not it has backends.
@@ -300,9 +362,9 @@ impl Zone {
         Some(&self.networks.get(&network)?.entries.get(&endpoint)?.record)
     }
 
-    /// Maps each service virtual IP in these networks to its backends' addresses. Backends on
-    /// unreachable hosts are omitted, unless no backend is reachable. A virtual IP is omitted if a
-    /// container has that address as its own.
+    /// Maps each service virtual IP in these networks to the addresses of the backends that
+    /// receive new connections. Backends on unreachable hosts are omitted, unless no backend is
+    /// reachable. A virtual IP is omitted if a container has that address as its own.
     pub fn backends(&self, of: &[InNetwork]) -> BTreeMap<IpAddr, BTreeSet<IpAddr>> {
         let networks = of.iter().filter_map(|one| self.networks.get(&one.network));
         let services = networks.flat_map(|names| {
@@ -311,9 +373,8 @@ impl Zone {
             all.map(|(address, endpoints)| {
                 let all = endpoints.iter().filter_map(|endpoint| names.entries.get(endpoint));
                 let all: Vec<&Entry> = all.collect();
-                let rank = |it: &&Entry| (!it.is_unreachable, !it.is_avoided);
-                let best = all.iter().map(rank).max();
-                let there = all.into_iter().filter(|entry| Some(rank(entry)) == best);
+                let ranking = Ranking::of(&mut all.iter().map(|entry| entry.backend()));
+                let there = all.into_iter().filter(|entry| ranking.selects(entry.backend().1));
                 (*address, there.flat_map(|entry| entry.record.addresses.clone()).collect())
             })
         });
@@ -345,16 +406,15 @@ impl Names {
         !record.serves.is_empty() || record.addresses.iter().any(was_virtual)
     }
 
-    /// Filters out endpoints whose host is unreachable or avoided, or whose record the current
-    /// synchronisation has not sent again yet, unless that would leave no endpoints.
-    fn prefer_reachable<'e>(
+    /// Selects the endpoints that a DNS response lists. It lists at least one of them.
+    fn listed<'e>(
         &self,
         all: impl Iterator<Item = &'e EndpointId>,
+        purpose: Purpose,
     ) -> SortedSet<EndpointId> {
-        let rank = |endpoint| self.entries.get(endpoint).map(Entry::rank).unwrap_or_default();
-        let all: Vec<_> = all.collect();
-        let best = all.iter().map(|endpoint| rank(*endpoint)).max();
-        all.into_iter().filter(|endpoint| Some(rank(*endpoint)) == best).copied().collect()
+        let all: Vec<_> = all.filter_map(|id| Some((*id, self.entries.get(id)?))).collect();
+        let is_listed = selector(&mut all.iter().map(|(_, entry)| *entry), purpose);
+        all.into_iter().filter(|(_, entry)| is_listed(entry)).map(|(id, _)| id).collect()
     }
 
     fn addresses(&self, endpoints: &SortedSet<EndpointId>) -> BTreeSet<IpAddr> {
@@ -377,167 +437,5 @@ pub(crate) fn remove_from_index<K: Ord, E: Ord>(
         if all.is_empty() {
             index.remove(key);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const BLUE: NetworkId = NetworkId::from_bytes([1; 16]);
-    const RED: NetworkId = NetworkId::from_bytes([2; 16]);
-
-    fn record(names: &[&str], address: &str) -> ContainerRecord {
-        let names = names.iter().map(ToString::to_string).collect();
-        ContainerRecord {
-            names,
-            addresses: vec![address.parse().unwrap()],
-            ..ContainerRecord::default()
-        }
-    }
-
-    fn id(number: u8) -> EndpointId {
-        EndpointId::from_bytes([number; 16])
-    }
-
-    fn of(networks: &[(NetworkId, &str)]) -> Vec<InNetwork> {
-        let networks = networks.iter();
-        networks.map(|(id, name)| InNetwork { network: *id, name: (*name).to_owned() }).collect()
-    }
-
-    fn texts(found: Option<BTreeSet<IpAddr>>) -> Vec<String> {
-        found.into_iter().flatten().map(|address| address.to_string()).collect()
-    }
-
-    #[test]
-    fn name_resolves_to_all_matches_in_the_clients_networks() {
-        let mut zone = Zone::default();
-        zone.put(BLUE, id(1), record(&["web-1", "Web"], "10.1.0.1"));
-        zone.put(BLUE, id(2), record(&["web-2", "web"], "10.1.0.2"));
-        zone.put(RED, id(3), record(&["web"], "10.2.0.3"));
-        let blue = of(&[(BLUE, "blue")]);
-        assert_eq!(texts(zone.addresses(&blue, "web")), ["10.1.0.1", "10.1.0.2"]);
-        assert_eq!(texts(zone.addresses(&blue, "WEB-2.Blue")), ["10.1.0.2"]);
-        assert_eq!(zone.addresses(&blue, "web.red"), None);
-        for nobody in ["web3", "", ".", "blue", ".blue", "webxblue", "web.blue.blue"] {
-            assert_eq!(zone.addresses(&blue, nobody), None, "{nobody}");
-        }
-        assert_eq!(zone.addresses(&[], "web"), None);
-        let both = of(&[(BLUE, "blue"), (RED, "red")]);
-        assert_eq!(texts(zone.addresses(&both, "web")).len(), 3);
-        assert_eq!(texts(zone.addresses(&both, "web.red")), ["10.2.0.3"]);
-        let ten = |last| IpAddr::from([10, 1, 0, last]);
-        assert_eq!(zone.name(&both, ten(2)).as_deref(), Some("web-2.blue"));
-        assert_eq!(zone.name(&of(&[(RED, "red")]), ten(2)), None);
-    }
-
-    #[test]
-    fn replacing_or_removing_a_record_removes_its_names() {
-        let mut zone = Zone::default();
-        let blue = of(&[(BLUE, "blue")]);
-        zone.put(BLUE, id(1), record(&["web"], "10.1.0.1"));
-        zone.put(BLUE, id(1), record(&["shop"], "10.1.0.1"));
-        assert_eq!(zone.addresses(&blue, "web"), None);
-        assert_eq!(texts(zone.addresses(&blue, "shop")), ["10.1.0.1"]);
-        zone.remove(BLUE, id(1));
-        zone.remove(BLUE, id(1));
-        assert_eq!(zone.addresses(&blue, "shop"), None);
-        assert!(zone.networks.is_empty(), "the empty network is removed");
-    }
-
-    #[test]
-    fn service_resolves_to_its_vip_and_tasks_to_its_containers() {
-        let mut zone = Zone::default();
-        let blue = of(&[(BLUE, "blue")]);
-        zone.put(BLUE, id(1), record(&["web-1", "web"], "10.1.0.1"));
-        assert_eq!(texts(zone.resolve(&blue, "web")), ["10.1.0.1"]);
-        assert_eq!(zone.resolve(&blue, "tasks.web"), None);
-        let addresses = vec!["10.1.0.9".parse().unwrap()];
-        let serves = addresses.clone();
-        zone.set_services(vec![ServiceRecord { network: BLUE, name: "web".to_owned(), addresses }]);
-        assert_eq!(texts(zone.resolve(&blue, "web")), ["10.1.0.9"], "no backend yet");
-        zone.put(BLUE, id(1), ContainerRecord { serves, ..record(&["web-1", "web"], "10.1.0.1") });
-        for (name, address) in [
-            ("WEB", "10.1.0.9"),
-            ("web.blue", "10.1.0.9"),
-            ("web-1", "10.1.0.1"),
-            ("tasks.web", "10.1.0.1"),
-            ("tasks.web.blue", "10.1.0.1"),
-        ] {
-            assert_eq!(texts(zone.resolve(&blue, name)), [address], "{name}");
-        }
-        assert_eq!(texts(zone.addresses(&blue, "web")), ["10.1.0.1"], "no virtual IP for hosts");
-        assert_eq!(zone.resolve(&of(&[(RED, "red")]), "web"), None);
-
-        zone.remove(BLUE, id(1));
-        let both = of(&[(BLUE, "blue"), (RED, "red")]);
-        assert_eq!(texts(zone.resolve(&both, "web")), ["10.1.0.9"], "no container is left");
-        zone.put(RED, id(2), record(&["web"], "10.2.0.1"));
-        assert_eq!(texts(zone.resolve(&both, "web")), ["10.2.0.1"], "containers come first");
-        assert_eq!(texts(zone.resolve(&both, "web.blue")), ["10.1.0.9"]);
-    }
-
-    #[test]
-    fn backends_on_reachable_hosts_are_preferred() {
-        let mut zone = Zone::default();
-        let (blue, red) = (of(&[(BLUE, "blue")]), of(&[(RED, "red")]));
-        let serves = |address: &str| ContainerRecord {
-            serves: vec!["10.1.0.9".parse().unwrap()],
-            ..record(&["web"], address)
-        };
-        let backends = |zone: &Zone| {
-            let all = zone.backends(&blue).into_iter();
-            all.map(|(address, all)| (address.to_string(), texts(Some(all)))).collect::<Vec<_>>()
-        };
-        let web = |all: &[&str]| {
-            vec![("10.1.0.9".to_owned(), all.iter().map(ToString::to_string).collect::<Vec<_>>())]
-        };
-        zone.put(BLUE, id(1), serves("10.1.0.1"));
-        zone.put(BLUE, id(2), serves("10.1.0.2"));
-        zone.put(BLUE, id(3), record(&["web"], "10.1.0.3"));
-        assert_eq!(backends(&zone), web(&["10.1.0.1", "10.1.0.2"]));
-        assert!(zone.backends(&red).is_empty());
-        let revision = zone.revision();
-        zone.begin_sync();
-        zone.put(BLUE, id(1), serves("10.1.0.1"));
-        zone.put(BLUE, id(3), record(&["db"], "10.1.0.3"));
-        assert_eq!(
-            backends(&zone),
-            web(&["10.1.0.1", "10.1.0.2"]),
-            "unconfirmed backends still get connections"
-        );
-        assert_eq!(zone.revision(), revision);
-        zone.set_unreachable(BLUE, id(1), true);
-        assert!(zone.revision() > revision);
-        assert_eq!(backends(&zone), web(&["10.1.0.2"]));
-        zone.set_unreachable(BLUE, id(2), true);
-        assert_eq!(backends(&zone), web(&["10.1.0.1", "10.1.0.2"]));
-        let revision = zone.revision();
-        zone.put(BLUE, id(4), record(&["db"], "10.1.0.9"));
-        assert!(
-            zone.backends(&blue).is_empty() && zone.revision() > revision,
-            "now a container's IP"
-        );
-        zone.remove(BLUE, id(4));
-        zone.put(BLUE, id(2), serves("10.1.0.2"));
-        zone.end_sync();
-        assert_eq!(backends(&zone), web(&["10.1.0.2"]));
-        zone.remove(BLUE, id(1));
-        zone.remove(BLUE, id(2));
-        assert!(zone.backends(&blue).is_empty());
-    }
-
-    #[test]
-    fn unreachable_containers_resolve_only_as_a_fallback() {
-        let mut zone = Zone::default();
-        let blue = of(&[(BLUE, "blue")]);
-        zone.put(BLUE, id(1), record(&["web"], "10.1.0.1"));
-        zone.put(BLUE, id(2), record(&["web"], "10.1.0.2"));
-        zone.set_unreachable(BLUE, id(1), true);
-        assert_eq!(texts(zone.addresses(&blue, "web")), ["10.1.0.2"]);
-        zone.set_unreachable(BLUE, id(2), true);
-        assert_eq!(texts(zone.addresses(&blue, "web")).len(), 2);
-        zone.set_unreachable(BLUE, id(1), false);
-        assert_eq!(texts(zone.addresses(&blue, "web")), ["10.1.0.1"]);
     }
 }

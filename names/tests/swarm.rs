@@ -114,6 +114,9 @@ fn an_avoided_host_is_preferred_only_to_one_that_gossip_has_lost() {
     all.snapshot().for_each(|update| _ = successor.apply(update));
     successor.apply(Update::SyncStart);
     assert_eq!(resolve(&successor, "tasks.web").map(|all| all.contains(&ip(21))), Some(false));
-    add_task(&mut all, PLAIN, "web", 20, false);
+    let (node, state) = (weft_api::NodeId::default(), weft_api::ranking::BackendState::Healthy);
+    let status =
+        weft_names::ContainerStatus { node, state, keeps_udp_flows: false, is_gone: false };
+    all.apply(Update::ContainerStatus(PLAIN, EndpointId::from_bytes([20; 16]), status));
     assert_eq!(resolve(&all, "tasks.web").map(|addresses| addresses.len()), Some(2));
 }

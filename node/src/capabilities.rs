@@ -4,10 +4,10 @@
 //! supports nothing until the record of its current boot has arrived, so a rollback withdraws the
 //! announcement. [`release`] supplies the capabilities of the releases that announce none.
 
-use serde::{Deserialize, Serialize};
 use weft_networkdb::Member;
 
-use crate::{Node, release, tunnel_ends};
+use crate::tunnel_ends::{self, Extension};
+use crate::{Node, release};
 
 /// A feature that other nodes rely on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,13 +54,6 @@ impl Capability {
     }
 }
 
-/// The JSON object at the end of a tunnel record. Readers ignore unknown keys and capabilities.
-#[derive(Debug, Serialize, Deserialize)]
-struct Announcement {
-    #[serde(default)]
-    capabilities: Vec<String>,
-}
-
 /// Returns whether a member is known to have a capability in its current boot.
 pub fn supports(node: &Node, member: &Member, capability: Capability) -> bool {
     if member.id == node.id() {
@@ -80,16 +73,13 @@ pub fn members_without(node: &Node, capability: Capability) -> impl Iterator<Ite
     current.filter(move |member| !supports(node, member, capability))
 }
 
-/// Encodes this release's announcement.
-pub(crate) fn announcement() -> Vec<u8> {
-    let capabilities = Capability::ALL.iter().map(|one| one.name().to_owned()).collect();
-    serde_json::to_vec(&Announcement { capabilities }).expect("strings can be encoded")
+/// Lists this release's capabilities for its tunnel record.
+pub(crate) fn announcement() -> Vec<String> {
+    Capability::ALL.iter().map(|one| one.name().to_owned()).collect()
 }
 
-/// A malformed announcement grants no capability.
 fn is_announced(extension: &[u8], capability: Capability) -> bool {
-    let announcement = serde_json::from_slice::<Announcement>(extension);
-    announcement.is_ok_and(|one| one.capabilities.iter().any(|name| name == capability.name()))
+    Extension::decode(extension).capabilities.iter().any(|name| name == capability.name())
 }
 
 #[cfg(test)]

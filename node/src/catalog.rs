@@ -4,6 +4,7 @@
 //! immutable snapshot that shares its memory with the original, so a reader keeps the last
 //! snapshot that it has applied, and asks a newer one for the differences.
 
+mod container;
 mod duplicates;
 mod replaced;
 mod storage;
@@ -15,78 +16,16 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-use weft_api::{EndpointId, Mac, NetworkId, NodeId};
+use weft_api::ranking::Ranking;
+use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SharedSort, SortedMap, SortedSet};
-use weft_names::{ContainerRecord, ServiceRecord, Update};
-use weft_policy::Labels;
+use weft_names::{ContainerRecord, ContainerStatus, ServiceRecord, Update};
 
+use crate::peers::HostState;
 use crate::services::Service;
 
+pub use container::Container;
 pub(crate) use tracker::Tracker;
-
-/// A container in one network. It combines two table entries, which can arrive separately.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Container {
-    /// The node that runs the container.
-    pub node: NodeId,
-    /// `None` in the network of a third-party driver, and until the forwarding entry has arrived.
-    pub mac: Option<Mac>,
-    /// At most one address of each family.
-    pub addresses: Vec<IpAddr>,
-    /// The DNS names, which may be none. The first is the display name.
-    pub names: Vec<String>,
-    /// The virtual IPs for which the container is a healthy backend.
-    pub serves: Vec<IpAddr>,
-    /// Whether a Swarm task is healthy and not stopping. `None` for other containers, and in the
-    /// entries that release 0.3.0 wrote.
-    pub is_ready: Option<bool>,
-    /// When the container was attached, in seconds since 1970.
-    pub since_s: Option<u64>,
-    /// The id that the container's endpoints in all networks share on their node.
-    pub sandbox: Option<String>,
-    /// `None` if policies must treat the container as unidentified.
-    pub labels: Option<Labels>,
-    /// Whether gossip reaches the container's node. See [`Self::is_usable`].
-    pub is_reachable: bool,
-    /// The verdict of this host's tunnel probes, if it overrides gossip.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub host_answers: Option<bool>,
-    /// The hash of the kernel's boot id at the container's start.
-    host_boot: Option<u16>,
-    /// The value of the forwarding entry, for the network driver after a restart.
-    peer_record: Option<Vec<u8>>,
-    /// A copy of the node's log that is complete up to this sequence number is at least as recent
-    /// as this record.
-    seq: u64,
-    /// The record comes from a file of release 0.3.0, which has only the fields for policies, or
-    /// only those for host access.
-    pub(crate) is_partial: bool,
-}
-
-impl Container {
-    /// If false, DNS and load balancing select the container only if they have no other.
-    pub fn is_usable(&self) -> bool {
-        self.host_answers.unwrap_or(self.is_reachable)
-    }
-
-    /// Whether the container has a DNS name, ignoring case.
-    #[doc(hidden)]
-    pub fn has_name(&self, name: &str) -> bool {
-        self.names.iter().any(|own| own.eq_ignore_ascii_case(name))
-    }
-
-    /// Lists the container's own addresses, and the virtual IPs that it serves.
-    fn all_ips(&self) -> impl Iterator<Item = IpAddr> {
-        self.addresses.iter().chain(&self.serves).copied()
-    }
-
-    /// Returns the first DNS name, or else the endpoint's short id.
-    pub fn display_name(&self, endpoint: EndpointId) -> String {
-        self.names.first().cloned().unwrap_or_else(|| endpoint.short())
-    }
-}
 
 /// The containers and services of one network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -193,24 +132,23 @@ impl Network {
     }
 }
 
-/// Selects the usable backends of each virtual IP. If none is usable, selects those that gossip
-/// reaches, or else all. An address that a container has as its own is no virtual IP.
+/// Selects the backends that receive each virtual IP's new connections. An address that a container
+/// has as its own is no virtual IP.
 pub(crate) fn select_backends<'c>(
     containers: impl Iterator<Item = &'c Container> + Clone,
 ) -> SortedMap<IpAddr, Vec<&'c Container>> {
     let mut backends: SortedMap<IpAddr, Vec<&Container>> = SortedMap::new();
     for container in containers.clone() {
-        for address in &container.serves {
-            backends.entry(*address).or_default().push(container);
+        for address in container.virtual_ips() {
+            backends.entry(address).or_default().push(container);
         }
     }
     for address in containers.flat_map(|container| &container.addresses) {
         backends.remove(address);
     }
-    let rank = |one: &&Container| (one.is_usable(), one.is_usable() || one.is_reachable);
     for all in backends.values_mut() {
-        let best = all.iter().map(rank).max();
-        all.retain(|one| Some(rank(one)) == best);
+        let ranking = Ranking::of(&mut all.iter().map(|one| (one.node, one.state())));
+        all.retain(|one| ranking.selects(one.state()));
     }
     backends
 }
@@ -286,18 +224,23 @@ impl Catalog {
         let mut updates = Vec::new();
         for (network, endpoint, container) in self.changes_since(earlier) {
             if let Some(container) = container.filter(is_named) {
-                let Container { node, sandbox, names, addresses, serves, .. } = container.clone();
+                let Container { node, sandbox, names, addresses, .. } = container.clone();
                 let id = sandbox.map(|sandbox| format!("{node}/{sandbox}"));
                 updates.extend(id.map(|id| Update::Identity(network, endpoint, id)));
                 if weft_names::service_of_task(&names).is_some() {
                     updates.push(Update::TaskReadiness(network, endpoint, container.is_ready));
                 }
+                let serves = container.virtual_ips().collect();
                 let record = ContainerRecord { names, addresses, serves };
-                let is_unreachable = !container.is_usable() && !container.is_reachable;
+                let is_unreachable = !container.host.has_live_agent();
                 updates.push(Update::Container { network, endpoint, record, is_unreachable });
-                if !container.is_usable() {
-                    updates.push(Update::Avoided(network, endpoint));
-                }
+                let status = ContainerStatus {
+                    node,
+                    state: container.state(),
+                    keeps_udp_flows: container.keeps_udp_flows(),
+                    is_gone: container.host == HostState::Lost,
+                };
+                updates.push(Update::ContainerStatus(network, endpoint, status));
             } else if earlier.container(network, endpoint).as_ref().is_some_and(is_named) {
                 updates.push(Update::ContainerRemoved { network, endpoint });
             }

@@ -9,6 +9,7 @@ use weft_api::driver::TableEntry;
 use weft_networkdb::TableError;
 use weft_policy::Labels;
 
+use crate::backend_reports::{self, Report};
 use crate::endpoints::{Endpoint, Sandbox};
 use crate::node::Node;
 use crate::policies;
@@ -57,6 +58,8 @@ pub(crate) struct Value {
     extensions: Option<Labels>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) is_ready: Option<bool>,
+    #[serde(default, skip_serializing_if = "Report::is_empty")]
+    pub(crate) report: Report,
 }
 
 impl Value {
@@ -69,6 +72,7 @@ impl Value {
             labels: None,
             extensions: None,
             is_ready: None,
+            report: Report::default(),
         };
         let mut value: Self =
             serde_json::from_slice(value).ok().or_else(|| Hostnames::decode(value).map(bare))?;
@@ -127,6 +131,7 @@ impl Node {
         &self,
         endpoint: &Endpoint,
         sandbox: &Sandbox,
+        report: Report,
     ) -> Option<TableEntry> {
         let names = endpoint.hostnames();
         if names.is_empty() {
@@ -149,6 +154,7 @@ impl Node {
             labels,
             extensions,
             is_ready,
+            report,
         };
         let value = serde_json::to_vec(&value).expect("names and numbers are JSON");
         Some(TableEntry { table: HOSTNAMES_TABLE.to_owned(), key: endpoint.id.to_string(), value })
@@ -171,13 +177,14 @@ impl Node {
     }
 
     pub(crate) fn publish_hostnames(&mut self, id: EndpointId, now: Instant) {
-        let Some(life) = self.endpoints.life(id) else { return };
-        let endpoint = life.endpoint.clone();
+        let Some(life) = self.endpoints.life_mut(id) else { return };
+        let (endpoint, report) = (life.endpoint.clone(), life.next_report.take());
         let Some(mut sandbox) = endpoint.sandbox.clone() else {
             return self.persist(endpoint.to_write());
         };
         let (network, key) = (endpoint.network, id.to_string());
-        let published = match self.hostnames_entry(&endpoint, &sandbox) {
+        let report = report.unwrap_or_else(|| backend_reports::published(self, &endpoint));
+        let published = match self.hostnames_entry(&endpoint, &sandbox, report) {
             Some(entry) => self.publish(network, &mut sandbox, entry, now),
             None => {
                 let its = (HOSTNAMES_TABLE.to_owned(), key);

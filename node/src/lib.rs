@@ -17,6 +17,8 @@ pub mod access;
 #[doc(hidden)]
 pub mod address_reuse;
 #[doc(hidden)]
+pub mod backend_reports;
+#[doc(hidden)]
 pub mod capabilities;
 #[doc(hidden)]
 pub mod catalog;
@@ -38,6 +40,8 @@ mod joins;
 pub mod limits;
 mod node;
 mod orphans;
+#[doc(hidden)]
+pub mod peers;
 #[doc(hidden)]
 pub mod policies;
 #[doc(hidden)]

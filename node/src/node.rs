@@ -17,8 +17,10 @@ use crate::definitions::Draft;
 use crate::effect::Effect;
 use crate::endpoints::{Due, Endpoints, Requester, is_own};
 use crate::limits::{self, RecordLimit};
-use crate::reachability::{Tunnel, Verdict};
+use crate::peers::PeerTable;
+use crate::reachability::Verdicts;
 use crate::readmission::{self, Readmission};
+use crate::tunnel_ends;
 use crate::voting::{self, Voting};
 use crate::{address_reuse, counters, descriptions, joins, policies, services};
 
@@ -79,6 +81,8 @@ pub struct Node {
     pub(crate) can_enforce: bool,
     pub(crate) tracker: Tracker,
     pub(crate) voting: Voting,
+    /// See [`tunnel_ends::report_swarm_nodes_down`].
+    pub(crate) swarm_nodes_down: Vec<String>,
     pub(crate) readmission: Option<Readmission>,
     /// The stored endpoints may be from the time when this node was locked out.
     pub(crate) is_readmitted: bool,
@@ -129,7 +133,8 @@ impl Node {
             .collect();
         let ipam = Ipam::new(ipam_config, facts, allocations, now)?;
         let (drafts, outputs) = (SortedMap::new(), VecDeque::new());
-        let tracker = Tracker::new(&db, id);
+        let tracker = Tracker::new(&db, id, now);
+        let swarm_nodes_down = tunnel_ends::swarm_nodes_down(&db, id);
         let outdated_services = db.definitions().map(|network| network.id).collect();
         let mut node = Self {
             id,
@@ -141,6 +146,7 @@ impl Node {
             can_enforce: true,
             tracker,
             voting,
+            swarm_nodes_down,
             readmission: None,
             is_readmitted,
             record_limit: RecordLimit::DEFAULT,
@@ -200,14 +206,20 @@ impl Node {
     /// Adds the peers' containers from the previous run's catalog. Call it before the first input.
     #[doc(hidden)]
     pub fn restore_catalog(&mut self, stored: &Catalog, now: Instant) {
-        self.tracker.restore(&self.db, self.id, stored);
+        self.tracker.restore(&self.db, self.id, stored, now);
         self.settle(now);
+    }
+
+    /// Returns the table of peers.
+    #[doc(hidden)]
+    pub const fn peers(&self) -> &PeerTable {
+        &self.tracker.peers
     }
 
     /// Steers new connections by the verdicts of the tunnel probes.
     #[doc(hidden)]
-    pub fn set_verdicts(&mut self, verdicts: &SortedMap<Tunnel, Verdict>) {
-        self.tracker.set_verdicts(&self.db, verdicts);
+    pub fn set_verdicts(&mut self, verdicts: &Verdicts, now: Instant) {
+        self.tracker.set_verdicts(&self.db, verdicts, now);
     }
 
     /// Read access to the address allocator.
@@ -406,11 +418,10 @@ impl Node {
         if let Db::Table(event) = output {
             self.is_locality_outdated |= &*event.table == crate::access::declarations::TABLE;
             self.tracker.handle_table_event(&self.db, event, now);
-        } else if let Db::Member(
-            MemberEvent::Up(Member { id, .. }) | MemberEvent::Left(id) | MemberEvent::Forgotten(id),
-        ) = output
+        } else if let Db::Fact { kind: FactKind::TUNNEL_END, subject, .. } = output
+            && let Some(id) = subject.first_chunk().copied()
         {
-            self.tracker.handle_member_event(&self.db, *id, now);
+            self.tracker.peers.handle_record_change(NodeId::from_bytes(id));
         } else if let Db::Deleted(network) = output {
             self.tracker.set_services(*network, Vec::new());
         } else if let Db::Defined(network) = output {

@@ -1,9 +1,10 @@
 //! Decides whether this host reaches its peers' hosts, from the replies to tunnel probes (ADR 79).
 //!
 //! Gossip shows whether some peer reaches a host's agent. A client needs to know whether its own
-//! host reaches that host's kernel. The verdicts are local, and never change the membership.
+//! host reaches that host's kernel. The verdicts are local, and never change the membership. They
+//! are one input of the [table of peers](crate::peers).
 
-mod peers;
+mod targets;
 #[cfg(test)]
 mod tests;
 
@@ -14,7 +15,8 @@ use weft_api::NodeId;
 use weft_collections::{SharedSort, SortedMap};
 use weft_planner::FailedHosts;
 
-pub use peers::{Peers, Target, Tunnel};
+use crate::peers::{Tunnel, Verdict};
+pub use targets::{Target, Targets};
 
 /// The interval between the probes of a tunnel that [is used](Target::is_used).
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -46,45 +48,16 @@ const HOLD_MIN: Duration = Duration::from_secs(1);
 const HOLD_MAX: Duration = Duration::from_secs(30);
 /// A tunnel flaps if it fails this soon after it was used again.
 const FLAP_WINDOW: Duration = Duration::from_secs(10);
-/// For how long the containers of a failed agent stay in use, without health checks. With the time
-/// that gossip needs to notice the failure, this is at most ten minutes.
-const AGENTLESS_MAX: Duration = Duration::from_secs(570);
 /// A host is lost after this many unanswered probes of its gossip port, which span at least 30 s.
 /// Probes are counted instead of time, because this agent may have been stalled.
 const LOST_AFTER_PROBES: u32 = 7;
-
-/// The state of a tunnel.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
-    /// The peer answers. Gossip decides whether its containers are used.
-    Up,
-    /// The peer's kernel answers, so its containers stay in use although its agent has failed.
-    Agentless,
-    /// New connections avoid the peer, whose probes have just been lost or have just resumed.
-    Silent,
-    /// The silence has lasted for seconds, so UDP flows move too.
-    Down,
-    /// The peer answers, but is avoided because its tunnel has failed repeatedly.
-    Flapping,
-}
-
-impl Verdict {
-    /// Returns whether to use the peer's containers, or `None` if gossip decides.
-    pub const fn is_usable(self) -> Option<bool> {
-        match self {
-            Self::Up => None,
-            Self::Agentless => Some(true),
-            Self::Silent | Self::Down | Self::Flapping => Some(false),
-        }
-    }
-}
 
 /// What [`Reachability`] has decided.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Verdicts {
     /// A tunnel is missing until it has answered or timed out.
     pub tunnels: SortedMap<Tunnel, Verdict>,
-    /// The same state by host address, for the data path.
+    /// The lost hosts by address, for the data path.
     pub hosts: FailedHosts,
 }
 
@@ -106,7 +79,7 @@ pub struct Reachability {
     seed: u64,
     /// By token.
     paths: SortedMap<u32, Path>,
-    peers: Peers,
+    targets: Targets,
     /// The number of consecutive unanswered probes of each failed peer's gossip port.
     gossip_misses: SortedMap<NodeId, u32>,
     /// The earliest time of the next probes.
@@ -126,8 +99,8 @@ struct Path {
     misses: Option<(u32, Instant)>,
     state: State,
     hold: Duration,
-    /// When [`Verdict::Agentless`] ends. `None` while the peer's agent is live.
-    agentless_until: Option<Instant>,
+    /// A reply has arrived, possibly at the previous agent.
+    has_replied: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -140,30 +113,28 @@ enum State {
 }
 
 impl Reachability {
-    /// Creates the state without peers. `seed` must be unpredictable, to prevent forged replies.
+    /// Creates the state without targets. `seed` must be unpredictable, to prevent forged replies.
     pub fn new(seed: u64, now: Instant) -> Self {
-        let (paths, peers, gossip_misses) = Default::default();
-        Self { start: now, seed, paths, peers, gossip_misses, not_before: now }
+        let (paths, targets, gossip_misses) = Default::default();
+        Self { start: now, seed, paths, targets, gossip_misses, not_before: now }
     }
 
     /// Sets the tunnels to probe.
-    pub fn set_peers(&mut self, peers: Peers, now: Instant) {
-        let used = peers.tunnels.values().filter(|target| target.is_used).count();
+    pub fn set_targets(&mut self, targets: Targets) {
+        let used = targets.tunnels.values().filter(|target| target.is_used).count();
         let times = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         let of_used = INTERVAL * times(used.div_ceil(FAST_TUNNELS_MAX));
-        let of_unused = UNUSED_INTERVAL.max(AGENT_INTERVAL * times(peers.tunnels.len() - used));
+        let of_unused = UNUSED_INTERVAL.max(AGENT_INTERVAL * times(targets.tunnels.len() - used));
         let known = std::mem::take(&mut self.paths).into_iter();
         let mut known: SortedMap<_, _> = known.map(|(_, path)| (path.tunnel, path)).collect();
-        for (&tunnel, &target) in &peers.tunnels {
-            let mut path = known.remove(&tunnel).unwrap_or_else(|| Path::new(tunnel, target, now));
+        for (&tunnel, &target) in &targets.tunnels {
+            let mut path = known.remove(&tunnel).unwrap_or_else(|| Path::new(tunnel, target));
             path.interval = if target.is_used { of_used } else { of_unused };
             if path.target.is_live != target.is_live {
                 path.last_probe = None;
             }
             path.target = target;
-            let until = path.agentless_until.unwrap_or(now + AGENTLESS_MAX);
-            path.agentless_until = (!target.is_live).then_some(until);
-            let seed = self.seed ^ u64::from(tunnel.is_encrypted);
+            let seed = self.seed ^ tunnel.transport as u64;
             let mut token =
                 xxhash_rust::xxh3::xxh3_64_with_seed(tunnel.node.as_bytes(), seed) as u32;
             while self.paths.contains_key(&token) {
@@ -171,8 +142,8 @@ impl Reachability {
             }
             self.paths.insert(token, path);
         }
-        self.gossip_misses.retain(|id, _| peers.members.get(id).is_some_and(|(_, alive)| !alive));
-        self.peers = peers;
+        self.gossip_misses.retain(|id, _| targets.members.get(id).is_some_and(|(_, alive)| !alive));
+        self.targets = targets;
     }
 
     /// Handles the reply to a [`Probe`].
@@ -182,7 +153,7 @@ impl Reachability {
         let Some(path) = path.filter(|_| age <= REPLY_AGE_MAX) else { return };
         let earlier = if path.is_kernel.is_some() { path.round_trip } else { age };
         path.round_trip = ((earlier * 7 + age.min(ROUND_TRIP_MAX)) / 8).min(ROUND_TRIP_MAX);
-        (path.is_kernel, path.misses) = (Some(is_kernel), None);
+        (path.is_kernel, path.misses, path.has_replied) = (Some(is_kernel), None, true);
         if path.state == State::Silent {
             path.state = State::Recovering(now);
         }
@@ -227,18 +198,13 @@ impl Reachability {
         for path in self.paths.values() {
             let Some(verdict) = path.verdict(now) else { continue };
             all.tunnels.insert(path.tunnel, verdict);
-            let FailedHosts { vxlan_silent, wireguard_silent, .. } = &mut all.hosts;
-            let silent = if path.tunnel.is_encrypted { wireguard_silent } else { vxlan_silent };
-            if verdict == Verdict::Silent {
-                silent.insert(path.target.address);
-            }
         }
         let lost = self.gossip_misses.iter().filter(|(_, misses)| **misses >= LOST_AFTER_PROBES);
-        let lost = lost.filter_map(|(id, _)| Some(self.peers.members.get(id)?.0));
+        let lost = lost.filter_map(|(id, _)| Some(self.targets.members.get(id)?.0));
         let mut lost: BTreeSet<_> = lost.collect();
         if !lost.is_empty() {
             // A reinstalled host has the address of its failed former node.
-            for (address, _) in self.peers.members.values().filter(|(_, is_alive)| *is_alive) {
+            for (address, _) in self.targets.members.values().filter(|(_, is_alive)| *is_alive) {
                 lost.remove(address);
             }
         }
@@ -254,19 +220,20 @@ impl Reachability {
 
 impl Path {
     /// Continues with the previous agent's verdict, so that a restart changes no backend.
-    fn new(tunnel: Tunnel, target: Target, now: Instant) -> Self {
+    fn new(tunnel: Tunnel, target: Target) -> Self {
+        let has_replied = target.stored == Some(Verdict::Up);
+        let is_failing = target.stored.is_some() && !has_replied;
         Self {
             tunnel,
             target,
             interval: INTERVAL,
             last_probe: None,
-            is_kernel: (target.stored == Some(true) || target.is_used && target.expects_kernel)
-                .then_some(true),
+            is_kernel: (has_replied || target.is_used && target.expects_kernel).then_some(true),
             round_trip: Duration::ZERO,
             misses: None,
-            state: if target.stored == Some(false) { State::Silent } else { State::Used(None) },
+            state: if is_failing { State::Silent } else { State::Used(None) },
             hold: HOLD_MIN,
-            agentless_until: (target.is_hidden && target.stored.is_none()).then_some(now),
+            has_replied,
         }
     }
 
@@ -305,10 +272,9 @@ impl Path {
     }
 
     fn verdict(&self, now: Instant) -> Option<Verdict> {
-        let is_agentless = self.agentless_until.is_some_and(|until| now < until);
         let is_down = self.misses.is_some_and(|(_, since)| now >= since + DOWN_AFTER);
         Some(match self.state {
-            State::Used(_) if self.is_kernel? && is_agentless => Verdict::Agentless,
+            State::Used(_) if !self.has_replied => return None,
             State::Used(_) => Verdict::Up,
             State::Silent if is_down => Verdict::Down,
             State::Recovering(_) if self.hold > HOLD_MIN * 2 => Verdict::Flapping,

@@ -14,12 +14,15 @@ use weft_networkdb::{
 };
 use weft_planner::wireguard::{Peer, PublicKey, Secret};
 
-use crate::voting::{Declaration, EngineStatus};
-use crate::{Node, capabilities, codec};
+use crate::peers::Transport;
+use crate::voting::{Declaration, EngineRole, EngineStatus};
+use crate::{Effect, Node, capabilities, codec};
 
 /// The maximum size of a host's encoded tunnel record, in bytes. It leaves room for later releases
 /// to add fields.
 const FACT_BYTES_MAX: usize = 1024;
+/// The most nodes that a Swarm manager reports as down, so that they fit in its record.
+const SWARM_NODES_DOWN_MAX: usize = 32;
 
 /// The first part of a host's tunnel record, which every release can read. Newer releases append
 /// the settings for encrypted tunnels.
@@ -72,9 +75,26 @@ fn encrypted(bytes: &[u8]) -> Option<EncryptedEnd> {
 }
 
 /// The positional fields of a record, which end with the writer's boot and
-/// [`Declaration::engine`]. The record's extension follows: a JSON object with the
-/// [capabilities], which also takes all later fields.
+/// [`Declaration::engine`]. The [`Extension`] follows.
 type Record = (TunnelEnd, EncryptedEnd, Declaration, Boot, EngineStatus);
+
+/// The JSON object at the end of a record, which takes all later fields. Readers ignore unknown
+/// keys.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Extension {
+    pub(crate) capabilities: Vec<String>,
+    /// The short ids of the members whose nodes the writer's Swarm reports as down.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    swarm_nodes_down: Vec<String>,
+}
+
+impl Extension {
+    /// A malformed extension counts as empty.
+    pub(crate) fn decode(bytes: &[u8]) -> Self {
+        serde_json::from_slice(bytes).unwrap_or_default()
+    }
+}
 
 /// Returns a node's declaration, or `None` if its record has not arrived or is older than 0.4.0.
 pub(crate) fn declared(db: &NetworkDb, node: NodeId) -> Option<Declaration> {
@@ -104,6 +124,31 @@ pub(crate) fn last_extension(db: &NetworkDb, node: NodeId) -> Option<&[u8]> {
     extended(db, node).map(|(_, extension)| extension)
 }
 
+/// Returns the short ids of the members that a node reports as down in its Swarm. The report
+/// survives the node's restart, and ends when its engine is no longer a manager.
+#[doc(hidden)]
+pub fn swarm_nodes_down(db: &NetworkDb, node: NodeId) -> Vec<String> {
+    let is_manager =
+        declared(db, node).is_some_and(|it| it.engine.role == Some(EngineRole::Manager));
+    let extension = last_extension(db, node).filter(|_| is_manager);
+    extension.map(|bytes| Extension::decode(bytes).swarm_nodes_down).unwrap_or_default()
+}
+
+/// Publishes the members that this manager's Swarm reports as down. If there are too many, it
+/// prefers those with a live agent, because only their tasks still look healthy.
+#[doc(hidden)]
+pub fn report_swarm_nodes_down(node: &mut Node, down: &[NodeId], now: Instant) {
+    let (live, others): (Vec<NodeId>, Vec<NodeId>) =
+        down.iter().partition(|id| node.peers().state(**id, None).has_live_agent());
+    let down = live.iter().chain(&others).take(SWARM_NODES_DOWN_MAX).map(NodeId::short).collect();
+    if std::mem::replace(&mut node.swarm_nodes_down, down) != node.swarm_nodes_down
+        && let Err(error) = republish(node, now)
+    {
+        let alarm = format!("cannot publish the Swarm nodes that are down: {error}");
+        node.outputs.push_back(Effect::Alarm(alarm));
+    }
+}
+
 /// Updates the declaration in this host's record, if the host has published one.
 pub(crate) fn republish(node: &mut Node, now: Instant) -> Result<(), FactError> {
     let bytes = node.db().fact(FactKind::TUNNEL_END, node.id().as_bytes()).unwrap_or_default();
@@ -126,7 +171,11 @@ pub fn publish(
     let current = node.db().fact(FactKind::TUNNEL_END, &subject);
     let declaration = node.voting.declaration.clone();
     let boot = node.db().member(node.id()).map(|own| own.boot).unwrap_or_default();
-    let announcement = capabilities::announcement();
+    let extension = Extension {
+        capabilities: capabilities::announcement(),
+        swarm_nodes_down: node.swarm_nodes_down.clone(),
+    };
+    let announcement = serde_json::to_vec(&extension).expect("strings can be encoded");
     let is_known = declared(node.db(), node.id()).as_ref() == Some(&declaration)
         && extended(node.db(), node.id()) == Some((boot, announcement.as_slice()))
         && current
@@ -143,6 +192,14 @@ pub fn publish(
         codec::encode::<Record>(&(TunnelEnd { version, port }, end, declaration, boot, engine));
     fact.extend(announcement);
     node.with_db(now, |db| db.put_fact(FactKind::TUNNEL_END, &subject, &fact, now))
+}
+
+/// Returns the UDP port of each transport that a node has published.
+pub(crate) fn ports_of(db: &NetworkDb, node: NodeId) -> Vec<(Transport, u16)> {
+    let Some(bytes) = db.fact(FactKind::TUNNEL_END, node.as_bytes()) else { return Vec::new() };
+    let vxlan = decode(bytes).ok().map(|end| (Transport::Vxlan, end.port));
+    let wireguard = encrypted(bytes).map(|end| (Transport::WireGuard, end.port));
+    vxlan.into_iter().chain(wireguard).collect()
 }
 
 /// Returns the tunnel port of each host that has published one.
@@ -178,18 +235,22 @@ pub fn encrypted_peers(node: &Node) -> BTreeMap<PublicKey, Peer> {
     };
     let own = node.db().member(node.id()).map(|own| own.addr.ip());
     let preshared = Secret::from_bytes(node.db().key_ring().primary().1.tunnel_secret());
-    let mut ends: SortedMap<IpAddr, (u8, EncryptedEnd)> = SortedMap::new();
-    let rank = |(absence, end): &(u8, EncryptedEnd)| (*absence, Reverse(end.told));
+    let mut ends: SortedMap<IpAddr, (u8, EncryptedEnd, SocketAddr)> = SortedMap::new();
+    let rank = |(absence, end, _): &(u8, EncryptedEnd, SocketAddr)| (*absence, Reverse(end.told));
     for member in node.db().members().filter(|member| Some(member.addr.ip()) != own) {
-        let fact = node.db().fact(FactKind::TUNNEL_END, member.id.as_bytes());
-        let Some(one) = absence(member.state).zip(fact.and_then(encrypted)) else { continue };
+        let end = node.db().fact(FactKind::TUNNEL_END, member.id.as_bytes()).and_then(encrypted);
+        let path =
+            node.peers().get(member.id).and_then(|it| it.selected_path(Transport::WireGuard));
+        let (Some(absence), Some(end), Some(path)) = (absence(member.state), end, path) else {
+            continue;
+        };
+        let one = (absence, end, path.endpoint);
         let best = ends.entry(member.addr.ip()).or_insert(one);
         if rank(&one) < rank(best) {
             *best = one;
         }
     }
-    let peer = |(vtep, (_, end)): (IpAddr, (u8, EncryptedEnd))| {
-        let endpoint = SocketAddr::new(vtep, end.port);
+    let peer = |(vtep, (_, end, endpoint)): (IpAddr, (u8, EncryptedEnd, SocketAddr))| {
         (PublicKey::from_bytes(end.key), Peer { vtep, endpoint, preshared: preshared.clone() })
     };
     ends.into_iter().map(peer).collect()

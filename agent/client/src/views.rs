@@ -7,6 +7,7 @@
 mod code;
 mod event;
 mod finding;
+mod service;
 mod subject;
 mod trace;
 
@@ -15,11 +16,7 @@ use std::collections::BTreeSet;
 use hyper::Method;
 use serde::{Deserialize, Serialize};
 use weft_api::EndpointId;
-use weft_api::access::Publication;
-use weft_api::control::{
-    ContainerQuery, ContainerResource, ErrorKind, EventQuery, ServiceQuery, ServiceResource,
-    TraceRequest,
-};
+use weft_api::control::{ContainerQuery, ErrorKind, EventQuery, ServiceQuery, TraceRequest};
 use weft_collections::SortedMap;
 use weft_policy::{Binding, Selector};
 
@@ -32,6 +29,7 @@ pub use finding::{
     Arguments, BackendsDown, BlockedProtocols, DetailParts, Finding, Findings, NodeReport,
     SharedFinding,
 };
+pub use service::{BackendView, ContainerFaults, ContainerView, ServiceView};
 pub use subject::{Subject, SubjectKind};
 pub use trace::{
     Backend, Destination, HopKind, Outcome, PathReport, Port, Protocol, Trace, TraceCode,
@@ -212,46 +210,4 @@ pub struct UnknownNetwork {
     /// The names of the nodes that did not list them. Empty from release 0.5.0.
     #[serde(default)]
     pub nodes: Vec<String>,
-}
-
-/// A container on any host.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ContainerView {
-    /// The container's fields that older releases also return.
-    #[serde(flatten)]
-    pub container: ContainerResource,
-    /// False if the container's node has failed. The container may still be running.
-    pub reachable: bool,
-}
-
-/// A service and the health of its backends.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServiceView {
-    /// The fields that older releases also return. `containers` lists the healthy backends.
-    #[serde(flatten)]
-    pub service: ServiceResource,
-    /// The backends that receive no connections. `None` if the backends are unknown.
-    pub unhealthy: Option<Vec<ContainerView>>,
-    /// The ports that every node opens for the service.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub published: Option<Publication>,
-}
-
-impl ServiceView {
-    /// Formats the number of healthy backends, such as `1/3 healthy`, or `unknown`.
-    pub fn health(&self) -> String {
-        let healthy = self.service.containers.len();
-        self.unhealthy.as_ref().map_or("unknown".to_owned(), |unhealthy| {
-            format!("{healthy}/{} healthy", healthy + unhealthy.len())
-        })
-    }
-
-    /// Lists the unhealthy backends with their hosts.
-    pub fn down(&self) -> Vec<String> {
-        let describe = |ContainerView { container, reachable }: &ContainerView| {
-            let mark = if *reachable { "" } else { " (unreachable)" };
-            format!("{} on {}{mark}", container.name, container.host)
-        };
-        self.unhealthy.iter().flatten().map(describe).collect()
-    }
 }

@@ -253,7 +253,7 @@ impl App {
             .zip(plugin_server)
             .map(|(docker, server)| (server, controller.new_plugin(docker, trust)));
         let health = cloned!(controller => HealthChecker {
-            core, engine, endpoints, services; connect_interval: limits.health_connect_interval()
+            core, engine, services; connect_interval: limits.health_connect_interval()
         });
         Ok(Self {
             config,
@@ -314,7 +314,7 @@ impl App {
             anyhow::bail!("cannot restore endpoints: {error}");
         }
         tasks.background.supervise("VXLAN guard", &self.guard, |this, _| this.maintain());
-        start_diagnostics(&api, &mut tasks.background);
+        start_diagnostics(&api, self.catalog.clone(), &mut tasks.background);
         start_access(&api.access, self.catalog.clone(), &mut tasks.background).await;
         start_maintenance(&controller, self.catalog.clone(), &mut tasks.background).await;
         started.send_replace(true);
@@ -375,8 +375,8 @@ async fn restore(controller: &Controller) -> crate::control::Answer<()> {
 }
 
 /// Starts the background checks, and answers the probes and requests of peers.
-fn start_diagnostics(api: &Arc<Handlers>, tasks: &mut TaskGroup) {
-    let Handlers { peers, events, doctor, prober, .. } = &**api;
+fn start_diagnostics(api: &Arc<Handlers>, catalog: CatalogHandle, tasks: &mut TaskGroup) {
+    let Handlers { peers, events, doctor, failover, .. } = &**api;
     tasks.supervise("peer calls", peers, |this, _| this.serve());
     tasks.supervise("request expiry", api, |this, _| this.expire_requests());
     tasks.supervise("event subscriptions", events, |this, _| this.publish());
@@ -385,11 +385,13 @@ fn start_diagnostics(api: &Arc<Handlers>, tasks: &mut TaskGroup) {
         doctor,
         |this, stop| async move { this.stalls.run(stop).await },
     );
-    tasks.supervise("tunnel probes", prober, |this, _| this.run());
-    tasks.supervise("tunnel verdicts", prober, |this, _| this.apply_verdicts());
+    tasks.supervise("tunnel probes", failover, |this, _| this.probe_tunnels());
+    tasks.supervise("tunnel verdicts", failover, |this, _| this.apply_verdicts());
+    tasks.supervise("host monitor", failover, |this, _| this.probe_failed_peers());
     let monitor = &doctor.monitor;
     tasks.supervise("tunnel monitor", monitor, |this, _| this.monitor_tunnels());
-    tasks.supervise("host monitor", monitor, |this, _| this.monitor_failed_peers());
+    let parts = (monitor.clone(), catalog);
+    tasks.supervise("rank monitor", &parts, |(this, catalog), _| this.monitor_ranks(catalog));
     tasks.supervise("network monitor", monitor, |this, _| this.monitor_networks());
 }
 

@@ -2,7 +2,6 @@
 //! becomes one request to the node, with the host state that the node cannot read (namespaces,
 //! interfaces).
 
-use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
@@ -244,15 +243,6 @@ impl Endpoints {
     pub(crate) async fn detach(&self, request: DetachRequest) -> Answer<()> {
         let endpoint = self.find(None, &EndpointRef::new(request.endpoint)).await?;
         self.default_routes.disconnect(endpoint.id, EndpointCommand::End(End::Always)).await
-    }
-
-    /// Sets the services' virtual addresses for which the endpoint is a load balancing backend.
-    pub(crate) async fn set_served(
-        &self,
-        endpoint: EndpointId,
-        addresses: Vec<IpAddr>,
-    ) -> Answer<()> {
-        requests::command(&self.core, endpoint, EndpointCommand::Serve(addresses)).await.map(drop)
     }
 
     /// Locks and inspects the namespace that an endpoint is about to join. Other joins to the same

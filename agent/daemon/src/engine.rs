@@ -2,6 +2,7 @@
 
 mod listener;
 mod reads;
+mod watchdog;
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -13,8 +14,8 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::{Notify, watch};
 use weft_agent_client::engine::{ConnectionGate, Engine, EngineError};
 use weft_agent_docker::engine::{
-    Containers, Failure, Follower, Gate, ImageTrust, Listener, Part, Request, Response, Snapshot,
-    Status,
+    Containers, Failure, Follower, Gate, ImageTrust, Listener, Outage, Part, Request, Response,
+    Snapshot, Status,
 };
 
 use crate::runtime::clock::sleep_until;
@@ -33,6 +34,10 @@ impl EngineState {
 
     pub(crate) fn containers(&self) -> Arc<Containers> {
         self.0.borrow().containers.clone()
+    }
+
+    pub(crate) fn outage(&self) -> Option<Outage> {
+        self.0.borrow().outage
     }
 
     /// Waits until a container has received its stop signal that had not in `seen`.
@@ -154,6 +159,7 @@ impl EngineApi {
     pub(crate) async fn follow<'a>(&self, serves_dns: &(dyn Fn() -> BoxFuture<'a, bool> + Sync)) {
         let (reader, mut requests) = (Reader::new(self.trust), FuturesUnordered::new());
         let mut events: Option<Events> = None;
+        let mut watchdog = Box::pin(watchdog::run(self));
         loop {
             let due = {
                 let (mut follower, now) = (locked(&self.follower), Instant::now());
@@ -199,6 +205,7 @@ impl EngineApi {
                     }
                 },
                 () = self.wake.notified() => {}
+                () = &mut watchdog => {}
                 () = sleep_until(due) => {}
             }
         }

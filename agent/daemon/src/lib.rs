@@ -14,6 +14,7 @@ pub mod docker;
 pub mod drivers;
 mod endpoints;
 mod engine;
+mod failover;
 pub mod host;
 mod networks;
 mod peer_calls;

@@ -3,5 +3,6 @@
 
 pub mod conflicts;
 pub mod pools;
+pub mod rank_changes;
 pub mod services;
 pub mod tracker;

@@ -7,7 +7,6 @@
 pub mod compat;
 pub mod doctor;
 pub mod health;
-pub mod host_probe;
 pub mod other_clusters;
 pub mod peer_messages;
 pub mod ping;
@@ -16,4 +15,3 @@ pub mod stall;
 #[doc(hidden)]
 pub mod terms;
 pub mod trace;
-pub mod tunnels;

@@ -14,7 +14,8 @@ use crate::orphans::Orphans;
 use crate::plan::{Inputs, Plan, Query, Step};
 use crate::provisioning::has_docker_flag;
 use crate::swarm::{
-    Aliases, AllocationRetry, Lookups, MemberRemovals, NetworkRemovals, Readiness, ServiceRecords,
+    Aliases, AllocationRetry, DownNodes, Lookups, MemberRemovals, NetworkRemovals, Readiness,
+    ServiceRecords,
 };
 
 /// The interval between attempts to release what remains of deleted Swarm networks.
@@ -44,6 +45,7 @@ pub struct Coordinator {
     aliases: Aliases,
     services: ServiceRecords,
     members: MemberRemovals,
+    down_nodes: DownNodes,
     networks: NetworkRemovals,
     allocations: AllocationRetry,
 }
@@ -71,6 +73,7 @@ impl Coordinator {
         self.aliases.decide(node, inputs, &self.records, &mut self.lookups, &mut plan, now);
         plan.steps.extend(self.lookups.end_round().into_iter().map(Step::Resolve));
         self.members.decide(node, engine, &mut plan, now);
+        self.down_nodes.decide(node, engine, &mut plan, now);
         self.networks.decide(node, engine, &mut plan, now);
         self.allocations.decide(node, inputs, &mut plan, now);
         // Deleting an endpoint writes to this node's tables, which must wait for the sync.

@@ -21,4 +21,4 @@ pub(crate) use image::RESTRICTION;
 pub use image::{Image, ImageLabels, ImageTrust};
 pub use listing::SwarmListing;
 pub use objects::{ContainerSummary, EVENT_FILTER, Event, Network, Plugin, Service};
-pub use snapshot::{Failure, FailureKind, Part, Reading, Snapshot, Status};
+pub use snapshot::{Failure, FailureKind, Outage, Part, Reading, Snapshot, Status};

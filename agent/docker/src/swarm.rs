@@ -1,6 +1,7 @@
 //! The decisions that concern a Swarm.
 
 mod aliases;
+mod down_nodes;
 mod lookups;
 mod membership;
 mod readiness;
@@ -10,6 +11,7 @@ mod services;
 mod vips;
 
 pub(crate) use aliases::Aliases;
+pub(crate) use down_nodes::DownNodes;
 pub(crate) use lookups::Lookups;
 pub(crate) use membership::MemberRemovals;
 pub use membership::SwarmIdentity;

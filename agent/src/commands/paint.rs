@@ -17,9 +17,12 @@ fn with(style: Style, text: &str) -> String {
 
 /// Colours a state by its severity.
 pub(super) fn state(word: &str) -> String {
-    match word.trim_end() {
+    // A backend's state can have a reason after a colon.
+    match word.trim_end().split(':').next().unwrap_or_default() {
         "ok" | "OK" | "alive" | "joined" | "healthy" => with(GOOD, word),
-        "?" | "warn" | "warning" | "suspect" | "UNKNOWN" | "DEGRADED" => with(WARNING, word),
+        "?" | "warn" | "warning" | "suspect" | "UNKNOWN" | "DEGRADED" | "unchecked" => {
+            with(WARNING, word)
+        }
         "FAIL" | "FAILED" | "FAULT" | "error" | "failed" | "stale" | "unhealthy"
         | "unreachable" => with(BAD, word),
         _ => word.to_owned(),

@@ -23,10 +23,15 @@ pub(crate) async fn exec(args: PsArgs) -> Result<(), Failure> {
     let now_s = output::now_s();
     let header = ["NAME", "NETWORK", "HOST", "ADDRESS", "SINCE", "ALSO"];
     let hosts = host_labels(containers.iter().map(|one| &one.container));
-    output::list(&args.output, &containers, &header, |ContainerView { container, reachable }| {
-        let mark = if *reachable { "" } else { " (unreachable)" };
-        row(container, &format!("{}{mark}", hosts[&container.node]), now_s)
-    })
+    output::list(
+        &args.output,
+        &containers,
+        &header,
+        |ContainerView { container, reachable, .. }| {
+            let mark = if *reachable { "" } else { " (unreachable)" };
+            row(container, &format!("{}{mark}", hosts[&container.node]), now_s)
+        },
+    )
 }
 
 /// Returns each node's name, followed by its short id if another listed node has the same name.

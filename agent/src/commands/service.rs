@@ -12,7 +12,8 @@ use weft_agent_client::text::listed;
 use weft_agent_client::views::{ServiceView, Views};
 use weft_api::access::Publication;
 use weft_api::control::{ContainerResource, ServiceCreate, ServiceQuery, ServiceResource};
-use weft_collections::SortedSet;
+use weft_api::ranking::BackendState;
+use weft_collections::{SortedMap, SortedSet};
 
 use crate::cli::{
     Extended, LocalScope, ServiceCreateArgs, ServiceInspectArgs, ServiceInvocation, ServiceLsArgs,
@@ -86,7 +87,7 @@ async fn wait_for_backends(
 ) -> Result<ServiceView, Failure> {
     let (begun, query) =
         (Instant::now(), ServiceQuery { network: Some(service.network_id.to_string()) });
-    let mut view = ServiceView { service, unhealthy: None, published: None };
+    let mut view = ServiceView { service, unhealthy: None, backends: Vec::new(), published: None };
     while view.service.containers.is_empty() && begun.elapsed() < BACKENDS_TIMEOUT {
         tokio::time::sleep(POLL_INTERVAL).await;
         view = Views(client).service(&view.service.name, &query).await?.items.pop().unwrap_or(view);
@@ -152,19 +153,21 @@ async fn inspect(args: ServiceInspectArgs) -> Result<(), Failure> {
         ("backends", view.health()),
         ("published", or_dash(view.published.as_ref().map(describe))),
     ])?;
-    let row = |one: &ContainerResource, state: &str| {
-        vec![one.name.clone(), one.host.clone(), listed(&one.addresses), state.to_owned()]
+    let ranks: SortedMap<_, _> = view.backends.iter().map(|one| (one.endpoint, one)).collect();
+    let row = |(one, state): (&ContainerResource, BackendState)| {
+        let rank = ranks.get(&one.endpoint).and_then(|backend| {
+            Some(format!("{}{}", backend.rank?, if backend.selected { ", in use" } else { "" }))
+        });
+        let (name, host) = (one.name.clone(), one.host.clone());
+        vec![name, host, listed(&one.addresses), state.to_string(), or_dash(rank)]
     };
-    let unhealthy = view.unhealthy.iter().flatten();
-    let mut rows: Vec<_> = unhealthy
-        .map(|one| row(&one.container, if one.reachable { "unhealthy" } else { "unreachable" }))
-        .collect();
-    rows.extend(service.containers.iter().map(|one| row(one, "healthy")));
+    let healthy = service.containers.iter().map(|one| (one, BackendState::Healthy));
+    let rows: Vec<_> = view.unhealthy_states().into_iter().chain(healthy).map(row).collect();
     if rows.is_empty() {
         return Ok(());
     }
     output::line("")?;
-    output::table(&["BACKEND", "HOST", "ADDRESS", "STATE"], rows)
+    output::table(&["BACKEND", "HOST", "ADDRESS", "STATE", "RANK"], rows)
 }
 
 fn describe(published: &Publication) -> String {

@@ -308,5 +308,5 @@ pub mod tunnel_keys {
 
 /// Tunnel probes.
 pub mod tunnels {
-    pub use weft_agent_diagnostics::tunnels::{Fault, Path, Peer, Tunnels, ends};
+    pub use weft_agent_prober::tunnels::{Fault, Path, Peer, Tunnels, ends};
 }

@@ -9,6 +9,7 @@
  *   node: string, addresses: string[], since_s?: number, reachable?: boolean}} Container
  * @typedef {{name: string, network: string, addresses: string[], port?: number,
  *   containers: Container[], unhealthy: Container[] | null,
+ *   backends?: {endpoint: string, state: string}[],
  *   published?: {ports: string[], from?: string[]}}} Service
  * @typedef {{publisher: string, address: string | null, ports: string, target: number}} Binding
  * @typedef {{project: string | null, selector: string | null, labels: string[],

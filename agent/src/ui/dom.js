@@ -81,8 +81,14 @@ export const faint = (tag, text) => html(tag, { class: "faint" }, ...prose(text)
 
 const TONES = Object.entries({
   good: ["ok", "healthy", "allowed", "allow", "alive", "enforce"],
-  warn: ["warn", "warning", "degraded", "unknown", "would_deny", "audit", "suspect", "waiting"],
-  bad: ["fail", "failed", "fault", "error", "unhealthy", "unreachable", "denied", "deny"],
+  warn: [
+    ...["warn", "warning", "degraded", "unknown", "would_deny", "audit", "suspect", "waiting"],
+    ...["unchecked", "stopping", "paused"],
+  ],
+  bad: [
+    ...["fail", "failed", "fault", "error", "denied", "deny"],
+    ...["unhealthy", "unreachable", "node_down"],
+  ],
 });
 
 /** @param {string} state */

@@ -34,7 +34,7 @@ function clientsOf({ connections, workloads }, server) {
 function causeOf({ tasks, stopped }) {
   const hosts = few(unique([...tasks, ...stopped].flatMap((one) => one.host ?? [])), 3);
   if (!hosts) return stopped.length ? "no task is running" : "it has no backend";
-  const states = unique(tasks.map((task) => task.state)).join(" or ");
+  const states = unique(tasks.map((task) => task.state.replace("_", " "))).join(" or ");
   return `${states || "stopped"} on ${hosts}`;
 }
 

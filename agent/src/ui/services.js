@@ -6,7 +6,7 @@ import { containerLink, flowLink, serviceLink } from "./links.js";
 import { rulesFor } from "./policies.js";
 import { filtered, urlOf } from "./route.js";
 import { byName, few, unique } from "./text.js";
-import { healthOf, hostPort, isDown, networksOf, searchTexts } from "./workloads.js";
+import { healthOf, hostPort, isHealthy, networksOf, searchTexts } from "./workloads.js";
 
 /** @import { Application, Connection } from "./application.js" */
 /** @import { Details } from "./details.js" */
@@ -41,7 +41,7 @@ export function renderServices({ workloads }) {
   );
   ports.sort((one, other) => byName(one.port, other.port));
   const urgency = (/** @type {Workload} */ one) =>
-    one.outage ? 2 : Number(one.tasks.some(isDown));
+    one.outage ? 2 : Number(!one.tasks.every(isHealthy));
   found.sort((one, other) => urgency(other) - urgency(one));
   redraw("services", [
     html("h3", {}, "Published ports"),
@@ -88,7 +88,8 @@ export function serviceDetails(application, workload) {
   ];
   if (note) return { title: `${name} (${note})`, body: flows };
   const backends = tasks.toSorted(
-    (one, other) => Number(isDown(other)) - Number(isDown(one)) || byName(one.short, other.short),
+    (one, other) =>
+      Number(isHealthy(one)) - Number(isHealthy(other)) || byName(one.short, other.short),
   );
   const body = [
     fields({

@@ -124,6 +124,21 @@ function addService(workload, service) {
 /** @param {Service} service */
 const backends = (service) => [...service.containers, ...(service.unhealthy ?? [])];
 
+/** The backend states that the UI names. All others are `unhealthy`. */
+const FAULTS = new Map([
+  ["engine_unresponsive", "unchecked"],
+  ["agent_silent", "unchecked"],
+  ["stopping", "stopping"],
+  ["paused", "paused"],
+  ["swarm_node_down", "node_down"],
+]);
+
+/** @type {(service: Service) => [endpoint: string, state: string][]} */
+function faultsOf({ unhealthy, backends }) {
+  const states = new Map(backends?.map((one) => [one.endpoint, FAULTS.get(one.state)]));
+  return (unhealthy ?? []).map(({ endpoint }) => [endpoint, states.get(endpoint) ?? "unhealthy"]);
+}
+
 /**
  * Adds the services that have no running container, and returns them by `nameKey`.
  * @type {(all: Map<string, Workload>, cluster: Cluster, expected: ExpectedService[])
@@ -163,15 +178,13 @@ export function findWorkloads(cluster, inventory, expected = []) {
   const serviceOf = new Map(
     services.flatMap((service) => backends(service).map((one) => [one.endpoint, service])),
   );
-  const unhealthy = new Set(
-    services.flatMap((one) => one.unhealthy ?? []).map((one) => one.endpoint),
-  );
+  const faults = new Map(services.flatMap(faultsOf));
   for (const container of containers) {
     const { endpoint, reachable, host } = container;
     const [item, service] = [inventory?.containers[endpoint], serviceOf.get(endpoint)];
     const { group, name, short, selector } = identify(container, item, service);
     const workload = ensureWorkload(all, name, group);
-    const health = unhealthy.has(endpoint) ? "unhealthy" : service ? "healthy" : "running";
+    const health = faults.get(endpoint) ?? (service ? "healthy" : "running");
     const [state, labels] = [reachable ? health : "unreachable", item?.labels ?? []];
     workload.tasks.push({ ...container, short, selector, state, labels, workload });
     for (const binding of item?.ports ?? []) addPort(workload, containerPort(binding, host));
@@ -191,7 +204,11 @@ export function findWorkloads(cluster, inventory, expected = []) {
 }
 
 /** @param {Task} task */
-export const isDown = (task) => ["unhealthy", "unreachable"].includes(task.state);
+export const isDown = (task) =>
+  ["unhealthy", "unreachable", "paused", "node_down"].includes(task.state);
+
+/** @param {Task} task */
+export const isHealthy = (task) => ["healthy", "running"].includes(task.state);
 
 /**
  * Counts containers, each of which has one entry per network under the same name.
@@ -213,8 +230,10 @@ export function healthOf({ tasks, services, outage }) {
   const total = countContainers(tasks);
   if (outage) return { state: "failed", ratio: "down", text: `down: ${outage.cause}` };
   if (!total) return { state: "stopped", ratio: "stopped", text: "no running containers" };
-  const up = total - countContainers(tasks.filter(isDown));
-  const [state, ratio] = [up === total ? "healthy" : up ? "degraded" : "failed", `${up}/${total}`];
+  const up = total - countContainers(tasks.filter((task) => !isHealthy(task)));
+  const works = total > countContainers(tasks.filter(isDown));
+  const state = up === total ? "healthy" : works ? "degraded" : "failed";
+  const ratio = `${up}/${total}`;
   return { state, ratio, text: `${ratio} ${services.length ? "healthy" : "running"}` };
 }
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use weft_api::{EndpointId, NetworkId};
 use weft_collections::{SortedMap, SortedSet};
 
-use super::{Names, Selection, TASKS, Zone};
+use super::{Names, Purpose, Selection, TASKS, Zone};
 
 /// A Swarm service in one network, as a manager has published it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,7 +87,13 @@ impl Swarm {
     }
 
     /// Selects all containers and Swarm services that have a lower-case name.
-    pub(super) fn select(&self, network: NetworkId, all: &Names, name: &str) -> Option<Selection> {
+    pub(super) fn select(
+        &self,
+        network: NetworkId,
+        all: &Names,
+        name: &str,
+        purpose: Purpose,
+    ) -> Option<Selection> {
         let bare = name.strip_prefix(TASKS).unwrap_or(name);
         let aliased = self.by_alias.get(&(network, bare.to_owned())).into_iter().flatten();
         let mut services: BTreeSet<String> = aliased.cloned().collect();
@@ -107,7 +113,7 @@ impl Swarm {
         let with_tasks = |service: String| (self.ready_tasks(network, all, &service), service);
         let services: Vec<_> = services.into_iter().map(with_tasks).collect();
         let tasks = services.iter().flat_map(|(tasks, _)| tasks);
-        let endpoints = all.prefer_reachable(containers.iter().chain(tasks));
+        let endpoints = all.listed(containers.iter().chain(tasks), purpose);
         let mut addresses = all.addresses(&(&containers & &endpoints));
         for (tasks, service) in services {
             let tasks = &tasks & &endpoints;

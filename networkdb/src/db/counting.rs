@@ -32,10 +32,11 @@ impl NetworkDb {
         self.sync.is_compared(network)
     }
 
-    /// Returns whether a node has been failed for so long that ordinary reads hide its entries.
+    /// Returns a counter that increases whenever a member may have changed. Unlike the member
+    /// events, it also shows a suspicion.
     #[doc(hidden)]
-    pub fn is_hidden(&self, node: NodeId) -> bool {
-        self.sync.is_hidden(node)
+    pub fn members_revision(&self) -> u64 {
+        self.membership.roster().revision
     }
 
     /// Returns a Lamport time greater than any that this node has seen.

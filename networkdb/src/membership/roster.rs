@@ -72,6 +72,8 @@ pub(crate) struct Roster {
     /// The last identities of nodes that a peer reported as removed with `weft forget`. Each is
     /// kept here until the cluster-wide `Forgotten` record confirms the removal.
     former: SortedMap<NodeId, Identity>,
+    /// Increases whenever a node that is not removed may have changed.
+    pub(crate) revision: u64,
 }
 
 impl Roster {
@@ -92,7 +94,8 @@ impl Roster {
             .collect();
         let last_gone = gone.keys().copied().collect();
         let former = SortedMap::new();
-        let mut roster = Self { members: restored, gone, last_gone, limit, unheard, former };
+        let mut roster =
+            Self { members: restored, gone, last_gone, limit, unheard, former, revision: 0 };
         roster.set_own(own);
         roster
     }
@@ -200,7 +203,10 @@ impl Roster {
         let member = member_of(own.clone(), MemberState::Alive);
         match self.members.insert(own.node, member.clone()) {
             Some(old) if old == member => Vec::new(),
-            Some(_) | None => vec![Change::Own(own.node)],
+            Some(_) | None => {
+                self.revision += 1;
+                vec![Change::Own(own.node)]
+            }
         }
     }
 
@@ -228,6 +234,7 @@ impl Roster {
         if old == Some(&new) && !self.unheard.contains(&node) {
             return Vec::new();
         }
+        self.revision += 1;
         let first_seen = self.unheard.remove(&node);
         let old = self.members.insert(node, new.clone());
         let was_live = old.as_ref().is_some_and(|old| old.state.is_live());
@@ -248,6 +255,7 @@ impl Roster {
     /// starts in state `Failed`.
     pub(crate) fn adopt(&mut self, silent: Identity) -> Change {
         let node = silent.node;
+        self.revision += 1;
         self.members.entry(node).or_insert(member_of(silent, MemberState::Failed));
         Change::Failed(node)
     }
@@ -255,6 +263,7 @@ impl Roster {
     /// Removes a node permanently. If the node is unknown, only its id is stored, which is enough
     /// to refuse the node later.
     pub(crate) fn set_gone(&mut self, node: NodeId, gone: Gone) -> Vec<Change> {
+        self.revision += 1;
         self.unheard.remove(&node);
         if let Some(former) = self.former.remove(&node) {
             self.members.entry(node).or_insert(member_of(former, MemberState::Failed));

@@ -32,10 +32,6 @@ impl Sync {
         self.compared.contains(&network)
     }
 
-    pub(crate) fn is_hidden(&self, node: NodeId) -> bool {
-        self.peers.is_hidden(node)
-    }
-
     /// Returns a Lamport time greater than any that this node has seen.
     pub fn lamport(&self) -> u64 {
         self.lamport + 1

@@ -60,8 +60,8 @@ pub struct Declarer {
     pub endpoint: EndpointId,
     /// The container runs on this node.
     pub is_local: bool,
-    /// The container's node is reachable.
-    pub is_reachable: bool,
+    /// Gossip reaches the container's agent.
+    pub has_live_agent: bool,
     /// What has deployed the container.
     pub origin: Origin,
     /// Rises whenever the declaration changes.
@@ -88,13 +88,14 @@ fn values(node: &Node, network: NetworkId) -> impl Iterator<Item = (EndpointId, 
 pub fn of_network(node: &Node, network: NetworkId) -> Vec<Declarer> {
     let ranked = values(node, network).filter_map(|(endpoint, value)| {
         let container = node.catalog().container(network, endpoint)?;
-        let (is_local, is_reachable) = (container.node == node.id(), container.is_reachable);
+        let (is_local, has_live_agent) =
+            (container.node == node.id(), container.host.has_live_agent());
         let Value { declaration, was_healthy, rank } = value;
         let Declaration { service, is_task, .. } = &declaration;
         // A task's declaration can arrive before its names and labels.
         let origin = if *is_task { Origin::Swarm } else { Origin::of(container, service) };
-        let declarer = Declarer { endpoint, is_local, is_reachable, origin, rank, declaration };
-        Some(((is_reachable, was_healthy, rank, endpoint), declarer))
+        let declarer = Declarer { endpoint, is_local, has_live_agent, origin, rank, declaration };
+        Some(((has_live_agent, was_healthy, rank, endpoint), declarer))
     });
     ranked.collect::<SortedMap<_, _>>().into_values().rev().collect()
 }
@@ -107,7 +108,7 @@ pub(crate) fn all(node: &Node, network: NetworkId) -> impl Iterator<Item = Decla
 /// Whether this node has received the declarations of a network's reachable nodes.
 pub fn are_current(node: &Node, network: NetworkId, now: Instant) -> bool {
     let known = node.catalog().network(network);
-    let mut reachable = known.records().filter(|(_, one)| one.is_reachable);
+    let mut reachable = known.records().filter(|(_, one)| one.host.has_live_agent());
     node.catalog().is_complete()
         && !node.db().is_fetching(network, now)
         && !reachable.any(|(_, one)| node.tracker.is_restored(network, one.node))

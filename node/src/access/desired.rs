@@ -112,13 +112,16 @@ fn add_backends(
     }
     let names = access.published.keys().map(|key| (service_of(key).to_owned(), Vec::new()));
     let mut named: SortedMap<String, Vec<(EndpointId, &Container)>> = names.collect();
-    for (endpoint, container @ Container { names, serves, .. }) in network.records() {
+    for (endpoint, container @ Container { names, .. }) in network.records() {
         for name in names {
             let Some(all) = named.get_mut(&name.to_ascii_lowercase()) else { continue };
             all.push((endpoint, container));
         }
         if let Some(service) = names.iter().find_map(|name| name.strip_prefix(TASKS)) {
-            virtual_ips.entry(service.to_ascii_lowercase()).or_default().extend(serves);
+            virtual_ips
+                .entry(service.to_ascii_lowercase())
+                .or_default()
+                .extend(container.virtual_ips());
         }
     }
     for (key, service) in &mut access.published {

@@ -27,6 +27,42 @@ struct LegacyBackend {
     hostnames: Hostnames,
 }
 
+/// Stores a [`HostState`](crate::peers::HostState) in the two keys that release 0.5.0 reads.
+pub(super) mod host_state {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use crate::peers::HostState;
+
+    #[derive(Default, Serialize, Deserialize)]
+    #[serde(default)]
+    struct Stored {
+        #[serde(rename = "is_reachable")]
+        has_live_agent: bool,
+        /// The result of the probes, unless it agrees with gossip.
+        #[serde(rename = "host_answers", skip_serializing_if = "Option::is_none")]
+        answers_probes: Option<bool>,
+    }
+
+    pub(crate) fn serialize<S: Serializer>(state: &HostState, to: S) -> Result<S::Ok, S::Error> {
+        let answers_probes = match state {
+            HostState::Live => None,
+            HostState::AgentSilent => Some(true),
+            HostState::Unreachable | HostState::Offline | HostState::Lost => Some(false),
+        };
+        Stored { has_live_agent: state.has_live_agent(), answers_probes }.serialize(to)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<HostState, D::Error> {
+        let Stored { has_live_agent, answers_probes } = Stored::deserialize(from)?;
+        Ok(match (has_live_agent, answers_probes) {
+            (true, None | Some(true)) => HostState::Live,
+            (true, Some(false)) => HostState::Unreachable,
+            (false, Some(true)) => HostState::AgentSilent,
+            (false, None | Some(false)) => HostState::Offline,
+        })
+    }
+}
+
 impl Catalog {
     /// Returns the lines to append to the log of an earlier snapshot.
     pub fn encode_since(&self, earlier: &Self) -> Vec<u8> {

@@ -16,16 +16,15 @@ fn ip(number: u8) -> IpAddr {
 
 /// Containers have the addresses 0 to 5, and serve the addresses 4 to 7, so some of them collide.
 fn any_container() -> impl Strategy<Value = Container> {
-    let states = (any::<bool>(), option::of(any::<bool>()));
-    (0..2_u8, 0..6_u8, vec(4..8_u8, 0..3), states).prop_map(|(node, own, serves, states)| {
-        Container {
-            node: NodeId::from_bytes([node; 16]),
-            addresses: vec![ip(own)],
-            serves: serves.into_iter().map(ip).collect(),
-            is_reachable: states.0,
-            host_answers: states.1,
-            ..Container::default()
-        }
+    let hosts =
+        [HostState::Live, HostState::AgentSilent, HostState::Unreachable, HostState::Offline];
+    let states = proptest::sample::select(hosts.to_vec());
+    (0..2_u8, 0..6_u8, vec(4..8_u8, 0..3), states).prop_map(|(node, own, serves, host)| Container {
+        node: NodeId::from_bytes([node; 16]),
+        addresses: vec![ip(own)],
+        serves: serves.into_iter().map(ip).collect(),
+        host,
+        ..Container::default()
     })
 }
 
@@ -40,6 +39,20 @@ fn set_services(network: &mut Network, addresses: &[Option<u8>], local: u8) {
 
 fn owned(backends: SortedMap<IpAddr, Vec<&Container>>) -> SortedMap<IpAddr, Vec<Container>> {
     backends.into_iter().map(|(ip, all)| (ip, all.into_iter().cloned().collect())).collect()
+}
+
+#[test]
+fn the_stored_host_state_has_the_keys_of_release_0_5() {
+    for (keys, host) in [
+        (r#"{"is_reachable":true}"#, HostState::Live),
+        (r#"{"is_reachable":false,"host_answers":true}"#, HostState::AgentSilent),
+        (r#"{"is_reachable":true,"host_answers":false}"#, HostState::Unreachable),
+        (r#"{"is_reachable":false,"host_answers":false}"#, HostState::Offline),
+    ] {
+        let container: Container = serde_json::from_str(keys).unwrap();
+        assert_eq!(container.host, host);
+        assert!(serde_json::to_string(&container).unwrap().contains(keys.trim_matches(['{', '}'])));
+    }
 }
 
 proptest! {

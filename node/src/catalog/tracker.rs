@@ -1,9 +1,10 @@
-//! Keeps the catalog up to date with the replicated tables and the members' reachability.
+//! Keeps the catalog up to date with the replicated tables and the table of peers.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use weft_api::{Boot, Definition, EndpointId, NetworkId, NodeId};
+use weft_api::ranking::BackendState;
+use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::{Cause, Change, Entry, NetworkDb, TableEvent};
 use weft_planner::{PEER_TABLE, PeerRecord};
@@ -12,16 +13,18 @@ use super::duplicates::Duplicates;
 use super::replaced::ReplacedNodes;
 use super::{Catalog, Container};
 use crate::hostnames::Value;
-use crate::reachability::{Tunnel, Verdict};
+use crate::peers::{HostState, Peer, PeerTable, Transport, Verdict};
+use crate::reachability::Verdicts;
 use crate::services::Service;
 use crate::{HOSTNAMES_TABLE, Hostnames};
 
 const TABLES: [&str; 2] = [PEER_TABLE, HOSTNAMES_TABLE];
 /// How long a ready node without a stored catalog waits for its peers' tables.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an unreachable node that returns with a new agent process still counts as unreachable.
-/// It needs a few round trips to withdraw the containers that exited while its agent was down.
-const RETURN_DELAY: Duration = Duration::from_secs(3);
+/// How long established UDP flows stay with a backend that has lost its rank.
+const UDP_FLOW_DELAY: Duration = Duration::from_secs(3);
+/// The steps in which that time is extended while the backend's path recovers.
+const UDP_FLOW_EXTENSION: Duration = Duration::from_millis(500);
 
 /// The catalog, and the state that only its updates need.
 #[derive(Debug, Default)]
@@ -32,19 +35,16 @@ pub(crate) struct Tracker {
     /// The peers whose records come from the stored catalog, each with the sequence number up to
     /// which its log must arrive to replace them.
     restored: SortedMap<(NetworkId, NodeId), u64>,
-    /// The unreachable peers, each with its last agent process if that is known.
-    unreachable: SortedMap<NodeId, Option<Boot>>,
-    /// The verdicts of the tunnel probes that override gossip.
-    answers: SortedMap<Tunnel, bool>,
-    /// When `RETURN_DELAY` ends for each peer.
-    returning: SortedMap<NodeId, Instant>,
+    pub(crate) peers: PeerTable,
+    /// The deadlines of [`Container::keeps_udp_flows`].
+    udp_flow_deadlines: SortedSet<(Instant, NetworkId, EndpointId)>,
     sync_deadline: Option<Instant>,
 }
 
 impl Tracker {
     /// Starts with this node's own entries, which are the only ones in the state file.
-    pub(crate) fn new(db: &NetworkDb, own: NodeId) -> Self {
-        let mut tracker = Self::default();
+    pub(crate) fn new(db: &NetworkDb, own: NodeId, now: Instant) -> Self {
+        let mut tracker = Self { peers: PeerTable::new(db, own, now), ..Self::default() };
         for network in db.own_attachments() {
             tracker.reload(db, network, |_, node| node == own);
         }
@@ -52,19 +52,24 @@ impl Tracker {
     }
 
     /// Adds the peers' containers from the previous run's catalog.
-    pub(crate) fn restore(&mut self, db: &NetworkDb, own: NodeId, stored: &Catalog) {
+    pub(crate) fn restore(&mut self, db: &NetworkDb, own: NodeId, stored: &Catalog, now: Instant) {
         self.catalog.is_complete |= stored.is_complete;
-        for (id, network) in stored.networks() {
-            for (endpoint, container) in network.records().filter(|(_, one)| one.node != own) {
-                let seq = self.restored.entry((id, container.node)).or_default();
-                *seq = container.seq.max(*seq);
-                if !container.is_reachable && !container.is_of_earlier_boot(db) {
-                    let peer = db.member(container.node).filter(|_| !container.is_partial);
-                    self.unreachable.insert(container.node, peer.map(|peer| peer.boot));
-                }
-                self.answers.extend(container.tunnel(db, id).zip(container.host_answers));
-                self.catalog.set(id, endpoint, Some(container.clone()));
-            }
+        let records = stored.networks().flat_map(|(id, network)| {
+            let of_peers = network.records().filter(|(_, one)| one.node != own);
+            of_peers.map(move |(endpoint, container)| (id, endpoint, container))
+        });
+        let records: Vec<_> = records.collect();
+        for (id, _, container) in records.iter().filter(|(.., one)| !one.is_of_earlier_boot(db)) {
+            let member = db.member(container.node).filter(|_| !container.is_partial);
+            let peer = (container.node, member.map(|member| member.boot));
+            self.peers.restore(peer, transport_of(db, *id), container.host);
+        }
+        self.update_peers(db, now);
+        for (id, endpoint, container) in records {
+            let seq = self.restored.entry((id, container.node)).or_default();
+            *seq = container.seq.max(*seq);
+            let container = Container { udp_flows_until: None, ..container.clone() };
+            self.catalog.set(id, endpoint, Some(self.marked(db, id, container)));
         }
     }
 
@@ -96,7 +101,6 @@ impl Tracker {
         let &TableEvent { network, owner, .. } = event;
         let endpoint = event.key.parse().ok().filter(|_| TABLES.contains(&&*event.table));
         let Some(endpoint) = endpoint else { return };
-        self.update_reachability(db, owner, now);
         if matches!(event.cause, Cause::Hidden | Cause::Returned) {
             return;
         }
@@ -108,6 +112,8 @@ impl Tracker {
         }
         container.node = owner;
         container.apply(&event.table, (event.change != Change::Delete).then_some(&event.value));
+        let mut container = self.marked(db, network, container);
+        self.delay_udp_flows(network, endpoint, &mut container, now);
         self.put(db, network, endpoint, container);
     }
 
@@ -129,12 +135,16 @@ impl Tracker {
                 container.apply(&entry.table, Some(&entry.value));
             }
         }
-        all.into_iter().for_each(|(id, container)| self.put(db, network, id, container));
+        for (id, mut container) in all {
+            let old = self.catalog.container(network, id);
+            container.udp_flows_until = old.and_then(|old| old.udp_flows_until);
+            self.put(db, network, id, self.marked(db, network, container));
+        }
     }
 
     /// Stores a container, or removes it if it has neither table entry.
-    fn put(&mut self, db: &NetworkDb, network: NetworkId, id: EndpointId, new: Container) {
-        let (old, mut new) = (self.catalog.container(network, id), self.marked(db, network, new));
+    fn put(&mut self, db: &NetworkDb, network: NetworkId, id: EndpointId, mut new: Container) {
+        let old = self.catalog.container(network, id);
         new.seq = old.map_or(0, |old| old.seq);
         if old != Some(&new) {
             (_, new.seq) = db.log_progress(network, new.node);
@@ -150,6 +160,7 @@ impl Tracker {
     pub(super) fn reinstate(&mut self, db: &NetworkDb, network: NetworkId) {
         for (id, container) in self.duplicates.excluded.remove(&network).unwrap_or_default() {
             self.duplicates.check_later(network, &container.addresses);
+            let container = Container { udp_flows_until: None, ..container };
             self.catalog.set(network, id, Some(self.marked(db, network, container)));
         }
     }
@@ -177,27 +188,59 @@ impl Tracker {
         }
     }
 
-    /// Sets a container's reachability.
+    /// Copies the state of a container's node from the table of peers.
     fn marked(&self, db: &NetworkDb, network: NetworkId, container: Container) -> Container {
-        let exists = !container.is_of_earlier_boot(db);
-        let answers = container.tunnel(db, network).and_then(|it| self.answers.get(&it).copied());
-        let is_reachable = exists && !self.unreachable.contains_key(&container.node);
-        Container { is_reachable, host_answers: answers.filter(|_| exists), ..container }
+        let host = if container.is_of_earlier_boot(db) {
+            HostState::Offline
+        } else {
+            self.peers.state(container.node, transport_of(db, network))
+        };
+        let is_swarm_node_down = container.is_ready.is_some()
+            && self.peers.get(container.node).is_some_and(Peer::is_swarm_node_down);
+        Container { host, is_swarm_node_down, ..container }
     }
 
-    /// Returns whether gossip excludes a peer's containers, and the verdict that overrides gossip.
-    pub(crate) fn host_state(&self, tunnel: Tunnel) -> (bool, Option<bool>) {
-        (self.unreachable.contains_key(&tunnel.node), self.answers.get(&tunnel).copied())
-    }
-
-    pub(crate) fn set_verdicts(&mut self, db: &NetworkDb, verdicts: &SortedMap<Tunnel, Verdict>) {
-        let answers = verdicts.iter().filter_map(|(key, it)| Some((*key, it.is_usable()?)));
-        let before = std::mem::replace(&mut self.answers, answers.collect());
-        let changed = before.keys().chain(self.answers.keys());
-        let changed = changed.filter(|tunnel| before.get(*tunnel) != self.answers.get(*tunnel));
-        for node in changed.map(|tunnel| tunnel.node).collect::<SortedSet<_>>() {
-            self.mark_containers(db, node);
+    /// Starts the delay of a backend's UDP flows if `new` has lost the rank of the stored record.
+    /// A stopping backend is about to close its socket, so its flows move at once.
+    fn delay_udp_flows(
+        &mut self,
+        network: NetworkId,
+        id: EndpointId,
+        new: &mut Container,
+        now: Instant,
+    ) {
+        let (old, state) = (self.catalog.container(network, id).map(Container::state), new.state());
+        if matches!(state, BackendState::Healthy | BackendState::Stopping)
+            || new.virtual_ips().next().is_none()
+        {
+            new.udp_flows_until = None;
+        } else if old.is_some_and(|old| old.probably_works() && old < state) {
+            new.udp_flows_until = Some(now + UDP_FLOW_DELAY);
+            self.udp_flow_deadlines.insert((now + UDP_FLOW_DELAY, network, id));
         }
+    }
+
+    /// Lets UDP flows move after their delay, unless their backend's path has just recovered.
+    fn end_udp_flow_delays(&mut self, db: &NetworkDb, now: Instant) {
+        while self.udp_flow_deadlines.first().is_some_and(|(due, ..)| *due <= now) {
+            let Some((due, network, id)) = self.udp_flow_deadlines.pop_first() else { return };
+            let container = self.catalog.container(network, id);
+            let Some(container) = container.filter(|one| one.udp_flows_until == Some(due)) else {
+                continue;
+            };
+            let peer = self.peers.get(container.node).zip(transport_of(db, network));
+            let verdict = peer.and_then(|(peer, transport)| peer.selected_path(transport)?.verdict);
+            let until = (verdict == Some(Verdict::Silent)).then_some(now + UDP_FLOW_EXTENSION);
+            let container = Container { udp_flows_until: until, ..container.clone() };
+            self.udp_flow_deadlines.extend(until.map(|until| (until, network, id)));
+            self.catalog.set(network, id, Some(container));
+        }
+    }
+
+    pub(crate) fn set_verdicts(&mut self, db: &NetworkDb, verdicts: &Verdicts, now: Instant) {
+        let is_lost = |address| verdicts.hosts.lost.contains(&address);
+        let changed = self.peers.set_verdicts(&verdicts.tunnels, &is_lost);
+        self.mark_containers(db, &changed, now);
     }
 
     /// Excludes the containers of nodes that have been replaced, or includes them again.
@@ -210,51 +253,36 @@ impl Tracker {
         }
     }
 
-    /// Handles a member that has started, returned or been removed.
-    pub(crate) fn handle_member_event(&mut self, db: &NetworkDb, node: NodeId, now: Instant) {
-        self.update_reachability(db, node, now);
-        self.mark_containers(db, node);
+    fn update_peers(&mut self, db: &NetworkDb, now: Instant) {
+        let changed = self.peers.update(db, now);
+        self.mark_containers(db, &changed, now);
     }
 
-    fn update_reachability(&mut self, db: &NetworkDb, node: NodeId, now: Instant) {
-        let member = db.member(node).filter(|member| !member.state.is_gone());
-        let return_at = self.returning.remove(&node).unwrap_or(now + RETURN_DELAY);
-        match (member, self.unreachable.get(&node)) {
-            (Some(member), None) if db.is_hidden(node) => {
-                self.unreachable.insert(node, Some(member.boot));
-            }
-            (_, None) => return,
-            (Some(member), Some(_)) if !member.state.is_live() || db.is_hidden(node) => return,
-            (Some(member), Some(Some(boot))) if member.boot != *boot && now < return_at => {
-                self.returning.insert(node, return_at);
-                return;
-            }
-            (_, Some(_)) => _ = self.unreachable.remove(&node),
+    /// Copies the state of these nodes to their containers.
+    fn mark_containers(&mut self, db: &NetworkDb, nodes: &SortedSet<NodeId>, now: Instant) {
+        if nodes.is_empty() {
+            return;
         }
-        self.mark_containers(db, node);
-    }
-
-    /// Updates the reachability of a node's containers.
-    fn mark_containers(&mut self, db: &NetworkDb, node: NodeId) {
         let before = self.catalog.clone();
-        for (id, network) in before.networks() {
-            for (endpoint, container) in network.records().filter(|(_, one)| one.node == node) {
-                self.catalog.set(id, endpoint, Some(self.marked(db, id, container.clone())));
+        for (network, known) in before.networks() {
+            for (id, container) in known.records().filter(|(_, one)| nodes.contains(&one.node)) {
+                let mut container = self.marked(db, network, container.clone());
+                self.delay_udp_flows(network, id, &mut container, now);
+                self.catalog.set(network, id, Some(container));
             }
         }
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        self.returning.values().copied().chain(self.sync_deadline).min()
+        let flows = self.udp_flow_deadlines.first().map(|(due, ..)| *due);
+        [self.peers.poll_timeout(), flows, self.sync_deadline].into_iter().flatten().min()
     }
 
     /// Handles the changes that cause no table event. Call it after each input of the node.
     /// Returns the deletions of the stored forwarding entries that turned out to be withdrawn.
     pub(crate) fn advance(&mut self, db: &NetworkDb, own: NodeId, now: Instant) -> Vec<TableEvent> {
-        let peers = self.restored.keys().map(|(_, node)| node).chain(self.returning.keys());
-        for node in peers.copied().collect::<SortedSet<_>>() {
-            self.update_reachability(db, node, now);
-        }
+        self.update_peers(db, now);
+        self.end_udp_flow_delays(db, now);
         if !self.catalog.is_complete && (db.is_ready() || self.sync_deadline.is_some()) {
             let has_arrived = |network| {
                 let has_log = |peer| peer == own || db.log_progress(network, peer).0 > 0;
@@ -296,13 +324,11 @@ impl Tracker {
     }
 }
 
-impl Container {
-    /// Returns `None` in the network of a third-party driver.
-    fn tunnel(&self, db: &NetworkDb, network: NetworkId) -> Option<Tunnel> {
-        let network = db.definition(network).filter(|it| Definition::is_built_in(&it.driver))?;
-        Some(Tunnel { node: self.node, is_encrypted: network.is_encrypted() })
-    }
+fn transport_of(db: &NetworkDb, network: NetworkId) -> Option<Transport> {
+    Transport::of(db.definition(network)?)
+}
 
+impl Container {
     /// Whether the host has rebooted since the container started, so that it no longer exists.
     fn is_of_earlier_boot(&self, db: &NetworkDb) -> bool {
         let current = db.member(self.node).and_then(crate::release::host_boot_of);
@@ -326,12 +352,12 @@ impl Container {
             }
             return;
         }
-        let Self { node, mac, addresses, peer_record, .. } = std::mem::take(self);
-        *self = Self { node, mac, addresses, peer_record, ..Self::default() };
+        let Self { node, mac, addresses, peer_record, udp_flows_until, .. } = std::mem::take(self);
+        *self = Self { node, mac, addresses, peer_record, udp_flows_until, ..Self::default() };
         if let Some(value) = value.and_then(Value::decode) {
             self.sandbox = value.container_id();
             (self.labels, self.host_boot) = (value.labels, value.host_boot);
-            self.is_ready = value.is_ready;
+            (self.is_ready, self.report) = (value.is_ready, value.report);
             let Hostnames { names, addresses, since_s, serves } = value.hostnames;
             (self.names, self.addresses) = (names, addresses);
             (self.since_s, self.serves) = (since_s, serves);

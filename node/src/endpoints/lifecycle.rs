@@ -232,6 +232,8 @@ pub(crate) struct Lifecycle {
     pub(crate) transition: Option<Transition>,
     /// The queued commands.
     pub(crate) next: VecDeque<(EndpointCommand, Option<Call>)>,
+    /// Replaces the published report when the endpoint's names are next published.
+    pub(crate) next_report: Option<crate::backend_reports::Report>,
 }
 
 /// An endpoint's transition in progress.
@@ -293,6 +295,7 @@ impl Lifecycle {
             is_at_plugin: false,
             transition: None,
             next: VecDeque::new(),
+            next_report: None,
         }
     }
 }

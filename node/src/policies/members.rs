@@ -71,11 +71,12 @@ impl TopologySource {
     pub(super) fn build_part(&self, selects: &dyn Fn(EndpointId, &Container) -> bool) -> Topology {
         let (mut members, mut reachable, mut unreachable) = (Vec::new(), Vec::new(), Vec::new());
         for (endpoint, container) in self.network.records().filter(|(id, one)| selects(*id, one)) {
-            let group = match (self.current.contains(&container.node), container.is_reachable) {
-                (true, _) => &mut members,
-                (false, true) => &mut reachable,
-                (false, false) => &mut unreachable,
-            };
+            let group =
+                match (self.current.contains(&container.node), container.host.has_live_agent()) {
+                    (true, _) => &mut members,
+                    (false, true) => &mut reachable,
+                    (false, false) => &mut unreachable,
+                };
             group.extend(member(endpoint, container, &self.suffix));
         }
         for mut group in [reachable, unreachable].into_iter().filter(|group| !group.is_empty()) {

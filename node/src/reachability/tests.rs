@@ -3,12 +3,13 @@ use std::collections::VecDeque;
 use weft_api::Mac;
 
 use super::*;
+use crate::peers::Transport;
 
 const SECOND: Duration = Duration::from_secs(1);
 const STEP: Duration = Duration::from_millis(5);
 
 fn tunnel(number: u128) -> Tunnel {
-    Tunnel { node: NodeId::from_bytes(number.to_be_bytes()), is_encrypted: false }
+    Tunnel { node: NodeId::from_bytes(number.to_be_bytes()), transport: Transport::Vxlan }
 }
 
 /// A prober and the network to its peers. The first peer's verdict is observed.
@@ -30,13 +31,12 @@ impl Fixture {
             is_used: true,
             expects_kernel: is_kernel,
             is_live: true,
-            is_hidden: false,
             stored: None,
         };
         let tunnels = (0..count).map(|number| (tunnel(number), target)).collect();
         let members = [(tunnel(0).node, (address, false))].into_iter().collect();
         let mut prober = Reachability::new(7, now);
-        prober.set_peers(Peers { tunnels, members, ..Peers::default() }, now);
+        prober.set_targets(Targets { tunnels, members, ..Targets::default() });
         let mut fixture = Self { prober, now, replies: VecDeque::new(), is_kernel, sent: 0 };
         fixture.run(SECOND * 2, |_| Some(Duration::ZERO));
         fixture
@@ -75,7 +75,6 @@ fn a_dead_host_is_avoided_within_800_ms_in_every_phase_of_the_interval() {
         fixture.run(STEP * phase, |_| Some(Duration::ZERO));
         fixture.run(Duration::from_millis(800), |_| None);
         assert_eq!(fixture.verdict(), Some(Verdict::Silent), "phase {phase}");
-        assert_eq!(fixture.prober.verdicts(fixture.now).hosts.vxlan_silent.len(), 1);
         fixture.run(DOWN_AFTER, |_| None);
         assert_eq!(fixture.verdict(), Some(Verdict::Down));
         assert!(fixture.run(SECOND * 3, |_| Some(Duration::ZERO)) < SECOND * 2);

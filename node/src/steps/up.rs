@@ -8,6 +8,7 @@ use weft_api::{Definition, EndpointId, Mac, NetworkId};
 use weft_ipam::{Granted, Purpose, Request, Space, Want};
 use weft_networkdb::TableError;
 
+use crate::backend_reports;
 use crate::endpoints::{
     AllocatedBy, Choice, CreateEndpoint, Due, JoinTarget, Operation, Refusal, Requester, Sandbox,
     SetupMode, Stage, Step, Subject, User, Wait,
@@ -265,7 +266,8 @@ impl Node {
     ) {
         let Some(life) = self.endpoints.life(id) else { return };
         let network = life.endpoint.network;
-        let hostnames = self.hostnames_entry(&life.endpoint, &sandbox);
+        let report = backend_reports::published(self, &life.endpoint);
+        let hostnames = self.hostnames_entry(&life.endpoint, &sandbox, report);
         self.note_rejoined(network, id);
         let mut failure = None;
         for entry in entries.into_iter().chain(hostnames) {

@@ -11,7 +11,7 @@ const LAYERS: [&[&str]; 9] = [
     &["datapath"],
     &["networkdb", "ipam", "overlay", "names"],
     &["node"],
-    &["agent-client"],
+    &["agent-client", "agent-prober"],
     &["agent-docker", "agent-dns", "agent-diagnostics", "agent-cni-plugin", "agent-swarm"],
     &["agent-daemon", "agent-lab"],
     &["agent"],

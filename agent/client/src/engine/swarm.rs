@@ -88,6 +88,9 @@ pub struct SwarmNode {
     pub address: Option<IpAddr>,
     /// Whether the node sends heartbeats.
     pub is_ready: bool,
+    /// Whether the Swarm has given up on the node, and replaces its tasks. A node whose state a new
+    /// leader does not know yet is neither ready nor down.
+    pub is_down: bool,
     /// Whether the node accepts new tasks: it is neither paused nor drained.
     pub is_active: bool,
     /// Whether the node is a manager.
@@ -125,6 +128,7 @@ impl Engine {
             name: text(&node["Description"]["Hostname"]),
             address: text(&node["Status"]["Addr"]).parse().ok(),
             is_ready: node["Status"]["State"] == "ready",
+            is_down: node["Status"]["State"] == "down",
             is_active: node["Spec"]["Availability"] == "active",
             is_manager: node["Spec"]["Role"] == "manager",
             is_leader: node["ManagerStatus"]["Leader"] == true,

@@ -26,6 +26,8 @@ const FAILED_PEER: &[Code] = &[
 ];
 /// The gossip path to a live peer is blocked.
 const BLOCKED_GOSSIP: &[Code] = &[Code::PeerGossipBlocked];
+/// The Swarm has given up on a node.
+const DOWN_IN_SWARM: &[Code] = &[Code::SwarmNodeDown];
 /// Another program has a port of Weft.
 const BUSY_PORT: &[Code] = &[Code::PortInUse];
 /// The state of all of a node's tunnels is bad or unknown.
@@ -371,10 +373,10 @@ codes! {
     HealthCheckFailed: Node, "services";
     /// A service has no healthy backend.
     ServiceDown(name, network): Service, "services",
-        explained by FAILED_PEER | BLOCKED_GOSSIP | TUNNEL_FAULT | ALL_TUNNELS;
+        explained by FAILED_PEER | BLOCKED_GOSSIP | TUNNEL_FAULT | ALL_TUNNELS | DOWN_IN_SWARM;
     /// Some of a service's backends are down.
     ServiceDegraded(name, network): Service, "services",
-        explained by FAILED_PEER | BLOCKED_GOSSIP | TUNNEL_FAULT | ALL_TUNNELS;
+        explained by FAILED_PEER | BLOCKED_GOSSIP | TUNNEL_FAULT | ALL_TUNNELS | DOWN_IN_SWARM;
     /// All exposed networks and published ports are set up.
     HostAccessOk: Node, "host-access";
     /// Exposed networks and published services do not work on this host.
@@ -480,6 +482,8 @@ codes! {
     SwarmNetworkUnallocated(name): Network, "swarm allocation";
     /// A network belongs to a Swarm that no longer exists.
     SwarmNetworkAbandoned(name): Network, "swarm network";
+    /// The Swarm reports a node as down, and the node's tasks may still run.
+    SwarmNodeDown(name): Node, "swarm node";
     /// The Swarm node with this host name lacks the plugin.
     SwarmPluginMissing(name): Node, "swarm plugin";
     /// A subnet overlaps a network of another driver.

@@ -50,6 +50,7 @@ use crate::drivers::overlay_driver::OverlayDriver;
 use crate::endpoints::Endpoints;
 use crate::endpoints::attachments::Attachments;
 use crate::endpoints::docker::Holds;
+use crate::failover::Failover;
 use crate::host::{HostRouting, WireGuard};
 use crate::networks::Networks;
 use crate::networks::tables::Tables;
@@ -92,6 +93,7 @@ pub(crate) struct Handlers {
     pub(crate) listings: Arc<Listings>,
     pub(crate) events: Arc<Events>,
     pub(crate) traffic: Arc<TrafficMeter>,
+    pub(crate) failover: Arc<Failover>,
     pub(crate) prober: Arc<Prober>,
     pub(crate) doctor: Arc<Doctor>,
     pub(crate) tracer: Arc<Tracer>,

@@ -8,8 +8,8 @@ use std::time::{Instant, UNIX_EPOCH};
 
 use tokio::sync::watch;
 use weft_agent_client::config;
-use weft_agent_diagnostics::tunnels::Tunnels;
 use weft_agent_docker::engine::ImageTrust;
+use weft_agent_prober::tunnels::Tunnels;
 
 use crate::app::api::Handlers;
 use crate::app::dispatch::EventRouter;
@@ -34,6 +34,7 @@ use crate::endpoints::default_routes::DefaultRoutes;
 use crate::endpoints::dns_state::DnsState;
 use crate::endpoints::docker::{EngineEndpoints, Holds};
 use crate::engine::EngineState;
+use crate::failover::Failover;
 use crate::host::{HostRouting, Uplink, WireGuard};
 use crate::networks::Networks;
 use crate::networks::addresses::Addresses;
@@ -241,11 +242,15 @@ impl Controller {
             core, settings, overlay, wireguard, tasks;
             peers: peers.clone(), waiters: Default::default()
         }));
+        let tunnels = Tunnels::new(self.settings.local_address, self.settings.vxlan_port);
+        let tunnels = Arc::new(tunnels.with_pins(self.settings.run_dir.join("netns")));
+        let failover = Arc::new(cloned!(self => Failover {
+            core, overlay, settings;
+            tunnels: tunnels.clone()
+        }));
         let prober = Arc::new(cloned!(self => Prober {
             core, overlay, uplink, cluster, networks;
-            peers: peers.clone(),
-            tunnels: Tunnels::new(self.settings.local_address, self.settings.vxlan_port)
-                .with_pins(self.settings.run_dir.join("netns")),
+            peers: peers.clone(), tunnels,
             started_at: UNIX_EPOCH.elapsed().unwrap_or_default()
         }));
         let monitor = Arc::new(cloned!(self => Monitor {
@@ -290,7 +295,7 @@ impl Controller {
             core, tasks, failures, calls, definitions, routing, wireguard, cluster, networks,
             endpoints, attachments, holds, tables, services, overlay, enforcer;
             peers, access, policies, listings, events, traffic, prober, doctor, tracer, metrics,
-            engines, docker
+            engines, docker, failover
         })
     }
 }

@@ -16,7 +16,7 @@ use weft_agent_client::error::AgentError;
 use weft_agent_client::invitations::{InvitationResource, InviteRequest, InviteResponse};
 use weft_agent_client::token::{Invitation, InvitationId, Token};
 use weft_agent_client::views::{Severity, Topic};
-use weft_agent_diagnostics::host_probe::connect_from;
+use weft_agent_prober::host_probe::connect_from;
 use weft_api::control::{ClusterState, Secret};
 use weft_networkdb::Key;
 

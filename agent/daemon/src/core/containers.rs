@@ -1,12 +1,15 @@
 //! Lists the containers of all hosts by name, from the catalog.
 
-use weft_agent_client::views::ContainerView;
+use weft_agent_client::views::{ContainerFaults, ContainerView};
 use weft_api::Definition;
 use weft_api::control::{ContainerQuery, ContainerResource};
+use weft_api::ranking::BackendState;
 use weft_collections::SharedSort;
 use weft_names::{InNetwork, TASKS};
 use weft_networkdb::MemberState;
 use weft_node::Node;
+use weft_node::backend_reports::Fault;
+use weft_node::peers::HostState;
 
 use crate::control::{Answer, NetworkRef};
 use crate::core::CoreHandle;
@@ -39,18 +42,32 @@ pub(crate) async fn list_containers(
     .await
 }
 
-/// Adds the reachability of a container's host. The tunnel probes' verdict overrides gossip.
-pub(crate) fn with_reachability(node: &Node, container: ContainerResource) -> ContainerView {
+/// Adds a container's faults. For a network that this node is not attached to, `listed` has them as
+/// an attached node sees them, unless that node runs release 0.5.0.
+pub(crate) fn with_faults(
+    node: &Node,
+    container: ContainerResource,
+    listed: Option<ContainerFaults>,
+) -> ContainerView {
+    if let Some(known) = node.catalog().container(container.network_id, container.endpoint) {
+        let faults = ContainerFaults {
+            state: known.state(),
+            last_resort_for: known.report.last_resort_for.clone(),
+            is_docker_unhealthy: known.report.fault == Some(Fault::DockerUnhealthy),
+        };
+        let reachable = matches!(known.host, HostState::Live | HostState::AgentSilent);
+        return ContainerView { container, reachable, faults };
+    }
     let member = node.db().member(container.node);
-    let known = node.catalog().container(container.network_id, container.endpoint);
-    let is_live = member.is_none_or(|member| member.state != MemberState::Failed);
-    let reachable = known.and_then(|known| known.host_answers).unwrap_or(is_live);
-    ContainerView { container, reachable }
+    let reachable = member.is_none_or(|member| member.state != MemberState::Failed);
+    let state = if reachable { BackendState::Healthy } else { BackendState::Offline };
+    let faults = listed.unwrap_or_else(|| ContainerFaults { state, ..ContainerFaults::default() });
+    ContainerView { container, reachable, faults }
 }
 
-/// Like [`containers`], with the reachability of each.
+/// Like [`containers`], with the faults of each.
 pub(crate) fn container_views(node: &Node, network: &Definition) -> Vec<ContainerView> {
-    containers(node, network).into_iter().map(|one| with_reachability(node, one)).collect()
+    containers(node, network).into_iter().map(|one| with_faults(node, one, None)).collect()
 }
 
 pub(crate) fn is_called(one: &ContainerResource, name: &str) -> bool {

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::{self, FuturesUnordered};
+use serde::{Deserialize, Serialize};
 use weft_agent_client::error::AgentError;
 use weft_agent_client::views::{
-    ContainerView, Inventory, InventoryItem, Listing, ServiceView, UnknownNetwork,
+    ContainerFaults, ContainerView, Inventory, InventoryItem, Listing, ServiceView, UnknownNetwork,
 };
 use weft_agent_diagnostics::health;
 use weft_agent_diagnostics::peer_messages::{Call, Survey, SurveyDepth};
@@ -22,7 +23,7 @@ use weft_policy::{Member, Publisher, Selector, Site, Topology, unmatched};
 
 use crate::control::{Answer, NetworkRef};
 use crate::core::CoreHandle;
-use crate::core::containers::{containers, containers_named, is_called, with_reachability};
+use crate::core::containers::{container_views, containers_named, is_called, with_faults};
 use crate::core::definitions::Definitions;
 use crate::peer_calls::{PeerCalls, SLOW_CALL, Timeouts};
 use crate::policies::Surveys;
@@ -48,7 +49,15 @@ pub(super) struct Directory {
 }
 
 /// The containers of a network that this node is not attached to, or why they are unknown.
-type Fetched = (NetworkId, Result<Vec<ContainerResource>, Failures>);
+type Fetched = (NetworkId, Result<Vec<ListedContainer>, Failures>);
+
+/// A container in a peer's response. Release 0.5.0 neither sends nor reads the faults.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ListedContainer {
+    #[serde(flatten)]
+    container: ContainerResource,
+    faults: Option<ContainerFaults>,
+}
 
 /// The name of each node that did not list a network's containers, and a sentence with the reason.
 type Failures = Vec<(String, String)>;
@@ -65,9 +74,14 @@ impl Directory {
         let local = attached.iter().map(|id| (*id, None));
         for (id, fetched) in local.chain(fetched.into_iter().map(|(id, all)| (id, Some(all)))) {
             let Some(network) = node.db().definition(id) else { continue };
-            let listed = fetched.unwrap_or_else(|| Ok(containers_named(node, network, only)));
+            let listed = fetched.unwrap_or_else(|| {
+                let all = containers_named(node, network, only).into_iter();
+                Ok(all.map(|container| ListedContainer { container, faults: None }).collect())
+            });
             let containers: Option<Vec<_>> = match listed {
-                Ok(all) => Some(all.into_iter().map(|one| with_reachability(node, one)).collect()),
+                Ok(all) => Some(
+                    all.into_iter().map(|it| with_faults(node, it.container, it.faults)).collect(),
+                ),
                 Err(failures) => {
                     let (nodes, reasons): (Vec<_>, Vec<_>) = failures.into_iter().unzip();
                     let (network, reason) = (network.name.clone(), reasons.join("; "));
@@ -188,14 +202,15 @@ impl Listings {
     }
 
     /// Lists a network's containers for a peer.
-    pub(crate) async fn attached_containers(
-        &self,
-        id: NetworkId,
-    ) -> Answer<Vec<ContainerResource>> {
+    pub(crate) async fn attached_containers(&self, id: NetworkId) -> Answer<Vec<ListedContainer>> {
         let listed = self.core.with_node(move |node, now| {
             let db = node.db();
             let is_complete = db.is_ready() && db.is_attached(id) && !db.is_fetching(id, now);
-            Some(containers(node, db.definition(id).filter(|_| is_complete)?))
+            let all = container_views(node, db.definition(id).filter(|_| is_complete)?).into_iter();
+            Some(
+                all.map(|it| ListedContainer { container: it.container, faults: Some(it.faults) })
+                    .collect(),
+            )
         });
         listed
             .await?

@@ -233,6 +233,7 @@ impl Doctor {
             let services = services.map(|view| without_pending_tasks(node, view));
             [
                 evictions.collect(),
+                doctor::endpoints::swarm_nodes_down(&local.containers),
                 doctor::service_health(&services.collect::<Vec<_>>()),
                 doctor::pools(&pools.collect::<Vec<_>>()),
             ]

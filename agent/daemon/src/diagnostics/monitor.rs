@@ -1,6 +1,6 @@
 //! Background checks, which record events and feed the metrics. Their cost does not depend on the
-//! size of the cluster: [`tunnels`] reads the prober's verdicts, the network checks limit their
-//! share of CPU time, and only peers that do not respond to gossip are probed as hosts (ADR 48).
+//! size of the cluster: [`tunnels`] reads the prober's verdicts, and the network checks limit
+//! their share of CPU time.
 //!
 //! Only one node checks each network, so that a change causes only one event. That node is the one
 //! with the lowest id among the live nodes that are attached to the network.
@@ -10,27 +10,25 @@ mod tunnels;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use futures_util::{StreamExt, stream};
 use nix::time::{ClockId, clock_gettime};
-use tokio::time::sleep;
 use weft_agent_client::views::{ContainerView, Finding, Severity, Topic};
 use weft_agent_diagnostics::health::pools::PoolUsage;
 use weft_agent_diagnostics::health::tracker::{Condition, Tracker};
-use weft_agent_diagnostics::health::{conflicts, services};
-use weft_agent_diagnostics::host_probe::HostProbe;
+use weft_agent_diagnostics::health::{conflicts, rank_changes, services};
 use weft_api::{Definition, NodeId};
 use weft_collections::SortedMap;
 use weft_ipam::Space;
-use weft_networkdb::{Member, MemberState};
+use weft_networkdb::MemberState;
 use weft_node::Node;
 use weft_node::access::swarm_services::{self, SwarmServices};
-use weft_node::reachability::Tunnel;
+use weft_node::peers::{Transport, Tunnel};
 use weft_node::swarm::has_swarm_ipam;
 
 use super::Prober;
 use crate::control::metrics::{Page, families as f};
+use crate::core::CoreHandle;
+use crate::core::catalog::{CatalogHandle, Snapshot};
 use crate::core::containers::container_views;
-use crate::core::{Core, CoreHandle};
 use crate::runtime::locks::locked;
 use crate::runtime::settings::Settings;
 use crate::services::discovery::monitored;
@@ -40,10 +38,6 @@ const INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// The pause after a check is the check's CPU time times this factor, so that checks use 0.05 % of
 /// a CPU core.
 const PAUSE_FACTOR: u32 = 2000;
-
-/// The interval between the probes of a failed peer's gossip port.
-const ROUND_MIN: Duration = Duration::from_secs(5);
-const CONCURRENT_PROBES_MAX: usize = 64;
 
 /// The latest results of the background checks.
 #[derive(Debug, Default)]
@@ -116,7 +110,7 @@ impl Monitor {
     /// Returns the check of each unencrypted tunnel that failed its last probe.
     pub(super) fn failing_tunnels(&self) -> SortedMap<NodeId, Finding> {
         let all = locked(&self.results.tunnels);
-        let vxlan = all.iter().filter(|(tunnel, _)| !tunnel.is_encrypted);
+        let vxlan = all.iter().filter(|(tunnel, _)| tunnel.transport == Transport::Vxlan);
         vxlan.filter_map(|(it, status)| Some((it.node, status.problem.clone()?))).collect()
     }
 
@@ -130,7 +124,10 @@ impl Monitor {
     pub(super) fn write_metrics(&self, page: &mut Page, peers: &SortedMap<NodeId, String>) {
         let tunnels = locked(&self.results.tunnels);
         let up = tunnels.iter().filter_map(|(tunnel, status)| {
-            let kind = if tunnel.is_encrypted { "wireguard" } else { "vxlan" };
+            let kind = match tunnel.transport {
+                Transport::Vxlan => "vxlan",
+                Transport::WireGuard => "wireguard",
+            };
             let labels = [peers.get(&tunnel.node)?.clone(), kind.to_owned()];
             Some((labels, f64::from(status.problem.is_none())))
         });
@@ -140,37 +137,21 @@ impl Monitor {
         page.each(&f::POOL_AVAILABLE, ["network", "pool"], gauges.available.clone());
     }
 
-    /// Probes the gossip port of the peers that do not respond to gossip. Their kernel answers
-    /// there even if only their agent would answer a tunnel probe.
-    pub(crate) async fn monitor_failed_peers(self: Arc<Self>) {
-        let mut suspects: SortedMap<NodeId, HostProbe> = SortedMap::new();
-        loop {
-            if suspects.is_empty() {
-                let exists =
-                    |core: &Core| core.node().is_some_and(|it| it.db().members().any(is_suspect));
-                drop(self.core.wait_until_core(Duration::MAX, exists).await);
+    /// Records an event for each change of rank that moves clients.
+    pub(crate) async fn monitor_ranks(self: Arc<Self>, mut snapshots: CatalogHandle) {
+        let mut earlier = snapshots.borrow_and_update().catalog.clone();
+        while snapshots.changed().await.is_ok() {
+            let Snapshot { node: own, catalog, .. } = snapshots.borrow_and_update().clone();
+            for change in rank_changes::between(&earlier, &catalog, own.unwrap_or_default()) {
+                let (network, host) = (change.network, change.node);
+                let names =
+                    move |node: &mut Node, _| (node.network_name(network), node.member_name(host));
+                let Ok((network, host)) = self.core.with_node(names).await else { continue };
+                let (class, subject) =
+                    ((Severity::Info, Topic::Service), format!("backends on {host}"));
+                self.settings.journal.record(class, Some(&network), &subject, &change.text());
             }
-            let pause = sleep(ROUND_MIN);
-            let failed = self.core.with_node(|node, _| {
-                let failed = node.db().members().filter(|one| is_suspect(one));
-                failed.map(|one| (one.id, one.name.clone(), one.addr)).collect::<Vec<_>>()
-            });
-            let Self { prober, settings, .. } = &*self;
-            let probes = stream::iter(failed.await.unwrap_or_default()).map(|(id, name, gossip)| {
-                let mut probe = suspects.remove(&id).unwrap_or_default();
-                async move {
-                    let is_silent = probe.is_silent(settings.local_address, gossip).await;
-                    if prober.tunnels.note_gossip_probe(id, is_silent) {
-                        let text =
-                            "has answered no probe for 30 s; connections to its backends are reset";
-                        let class = (Severity::Warning, Topic::Tunnel);
-                        settings.journal.record(class, None, &format!("host of {name}"), text);
-                    }
-                    (id, probe)
-                }
-            });
-            suspects = probes.buffer_unordered(CONCURRENT_PROBES_MAX).collect().await;
-            pause.await;
+            earlier = catalog;
         }
     }
 
@@ -207,10 +188,6 @@ impl Monitor {
             }
         }
     }
-}
-
-const fn is_suspect(member: &Member) -> bool {
-    matches!(member.state, MemberState::Suspect | MemberState::Failed)
 }
 
 fn is_live(node: &Node, id: NodeId) -> bool {
@@ -250,10 +227,13 @@ fn evaluate(node: &Node, now: Instant) -> Option<(Vec<Condition>, Gauges)> {
         let own = node.catalog().network(network.id).services().to_vec();
         for view in services::of_network(network, own, Some(&containers)) {
             conditions.extend(monitored(node, &view).iter().flat_map(Condition::of_service));
-            let unhealthy = view.unhealthy.as_ref().map_or(0, Vec::len);
-            for (state, count) in
-                [("healthy", view.service.containers.len()), ("unhealthy", unhealthy)]
-            {
+            let healthy = view.service.containers.len();
+            let working = view.backends.iter().filter(|one| one.state.probably_works()).count();
+            for (state, count) in [
+                ("healthy", healthy),
+                ("unchecked", working - healthy),
+                ("unhealthy", view.backends.len() - working),
+            ] {
                 let labels = [&network.name, &view.service.name, state].map(str::to_owned);
                 gauges.backends.push((labels, count as f64));
             }

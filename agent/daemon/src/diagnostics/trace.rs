@@ -32,10 +32,11 @@ use weft_agent_diagnostics::probe::resolver::Resolution;
 use weft_agent_diagnostics::trace::name;
 use weft_agent_diagnostics::trace::report::{HostResult, has_only_timeouts, report};
 use weft_agent_diagnostics::trace::summary::{Parts, Tested};
-use weft_agent_diagnostics::tunnels::Peer;
+use weft_agent_prober::tunnels::Peer;
 
 use weft_api::NodeId;
 use weft_api::control::{ContainerResource, TraceRequest};
+use weft_api::ranking::BackendState;
 use weft_networkdb::MemberState;
 
 use self::ends::{End, Pair, Paired, Resolved, describe, end, matching, pair, single};
@@ -269,7 +270,7 @@ impl Tracer {
             };
             let network = all.iter().find(shares).map(|one| one.network_id);
             let named = all.iter().filter(|one| Some(one.network_id) == network);
-            let named: Vec<_> = named.map(|one| (one, true)).collect();
+            let named: Vec<_> = named.map(|one| (one, BackendState::Healthy)).collect();
             if named.len() > 1 {
                 return self.trace_each(request, &sources, &named, name).await;
             }
@@ -293,13 +294,12 @@ impl Tracer {
         trace
     }
 
-    /// Traces the path to each container in `backends`. Each container is paired with whether it is
-    /// healthy.
+    /// Traces the path to each container in `backends`. Each container is paired with its state.
     async fn trace_each(
         &self,
         request: &TraceRequest,
         sources: &[ContainerResource],
-        backends: &[(&ContainerResource, bool)],
+        backends: &[(&ContainerResource, BackendState)],
         name: impl Future<Output = NameCheck>,
     ) -> Answer<Trace> {
         let shares = |own: &&ContainerResource| {
@@ -307,13 +307,11 @@ impl Tracer {
         };
         let from = single(&request.from, sources.iter().filter(shares))?;
         let others = backends.iter().filter(|(one, _)| one.endpoint != from.endpoint);
-        let trace = async |&(backend, is_healthy): &(&ContainerResource, bool)| {
+        let trace = async |&(backend, state): &(&ContainerResource, BackendState)| {
             let ends = (End::Container(from.clone()), End::Container(backend.clone()));
             let pair = Pair::new(ends.0, ends.1, &BTreeSet::new());
             let mut tested = Tested::by_ping(self.trace_path(&pair).await)?;
-            if !is_healthy {
-                tested.mark_unhealthy();
-            }
+            tested.apply_backend_state(state);
             Some(tested)
         };
         let (tested, name) = tokio::join!(join_all(others.take(TARGETS_MAX).map(trace)), name);

@@ -16,7 +16,7 @@ use weft_collections::{SharedSort, SortedMap};
 use weft_datapath::kernel::traffic::Traffic;
 use weft_networkdb::MemberState;
 use weft_node::Node;
-use weft_node::reachability::Tunnel;
+use weft_node::peers::{Transport, Tunnel};
 
 use crate::control::Answer;
 use crate::core::CoreHandle;
@@ -72,9 +72,12 @@ impl TrafficMeter {
     /// Reads the received bytes per peer, for both tunnel types.
     async fn bytes_received(&self) -> Option<SortedMap<Tunnel, u64>> {
         let (plain, encrypted) = tokio::join!(self.traffic_by_member(), self.wireguard.tunnels());
-        let tunnel = |node, is_encrypted| Tunnel { node, is_encrypted };
-        let plain = plain?.into_iter().map(|(id, all)| (tunnel(id, false), all.received.bytes));
-        let encrypted = encrypted.into_iter().map(|(id, it)| (tunnel(id, true), it.received_bytes));
+        let tunnel = |node, transport| Tunnel { node, transport };
+        let plain =
+            plain?.into_iter().map(|(id, all)| (tunnel(id, Transport::Vxlan), all.received.bytes));
+        let encrypted = encrypted
+            .into_iter()
+            .map(|(id, it)| (tunnel(id, Transport::WireGuard), it.received_bytes));
         Some(plain.chain(encrypted).collect())
     }
 

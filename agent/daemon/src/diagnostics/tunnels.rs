@@ -1,17 +1,17 @@
-//! Runs the tunnel prober, applies its verdicts, and probes for `weft doctor` and `weft ping`.
+//! Sends the probes that explain a tunnel's faults, for `weft doctor`, trace and `weft ping`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::{StreamExt, stream};
-use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use weft_agent_client::error::AgentError;
 use weft_agent_client::views::{Condition, Finding};
 use weft_agent_diagnostics::doctor::tunnels::{self, Outcome, PeerProbe, ProbeSettings};
 use weft_agent_diagnostics::doctor::{encryption, rejected_senders};
 use weft_agent_diagnostics::peer_messages::{Call, DoctorDepth};
-use weft_agent_diagnostics::tunnels::{Path, Peer, Tunnels, ends};
+use weft_agent_prober::tunnels::{Path, Peer, Tunnels, ends};
 use weft_api::control::{
     CheckStatus, MemberResource, MemberState, NetworkResource, PingRequest, PingResource,
 };
@@ -20,13 +20,12 @@ use weft_collections::{SharedSort, SortedMap};
 use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_datapath::routing::uplink::{self, Queue};
-use weft_node::reachability::{Peers, Verdicts};
-use weft_planner::FailedHosts;
 
 use crate::cluster::Cluster;
 use crate::control::{Answer, ErrorKind, resolve};
-use crate::core::{CoreHandle, Revision};
+use crate::core::CoreHandle;
 use crate::drivers::overlay_driver::OverlayDriver;
+use crate::failover::START_GRACE;
 use crate::host::Uplink;
 use crate::networks::Networks;
 use crate::peer_calls::{PeerCalls, Timeouts};
@@ -41,13 +40,8 @@ const SIZE_MAX: u32 = 65_000;
 /// Time limit for the doctor's probes. Peers that were not probed by then are reported.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(6);
 const STATUS_TIMEOUTS: Timeouts = Timeouts::from_millis(800, 800);
-/// How long after its start an agent delays probes until it can receive the replies.
-const START_GRACE: Duration = Duration::from_secs(5);
-/// The least and the most time between two readings of the peers to probe.
-const REFRESH_MIN: Duration = Duration::from_millis(250);
-const REFRESH_MAX: Duration = Duration::from_secs(5);
 
-/// Sends and answers tunnel probes.
+/// Tests tunnels on request.
 #[derive(Debug)]
 pub(crate) struct Prober {
     pub(crate) core: CoreHandle,
@@ -56,52 +50,12 @@ pub(crate) struct Prober {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) networks: Arc<Networks>,
     pub(crate) peers: Arc<PeerCalls>,
-    pub(crate) tunnels: Tunnels,
+    pub(crate) tunnels: Arc<Tunnels>,
     /// The agent's start time, since the Unix epoch.
     pub(crate) started_at: Duration,
 }
 
 impl Prober {
-    /// Sends and answers probes, until cancelled.
-    pub(crate) async fn run(self: Arc<Self>) {
-        let mut seen = self.refresh_peers().await;
-        let follow_peers = async {
-            loop {
-                let earliest = Instant::now() + REFRESH_MIN;
-                drop(timeout(REFRESH_MAX, self.core.changed_since(seen)).await);
-                sleep_until(earliest).await;
-                seen = self.refresh_peers().await;
-            }
-        };
-        tokio::join!(self.tunnels.serve(), follow_peers);
-    }
-
-    /// A node outside a cluster responds to no probes. A stopping agent keeps its peers, because
-    /// the kernel goes on answering them.
-    async fn refresh_peers(&self) -> Option<Revision> {
-        let read = self.core.with_core(|core, _| (core.node().map(Peers::of), core.revision()));
-        let (peers, revision) = read.await.ok()?;
-        self.tunnels.set_peers(peers.unwrap_or_default());
-        revision
-    }
-
-    /// Passes the verdicts to the data path and to the catalog, until cancelled.
-    pub(crate) async fn apply_verdicts(self: Arc<Self>) {
-        let (mut verdicts, mut applied) = (self.tunnels.verdicts(), FailedHosts::default());
-        // The catalog keeps the previous agent's verdicts until the prober has started.
-        drop(timeout(START_GRACE, verdicts.changed()).await);
-        verdicts.mark_changed();
-        while verdicts.changed().await.is_ok() {
-            let Verdicts { tunnels, hosts } = verdicts.borrow_and_update().clone();
-            // The data path comes first. It must know which of the removed backends may reply.
-            if hosts != applied {
-                self.overlay.set_failed_hosts(hosts.clone()).await;
-                applied = hosts;
-            }
-            self.core.notify_node(move |node, _| node.set_verdicts(&tunnels)).await;
-        }
-    }
-
     /// Returns the packet size of a full-size tunnel probe: the largest of the networks' `mtus`.
     /// An encrypted network has a smaller MTU, but the encryption overhead makes its packets
     /// equally large on the wire.

@@ -9,7 +9,7 @@ use weft_agent_client::encryption::is_encrypted_cluster;
 use weft_agent_client::views::Finding;
 use weft_agent_diagnostics::doctor::encryption::{self as rules, Unsupported};
 use weft_agent_diagnostics::peer_messages::DoctorDepth;
-use weft_agent_diagnostics::tunnels::ends::{self, EncryptedEnd};
+use weft_agent_prober::tunnels::ends::{self, EncryptedEnd};
 use weft_api::NodeId;
 use weft_api::control::{EncryptedTunnel, MemberState, NetworkResource};
 use weft_collections::SortedMap;

@@ -355,7 +355,7 @@ impl Surveys {
         let read = self.core.with_node(move |node, _| {
             let catalog = node.catalog().network(network);
             let own = catalog.records().filter(|(_, it)| it.node == node.id());
-            let backends = own.flat_map(|(id, it)| it.serves.iter().map(move |ip| (*ip, id)));
+            let backends = own.flat_map(|(id, it)| it.virtual_ips().map(move |ip| (ip, id)));
             let holds = node.endpoints().holds().filter(|hold| hold.network == network);
             let uses_bridge = holds.map(|hold| hold.way_out == EgressProvider::Engine).max();
             (node.id(), Vec::from_iter(backends), uses_bridge)

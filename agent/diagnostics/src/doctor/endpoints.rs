@@ -5,8 +5,10 @@ use std::slice::from_ref;
 use std::time::Duration;
 
 use weft_agent_client::failed_nodes::abridged;
-use weft_agent_client::views::{BackendsDown, Condition, Finding, ServiceView};
+use weft_agent_client::views::{BackendsDown, Condition, ContainerView, Finding, ServiceView};
 use weft_api::control::{AddedAddress, EndpointResource, EndpointState, Reach, ServiceResource};
+use weft_api::ranking::BackendState;
+use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::executor::BalancerStatus;
 
 use crate::health::pools::PoolUsage;
@@ -145,29 +147,57 @@ pub fn unserved(all: &[ServiceResource]) -> Option<Finding> {
 pub fn service_health(all: &[ServiceView]) -> Vec<Finding> {
     let check = |view: &ServiceView| {
         let (service, listed) = (&view.service, abridged(&view.down()));
-        let down = view.unhealthy.as_ref()?;
+        let down = view.unhealthy.as_ref().map(|_| view.unhealthy_states())?;
         if down.is_empty() {
-            return service.containers.is_empty().then(|| unserved(from_ref(service)))?;
+            return (!view.is_served()).then(|| unserved(from_ref(service)))?;
         }
         let ServiceResource { name, network, .. } = service;
-        let (condition, health) = if service.containers.is_empty() {
+        let (condition, health) = if view.is_served() {
+            (Condition::ServiceDegraded(name, network), format!("is {}", view.health()))
+        } else {
             (
                 Condition::ServiceDown(name, network),
                 format!("has no healthy backend ({})", view.health()),
             )
-        } else {
-            (Condition::ServiceDegraded(name, network), format!("is {}", view.health()))
         };
         let port = service.port.map(|port| format!(":{port}")).unwrap_or_default();
-        let summary = format!("service `{name}` in `{network}` {health}; down");
+        let is_unchecked = down.iter().all(|(_, state)| state.probably_works());
+        let list = if is_unchecked { "not healthy" } else { "down" };
+        let summary = format!("service `{name}` in `{network}` {health}; {list}");
         let hint = format!("`weft trace CLIENT {name}{port}` tests each backend");
         let mut finding = Finding::warn(condition, summary, hint).with_specifics(&listed);
-        let unhealthy = down.iter().filter(|backend| backend.reachable).count();
+        let has_failed_host = |state| {
+            use BackendState::{AgentSilent, Offline, SwarmNodeDown, Unreachable};
+            matches!(state, AgentSilent | SwarmNodeDown | Unreachable | Offline)
+        };
+        let backends = view.unhealthy.iter().flatten().zip(&down);
+        let unhealthy =
+            backends.filter(|(one, (_, state))| one.reachable && !has_failed_host(*state)).count();
         let unreachable = down.len() - unhealthy;
         finding.arguments.backends_down = Some(BackendsDown { unhealthy, unreachable });
         Some(finding)
     };
     all.iter().filter_map(check).collect()
+}
+
+/// Reports each Swarm node that is down and still has tasks. They may run beside their
+/// replacements, which splits a database's writes.
+pub fn swarm_nodes_down(containers: &[ContainerView]) -> Vec<Finding> {
+    let mut hosts = SortedMap::<&str, SortedSet<String>>::new();
+    for one in containers.iter().filter(|one| one.faults.state == BackendState::SwarmNodeDown) {
+        hosts.entry(&one.container.host).or_default().insert(one.container.name.clone());
+    }
+    let check = |(host, tasks): (&str, SortedSet<String>)| {
+        let summary = format!(
+            "the Swarm reports {host} as down, but its tasks may still run, and receive connections \
+             if their service has no other"
+        );
+        let hint =
+            format!("check Docker on {host} and its connection to the managers, or restart it");
+        let finding = Finding::fail(Condition::SwarmNodeDown(host), summary, hint);
+        finding.with_specifics(&abridged(&Vec::from_iter(tasks)))
+    };
+    hosts.into_iter().map(check).collect()
 }
 
 /// Reports the pools that are nearly full.

@@ -8,7 +8,7 @@ use weft_api::NodeId;
 use weft_api::control::CheckStatus;
 use weft_datapath::routing::uplink::Queue;
 
-use crate::tunnels::{Fault, Path};
+use weft_agent_prober::tunnels::{Fault, Path};
 
 /// The parameters of a tunnel probe.
 #[derive(Debug, Clone, PartialEq, Eq)]

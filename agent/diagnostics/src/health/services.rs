@@ -1,10 +1,11 @@
-//! Sorts a network's containers into the healthy and unhealthy backends of its services.
+//! Lists a network's services with the state and rank of each backend.
 
 use std::net::IpAddr;
 
-use weft_agent_client::views::{ContainerView, ServiceView};
+use weft_agent_client::views::{BackendView, ContainerView, ServiceView};
 use weft_api::Definition;
 use weft_api::control::{ContainerResource, ServiceResource};
+use weft_api::ranking::{BackendState, Ranking};
 use weft_collections::{SortedMap, SortedSet};
 use weft_names::TASKS;
 use weft_node::services::Service;
@@ -24,20 +25,30 @@ pub fn of_network(
     containers: Option<&[ContainerView]>,
 ) -> Vec<ServiceView> {
     let view = |name, port, addresses: Vec<IpAddr>, backends: Option<Vec<&ContainerView>>| {
-        let is_healthy = |one: &ContainerView| {
-            one.reachable && one.container.serves.iter().any(|ip| addresses.contains(ip))
-        };
-        let (healthy, unhealthy): (Vec<_>, Vec<_>) =
-            backends.iter().flatten().copied().cloned().partition(is_healthy);
+        let all = backends.iter().flatten().map(|one| (*one, state_in(one, &addresses, port)));
+        let all: Vec<_> = all.collect();
+        let ranking = Ranking::of(&mut all.iter().map(|(one, state)| (one.container.node, *state)));
+        let (mut healthy, mut unhealthy, mut ranked) = (Vec::new(), Vec::new(), Vec::new());
+        for (one, state) in all {
+            let ContainerResource { endpoint, name, host, .. } = one.container.clone();
+            let (rank, selected) = (ranking.rank(state).map(|it| it as u8), ranking.selects(state));
+            ranked.push(BackendView { endpoint, name, host, state, rank, selected });
+            if state == BackendState::Healthy {
+                healthy.push(one.container.clone());
+            } else {
+                unhealthy.push(one.clone());
+            }
+        }
         let service = ServiceResource {
             name,
             network: network.name.clone(),
             network_id: network.id,
             port,
-            containers: healthy.into_iter().map(|one| one.container).collect(),
+            containers: healthy,
             addresses,
         };
-        ServiceView { service, unhealthy: backends.map(|_| unhealthy), published: None }
+        let unhealthy = backends.map(|_| unhealthy);
+        ServiceView { service, unhealthy, backends: ranked, published: None }
     };
     let mut named: SortedMap<String, Vec<&ContainerView>> = SortedMap::new();
     let mut tasks: SortedMap<&str, Vec<&ContainerView>> = SortedMap::new();
@@ -62,4 +73,18 @@ pub fn of_network(
         (!addresses.is_empty()).then(|| view(name.to_owned(), None, addresses, Some(tasks)))
     });
     own.chain(of_swarm).collect()
+}
+
+/// Returns a container's state in the service with these virtual IPs and this health check port.
+fn state_in(one: &ContainerView, virtual_ips: &[IpAddr], port: Option<u16>) -> BackendState {
+    let mut passed = one.container.serves.iter().chain(&one.faults.last_resort_for);
+    if passed.any(|ip| virtual_ips.contains(ip)) {
+        one.faults.state
+    } else if one.faults.is_docker_unhealthy {
+        BackendState::DockerUnhealthy
+    } else if port.is_some() {
+        BackendState::PortCheckFailed
+    } else {
+        BackendState::NotReady
+    }
 }

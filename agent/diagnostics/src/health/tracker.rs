@@ -3,9 +3,10 @@
 
 use std::time::{Duration, Instant};
 
-use weft_agent_client::views::{ContainerView, ServiceView, Severity, Topic};
+use weft_agent_client::views::{ServiceView, Severity, Topic};
 use weft_api::EndpointId;
 use weft_api::control::ContainerResource;
+use weft_api::ranking::BackendState;
 use weft_collections::SortedMap;
 
 use super::conflicts::Conflict;
@@ -46,7 +47,9 @@ impl Condition {
     /// Returns the current health of a service and of each of its backends.
     pub fn of_service(view: &ServiceView) -> Vec<Self> {
         let (service, health) = (&view.service, view.health());
-        let Some(unhealthy) = &view.unhealthy else { return Vec::new() };
+        if view.unhealthy.is_none() {
+            return Vec::new();
+        }
         let subject = |name, endpoint| Subject {
             topic: Topic::Service,
             network: service.network.clone(),
@@ -62,10 +65,14 @@ impl Condition {
             recovery: "is healthy again",
             grace: if swarm_service(one).is_some() { SWARM_GRACE } else { GRACE },
         };
-        let down = unhealthy.iter().map(|ContainerView { container, reachable }| {
-            backend(container, Some(if *reachable { "is unhealthy" } else { "is unreachable" }))
+        let down = view.unhealthy_states().into_iter().map(|(one, state)| {
+            let problem = match state {
+                BackendState::SwarmNodeDown => "is on a Swarm node that is down".to_owned(),
+                state => format!("is {state}"),
+            };
+            backend(one, Some(&problem))
         });
-        let is_unserved = service.containers.is_empty();
+        let is_unserved = !view.is_served();
         let whole = Self {
             subject: subject(format!("service {}", service.name), None),
             problem: is_unserved.then(|| (Severity::Error, "has no healthy backend".to_owned())),

@@ -8,6 +8,7 @@ use weft_agent_client::views::{
 };
 use weft_api::EndpointId;
 use weft_api::control::{HopState, TraceEnd};
+use weft_api::ranking::BackendState;
 
 use super::locate::Evidence;
 use super::{Hops, HostPath, subject_of};
@@ -126,18 +127,32 @@ impl Tested {
         }
     }
 
-    /// Reports a backend that the trace could reach, but that its service considers unhealthy and
-    /// sends no connections to.
-    pub fn mark_unhealthy(&mut self) {
+    /// Reports a backend that the trace could reach, unless its state is healthy.
+    pub fn apply_backend_state(&mut self, state: BackendState) {
+        let (name, host) = (&self.end.name, self.end.host.as_deref().unwrap_or_default());
+        let hint = match state {
+            BackendState::Healthy => return,
+            BackendState::EngineUnresponsive | BackendState::SwarmNodeDown => {
+                format!("check Docker on {host}")
+            }
+            BackendState::AgentSilent => format!("check the agent on {host}"),
+            BackendState::Stopping => "wait until the container has stopped".to_owned(),
+            BackendState::Paused => format!("run `docker unpause` for the container on {host}"),
+            BackendState::Unreachable | BackendState::Offline => {
+                format!("run `weft ping {host}`, because the host has not answered recent probes")
+            }
+            BackendState::DockerUnhealthy => {
+                format!("`docker inspect` on {host} shows the check's output under `State.Health`")
+            }
+            BackendState::PortCheckFailed | BackendState::NotReady => {
+                "check the service's health check, and that the container listens on its port"
+                    .to_owned()
+            }
+        };
         if self.finding.state != HopState::Fault {
-            let host = self.end.host.as_deref().unwrap_or_default();
+            let detail = format!("`{name}` is reachable, but is not a healthy backend ({state})");
             let hops = Hops::on(host).about(subject_of(&self.end));
-            let detail = format!("`{}` is reachable, but is not a healthy backend", self.end.name);
-            self.finding = hops.fault(
-                TraceCode::BackendUnhealthy,
-                detail,
-                "check the service's health check, and that the container listens on its port",
-            );
+            self.finding = hops.fault(TraceCode::BackendUnhealthy, detail, hint);
         }
     }
 

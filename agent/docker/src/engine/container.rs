@@ -106,6 +106,7 @@ pub(super) struct State {
 #[serde(rename_all = "PascalCase", default)]
 struct Health {
     status: String,
+    failing_streak: Option<u64>,
 }
 
 #[derive(Debug, Clone, Deserialize, Default)]
@@ -253,8 +254,11 @@ fn places_of(container: Inspection) -> Vec<ContainerNetwork> {
     let is_host_name = |name: &String| name.eq_ignore_ascii_case(&host_name);
     let is_chosen = host_name.is_empty() || chosen.into_iter().any(is_host_name);
     let State { paused, health, .. } = container.state;
-    let health = health.unwrap_or_default().status;
+    let Health { status: health, failing_streak } = health.unwrap_or_default();
     let (is_unhealthy, is_starting) = (paused || health == "unhealthy", health == "starting");
+    // A pause sets the status `unhealthy`, which lasts until the next check after the pause.
+    let has_failed = health == "unhealthy" && failing_streak != Some(0);
+    let is_paused = is_unhealthy && !has_failed;
     let has_dns = container.host_config.dns.is_some_and(|servers| !servers.is_empty());
     let udp_ports = container.network_settings.published_udp_ports();
     let places = container.network_settings.networks.unwrap_or_default().into_iter();
@@ -282,6 +286,7 @@ fn places_of(container: Inspection) -> Vec<ContainerNetwork> {
             has_dns,
             udp_ports: udp_ports.clone(),
             is_unhealthy,
+            is_paused,
             is_starting,
             service: service.clone(),
             service_id: service_id.clone(),

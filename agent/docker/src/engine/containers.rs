@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use weft_collections::{SharedSort, SortedMap, SortedSet};
+use weft_node::backend_reports::Fault;
 use weft_policy::Binding;
 
 use super::{Container, ContainerSummary, Details};
@@ -48,6 +49,8 @@ pub struct ContainerNetwork {
     pub udp_ports: BTreeSet<u16>,
     /// The container is paused, or its health check fails.
     pub is_unhealthy: bool,
+    /// A pause is the only reason for `is_unhealthy`.
+    pub is_paused: bool,
     /// The container has a health check that has not succeeded yet.
     pub is_starting: bool,
     /// The Swarm service, if the container is a task.
@@ -269,6 +272,20 @@ impl Containers {
         self.of_endpoint(endpoint).is_some_and(|it| it.places.iter().any(|it| it.is_unhealthy))
     }
 
+    /// Returns the fault of an endpoint's container, or `None` if it has none or is unknown.
+    pub fn fault(&self, endpoint: &str) -> Option<Fault> {
+        let place = self.of_endpoint(endpoint)?.places.first()?;
+        if place.is_unhealthy {
+            return Some(if place.is_paused { Fault::Paused } else { Fault::DockerUnhealthy });
+        }
+        self.is_stopping(endpoint).then_some(Fault::Stopping)
+    }
+
+    /// Whether the engine has reported this endpoint.
+    pub fn contains(&self, endpoint: &str) -> bool {
+        self.by_endpoint.contains_key(endpoint)
+    }
+
     /// Returns all networks of an endpoint's container. Returns `None` until that container has
     /// been inspected and the initial inspection of all containers has ended.
     pub fn report(&self, endpoint: &str) -> Option<&[ContainerNetwork]> {
@@ -339,6 +356,28 @@ mod tests {
             assert!(is_stopping_after(short, 59));
             assert!(!is_stopping_after(short, 60));
         }
+    }
+
+    #[test]
+    fn a_pause_is_no_failed_health_check() {
+        let fault = |is_paused: bool, status: &str, failures: u64| {
+            let health = serde_json::json!({"Status": status, "FailingStreak": failures});
+            let inspection = serde_json::json!({
+                "Id": "a", "Name": "/web", "Config": {},
+                "State": {"Running": true, "Paused": is_paused, "Health": health},
+                "NetworkSettings": {"Networks": {"blue": {"NetworkID": "n", "EndpointID": "e"}}},
+            });
+            let inspection: Inspection = serde_json::from_value(inspection).unwrap();
+            let mut containers = Containers::default();
+            containers.put("a", Some(inspection.into_container(&[])));
+            containers.fault("e")
+        };
+        for is_paused in [true, false] {
+            assert_eq!(fault(is_paused, "unhealthy", 0), Some(Fault::Paused));
+            assert_eq!(fault(is_paused, "unhealthy", 3), Some(Fault::DockerUnhealthy));
+        }
+        assert_eq!(fault(true, "starting", 0), Some(Fault::Paused));
+        assert_eq!(fault(false, "healthy", 1), None);
     }
 
     #[test]

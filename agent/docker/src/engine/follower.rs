@@ -12,8 +12,8 @@ use weft_agent_client::engine::swarm::{Membership, SwarmNode};
 use weft_collections::{SortedMap, SortedSet};
 
 use super::{
-    Container, ContainerSummary, Containers, Event, Failure, FailureKind, Network, Part, Plugin,
-    Service, Snapshot, Status, SwarmListing,
+    Container, ContainerSummary, Containers, Event, Failure, FailureKind, Network, Outage, Part,
+    Plugin, Service, Snapshot, Status, SwarmListing,
 };
 
 /// The interval between lists.
@@ -155,7 +155,13 @@ impl Follower {
         }
     }
 
-    fn is_started(&self) -> bool {
+    /// Sets or clears the engine's lasting fault.
+    pub const fn set_outage(&mut self, outage: Option<Outage>) {
+        self.snapshot.outage = outage;
+    }
+
+    /// Whether the event stream is open or being opened.
+    pub fn is_started(&self) -> bool {
         self.is_subscribed || self.schedule.get(&Request::Events).is_some_and(|it| it.is_in_flight)
     }
 

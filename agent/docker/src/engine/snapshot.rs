@@ -49,6 +49,15 @@ pub enum Status {
     Running,
 }
 
+/// Why the engine has not responded for longer than a restart or a load peak would explain.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outage {
+    /// The engine accepts requests, but does not respond.
+    Hanging,
+    /// The engine does not run. Its containers may.
+    Stopped,
+}
+
 /// A part of the [`Snapshot`] that one request reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[expect(missing_docs, reason = "the snapshot's fields describe them")]
@@ -109,6 +118,8 @@ impl<T> Reading<T> {
 pub struct Snapshot {
     /// Whether the engine runs.
     pub status: Status,
+    /// A lasting fault of the engine.
+    pub outage: Option<Outage>,
     /// The number of event streams so far. The engine may have restarted between two of them.
     pub session: u64,
     /// The running containers.
@@ -136,6 +147,11 @@ impl Snapshot {
     /// Returns whether the engine is known to be a Swarm manager.
     pub fn is_manager(&self) -> bool {
         self.membership.get().is_some_and(|own| own.is_manager)
+    }
+
+    /// Returns whether the engine hangs, so that all readings may be outdated.
+    pub fn is_hanging(&self) -> bool {
+        self.outage == Some(Outage::Hanging)
     }
 
     /// Returns when a part's last result was requested.

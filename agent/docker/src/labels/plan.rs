@@ -307,13 +307,13 @@ impl Group<'_> {
         holder: EndpointId,
         read: &BTreeSet<EndpointId>,
     ) -> bool {
-        let mut reachable = self.declarers.iter().filter(|one| one.is_reachable);
+        let mut reachable = self.declarers.iter().filter(|one| one.has_live_agent);
         if reachable.any(|one| requesters::requests(one, ports)) {
             return true;
         }
         // Until its declaration arrives, only the holder's node knows its labels.
         let container = self.node.catalog().container(self.key.0, holder);
-        container.is_some_and(|one| one.is_reachable) && !read.contains(&holder)
+        container.is_some_and(|one| one.host.has_live_agent()) && !read.contains(&holder)
     }
 
     /// Whether the record's ports have containers, and all of them are on unreachable nodes.
@@ -323,7 +323,7 @@ impl Group<'_> {
         let mut others = network.records().filter(|(id, one)| {
             one.has_name(name) && requesters.as_ref().is_some_and(|it| it.contains(*id, one))
         });
-        others.clone().next().is_some() && others.all(|(_, one)| !one.is_reachable)
+        others.clone().next().is_some() && others.all(|(_, one)| !one.host.has_live_agent())
     }
 
     fn commanded(&self, label: &str, setting: &str) -> Problem {

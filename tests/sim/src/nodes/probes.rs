@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use weft_api::{Boot, Mac, NodeId};
 use weft_collections::{SortedMap, SortedSet};
-use weft_node::reachability::{Peers, Reachability};
+use weft_node::reachability::{Reachability, Targets};
 
 use super::Nodes;
 
@@ -42,12 +42,13 @@ impl Nodes {
 
     fn probe(&mut self, host: usize, Probers { agents, kernels, blocked }: &mut Probers) {
         let (now, node) = (self.local(host), self.node(host));
-        let (peers, boot) = (Peers::of(node), node.db().member(node.id()).expect("a member").boot);
-        let entries = peers.members.keys().map(|id| Peers::reply_mac(*id, peers.host_boot));
+        let (peers, boot) =
+            (Targets::of(node), node.db().member(node.id()).expect("a member").boot);
+        let entries = peers.members.keys().map(|id| Targets::reply_mac(*id, peers.host_boot));
         kernels.insert(peers.own, (host, entries.collect()));
         agents.retain(|index, (known, _)| *index != host || *known == boot);
         let (_, prober) = agents.entry(host).or_insert_with(|| (boot, Reachability::new(1, now)));
-        prober.set_peers(peers, now);
+        prober.set_targets(peers);
         for probe in prober.handle_timeout(now) {
             let Some((peer, entries)) = kernels.get(&probe.tunnel.node) else { continue };
             let passes = |from, to| self.reaches(from, to) && !blocked.contains(&to);
@@ -58,7 +59,7 @@ impl Nodes {
                 prober.handle_reply(probe.id, true, now);
             }
         }
-        self.process_mut(host).node.set_verdicts(&prober.verdicts(now).tunnels);
+        self.process_mut(host).node.set_verdicts(&prober.verdicts(now), now);
         self.drain(host);
     }
 }

@@ -1,5 +1,6 @@
 //! Restarts the agents of a converged cluster, whose containers all keep running.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use rand::RngExt;
 use rand::seq::SliceRandom;
 use weft_api::{EndpointId, NetworkId};
 use weft_collections::SortedMap;
-use weft_names::ContainerRecord;
+use weft_names::{ContainerRecord, InNetwork};
 
 use super::invariant::{Invariant, ensure};
 use super::model::{NamespaceState, View};
@@ -72,6 +73,16 @@ impl Nodes {
             })
         });
         all.collect()
+    }
+
+    /// Returns the backends that a host's resolver would select for a virtual IP without eBPF.
+    pub fn resolver_backends(
+        &self,
+        host: usize,
+        (network, ip): (NetworkId, IpAddr),
+    ) -> BTreeSet<IpAddr> {
+        let networks = [InNetwork { network, name: String::new() }];
+        self.process(host).directory.zone().backends(&networks).remove(&ip).unwrap_or_default()
     }
 
     fn baseline(&self, host: usize) -> Baseline {

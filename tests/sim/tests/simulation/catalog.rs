@@ -70,7 +70,7 @@ fn no_host_selects_the_lost_containers_of_a_rebooted_host() {
         let lost = |nodes: &Nodes, host| -> Vec<bool> {
             let known = nodes.node(host).catalog().network(network);
             let lost = known.containers().filter(|(_, one)| one.node == rebooted);
-            lost.map(|(_, one)| one.is_reachable).collect()
+            lost.map(|(_, one)| one.host.has_live_agent()).collect()
         };
         assert!(!lost(&nodes, 0).is_empty(), "seed {seed}");
         for _ in 0..2000 {
@@ -95,7 +95,7 @@ fn lost_containers_are_not_selected_if_the_rebooted_host_never_withdraws_them() 
             nodes.run(Duration::from_millis(100));
             let known = nodes.node(0).catalog().network(network);
             let mut lost = known.containers().filter(|(_, one)| one.node == rebooted);
-            assert!(!lost.any(|(_, one)| one.is_reachable), "after {running_ms} ms");
+            assert!(!lost.any(|(_, one)| one.host.has_live_agent()), "after {running_ms} ms");
         }
     }
 }

@@ -9,6 +9,7 @@ mod lifetime;
 mod networkdb;
 mod policies;
 mod quorum;
+mod ranking;
 mod reachability;
 mod restores;
 mod simulator;

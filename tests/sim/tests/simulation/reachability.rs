@@ -33,10 +33,10 @@ impl Cluster {
         self.nodes.run_probing(&mut self.probers, span);
     }
 
-    /// Returns the hosts whose containers a host selects.
+    /// Returns the hosts whose containers probably work, in the view of one host.
     fn used_by(&self, host: usize) -> Vec<usize> {
         let known = self.nodes.node(host).catalog().network(self.network);
-        let usable = known.containers().filter(|(_, one)| one.is_usable());
+        let usable = known.containers().filter(|(_, one)| one.state().probably_works());
         let nodes: BTreeSet<_> = usable.map(|(_, one)| one.node).collect();
         (0..3).filter(|host| nodes.contains(&self.ids[*host])).collect()
     }
@@ -87,13 +87,13 @@ fn stalls_and_restarts_of_agents_remove_no_backend() {
 }
 
 #[test]
-fn a_stopped_agents_backends_are_used_for_ten_minutes() {
+fn a_stopped_agents_host_counts_as_running_while_its_kernel_answers() {
     let mut cluster = Cluster::new(1);
     cluster.nodes.crash(2, Crash::Now);
-    cluster.run(SECOND * 570);
+    cluster.run(SECOND * 700);
     assert_eq!(cluster.used_by(0), [0, 1, 2]);
-    cluster.run(SECOND * 30);
-    assert_eq!(cluster.used_by(0), [0, 1]);
+    cluster.probers.power_off(2);
+    cluster.run(SECOND * 6);
     cluster.nodes.crash(0, Crash::Now);
     cluster.nodes.restart(0);
     cluster.keeps_using(&[0, 1], 5);

@@ -77,8 +77,8 @@ families! {
         "Share of a subnet's addresses that live nodes can allocate. Only one node per network \
          exports this metric.";
     SERVICE_BACKENDS = Gauge "weft_service_backends",
-        "Healthy and unhealthy backends of a service, on all hosts. Only one node per network \
-         exports this metric.";
+        "Healthy, unchecked and unhealthy backends of a service, on all hosts. Only one node per \
+         network exports this metric.";
 
     TUNNEL_UP = Gauge "weft_tunnel_up",
         "Whether the tunnel to a live peer passed its last background check.";

@@ -10,8 +10,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use weft_agent_client::backoff::Backoff;
 use weft_agent_client::token::InvitationId;
-use weft_agent_diagnostics::host_probe::connect_from;
 use weft_agent_diagnostics::other_clusters::{ForeignHost, ForeignHosts};
+use weft_agent_prober::host_probe::connect_from;
 use weft_collections::SortedMap;
 use weft_networkdb::{Fingerprint, StreamId, StreamInput};
 

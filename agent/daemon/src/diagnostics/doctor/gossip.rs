@@ -8,8 +8,8 @@ use futures_util::{StreamExt, stream};
 use tokio::time::{sleep, timeout};
 use weft_agent_client::views::{BlockedProtocols, Finding};
 use weft_agent_diagnostics::doctor::membership;
-use weft_agent_diagnostics::host_probe::connect_from;
 use weft_agent_diagnostics::peer_messages::{Call, DoctorDepth, PeerMessage};
+use weft_agent_prober::host_probe::connect_from;
 use weft_collections::SharedSort;
 use weft_networkdb::{Member, MemberState};
 

@@ -8,12 +8,12 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use weft_agent_client::views::{Condition, Finding, Severity, Topic};
 use weft_agent_diagnostics::doctor::encryption::no_keys;
 use weft_agent_diagnostics::doctor::tunnels::{self, Outcome, PeerProbe};
-use weft_agent_diagnostics::tunnels::{Path, Peer, ends};
+use weft_agent_prober::tunnels::{Path, Peer};
 use weft_api::control::CheckStatus;
 use weft_collections::{SharedSort, SortedMap};
 use weft_networkdb::MemberState;
 use weft_node::Node;
-use weft_node::reachability::{Tunnel, Verdict};
+use weft_node::peers::{Transport, Tunnel, Verdict};
 
 use super::Monitor;
 use crate::control::Answer;
@@ -64,7 +64,7 @@ impl Monitor {
             down_since.retain(|tunnel, _| all.get(tunnel) == Some(&Verdict::Down));
             let (targets, size) = self.targets(all).await.unwrap_or_default();
             let (encrypted, plain): (Vec<_>, Vec<_>) =
-                targets.into_iter().partition(|it| it.tunnel.is_encrypted);
+                targets.into_iter().partition(|it| it.tunnel.transport == Transport::WireGuard);
             for Target { tunnel, name, port, verdict, .. } in encrypted {
                 let problem = match verdict {
                     Verdict::Down => {
@@ -75,7 +75,7 @@ impl Monitor {
                         Some(no_keys(&name, port))
                     }
                     Verdict::Silent | Verdict::Flapping => continue,
-                    Verdict::Up | Verdict::Agentless => None,
+                    Verdict::Up => None,
                 };
                 self.set_tunnel(tunnel, &name, Status { problem, ..Status::default() });
             }
@@ -98,13 +98,11 @@ impl Monitor {
     /// already reported as a membership event.
     async fn targets(&self, verdicts: SortedMap<Tunnel, Verdict>) -> Answer<(Vec<Target>, u32)> {
         let read = self.core.with_node(move |node, _| {
-            let (ports, encrypted) = (ends::ports(node), ends::encrypted_ends(node));
             let targets = verdicts.into_iter().filter_map(|(tunnel, verdict)| {
                 let id = tunnel.node;
                 let member = node.db().member(id).filter(|one| one.state == MemberState::Alive)?;
                 let peer = Peer { asker: node.id(), address: member.addr.ip() };
-                let port =
-                    if tunnel.is_encrypted { encrypted.get(&id)?.port } else { *ports.get(&id)? };
+                let port = node.peers().get(id)?.selected_path(tunnel.transport)?.endpoint.port();
                 Some(Target { tunnel, name: member.name.clone(), peer, port, verdict })
             });
             let mtus: Vec<_> = node.db().definitions().map(|one| one.mtu).collect();
@@ -188,12 +186,12 @@ impl Monitor {
     pub(in crate::diagnostics) async fn avoided_tunnels(&self) -> Vec<Finding> {
         let all = self.prober.tunnels.verdicts().borrow().tunnels.clone();
         let (mut targets, _) = self.targets(all).await.unwrap_or_default();
-        targets.shared_sort_by_key(|it| (it.tunnel.is_encrypted, it.tunnel.node));
+        targets.shared_sort_by_key(|it| (it.tunnel.transport, it.tunnel.node));
         let mut checks = Vec::new();
         for Target { tunnel, name, port, verdict, .. } in targets {
             if verdict == Verdict::Flapping {
                 checks.push(tunnels::flapping(&name));
-            } else if verdict == Verdict::Down && tunnel.is_encrypted {
+            } else if verdict == Verdict::Down && tunnel.transport == Transport::WireGuard {
                 checks.push(no_keys(&name, port));
             }
         }
@@ -215,7 +213,8 @@ impl Monitor {
             (Some(_), None) => (Severity::Info, "is up again".to_owned()),
             (None, None) | (Some(_), Some(_)) => return,
         };
-        let kind = if tunnel.is_encrypted { "encrypted tunnel" } else { "tunnel" };
+        let kind =
+            if tunnel.transport == Transport::WireGuard { "encrypted tunnel" } else { "tunnel" };
         let journal = &self.settings.journal;
         journal.record((severity, Topic::Tunnel), None, &format!("{kind} to {peer}"), &text);
     }

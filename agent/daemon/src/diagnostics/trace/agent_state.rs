@@ -24,7 +24,7 @@ use weft_agent_diagnostics::trace::side::{
     ContainerState, Elsewhere, HostObservation, Kernel, PeerLocation, Underlay, judge,
 };
 use weft_agent_diagnostics::trace::{Hops, HostPath, SideReport};
-use weft_agent_diagnostics::tunnels::{Path, Peer, ends};
+use weft_agent_prober::tunnels::{Path, Peer, ends};
 use weft_api::control::{Check, ContainerResource, HopState};
 use weft_api::driver::DriverError;
 use weft_api::{Definition, Mac, NetworkId, NodeId};

@@ -59,11 +59,11 @@ impl Round<'_> {
     fn host_paths(&self) -> Vec<(&Host, Backend<'_>)> {
         let mut paths: Vec<_> = self.entrances.iter().flat_map(Entrance::paths).collect();
         for &Target { address, server } in self.targets {
-            if let Server::Container { container, is_healthy } = server
+            if let Server::Container { container, state } = server
                 && self.client.endpoints.is_empty()
                 && self.client.access.reaches(container)
             {
-                paths.push((self.host, Backend { container, address, is_healthy }));
+                paths.push((self.host, Backend { container, address, state, is_selected: true }));
             }
         }
         paths

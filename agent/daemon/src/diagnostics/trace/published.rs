@@ -24,6 +24,7 @@ use weft_agent_diagnostics::trace::summary::{Owner, Parts, Tested};
 use weft_agent_diagnostics::trace::{Hops, HostPath};
 use weft_api::access::PortMapping;
 use weft_api::control::{ContainerResource, TraceEnd};
+use weft_api::ranking::BackendState;
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::SortedMap;
 use weft_node::{Node, access};
@@ -61,7 +62,9 @@ pub(super) struct Entrance<'a> {
 pub(super) struct Backend<'a> {
     pub(super) container: &'a ContainerResource,
     pub(super) address: IpAddr,
-    pub(super) is_healthy: bool,
+    pub(super) state: BackendState,
+    /// The entrance sends new connections to the backend.
+    pub(super) is_selected: bool,
 }
 
 /// The path from a node to each address of a container.
@@ -69,17 +72,17 @@ pub(super) type HostPaths = SortedMap<(NodeId, IpAddr), HostPath>;
 
 impl<'a> Backend<'a> {
     pub(super) const fn target(self) -> Target<'a> {
-        let Self { container, address, is_healthy } = self;
-        Target { address, server: Server::Container { container, is_healthy } }
+        let Self { container, address, state, .. } = self;
+        Target { address, server: Server::Container { container, state } }
     }
 }
 
 impl<'a> Entrance<'a> {
     /// Returns the connections of one round, besides the first one.
     pub(super) fn repetitions(&self) -> Vec<Target<'a>> {
-        let healthy = self.backends.iter().filter(|one| one.is_healthy).count();
+        let selected = self.backends.iter().filter(|one| one.is_selected).count();
         let count =
-            if self.is_sticky || healthy < 2 { 0 } else { healthy * ATTEMPTS_PER_BACKEND - 1 };
+            if self.is_sticky || selected < 2 { 0 } else { selected * ATTEMPTS_PER_BACKEND - 1 };
         vec![Target { address: self.address, server: Server::Host(self.host) }; count]
     }
 
@@ -95,16 +98,14 @@ impl<'a> Entrance<'a> {
         paths: &HostPaths,
         observations: &SortedMap<NodeId, Observations>,
     ) -> Tested {
-        let Backend { container, address, is_healthy } = *backend;
+        let Backend { container, address, state, .. } = *backend;
         let seen = observation(observations, container.node, Some(container.endpoint));
         let mut tested = Tested::by_inspection(
             (backend.target().end(), SocketAddr::new(address, self.port.number)),
             paths.get(&(self.host.id, address)).cloned().unwrap_or_default(),
             seen.map(|seen| &*seen.listeners),
         );
-        if !is_healthy {
-            tested.mark_unhealthy();
-        }
+        tested.apply_backend_state(state);
         tested
     }
 }
@@ -350,18 +351,27 @@ impl AccessRecords {
         let Server::Host(host) = target.server else { return None };
         let address = target.address;
         let ((network, _, service), number) = self.published_at(address, port)?;
+        let listed = directory.services.iter().flat_map(|view| &view.backends);
+        let states: SortedMap<_, _> = listed.map(|one| (one.endpoint, one.state)).collect();
         let all = directory.containers.iter().map(|one| &one.container);
         let backends = all.filter(|one| one.network_id == *network).filter_map(|container| {
             let address =
                 *container.addresses.iter().find(|ip| ip.is_ipv4() == address.is_ipv4())?;
-            let is_healthy = service.backends.contains_key(&address);
-            let is_backend = is_healthy || service.containers.contains(&address);
-            is_backend.then_some(Backend { container, address, is_healthy })
+            let is_selected = service.backends.contains_key(&address);
+            // The entrance's selection counts if this host's listing contradicts it.
+            let state = match (is_selected, states.get(&container.endpoint)) {
+                (true, Some(state)) if state.rank().is_some() => *state,
+                (true, _) => BackendState::Healthy,
+                (false, None | Some(BackendState::Healthy)) => BackendState::NotReady,
+                (false, Some(state)) => *state,
+            };
+            let is_backend = is_selected || service.containers.contains(&address);
+            is_backend.then_some(Backend { container, address, state, is_selected })
         });
         let mut backends: Vec<_> = backends.collect();
         let is_local = |one: &Backend<'_>| one.container.node == host.id;
         if service.publication.prefer_local
-            && backends.iter().any(|one| one.is_healthy && is_local(one))
+            && backends.iter().any(|one| one.is_selected && is_local(one))
         {
             backends.retain(is_local);
         }

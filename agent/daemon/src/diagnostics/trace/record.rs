@@ -89,8 +89,8 @@ impl Record<'_> {
         let client = self.observation(self.client.node, self.client.end.endpoint)?;
         let sent_to = client.sightings.get(&attempt.source_port)?.request_out?.ip();
         let mut backends = targets::backends(service);
-        let (container, is_healthy) = backends.find(|(one, _)| one.addresses.contains(&sent_to))?;
-        Some(Target { address: sent_to, server: Server::Container { container, is_healthy } })
+        let (container, state) = backends.find(|(one, _)| one.addresses.contains(&sent_to))?;
+        Some(Target { address: sent_to, server: Server::Container { container, state } })
     }
 
     /// Returns the backend to which a node forwarded a connection. If the first one refused, that
@@ -157,11 +157,11 @@ impl Record<'_> {
         let evidence = self.evidence((target, &backend.unwrap_or(*target)), None, attempt);
         let mut tested = Tested::by_connection(target.end(), owner, &evidence);
         match target.server {
-            Server::Container { is_healthy: false, .. } => tested.mark_unhealthy(),
-            Server::Service(view) if view.service.containers.is_empty() => {
+            Server::Container { state, .. } => tested.apply_backend_state(state),
+            Server::Service(view) if !view.is_served() => {
                 tested.mark_unserved(self.client.host());
             }
-            Server::Container { .. } | Server::Service(_) | Server::Host(_) | Server::Outside => {}
+            Server::Service(_) | Server::Host(_) | Server::Outside => {}
         }
         let is_kept =
             |seen: Sighting| seen.request_in && seen.request_out.is_none_or(|to| to == evidence.to);

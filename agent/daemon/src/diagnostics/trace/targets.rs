@@ -8,6 +8,7 @@ use weft_agent_client::views::ServiceView;
 use weft_agent_diagnostics::peer_messages::Call;
 use weft_agent_diagnostics::trace::name::Expected;
 use weft_api::control::{ContainerResource, TraceEnd};
+use weft_api::ranking::BackendState;
 use weft_api::{NetworkId, NodeId};
 use weft_collections::{SharedSort, SortedSet};
 use weft_names::InNetwork;
@@ -48,7 +49,7 @@ impl Host {
 #[derive(Clone, Copy)]
 pub(super) enum Server<'a> {
     Service(&'a ServiceView),
-    Container { container: &'a ContainerResource, is_healthy: bool },
+    Container { container: &'a ContainerResource, state: BackendState },
     Host(&'a Host),
     Outside,
 }
@@ -151,10 +152,12 @@ pub(super) fn services<'a>(
     directory.services.iter().filter(is_meant).collect()
 }
 
-/// Returns a service's backends, each with whether it is healthy.
-pub(super) fn backends(view: &ServiceView) -> impl Iterator<Item = (&ContainerResource, bool)> {
-    let unhealthy = view.unhealthy.iter().flatten().map(|one| (&one.container, false));
-    view.service.containers.iter().map(|one| (one, true)).chain(unhealthy)
+/// Returns a service's backends, each with its state.
+pub(super) fn backends(
+    view: &ServiceView,
+) -> impl Iterator<Item = (&ContainerResource, BackendState)> {
+    let healthy = view.service.containers.iter().map(|one| (one, BackendState::Healthy));
+    healthy.chain(view.unhealthy_states())
 }
 
 /// Returns the addresses that a name may resolve to for a client.
@@ -185,14 +188,15 @@ pub(super) fn at<'a>(
     let (mut targets, mut behind) = (Vec::new(), Vec::new());
     for &address in addresses {
         let service = services(directory, client, &address.to_string()).first().copied();
-        for (container, is_healthy) in service.into_iter().flat_map(backends) {
+        for (container, state) in service.into_iter().flat_map(backends) {
             let own = container.addresses.iter().find(|ip| ip.is_ipv4() == address.is_ipv4());
-            let server = Server::Container { container, is_healthy };
+            let server = Server::Container { container, state };
             behind.extend(own.map(|&address| Target { address, server }));
         }
         let container = neighbours(directory, client).find(|one| one.addresses.contains(&address));
         let server = (service.map(Server::Service))
-            .or(container.map(|container| Server::Container { container, is_healthy: true }))
+            .or(container
+                .map(|container| Server::Container { container, state: BackendState::Healthy }))
             .or(hosts.iter().find(|host| host.has(address)).map(Server::Host));
         targets.push(Target { address, server: server.unwrap_or(Server::Outside) });
     }

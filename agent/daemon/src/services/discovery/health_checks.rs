@@ -1,5 +1,6 @@
 //! Health checks of this host's service backends. A backend is a container that has the service's
-//! name and accepts connections on its port. The results are replicated to all nodes.
+//! name and accepts connections on its port. The results are replicated to all nodes, together with
+//! the faults that the engine shows.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -8,10 +9,12 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use weft_agent_diagnostics::doctor::endpoints::{HealthCheckError, health_check_errors};
+use weft_agent_docker::engine::{Containers, Outage};
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SharedSort, SortedMap};
 use weft_node::access::declarations::health_check_ports;
 use weft_node::access::stopping;
+use weft_node::backend_reports::{self, Fault, Report};
 use weft_node::catalog::{Catalog, Network};
 use weft_node::endpoints::Endpoint;
 use weft_node::services::Service;
@@ -21,7 +24,6 @@ use super::Services;
 use super::port_checks::{Health, PortChecker};
 use crate::control::Answer;
 use crate::core::{CoreHandle, Revision};
-use crate::endpoints::Endpoints;
 use crate::engine::EngineState;
 
 /// Interval between health checks.
@@ -69,6 +71,10 @@ struct Candidate {
     services: Vec<(Vec<IpAddr>, Option<u16>)>,
     /// The virtual addresses for which the container is currently published as a backend.
     published: Vec<IpAddr>,
+    /// The published report.
+    report: Report,
+    /// The Swarm tracks a task's health, so only its faults are reported.
+    is_task: bool,
     /// Some service has a health check port, or `published` differs from the services' addresses.
     needs_check: bool,
 }
@@ -78,7 +84,6 @@ struct Candidate {
 pub(crate) struct HealthChecker {
     pub(crate) core: CoreHandle,
     pub(crate) engine: EngineState,
-    pub(crate) endpoints: Arc<Endpoints>,
     pub(crate) services: Arc<Services>,
     /// The setting `health_connect_interval_ms`.
     pub(crate) connect_interval: Duration,
@@ -97,8 +102,10 @@ impl HealthChecker {
                 () = tokio::time::sleep(CHECK_INTERVAL) => {}
                 () = self.engine.stop_signal(&containers) => {}
             }
-            if known.candidates.values().all(|it| it.services.is_empty() && it.published.is_empty())
-            {
+            let is_idle = |it: &Arc<Candidate>| {
+                it.services.is_empty() && it.published.is_empty() && it.report == Report::default()
+            };
+            if known.candidates.values().all(is_idle) {
                 known.checkers.clear();
                 drop(self.core.changed_since(known.revision).await);
             }
@@ -115,36 +122,45 @@ impl HealthChecker {
             known.stopping = Some(ids.clone());
             self.core.with_node(move |node, now| stopping::replace(node, &ids, now)).await?;
         }
-        let ours = {
-            let containers = self.engine.containers();
-            let to_check = known.candidates.values().filter_map(|one| {
-                match &one.engine_endpoint {
-                    // Skip containers that the engine has not reported yet. Also skip Swarm tasks,
-                    // because the Swarm tracks their health.
-                    Some(id) if !containers.is_own(id) => None,
-                    // Exclude containers that the engine reports as paused or unhealthy. The port
-                    // check would miss a paused one, because the kernel accepts its connections.
-                    Some(id) if containers.is_unhealthy(id) => {
-                        Some(Arc::new(Candidate { services: Vec::new(), ..Candidate::clone(one) }))
-                    }
-                    _ if draining.contains_key(&one.endpoint) => Some(one.clone()),
-                    _ => one.needs_check.then(|| one.clone()),
+        let (containers, outage) = (self.engine.containers(), self.engine.outage());
+        let (mut ours, mut updates) = (Vec::new(), Vec::new());
+        for one in known.candidates.values() {
+            let fault = one.fault(&containers, outage);
+            let is_own = one.engine_endpoint.as_ref().is_none_or(|id| containers.is_own(id));
+            match fault {
+                // Tasks are not checked, and neither are the containers that the engine has not
+                // reported yet.
+                _ if !is_own => updates.push((one, Report { fault, ..one.report.clone() }, None)),
+                // A check would find the accept queue full, although the clients only have to wait.
+                Some(Fault::Paused) => {
+                    let report = Report { fault, last_resort_for: one.passed().collect() };
+                    updates.push((one, report, Some(Vec::new())));
                 }
-            });
-            let with_checker =
-                |one: Arc<Candidate>| (checkers.remove(&one.endpoint).unwrap_or_default(), one);
-            to_check.map(with_checker).collect::<Vec<_>>()
-        };
+                Some(Fault::DockerUnhealthy) => {
+                    updates.push((one, Report { fault, ..Report::default() }, Some(Vec::new())));
+                }
+                None if !one.needs_check && one.report == Report::default() => {}
+                _ => ours.push((
+                    checkers.remove(&one.endpoint).unwrap_or_default(),
+                    one.clone(),
+                    fault,
+                )),
+            }
+        }
+        for (candidate, report, serves) in updates {
+            self.publish(candidate, report, serves).await?;
+        }
         let (inconclusive, interval) = (&known.inconclusive, self.connect_interval);
         let checked = futures_util::stream::iter(ours)
-            .map(|(mut checker, candidate)| async move {
-                (candidate.served(&mut checker, interval, inconclusive).await, checker, candidate)
+            .map(|(mut checker, candidate, fault)| async move {
+                let result = candidate.served(&mut checker, interval, inconclusive).await;
+                (result, checker, candidate, fault)
             })
             .buffer_unordered(CONCURRENT_CHECKS)
             .collect::<Vec<_>>();
         let mut inconclusive = BTreeSet::new();
         let (mut with_error, mut lasting_errors) = (BTreeSet::new(), Vec::new());
-        for ((mut serves, is_inconclusive), mut checker, candidate) in checked.await {
+        for ((mut serves, is_inconclusive), mut checker, candidate, fault) in checked.await {
             if let Some(error) = checker.take_error() {
                 with_error.insert(candidate.endpoint);
                 if known.with_error.contains(&candidate.endpoint) {
@@ -152,20 +168,36 @@ impl HealthChecker {
                 }
             }
             known.checkers.insert(candidate.endpoint, checker);
+            let mut report = Report { fault, ..Report::default() };
             if let Some(kept) = draining.get(&candidate.endpoint) {
+                report = Report { fault: Some(Fault::Stopping), last_resort_for: serves.clone() };
                 serves.retain(|address| kept.contains(address));
             }
             if is_inconclusive {
                 inconclusive.insert(candidate.endpoint);
             }
-            if serves != candidate.published {
-                self.endpoints.set_served(candidate.endpoint, serves).await?;
-            }
+            self.publish(&candidate, report, Some(serves)).await?;
         }
         known.inconclusive = inconclusive;
         known.with_error = with_error;
         self.report(lasting_errors);
         Ok(())
+    }
+
+    /// Publishes a candidate's result if it has changed. With `None`, its virtual IPs stay.
+    async fn publish(
+        &self,
+        of: &Candidate,
+        report: Report,
+        serves: Option<Vec<IpAddr>>,
+    ) -> Answer<()> {
+        if report == of.report && serves.as_ref().is_none_or(|serves| *serves == of.published) {
+            return Ok(());
+        }
+        let id = of.endpoint;
+        self.core
+            .with_node(move |node, now| backend_reports::publish(node, id, report, serves, now))
+            .await
     }
 
     /// Passes the errors to doctor, and logs each new finding.
@@ -178,8 +210,8 @@ impl HealthChecker {
         }
     }
 
-    /// Returns the containers that are stopping, each with the virtual IPs that it may serve
-    /// because all their backends are stopping.
+    /// Returns the containers that are stopping, each with the virtual IPs that have no other
+    /// backends. It stays in `serves` for those, because release 0.5.0 knows no last resort.
     async fn draining(&self, known: &LastRound) -> Answer<SortedMap<EndpointId, Vec<IpAddr>>> {
         let stopping: SortedMap<_, _> = {
             let containers = self.engine.containers();
@@ -203,7 +235,7 @@ impl HealthChecker {
                             || stopping::contains(node, candidate.network, id)
                     };
                     let shares_service = kept.iter().any(|address| other.serves.contains(address));
-                    if shares_service && other.is_reachable && !is_stopping() {
+                    if shares_service && other.host.has_live_agent() && !is_stopping() {
                         kept.retain(|address| !other.serves.contains(address));
                     }
                 }
@@ -223,7 +255,7 @@ impl HealthChecker {
             let changes = (revision != before).then(|| {
                 let catalog = node.map(|node| node.catalog().clone()).unwrap_or_default();
                 let ports = node.map(health_check_ports).unwrap_or_default();
-                (catalog, ports, endpoints.read(node, |_, endpoint| Candidate::of(endpoint)))
+                (catalog, ports, endpoints.read(node, Candidate::of))
             });
             (revision, endpoints, changes)
         });
@@ -267,7 +299,7 @@ impl LastRound {
 }
 
 impl Candidate {
-    fn of(endpoint: &Endpoint) -> Option<Self> {
+    fn of(node: &Node, endpoint: &Endpoint) -> Option<Self> {
         let sandbox = endpoint.sandbox.as_ref()?;
         Some(Self {
             endpoint: endpoint.id,
@@ -279,8 +311,27 @@ impl Candidate {
             addresses: endpoint.addresses().map(|address| address.ip()).collect(),
             services: Vec::new(),
             published: sandbox.serves.clone(),
+            report: backend_reports::published(node, endpoint),
+            is_task: weft_names::service_of_task(&endpoint.hostnames()).is_some(),
             needs_check: true,
         })
+    }
+
+    /// Returns the fault to report. Only the containers of a service have one.
+    fn fault(&self, containers: &Containers, outage: Option<Outage>) -> Option<Fault> {
+        let id =
+            self.engine_endpoint.as_ref().filter(|_| self.is_task || !self.services.is_empty())?;
+        // A new agent keeps its predecessor's report until it has read the container.
+        let own = if containers.contains(id) { containers.fault(id) } else { self.report.fault };
+        // Without an engine, the agent still checks the ports of all containers except tasks.
+        let is_unchecked = outage.is_some_and(|it| it == Outage::Hanging || self.is_task);
+        own.or(is_unchecked.then_some(Fault::EngineUnresponsive))
+    }
+
+    /// Lists the virtual IPs of the container's services for which it passed its last check.
+    fn passed(&self) -> impl Iterator<Item = IpAddr> {
+        let all = self.services.iter().flat_map(|(addresses, _)| addresses).copied();
+        all.filter(|ip| self.published.contains(ip) || self.report.last_resort_for.contains(ip))
     }
 
     /// Selects the services that have one of the container's names.
@@ -324,7 +375,7 @@ impl Candidate {
                     }
                 };
                 is_inconclusive |= health == Health::Inconclusive;
-                let was_healthy = self.published.contains(address);
+                let was_healthy = self.passed().any(|passed| passed == *address);
                 let is_healthy = match health {
                     Health::Healthy => true,
                     Health::Unhealthy => false,

@@ -11,7 +11,7 @@ use crate::doctor::merge::{merge, missing};
 use crate::doctor::tunnels::{self, Outcome, PeerProbe, ProbeSettings, judge};
 use crate::doctor::{self, PortHolder, membership, peers, probes, rejected_senders};
 use crate::health::pools::PoolUsage;
-use crate::tunnels::{Fault, Path};
+use weft_agent_prober::tunnels::{Fault, Path};
 
 /// Each node's name and findings.
 type Reports = Vec<(&'static str, Vec<Finding>)>;

@@ -12,7 +12,7 @@ use weft_planner::op::KernelOp;
 
 use crate::doctor::tunnels::{self, Outcome, PeerProbe};
 use crate::trace::Ping;
-use crate::tunnels::{Fault, Path};
+use weft_agent_prober::tunnels::{Fault, Path};
 
 /// Information about MAC addresses that supplements a [`HostObservation`].
 #[derive(Debug, Clone, Default)]

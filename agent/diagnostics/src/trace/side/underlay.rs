@@ -6,7 +6,7 @@ use weft_agent_client::views::{SubjectKind, TraceCode, TraceFinding};
 use super::{Elsewhere, Underlay};
 use crate::doctor::tunnels::{self, Outcome};
 use crate::trace::Hops;
-use crate::tunnels::{Fault, Path};
+use weft_agent_prober::tunnels::{Fault, Path};
 
 pub(super) fn judge(hops: &Hops<'_>, far: &Elsewhere) -> TraceFinding {
     let host = &far.host;

@@ -3,11 +3,14 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::net::UdpSocket;
+use tokio::sync::watch;
 use weft_datapath::kernel::namespace::Namespace;
-use weft_node::reachability::{Peers, Probe};
+use weft_node::peers::Transport;
+use weft_node::reachability::{Probe, Targets};
 use weft_planner::wireguard;
 
 use super::Tunnels;
@@ -27,8 +30,9 @@ struct EncryptedProber {
 
 impl EncryptedProber {
     /// Keeps the socket in the current WireGuard namespace, as long as a tunnel needs it.
-    fn update(known: Option<Self>, pins: Option<&Path>, peers: &Peers) -> Option<Self> {
-        let (_, target) = peers.tunnels.iter().find(|(tunnel, _)| tunnel.is_encrypted)?;
+    fn update(known: Option<Self>, pins: Option<&Path>, targets: &Targets) -> Option<Self> {
+        let mut tunnels = targets.tunnels.iter();
+        let (_, target) = tunnels.find(|(tunnel, _)| tunnel.transport == Transport::WireGuard)?;
         let namespace = Namespace::open(pins?.join(wireguard::NAMESPACE)).ok()?;
         let inode = namespace.inode();
         known.filter(|known| known.inode == inode).or_else(|| {
@@ -55,40 +59,57 @@ impl EncryptedProber {
 }
 
 impl Tunnels {
-    /// Sends probes until cancelled.
-    pub(super) async fn probe_regularly(&self, senders: &[Sender]) {
-        let (mut updates, mut senders) = (self.peers.subscribe(), senders.iter().cycle());
-        let (mut encrypted, mut asker) = (None, updates.borrow().own);
+    /// Sends probes until cancelled. `opened` has the VXLAN sockets while replies can arrive.
+    pub(super) async fn probe_regularly(&self, mut opened: watch::Receiver<Option<Arc<[Sender]>>>) {
+        // Until the first attempt to open the device, the previous agent's verdicts stay.
+        drop(opened.changed().await);
+        let (mut updates, mut ports) = (self.targets.subscribe(), (0..SOURCE_PORTS).cycle());
+        let (mut senders, mut encrypted, mut asker) = (None, None, updates.borrow().own);
         updates.mark_changed();
         loop {
             let deadline = self.reachability().poll_timeout();
             let timer = tokio::time::sleep_until(deadline.unwrap_or_else(Instant::now).into());
             let reply = async { EncryptedProber::reply(encrypted.as_ref()?).await };
-            tokio::select! {
+            let is_changed = tokio::select! {
                 biased;
                 Some(id) = reply => {
                     self.reachability().handle_reply(id, true, Instant::now());
                     continue;
                 }
-                Ok(()) = updates.changed() => {
-                    let mut peers = updates.borrow_and_update().clone();
-                    encrypted = EncryptedProber::update(encrypted, self.pins.as_deref(), &peers);
-                    peers.tunnels.retain(|tunnel, _| !tunnel.is_encrypted || encrypted.is_some());
-                    asker = peers.own;
-                    self.reachability().set_peers(peers, Instant::now());
-                }
-                () = timer, if deadline.is_some() => {}
+                Ok(()) = updates.changed() => true,
+                Ok(()) = opened.changed() => true,
+                () = timer, if deadline.is_some() => false,
+            };
+            if is_changed {
+                let mut targets = updates.borrow_and_update().clone();
+                senders.clone_from(&opened.borrow_and_update());
+                encrypted = EncryptedProber::update(encrypted, self.pins.as_deref(), &targets);
+                // Without replies, only gossip can judge a transport's peers.
+                targets.tunnels.retain(|tunnel, _| match tunnel.transport {
+                    Transport::Vxlan => senders.is_some(),
+                    Transport::WireGuard => encrypted.is_some(),
+                });
+                asker = targets.own;
+                self.reachability().set_targets(targets);
             }
             let probes = self.reachability().handle_timeout(Instant::now());
-            for (Probe { tunnel, target, id }, sender) in probes.into_iter().zip(&mut senders) {
-                let (kind, fragmentation) = (Kind::Request, Fragmentation::Allowed);
-                let reply_mac = Some(target.reply_mac);
-                let frame =
-                    Frame { kind, fragmentation, number: id, asker, size: SIZE_MIN, reply_mac };
+            for (Probe { tunnel, target, id }, port) in probes.into_iter().zip(&mut ports) {
                 // A probe that cannot be sent counts as lost, as a container's packet would be.
-                drop(match encrypted.as_ref().filter(|_| tunnel.is_encrypted) {
-                    Some(prober) => prober.send(target.address, id),
-                    None => sender.send_to(&frame.encode(), (target.address, self.port).into()),
+                drop(match tunnel.transport {
+                    Transport::Vxlan => senders.as_ref().map(|senders| {
+                        let frame = Frame {
+                            kind: Kind::Request,
+                            fragmentation: Fragmentation::Allowed,
+                            number: id,
+                            asker,
+                            size: SIZE_MIN,
+                            reply_mac: Some(target.reply_mac),
+                        };
+                        senders[port].send_to(&frame.encode(), (target.address, self.port).into())
+                    }),
+                    Transport::WireGuard => {
+                        encrypted.as_ref().map(|it| it.send(target.address, id))
+                    }
                 });
             }
             self.publish();

@@ -14,7 +14,7 @@ mod socket;
 
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use tokio::net::UdpSocket;
@@ -23,7 +23,7 @@ use weft_api::NodeId;
 use weft_collections::SortedMap;
 use weft_datapath::kernel::probe;
 use weft_datapath::programs::probe_reply::Responder;
-use weft_node::reachability::{Peers, Reachability, Verdicts};
+use weft_node::reachability::{Reachability, Targets, Verdicts};
 use weft_planner::op::FdbEntry;
 
 use frame::{Fragmentation, Frame, Kind};
@@ -49,7 +49,7 @@ pub struct Tunnels {
     broken: watch::Sender<Option<String>>,
     /// The directory of the networks' namespaces.
     pins: Option<PathBuf>,
-    peers: watch::Sender<Peers>,
+    targets: watch::Sender<Targets>,
     reachability: Mutex<Reachability>,
     verdicts: watch::Sender<Verdicts>,
 }
@@ -60,8 +60,8 @@ impl Tunnels {
         let broken = watch::Sender::new(Some("the agent is starting".to_owned()));
         let seed = getrandom::u64().unwrap_or_default();
         let reachability = Mutex::new(Reachability::new(seed, Instant::now()));
-        let (pending, peers, verdicts) = Default::default();
-        Self { local, port, pending, broken, pins: None, peers, reachability, verdicts }
+        let (pending, targets, verdicts) = Default::default();
+        Self { local, port, pending, broken, pins: None, targets, reachability, verdicts }
     }
 
     /// Lets the kernel answer probes, while this directory has a network's namespace.
@@ -73,8 +73,8 @@ impl Tunnels {
 
     /// Sets the peers to probe and to answer.
     #[doc(hidden)]
-    pub fn set_peers(&self, peers: Peers) {
-        self.peers.send_replace(peers);
+    pub fn set_targets(&self, targets: Targets) {
+        self.targets.send_replace(targets);
     }
 
     /// Subscribes to the verdicts.
@@ -119,33 +119,41 @@ impl Tunnels {
         drop(broken.wait_for(Option::is_none).await);
     }
 
-    /// Sends and answers probes until cancelled. Call [`Self::set_peers`] first.
+    /// Sends and answers probes until cancelled. Call [`Self::set_targets`] first.
     #[doc(hidden)]
     pub async fn serve(&self) {
+        // Each transport opens independently, so that a fault of one leaves the other probed.
+        let senders = watch::Sender::new(None);
+        tokio::select! {
+            // Replies that have arrived must be read before a tunnel is judged.
+            biased;
+            () = self.serve_vxlan(&senders) => {}
+            () = self.probe_regularly(senders.subscribe()) => {}
+        }
+    }
+
+    /// Keeps the probe device open, and reads its frames. `opened` gets the sockets for requests,
+    /// or `None` while no reply could arrive.
+    async fn serve_vxlan(&self, opened: &watch::Sender<Option<Arc<[Sender]>>>) {
         let mut logged = false;
         loop {
             let (responder, frames, senders) = match self.open().await {
-                Ok(opened) => opened,
+                Ok(parts) => parts,
                 Err(error) => {
                     if !std::mem::replace(&mut logged, true) {
                         tracing::debug!(%error, "cannot receive tunnel probes yet");
                     }
                     self.broken.send_replace(Some(format!("{error:#}")));
-                    // Without replies, only gossip can judge the peers.
-                    let peers = Peers { tunnels: SortedMap::new(), ..self.peers.borrow().clone() };
-                    self.reachability().set_peers(peers, Instant::now());
-                    self.publish();
+                    opened.send_replace(None);
                     tokio::time::sleep(RETRY_INTERVAL).await;
                     continue;
                 }
             };
             self.broken.send_replace(None);
+            opened.send_replace(Some(senders));
             logged = false;
             tokio::select! {
-                // Replies that have arrived must be read before a tunnel is judged.
-                biased;
                 () = self.receive(&frames) => {}
-                () = self.probe_regularly(&senders) => {}
                 () = self.maintain(responder) => tracing::warn!(
                     "the probe device is gone; recreating it"
                 ),
@@ -153,7 +161,7 @@ impl Tunnels {
         }
     }
 
-    async fn open(&self) -> anyhow::Result<(Responder, UdpSocket, Vec<Sender>)> {
+    async fn open(&self) -> anyhow::Result<(Responder, UdpSocket, Arc<[Sender]>)> {
         let responder = Responder::open(self.pins.clone(), (self.local, self.port)).await?;
         let frames = socket::frames(responder.namespace(), frame::ETHERTYPE)?;
         let open = |_| Sender::open(self.local, Fragmentation::Allowed);
@@ -162,7 +170,7 @@ impl Tunnels {
 
     /// Keeps the kernel's replies limited to members. Returns when the device is gone or down.
     async fn maintain(&self, mut responder: Responder) {
-        let (mut updates, mut last_error) = (self.peers.subscribe(), None);
+        let (mut updates, mut last_error) = (self.targets.subscribe(), None);
         let mut checks = tokio::time::interval(CHECK_INTERVAL);
         checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -175,9 +183,9 @@ impl Tunnels {
                 },
             }
             let entries = {
-                let Peers { members, host_boot, .. } = &*updates.borrow_and_update();
+                let Targets { members, host_boot, .. } = &*updates.borrow_and_update();
                 let all = members.iter().filter(|(_, it)| it.0.is_ipv4() == self.local.is_ipv4());
-                let entry = |id, vtep| FdbEntry { mac: Peers::reply_mac(id, *host_boot), vtep };
+                let entry = |id, vtep| FdbEntry { mac: Targets::reply_mac(id, *host_boot), vtep };
                 all.map(|(id, (address, _))| entry(*id, *address)).collect()
             };
             let error = responder.update(entries).await.err().map(|error| error.to_string());
@@ -219,7 +227,7 @@ impl Tunnels {
     }
 
     fn answer(&self, request: &Frame) {
-        let Some((to, _)) = self.peers.borrow().members.get(&request.asker).copied() else {
+        let Some((to, _)) = self.targets.borrow().members.get(&request.asker).copied() else {
             return;
         };
         let reply = Frame { kind: Kind::Reply, reply_mac: None, ..*request };

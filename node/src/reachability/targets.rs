@@ -2,21 +2,13 @@
 
 use std::net::IpAddr;
 
-use weft_api::{Definition, Mac, NodeId};
+use weft_api::{Mac, NodeId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::MemberState;
 
 use crate::capabilities::{self, Capability};
-use crate::{Node, release, tunnel_ends};
-
-/// The VXLAN or WireGuard tunnel to a peer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Tunnel {
-    /// The peer.
-    pub node: NodeId,
-    /// Whether this is the tunnel of the encrypted networks.
-    pub is_encrypted: bool,
-}
+use crate::peers::{Transport, Tunnel, Verdict};
+use crate::{Node, release};
 
 /// The peer at the end of a tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,15 +23,13 @@ pub struct Target {
     pub expects_kernel: bool,
     /// Gossip reaches the peer's agent.
     pub is_live: bool,
-    /// The agent has failed for so long that gossip alone would exclude its containers.
-    pub is_hidden: bool,
-    /// The catalog's verdict, which may come from the previous agent.
-    pub stored: Option<bool>,
+    /// The verdict in the table of peers, which may come from the previous agent.
+    pub stored: Option<Verdict>,
 }
 
-/// A node's view of its peers.
+/// The tunnels that a node probes, and the members whose probes it answers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Peers {
+pub struct Targets {
     /// This node's id.
     pub own: NodeId,
     /// The hash of this host's boot id.
@@ -50,22 +40,25 @@ pub struct Peers {
     pub tunnels: SortedMap<Tunnel, Target>,
 }
 
-impl Peers {
+impl Targets {
     /// Selects the tunnels that lead to containers, and those that a new container would need.
     pub fn of(node: &Node) -> Self {
-        let (db, own, ports) = (node.db(), node.id(), tunnel_ends::ports(node));
+        let (db, own) = (node.db(), node.id());
         let (mut is_used, mut with_containers) = (SortedMap::new(), SortedSet::new());
         // If no network uses VXLAN, a firewall may block the VXLAN port.
         if db.definitions().any(|network| !network.is_encrypted()) {
-            is_used.extend(ports.keys().map(|&node| (Tunnel { node, is_encrypted: false }, false)));
+            let tunnel = |node| Tunnel { node, transport: Transport::Vxlan };
+            is_used.extend(db.members().map(|member| (tunnel(member.id), false)));
         }
         let networks = db.own_attachments().into_iter().filter_map(|id| db.definition(id));
-        for network in networks.filter(|network| Definition::is_built_in(&network.driver)) {
-            let is_encrypted = network.is_encrypted();
-            let tunnel = |node| Tunnel { node, is_encrypted };
+        for network in networks {
+            let Some(transport) = Transport::of(network) else { continue };
+            let tunnel = |node| Tunnel { node, transport };
             // WireGuard ignores the handshakes of a peer whose clock went back. Probes give such a
             // peer a session, even if this host's containers send nothing.
-            if is_encrypted && node.endpoints().of(network.id).any(|it| it.sandbox.is_some()) {
+            if network.is_encrypted()
+                && node.endpoints().of(network.id).any(|it| it.sandbox.is_some())
+            {
                 for peer in db.attached(network.id) {
                     is_used.entry(tunnel(peer)).or_default();
                 }
@@ -73,7 +66,7 @@ impl Peers {
             let known = node.catalog().network(network.id);
             for (_, one) in known.containers() {
                 with_containers.insert(tunnel(one.node));
-                *is_used.entry(tunnel(one.node)).or_default() |= !one.serves.is_empty();
+                *is_used.entry(tunnel(one.node)).or_default() |= one.virtual_ips().next().is_some();
             }
             let mut hosts = SortedMap::new();
             let is_any_unused = is_used
@@ -91,20 +84,19 @@ impl Peers {
         let host_boot = |id| db.member(id).and_then(release::host_boot_of).unwrap_or_default();
         let tunnels = is_used.into_iter().filter_map(|(tunnel, is_used)| {
             let id = tunnel.node;
-            let member = db.member(id).filter(|_| id != own && ports.contains_key(&id))?;
-            let (is_hidden, stored) = node.tracker.host_state(tunnel);
+            let member = db.member(id)?;
+            let path = node.peers().get(id)?.selected_path(tunnel.transport)?;
             let target = Target {
                 address: member.addr.ip(),
                 reply_mac: Self::reply_mac(own, host_boot(id)),
                 is_used,
-                expects_kernel: tunnel.is_encrypted
+                expects_kernel: tunnel.transport == Transport::WireGuard
                     || capabilities::supports(node, member, Capability::KernelProbeReplies),
-                is_live: member.state.is_live() && !is_hidden,
-                is_hidden,
-                stored,
+                is_live: member.state.is_live(),
+                stored: path.verdict,
             };
             let is_needed = member.state.is_live() || with_containers.contains(&tunnel);
-            (is_needed && !member.state.is_gone()).then_some((tunnel, target))
+            is_needed.then_some((tunnel, target))
         });
         let members = db.members().filter(|one| !one.state.is_gone());
         let members = members.map(|it| (it.id, (it.addr.ip(), it.state == MemberState::Alive)));

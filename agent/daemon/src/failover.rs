@@ -1,0 +1,118 @@
+//! Probes the paths to the peers, and passes the verdicts to the table of peers (ADR 79 and 88).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use weft_agent_client::views::{Severity, Topic};
+use weft_agent_prober::host_probe::HostProbe;
+use weft_agent_prober::tunnels::Tunnels;
+use weft_api::NodeId;
+use weft_collections::SortedMap;
+use weft_networkdb::{Member, MemberState};
+use weft_node::reachability::Targets;
+use weft_planner::FailedHosts;
+
+use crate::core::{Core, CoreHandle, Revision};
+use crate::drivers::overlay_driver::OverlayDriver;
+use crate::runtime::settings::Settings;
+
+/// How long after its start an agent may need until it can receive the replies to its probes.
+pub(crate) const START_GRACE: Duration = Duration::from_secs(5);
+/// The least and the most time between two readings of the peers to probe.
+const REFRESH_MIN: Duration = Duration::from_millis(250);
+const REFRESH_MAX: Duration = Duration::from_secs(5);
+/// The interval between the probes of a failed peer's gossip port.
+const GOSSIP_PROBE_INTERVAL: Duration = Duration::from_secs(5);
+const CONCURRENT_PROBES_MAX: usize = 64;
+
+/// Keeps the verdicts in the table of peers up to date.
+#[derive(Debug)]
+pub(crate) struct Failover {
+    pub(crate) core: CoreHandle,
+    pub(crate) overlay: OverlayDriver,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) tunnels: Arc<Tunnels>,
+}
+
+impl Failover {
+    /// Sends and answers tunnel probes, until cancelled.
+    pub(crate) async fn probe_tunnels(self: Arc<Self>) {
+        let mut seen = self.refresh_targets().await;
+        let follow_targets = async {
+            loop {
+                let earliest = Instant::now() + REFRESH_MIN;
+                drop(timeout(REFRESH_MAX, self.core.changed_since(seen)).await);
+                sleep_until(earliest).await;
+                seen = self.refresh_targets().await;
+            }
+        };
+        tokio::join!(self.tunnels.serve(), follow_targets);
+    }
+
+    /// A node outside a cluster responds to no probes. A stopping agent keeps its peers, because
+    /// the kernel goes on answering them.
+    async fn refresh_targets(&self) -> Option<Revision> {
+        let read = self.core.with_core(|core, _| (core.node().map(Targets::of), core.revision()));
+        let (targets, revision) = read.await.ok()?;
+        self.tunnels.set_targets(targets.unwrap_or_default());
+        revision
+    }
+
+    /// Passes the verdicts to the table of peers, and the lost hosts to the data path, until
+    /// cancelled.
+    pub(crate) async fn apply_verdicts(self: Arc<Self>) {
+        let (mut updates, mut applied) = (self.tunnels.verdicts(), FailedHosts::default());
+        // The table keeps the previous agent's verdicts until the prober has started.
+        drop(timeout(START_GRACE, updates.changed()).await);
+        updates.mark_changed();
+        while updates.changed().await.is_ok() {
+            let verdicts = updates.borrow_and_update().clone();
+            let hosts = verdicts.hosts.clone();
+            self.core.notify_node(move |node, now| node.set_verdicts(&verdicts, now)).await;
+            if hosts != applied {
+                self.overlay.set_failed_hosts(hosts.clone()).await;
+                applied = hosts;
+            }
+        }
+    }
+
+    /// Probes the gossip port of the peers that do not respond to gossip (ADR 48). Their kernel
+    /// answers there even if only their agent would answer a tunnel probe.
+    pub(crate) async fn probe_failed_peers(self: Arc<Self>) {
+        let mut suspects: SortedMap<NodeId, HostProbe> = SortedMap::new();
+        loop {
+            if suspects.is_empty() {
+                let exists =
+                    |core: &Core| core.node().is_some_and(|it| it.db().members().any(is_suspect));
+                drop(self.core.wait_until_core(Duration::MAX, exists).await);
+            }
+            let pause = sleep(GOSSIP_PROBE_INTERVAL);
+            let failed = self.core.with_node(|node, _| {
+                let failed = node.db().members().filter(|one| is_suspect(one));
+                failed.map(|one| (one.id, one.name.clone(), one.addr)).collect::<Vec<_>>()
+            });
+            let Self { tunnels, settings, .. } = &*self;
+            let probes = stream::iter(failed.await.unwrap_or_default()).map(|(id, name, gossip)| {
+                let mut probe = suspects.remove(&id).unwrap_or_default();
+                async move {
+                    let is_silent = probe.is_silent(settings.local_address, gossip).await;
+                    if tunnels.note_gossip_probe(id, is_silent) {
+                        let text =
+                            "has answered no probe for 30 s; connections to its backends are reset";
+                        let class = (Severity::Warning, Topic::Tunnel);
+                        settings.journal.record(class, None, &format!("host of {name}"), text);
+                    }
+                    (id, probe)
+                }
+            });
+            suspects = probes.buffer_unordered(CONCURRENT_PROBES_MAX).collect().await;
+            pause.await;
+        }
+    }
+}
+
+const fn is_suspect(member: &Member) -> bool {
+    matches!(member.state, MemberState::Suspect | MemberState::Failed)
+}

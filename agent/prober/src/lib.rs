@@ -1,0 +1,9 @@
+//! Sends and answers the probes between hosts. Failover uses their results, and `weft doctor` and
+//! `weft trace` send further probes to explain a fault.
+//!
+//! This crate is internal. `weft-agent` re-exports the items that are released.
+
+#[cfg(not(weft_program_only))]
+mod compat;
+pub mod host_probe;
+pub mod tunnels;
