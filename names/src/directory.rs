@@ -1,6 +1,8 @@
 //! The DNS resolver's state, which it receives from the agent, and passes to the resolver process
 //! that replaces it.
 
+pub(crate) mod balancing;
+
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -37,6 +39,7 @@ pub struct Directory {
     /// Whether the resolver has received the complete state from the agent, in a full
     /// synchronisation.
     is_complete: bool,
+    is_syncing: bool,
 }
 
 impl Directory {
@@ -83,12 +86,13 @@ impl Directory {
                 self.identities.insert((network, endpoint), container);
             }
             Update::SyncStart => {
+                self.is_syncing = true;
                 self.keeping_rules = self.networks_with_rules().collect();
                 self.zone.begin_sync();
                 self.unconfirmed = self.sandboxes.keys().cloned().collect();
             }
             Update::SyncEnd => {
-                self.is_complete = true;
+                (self.is_complete, self.is_syncing) = (true, false);
                 self.keeping_rules.clear();
                 self.zone.end_sync();
                 for path in std::mem::take(&mut self.unconfirmed) {

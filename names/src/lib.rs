@@ -22,6 +22,8 @@ pub use clients::{Host, Sandbox, Upstream};
 pub use compat::*;
 pub use directory::Directory;
 #[doc(hidden)]
+pub use directory::balancing::FlowBackends;
+#[doc(hidden)]
 pub use egress::{EgressFilter, QueryFlow};
 pub use query::{addresses, ask, unqualify};
 pub use update::Update;

@@ -358,6 +358,24 @@ impl Zone {
         self.networks.iter().filter(|(_, names)| !names.by_virtual.is_empty()).map(|(id, _)| *id)
     }
 
+    /// Lists a network's backends of all ranks.
+    pub(crate) fn all_backends(
+        &self,
+        network: NetworkId,
+    ) -> impl Iterator<Item = (&ContainerRecord, Option<ContainerStatus>)> {
+        let all = self.networks.get(&network).into_iter().flat_map(|it| it.entries.values());
+        all.filter(|it| !it.record.serves.is_empty()).map(|it| (&it.record, it.status))
+    }
+
+    /// Whether a container has this address, on a host that is not lost.
+    pub(crate) fn has_container_at(&self, network: NetworkId, address: IpAddr) -> bool {
+        self.networks.get(&network).is_some_and(|names| {
+            let holders = names.by_address.get(&address).into_iter().flatten();
+            let mut holders = holders.filter_map(|id| names.entries.get(id));
+            holders.any(|entry| entry.status.is_none_or(|status| !status.is_gone))
+        })
+    }
+
     pub(crate) fn get(&self, network: NetworkId, endpoint: EndpointId) -> Option<&ContainerRecord> {
         Some(&self.networks.get(&network)?.entries.get(&endpoint)?.record)
     }

@@ -42,8 +42,8 @@ use tokio::process::Command;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 use weft_collections::{SortedMap, SortedSet};
-use weft_datapath::firewall::services::ServiceBackends;
-use weft_names::{Directory, QueryFlow, Transport, Update, View};
+use weft_datapath::firewall::services::{DemotedBackends, ServiceBackends};
+use weft_names::{ContainerRecord, Directory, FlowBackends, QueryFlow, Transport, Update, View};
 
 use sandboxes::Sandboxes;
 
@@ -183,9 +183,11 @@ impl Shared {
         let (concerns_views, concerns_rules) = {
             let mut directory = self.write();
             let (revision, needed_rules) = (directory.revision(), directory.needs_rules());
+            let ends_connections = directory.ends_connections(&update);
             let concerns_views = directory.apply(update);
             let has_changed = concerns_views || directory.revision() != revision;
-            (concerns_views, has_changed && (needed_rules || directory.needs_rules()))
+            let changes_rules = has_changed && (needed_rules || directory.needs_rules());
+            (concerns_views, changes_rules || ends_connections)
         };
         // The end of a synchronisation also outdates the rules that an earlier resolver wrote.
         if concerns_rules || ends_sync {
@@ -205,12 +207,37 @@ impl Shared {
         }
     }
 
-    /// Returns the backends of each service address that a namespace can reach. The flag is false
-    /// while the resolver has not received all records, so that backends may be missing.
-    fn backends(&self, namespace: u64) -> (ServiceBackends, bool) {
+    /// Returns the backends of each service address that a namespace can reach, and adds them to
+    /// `used`. The flag is false while the resolver has not received all records, so that backends
+    /// may be missing.
+    fn backends(
+        &self,
+        namespace: u64,
+        used: &mut FlowBackends,
+    ) -> (ServiceBackends, DemotedBackends, bool) {
         let (places, directory) = (self.places(), self.read());
-        let paths = places.get(&namespace).into_iter().flat_map(SortedMap::keys);
-        (paths.flat_map(|path| directory.backends(path)).collect(), directory.is_complete())
+        let paths = || places.get(&namespace).into_iter().flat_map(SortedMap::keys);
+        let mut selected: ServiceBackends = paths().flat_map(|it| directory.backends(it)).collect();
+        let mut demoted = DemotedBackends::new();
+        for (network, record, status) in paths().flat_map(|it| directory.all_backends(it)) {
+            let ContainerRecord { addresses, serves, .. } = record;
+            used.add_virtual_ips(network, serves);
+            if status.is_some_and(|status| status.is_gone) {
+                // A lost host is not even the last resort, because it would send no resets.
+                for virtual_ip in serves {
+                    let all = selected.get_mut(virtual_ip).into_iter();
+                    all.for_each(|all| all.retain(|ip| !addresses.contains(ip)));
+                }
+                continue;
+            }
+            used.add_backend(network, addresses);
+            let mut services = serves.iter().filter_map(|virtual_ip| selected.get(virtual_ip));
+            if services.any(|all| !addresses.iter().any(|ip| all.contains(ip))) {
+                let keeps_udp_flows = status.is_some_and(|status| status.keeps_udp_flows);
+                demoted.extend(addresses.iter().map(|ip| (*ip, keeps_udp_flows)));
+            }
+        }
+        (selected, demoted, directory.is_complete())
     }
 
     fn places(&self) -> MutexGuard<'_, SortedMap<u64, SortedMap<String, usize>>> {

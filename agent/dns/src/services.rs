@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use weft_datapath::firewall::services::Services;
 use weft_datapath::kernel::error::NetlinkError;
 use weft_datapath::kernel::namespace::Namespace;
+use weft_names::FlowBackends;
 
 use super::Shared;
 use super::namespaces::{is_host_namespace, open_namespace};
@@ -28,7 +29,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) enum Trigger {
     /// The backends of an address may have changed.
     BackendsChanged,
-    /// Connections may be stuck on a backend that was removed, and need to select a new backend.
+    /// Connections may be stuck on a backend that was removed, and need to select a new backend or
+    /// to be reset.
     PendingConnections,
     /// The periodic check is due.
     Check,
@@ -40,6 +42,7 @@ pub(super) struct Balancer {
     namespace: Arc<Namespace>,
     rules_outdated: watch::Receiver<()>,
     services: Option<Services>,
+    used: FlowBackends,
     /// The namespace is known to contain no load balancing rules from an earlier resolver process.
     is_clear: bool,
     /// The error of the last update, if it failed.
@@ -57,6 +60,7 @@ impl Balancer {
             shared,
             namespace,
             services: None,
+            used: FlowBackends::default(),
             is_clear: false,
             fault: None,
             check_at: Instant::now() + CHECK_INTERVAL,
@@ -66,7 +70,9 @@ impl Balancer {
 
     /// Waits for the next trigger. Cancel safe.
     pub(super) async fn next_trigger(&mut self) -> Trigger {
-        let waits = self.services.as_ref().is_some_and(Services::any_waits);
+        let waits = self.services.as_ref().is_some_and(|services| {
+            services.any_waits() || self.used.are_outdated(&self.shared.read())
+        });
         tokio::select! {
             changed = self.rules_outdated.changed() => if changed.is_err() {
                 // The sender is gone, so there will be no more changes.
@@ -104,10 +110,32 @@ impl Balancer {
 
     async fn end_waiting(&mut self) -> Result<(), NetlinkError> {
         self.renew_at = Instant::now();
-        match &mut self.services {
-            Some(services) => services.end_waiting().await,
-            None => Ok(()),
+        if let Some(services) = &mut self.services {
+            services.end_waiting().await?;
         }
+        self.end_connections().await
+    }
+
+    /// Ends the flows whose backend is gone.
+    async fn end_connections(&mut self) -> Result<(), NetlinkError> {
+        let Self { shared, services: Some(services), used, .. } = self else { return Ok(()) };
+        if !used.are_outdated(&shared.read()) {
+            return Ok(());
+        }
+        let mut remaining = FlowBackends::after_reading();
+        let mut is_gone = |virtual_ip, backend| {
+            let Some(network) = used.network_of(virtual_ip) else { return false };
+            let is_gone = shared.read().is_gone(network, backend);
+            if !is_gone {
+                remaining.add_virtual_ips(network, &[virtual_ip]);
+                remaining.add_backend(network, &[backend]);
+            }
+            is_gone
+        };
+        services.end_connections(&mut is_gone).await?;
+        self.used = remaining;
+        // This adds the current backends again.
+        self.write_rules().await
     }
 
     async fn check(&mut self) -> Result<(), NetlinkError> {
@@ -127,7 +155,8 @@ impl Balancer {
     /// Writes the rules for the current backends.
     async fn write_rules(&mut self) -> Result<(), NetlinkError> {
         self.rules_outdated.mark_unchanged();
-        let (behind, is_complete) = self.shared.backends(self.namespace.inode());
+        let (behind, demoted, is_complete) =
+            self.shared.backends(self.namespace.inode(), &mut self.used);
         let services = match &mut self.services {
             Some(services) => services,
             None if self.is_clear && behind.is_empty() => return Ok(()),
@@ -143,6 +172,7 @@ impl Balancer {
                 self.services.insert(services)
             }
         };
+        services.set_demoted(demoted);
         services.serve(&behind).await
     }
 }

@@ -113,9 +113,14 @@ fn add_backends(
     let names = access.published.keys().map(|key| (service_of(key).to_owned(), Vec::new()));
     let mut named: SortedMap<String, Vec<(EndpointId, &Container)>> = names.collect();
     for (endpoint, container @ Container { names, .. }) in network.records() {
+        let mut is_forwarded = access.is_exposed;
         for name in names {
             let Some(all) = named.get_mut(&name.to_ascii_lowercase()) else { continue };
             all.push((endpoint, container));
+            is_forwarded = true;
+        }
+        if is_forwarded && container.keeps_udp_flows() {
+            access.keeping_udp_flows.extend(&container.addresses);
         }
         if let Some(service) = names.iter().find_map(|name| name.strip_prefix(TASKS)) {
             virtual_ips

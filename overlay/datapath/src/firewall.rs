@@ -27,6 +27,7 @@ mod pool_index;
 mod published;
 mod reconcile;
 pub(crate) mod removed_ports;
+mod resets;
 mod retries;
 mod rule;
 #[doc(hidden)]

@@ -11,8 +11,8 @@ use nix::errno::Errno;
 use weft_api::access::PortMapping;
 use weft_collections::map::Entry;
 use weft_collections::{SortedMap, SortedSet};
+use weft_planner::Planner;
 use weft_planner::publish::Protocol;
-use weft_planner::{Planner, Presence};
 use weft_policy::Table;
 
 use crate::connections::Connections;
@@ -86,12 +86,11 @@ impl HostAccess {
 
     /// If a request fails or a flow must stay, the next call of [`Self::ensure`] tries again.
     async fn end_stale_flows(&mut self, sockets: &mut Connections, planner: &Planner) {
-        let may_reply = |ip| {
-            planner.accessed_networks().any(|(it, _)| planner.presence(it, ip) == Presence::Silent)
-        };
+        let keeps_udp_flows =
+            |ip| planner.accessed_networks().any(|(_, it)| it.keeping_udp_flows.contains(&ip));
         let ended = async {
             let (host, firewall) = sockets.outside().await?;
-            firewall.update_service_flows(host, &self.stale, may_reply).await
+            firewall.update_service_flows(host, &self.stale, keeps_udp_flows).await
         };
         match ended.await {
             Ok(true) => {}
@@ -113,7 +112,7 @@ impl HostAccess {
         planner: &Planner,
         urgency: Urgency,
     ) {
-        if !planner.accessed_networks().any(|(_, access)| access.forwards()) {
+        if self.backends.is_empty() && !planner.accessed_networks().any(|(_, it)| it.forwards()) {
             return;
         }
         let ended =
@@ -217,8 +216,8 @@ impl HostAccess {
             if access.published.values().flat_map(|it| &it.publication.ports).any(|it| it.is_udp) {
                 peers.extend(access.hosts.values().copied());
             }
-            // Clear the fields about other hosts, because the NAT rules do not depend on them.
-            (access.hosts, access.kubernetes_nodes) = Default::default();
+            // Clear the fields that the NAT rules do not depend on.
+            (access.hosts, access.kubernetes_nodes, access.keeping_udp_flows) = Default::default();
             Some((egress.host_link.clone(), (egress.pools.clone(), access)))
         });
         let (host_address, networks) = (planner.local_address(), networks.collect());

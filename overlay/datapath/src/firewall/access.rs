@@ -39,6 +39,7 @@ use super::stale_flows::StaleFlows;
 use super::table::{Hook, Key, Table, TableId};
 use super::{
     Firewall, INPUT_HOOK, OUTPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK, fragments, installed,
+    resets,
 };
 use crate::kernel::error::NetlinkError;
 use crate::kernel::identifiers::{CONNECTION_MARK, EGRESS_GROUP, MARK, SERVICE_PORT_MARK};
@@ -170,6 +171,9 @@ impl AccessRules {
                 Err(_) => {}
             }
             outcome?;
+        }
+        if !self.networks.values().any(|(_, access)| access.is_exposed) {
+            resets::remove(firewall).await?;
         }
         match reconcile(firewall, &fragments::table(self)).await {
             // Published ports also work on a kernel that lacks the hook or forbids the rewrite.
@@ -409,9 +413,13 @@ impl Builder {
         if !port.is_udp {
             // `UNMATCHED` drops TCP segments that conntrack considers invalid. They skip DNAT, so
             // the host would answer with a reset that ends the client's connection.
-            let waits = service.awaits_replacement && service.backends.is_empty();
-            let map = if waits { WAITING } else { UNMATCHED };
-            self.table.keyed_rule(map, key(), &comment, matching.clone().verdict(Verdict::Drop));
+            let unmatched = matching.clone().verdict(Verdict::Drop);
+            self.table.keyed_rule(UNMATCHED, key(), &comment, unmatched);
+            if service.awaits_replacement && service.backends.is_empty() {
+                // Only a SYN waits. The host resets the connections of a backend that is gone.
+                let syn = matching.clone().tcp_ack_flag(Is::Other);
+                self.table.keyed_rule(WAITING, key(), &comment, syn.verdict(Verdict::Drop));
+            }
         }
         if slots.is_empty() {
             return;

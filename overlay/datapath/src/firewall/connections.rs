@@ -15,7 +15,7 @@ use super::access::Destination;
 use super::matches::TRANSLATED;
 use super::message::{Attributes, Family, NftMessage, Tracked, find};
 use super::stale_flows::StaleFlows;
-use super::{Firewall, NetlinkError, set};
+use super::{Firewall, NetlinkError, resets, set};
 use crate::kernel::address;
 use crate::kernel::connection::Connection;
 use crate::kernel::error::Tolerate;
@@ -72,19 +72,28 @@ pub async fn forget_translated_flows(addresses: &[IpAddr]) {
 impl Firewall {
     /// Deletes the conntrack entries of UDP flows and unanswered flows to the virtual addresses
     /// `to`, unless the flow's backend is still listed in `behind`.
+    ///
+    /// An answered UDP flow stays if its backend `keeps_udp_flows`. Returns the virtual addresses
+    /// of such flows.
     pub(super) async fn end_waiting(
         &mut self,
         family: Family,
         to: &BTreeSet<IpAddr>,
         behind: &BTreeMap<IpAddr, BTreeSet<IpAddr>>,
-    ) -> Result<(), NetlinkError> {
+        keeps_udp_flows: impl Fn(IpAddr) -> bool,
+    ) -> Result<BTreeSet<IpAddr>, NetlinkError> {
+        let mut deferred = BTreeSet::new();
         let is_stale = |flow: &Flow| {
             let backends = behind.get(&flow.to.ip());
-            (flow.is_udp || flow.status & SEEN_REPLY == 0)
+            let is_stale = (flow.is_udp || flow.status & SEEN_REPLY == 0)
                 && to.contains(&flow.to.ip())
-                && !backends.is_some_and(|all| all.contains(&flow.backend.ip()))
+                && !backends.is_some_and(|all| all.contains(&flow.backend.ip()));
+            let stays = is_stale && flow.is_answered_udp() && keeps_udp_flows(flow.backend.ip());
+            deferred.extend(stays.then_some(flow.to.ip()));
+            is_stale && !stays
         };
-        self.delete_flows(family, is_stale).await
+        self.delete_flows(family, is_stale).await?;
+        Ok(deferred)
     }
 
     /// Deletes the conntrack entries of UDP flows to published ports, unless the flow is already
@@ -114,12 +123,13 @@ impl Firewall {
     /// passes the NAT rules again. It also adds [`SERVICE_PORT_MARK`] to the TCP connections that
     /// an earlier release forwarded.
     ///
-    /// UDP flows stay if their backend `may_reply`. Returns whether no such flow was left.
+    /// An answered UDP flow stays if its backend `keeps_udp_flows`. Returns whether no such flow
+    /// was left.
     pub(crate) async fn update_service_flows(
         &mut self,
         host: &mut Connection,
         stale: &StaleFlows,
-        may_reply: impl Fn(IpAddr) -> bool,
+        keeps_udp_flows: impl Fn(IpAddr) -> bool,
     ) -> Result<bool, NetlinkError> {
         let (local, mut is_complete) = (local_addresses(host).await?, true);
         // A handshake can complete between the listing and the deletion, which would break the
@@ -148,7 +158,7 @@ impl Firewall {
             };
             let is_stale = (flow.is_udp || is_stuck(flow))
                 && stale.contains(flow.from.ip(), flow.backend.ip(), goes_to);
-            let stays = is_stale && flow.is_udp && may_reply(flow.backend.ip());
+            let stays = is_stale && flow.is_answered_udp() && keeps_udp_flows(flow.backend.ip());
             is_complete &= !stays;
             if is_stale && !stays {
                 self.change_flow(Tracked::Delete, entry, Attributes::default()).await?;
@@ -160,13 +170,26 @@ impl Firewall {
         Ok(is_complete)
     }
 
-    /// Deletes the conntrack entries of the flows that DNAT sends to a backend that `is_gone`.
+    /// Deletes the conntrack entries of the flows that DNAT sends to a backend that `is_gone`. The
+    /// connections to an address that `is_virtual` get a reset even if no other backend is left.
     pub(super) async fn forget_backends(
         &mut self,
-        mut is_gone: impl FnMut(IpAddr) -> bool,
+        is_gone: &mut (dyn FnMut(&Flow) -> bool + Send),
+        is_virtual: &(dyn Fn(IpAddr) -> bool + Sync),
     ) -> Result<(), NetlinkError> {
-        let is_stale = |flow: &Flow| flow.to != flow.backend && is_gone(flow.backend.ip());
-        self.delete_flows(Family::Any, is_stale).await
+        let (mut entries, mut virtual_ips) = (self.flows(Family::Any).await?, BTreeSet::new());
+        entries.retain(|entry| {
+            let flow = Flow::decode(entry).filter(|it| it.to != it.backend && is_gone(it));
+            let to = flow.as_ref().filter(|it| !it.is_udp).map(|it| it.to.ip());
+            virtual_ips.extend(to.filter(|ip| is_virtual(*ip)));
+            flow.is_some()
+        });
+        // The rule comes first. A segment that missed it would leave an entry without NAT.
+        resets::add(self, &virtual_ips).await?;
+        for entry in &entries {
+            self.change_flow(Tracked::Delete, entry, Attributes::default()).await?;
+        }
+        Ok(())
     }
 
     /// Deletes the UDP flows through ports that are no longer published.
@@ -274,6 +297,10 @@ impl Flow {
             is_udp: find(find(original, 2)?, 1)? == [Protocol::Udp as u8],
             status: entry.number(STATUS)?,
         })
+    }
+
+    const fn is_answered_udp(&self) -> bool {
+        self.is_udp && self.status & SEEN_REPLY != 0
     }
 }
 

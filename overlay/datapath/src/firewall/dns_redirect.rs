@@ -179,7 +179,7 @@ impl DnsRedirect {
         // Delete the conntrack entries of earlier queries. Otherwise a client that reuses its
         // source port would still be translated to the previous resolver.
         let server = BTreeSet::from([self.to.server.into()]);
-        self.firewall.end_waiting(Family::Ip, &server, &BTreeMap::new()).await
+        self.firewall.end_waiting(Family::Ip, &server, &BTreeMap::new(), |_| false).await.map(drop)
     }
 
     fn table(&self, redirect: Redirect) -> Table {

@@ -1,6 +1,6 @@
-//! Matches on interface names, routes, marks and conntrack state.
+//! Matches on interface names, routes, marks, TCP flags and conntrack state.
 
-use super::expression::{Expressions, Is, Meta, REGISTER, Side};
+use super::expression::{Expressions, Field, Is, Meta, REGISTER, Side, TCP};
 use super::message::{Attributes, Family};
 
 /// `NFT_CT_STATE`: the key of `ct state`.
@@ -49,6 +49,12 @@ impl Expressions {
     /// `meta mark & BITS == VALUE`.
     pub(super) fn mark_bits(self, bits: u32, is: Is, value: u32) -> Self {
         self.load_meta(Meta::Mark).mask(&bits.to_ne_bytes()).compare(is, &value.to_ne_bytes())
+    }
+
+    /// `tcp flags & ack == ack`.
+    pub(super) fn tcp_ack_flag(self, is: Is) -> Self {
+        const ACK: [u8; 1] = [0x10];
+        self.transport(TCP).together(&[Field::transport(13, 1)]).mask(&ACK).compare(is, &ACK)
     }
 
     /// Loads `ct original proto-src` or `proto-dst`.

@@ -1,18 +1,20 @@
 //! Lets a client retry a forwarded connection that a backend has refused (ADR 51).
 //!
 //! conntrack deletes a connection whose first reply is a reset. If the host drops that reset, the
-//! client's next SYN passes the NAT rules again, and they select a backend anew.
+//! client's next SYN passes the NAT rules again, and they select a backend anew. Only the
+//! refusal of a SYN has the ACK flag. The reset for any other segment must reach the client.
 //!
 //! ```text
 //! chain replies { hook prerouting priority 0; ct status dying iifgroup EGRESS jump refused }
 //! chain refused { ct original proto-dst vmap @refused }    # leads to `jump retry`
 //! chain retry {
+//!   tcp flags & ack != ack return
 //!   BACKEND != @refusing add @retried { BACKEND }    # BACKEND is `ip saddr . tcp sport`
 //!   update @refusing { BACKEND } BACKEND @retried drop
 //! }
 //! ```
 
-use super::expression::{Expressions, Field, REGISTER, Side, TCP, Verdict};
+use super::expression::{Expressions, Field, Is, REGISTER, Side, TCP, Verdict};
 use super::message::Attributes;
 use super::set::{DataType, Set};
 use super::table::Table;
@@ -40,6 +42,8 @@ pub(super) fn add(table: &mut Table) {
     // If the set is full, the rule ends here, so the reset passes.
     let noted = backend().update(REFUSING);
     let first = backend().not_among(REFUSING).together(&key).push("dynset", add);
+    let other_reset = Expressions::default().tcp_ack_flag(Is::Other);
+    table.rule(RETRY, "weft retry", other_reset.verdict(Verdict::Return));
     table.rule(RETRY, "weft retry", first);
     table.rule(RETRY, "weft retry", noted.together(&key).among(RETRIED).verdict(Verdict::Drop));
 }

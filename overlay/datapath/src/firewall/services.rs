@@ -21,12 +21,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::balancing::{self, Selection};
+use super::connections::Flow;
 use super::expression::Expressions;
 use super::installed::{self, InstalledTable};
 use super::message::Family;
 use super::reconcile::{is_current, reconcile};
 use super::table::{Table, TableId};
-use super::{Firewall, Namespace, NetlinkError, OUTPUT_HOOK, PREROUTING_HOOK};
+use super::{Firewall, Namespace, NetlinkError, OUTPUT_HOOK, PREROUTING_HOOK, resets};
 #[cfg(not(weft_program_only))]
 pub use crate::compat::services::*;
 
@@ -47,6 +48,11 @@ pub const BEHIND_MAX: usize = 4096;
 /// The backends of each virtual address.
 pub type ServiceBackends = BTreeMap<IpAddr, BTreeSet<IpAddr>>;
 
+/// The backends that belong to a service but receive no new connections, each with whether it
+/// keeps its established UDP flows.
+#[doc(hidden)]
+pub type DemotedBackends = BTreeMap<IpAddr, bool>;
+
 /// The nftables rules that load-balance one container's connections to virtual IPs.
 #[derive(Debug)]
 pub struct Services {
@@ -57,6 +63,9 @@ pub struct Services {
     verified: [Arc<InstalledTable>; 2],
     /// Virtual addresses whose conntrack entries may point to a missing backend.
     moved: Vec<(Family, BTreeSet<IpAddr>)>,
+    /// Virtual addresses with UDP flows that stay with a demoted backend for now.
+    deferred: Vec<(Family, BTreeSet<IpAddr>)>,
+    demoted: DemotedBackends,
 }
 
 impl Services {
@@ -71,6 +80,8 @@ impl Services {
             written: None,
             verified: Default::default(),
             moved: Vec::new(),
+            deferred: Vec::new(),
+            demoted: DemotedBackends::new(),
         })
     }
 
@@ -119,7 +130,30 @@ impl Services {
         for family in FAMILIES {
             reconcile(&mut self.firewall, &Table::new(family, TABLE)).await?;
         }
-        Ok(())
+        resets::remove(&mut self.firewall).await
+    }
+
+    /// Sets the demoted backends. Call it together with [`Self::serve`].
+    #[doc(hidden)]
+    pub fn set_demoted(&mut self, demoted: DemotedBackends) {
+        if self.demoted != demoted {
+            self.demoted = demoted;
+            self.moved.append(&mut self.deferred);
+        }
+    }
+
+    /// Ends the flows for whose virtual IP and backend `is_gone` returns true, so that a TCP client
+    /// gets a reset. Call it after [`Self::serve`] has removed those backends.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    #[doc(hidden)]
+    pub async fn end_connections(
+        &mut self,
+        is_gone: &mut (dyn FnMut(IpAddr, IpAddr) -> bool + Send),
+    ) -> Result<(), NetlinkError> {
+        let mut is_gone = |flow: &Flow| is_gone(flow.to.ip(), flow.backend.ip());
+        self.firewall.forget_backends(&mut is_gone, &|_| true).await
     }
 
     /// Installs exactly these virtual addresses. Existing flows keep their backends until
@@ -170,7 +204,9 @@ impl Services {
     /// The kernel refuses.
     pub async fn renew_connections(&mut self) -> Result<Duration, NetlinkError> {
         let idle_seconds = timeouts::configure(&self.namespace)?;
-        let backends = self.written.clone().unwrap_or_default();
+        let mut backends = self.written.clone().unwrap_or_default();
+        // A demoted backend has not left its service, so its connections keep their timeouts.
+        backends.values_mut().for_each(|all| all.extend(self.demoted.keys()));
         timeouts::renew(&mut self.firewall, &self.namespace, &backends, idle_seconds).await
     }
 
@@ -190,7 +226,9 @@ impl Services {
         let written = self.written.clone().unwrap_or_default();
         while let Some((family, moved)) = self.moved.pop() {
             let of = of_family(&written, family);
-            self.firewall.end_waiting(family, &moved, &of).await?;
+            let keeps_udp_flows = |ip| self.demoted.get(&ip) == Some(&true);
+            let deferred = self.firewall.end_waiting(family, &moved, &of, keeps_udp_flows).await?;
+            self.deferred.extend((!deferred.is_empty()).then_some((family, deferred)));
         }
         Ok(())
     }

@@ -19,7 +19,7 @@ use weft_planner::publish::Protocol;
 use weft_planner::{Network, Planner};
 
 use self::flows::Flows;
-use self::maps::ServiceMaps;
+use self::maps::{ServiceMaps, encode_key};
 use self::service::Service;
 use super::connection_table::{Eviction, Trigger};
 use crate::bpf::Maps;
@@ -78,9 +78,37 @@ struct Installed {
     services: SortedMap<IpAddr, Service>,
     /// The last sweep found no connection. A direct one counts too, if its port was translated.
     is_idle: bool,
+    /// The backends in the map `keeping_udp`.
+    keeping_udp: SortedSet<IpAddr>,
     /// The network's revision at the last update, and the virtual IPs that have changed since.
     /// `None` if the next update must visit all services.
     pending: Option<(usize, SortedSet<IpAddr>)>,
+}
+
+impl Installed {
+    /// Lets backends keep their UDP flows. Call it before they leave their services.
+    fn keep_udp_flows(&mut self, maps: &mut ServiceMaps, number: u16, wanted: &BTreeSet<IpAddr>) {
+        for &ip in wanted {
+            // If the map is full, the backend must leave its services anyway.
+            if !self.keeping_udp.contains(&ip)
+                && maps.keeping_udp.insert(&encode_key((number, ip)), &0).is_ok()
+            {
+                self.keeping_udp.insert(ip);
+            }
+        }
+    }
+
+    /// Lets the other backends' UDP flows move. Call it after the services' update.
+    fn release_udp_flows(
+        &mut self,
+        maps: &mut ServiceMaps,
+        number: u16,
+        wanted: &BTreeSet<IpAddr>,
+    ) {
+        self.keeping_udp.retain(|&ip| {
+            wanted.contains(&ip) || maps.keeping_udp.remove(&encode_key((number, ip))).is_err()
+        });
+    }
 }
 
 impl Balancer {
@@ -134,6 +162,8 @@ impl Program for Balancer {
         let is_unconfirmed =
             |ip| !desired.is_complete && !desired.recorded.contains(&(network.id, ip));
         let installed = self.networks.entry(context.number).or_default();
+        let keeping_udp = desired.keeping_udp_flows.get(&network.id).cloned().unwrap_or_default();
+        installed.keep_udp_flows(&mut self.maps, context.number, &keeping_udp);
         // Otherwise, a service depends on more than the records of its own addresses.
         let is_steady = desired.is_complete && !planner.has_lost_hosts();
         let pending = installed.pending.take().filter(|_| is_steady);
@@ -158,13 +188,16 @@ impl Program for Balancer {
                     outcome.and(service.update(&mut self.maps, place, backends, is_unconfirmed));
             }
         }
+        installed.release_udp_flows(&mut self.maps, context.number, &keeping_udp);
         installed.pending =
             (is_steady && outcome.is_ok()).then(|| (network.revision(), SortedSet::new()));
         outcome
     }
 
     fn remove(&mut self, number: u16) -> Result<(), NetlinkError> {
-        let services = self.networks.remove(&number).unwrap_or_default().services.into_iter();
+        let mut installed = self.networks.remove(&number).unwrap_or_default();
+        installed.release_udp_flows(&mut self.maps, number, &BTreeSet::new());
+        let services = installed.services.into_iter();
         let removals = services.map(|(ip, service)| service.remove(&mut self.maps, (number, ip)));
         removals.fold(Ok(()), Result::and)
     }

@@ -1,4 +1,4 @@
-//! Decides whether the container at an address still exists, and can be reached (ADR 48).
+//! Decides whether the container at an address still exists (ADR 48).
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -15,19 +15,13 @@ use crate::observed::Observed;
 pub struct FailedHosts {
     /// Hosts that have answered no probe for so long that their containers count as gone.
     pub lost: BTreeSet<IpAddr>,
-    /// Hosts whose unencrypted tunnel has been silent only briefly, which may be a false alarm.
-    pub vxlan_silent: BTreeSet<IpAddr>,
-    /// The same for the WireGuard tunnel.
-    pub wireguard_silent: BTreeSet<IpAddr>,
 }
 
 /// The state of the container at an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Presence {
-    /// Nothing shows that the container is gone or unreachable.
+    /// Nothing shows that the container is gone.
     Present,
-    /// The tunnel to its host has been silent briefly, so replies may still arrive.
-    Silent,
     /// Its host is lost.
     HostLost,
     /// No endpoint has the address.
@@ -76,12 +70,9 @@ impl Planner {
     /// Returns the state of the container that has, or had, an address.
     #[doc(hidden)]
     pub fn presence(&self, network: &Network, ip: IpAddr) -> Presence {
-        let FailedHosts { lost, vxlan_silent, wireguard_silent } = &self.failed_hosts;
-        let silent = if network.encrypted { wireguard_silent } else { vxlan_silent };
         let unrecorded = || self.unrecorded.as_ref()?.get(&(network.id, ip)).copied();
         match network.host(ip).or_else(unrecorded) {
-            Some(host) if lost.contains(&host) => Presence::HostLost,
-            Some(host) if silent.contains(&host) => Presence::Silent,
+            Some(host) if self.failed_hosts.lost.contains(&host) => Presence::HostLost,
             None if self.unrecorded.is_some() && network.contains(ip) => Presence::Withdrawn,
             Some(_) | None => Presence::Present,
         }

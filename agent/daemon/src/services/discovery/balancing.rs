@@ -74,7 +74,8 @@ impl Balancing {
 
     /// Reads the networks that have changed. Returns whether the load balancer is affected.
     fn update(&mut self, Snapshot { node, catalog, .. }: &Snapshot) -> bool {
-        let DesiredServices { backends, is_complete, recorded, .. } = &mut self.services;
+        let DesiredServices { backends, is_complete, recorded, keeping_udp_flows, .. } =
+            &mut self.services;
         let (before, mut has_changed) = ((*is_complete, recorded.len()), false);
         *is_complete = catalog.is_complete();
         for id in catalog.changed_networks(&self.applied) {
@@ -88,6 +89,10 @@ impl Balancing {
                 has_changed |= selected.remove(&address) != all;
                 selected.extend(all.map(|all| (address, all)));
             }
+            let keeping = network.containers().filter(|(_, one)| one.keeps_udp_flows());
+            let keeping = BTreeSet::from_iter(keeping.flat_map(|(_, one)| &one.addresses).copied());
+            has_changed |= keeping_udp_flows.remove(&id).unwrap_or_default() != keeping;
+            keeping_udp_flows.extend((!keeping.is_empty()).then_some((id, keeping)));
             let is_local = network.containers().any(|(_, one)| Some(one.node) == *node);
             let is_new = if is_local { self.local.insert(id) } else { self.local.remove(&id) };
             if !selected.is_empty() {

@@ -36,7 +36,10 @@ INLINE void advance(const struct tuple *key, struct flow *entry, struct flow *fl
   invert(&flow->translated, other_key);
   struct flow *other = lookup(is_established ? &established_v1 : lru_table(key), other_key);
   if (other) other->seen_ns = flow->seen_ns;
-  if (key->protocol != IPPROTO_TCP) return;
+  if (key->protocol != IPPROTO_TCP) {
+    if (entry->state & UNANSWERED) entry->state &= ~UNANSWERED;
+    return;
+  }
   if (tcp_flags & TCP_FIN) entry->state |= FIN_SEEN;
   __u8 closed = tcp_flags & TCP_RST ? RESET : 0;
   if (other && entry->state & other->state & FIN_SEEN) closed |= FINISHED;
@@ -151,6 +154,18 @@ FUNCTION void store_reply(const struct tuple *key, const struct flow *flow,
   set_bypass(reply_key, 0);
 }
 
+// Whether a flow stays with a backend that was missing from `backends_v1`.
+FUNCTION int keeps_flow(const struct tuple *key, const struct flow *flow,
+                        const struct backend_key *backend, struct tuple *reply_key) {
+  if (key->protocol != IPPROTO_UDP) return 0;
+  struct service_key own = {key->network, backend->address};
+  // The agent may have moved the backend from one map to the other between the two lookups.
+  if (!lookup(&keeping_udp, &own)) return lookup(&backends_v1, backend) != 0;
+  invert(&flow->translated, reply_key);
+  const struct flow *reply = lookup(&datagrams_v1, reply_key);
+  return reply && !(reply->state & UNANSWERED);
+}
+
 enum continuation { NEW_FLOW, SAME_FLOW, BACKEND_GONE };
 
 // Whether a client's packet continues the flow that has its tuple. Also follows a backend whose MAC
@@ -163,7 +178,9 @@ INLINE enum continuation continuation_of(const struct tuple *key, struct flow *f
   if (backend && flow->delivery == TO_NEXT_HOP) flow->next_hop = backend->next_hop;
   int is_tcp = key->protocol == IPPROTO_TCP;
   if (!is_tcp || is_syn(packet)) {
-    if (!backend && !same_address(&key->to, &flow->translated.to)) return NEW_FLOW;
+    if (!backend && !same_address(&key->to, &flow->translated.to) &&
+        !keeps_flow(key, flow, &backend_key, reply_key))
+      return NEW_FLOW;
     if (is_tcp ? is_established || flow->state || flow->sequence != sequence
                : flow->seen_ns + IDLE_TIMEOUT < now_ns())
       return NEW_FLOW;

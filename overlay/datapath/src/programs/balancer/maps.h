@@ -96,6 +96,8 @@ MAP(backends_v1, BPF_MAP_TYPE_HASH, struct backend_key, struct backend, 131072, 
 // Backends that have left their service, and may still have connections. The value is the next hop
 // towards the backend's address, or zero if the backend no longer exists.
 MAP(former_backends, BPF_MAP_TYPE_HASH, struct backend_key, struct mac, 65536, BPF_F_NO_PREALLOC);
+// Backends that have just lost their rank, and keep their UDP flows. The key has their own address.
+MAP(keeping_udp, BPF_MAP_TYPE_HASH, struct service_key, __u8, 8192, BPF_F_NO_PREALLOC);
 // Open TCP connections never expire and are never evicted, so they can be idle for any time.
 MAP(established_v1, BPF_MAP_TYPE_HASH, struct tuple, struct flow, 2 * CONNECTIONS_MAX,
     BPF_F_NO_PREALLOC);

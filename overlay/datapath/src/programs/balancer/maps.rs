@@ -49,6 +49,8 @@ pub(super) struct ServiceMaps {
     /// The same backends by address.
     backends: Map<BackendKey, BackendValue>,
     pub(super) former_backends: FormerBackends,
+    /// The backends that keep their UDP flows, by their own address.
+    pub(super) keeping_udp: Map<HeaderKey, u8>,
 }
 
 impl ServiceMaps {
@@ -58,6 +60,7 @@ impl ServiceMaps {
             slots: maps.take("slots_v1")?,
             backends: maps.take("backends_v1")?,
             former_backends: FormerBackends::open(maps)?,
+            keeping_udp: maps.take("keeping_udp")?,
         })
     }
 
