@@ -136,6 +136,22 @@ mod tier_long {
         assert_gone(&fixture, &mut connections, &[0]).await;
     }
 
+    /// A label's port closes at about the time when its last container exits.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_connection_is_reset_if_its_backend_exits_after_the_last_port_has_closed() {
+        let fixture = Fixture::new(Balancer::Ebpf(""), &[1]).await;
+        let mut connections = connect(&fixture, Balancer::Ebpf("")).await;
+        connections.retain(|it| fixture.routes[it.route].client != Client::ExposingHost);
+        let host = &fixture.testbed.hosts[0];
+        host.weft(&["unexpose", "blue"]).done();
+        host.weft(&["service", "rm", "web", "--network", "blue"]).done();
+        let is_closed =
+            async || (!host.nft("list tables").stdout.contains("weft-access")).then_some(());
+        eventually("the host forwards nothing", is_closed).await;
+        fixture.remove(0);
+        assert_gone(&fixture, &mut connections, &[0]).await;
+    }
+
     async fn lose_each_host(balancer: Balancer) {
         let fixture = Fixture::new(balancer, &HOSTS).await;
         let mut connections = connect(&fixture, balancer).await;
