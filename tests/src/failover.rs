@@ -1,14 +1,15 @@
 //! Three hosts with one backend each, and clients that use the first host while the third fails.
 //! The benchmark and the tests share this scenario.
 
+pub mod engines;
 mod load;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use serde_json::json;
-use weft_api::control::{MemberState, ServiceResource};
+use serde_json::{Value, json};
+use weft_api::control::ServiceResource;
 
 use crate::testbed::reporter::Reporter;
 use crate::testbed::{Cut, Runtime, Sandbox, Testbed, eventually, knows, pod};
@@ -126,12 +127,18 @@ impl Scenario {
 
     /// Waits until every request succeeds, and each route leads to exactly these hosts.
     pub async fn reaches(&self, hosts: &[usize]) {
-        let expected = BTreeSet::from_iter(hosts.iter().copied());
-        eventually(&format!("all routes lead to hosts {hosts:?}"), async || {
+        self.reaches_and_lists(hosts, hosts).await;
+    }
+
+    /// As [`Scenario::reaches`], while `tasks.web` lists other hosts than the connections reach.
+    pub async fn reaches_and_lists(&self, hosts: &[usize], listed: &[usize]) {
+        eventually(&format!("connections reach {hosts:?}, and DNS lists {listed:?}"), async || {
             let load = self.load();
             tokio::time::sleep(WINDOW).await;
             let samples = load.finish(WINDOW / 2);
             let is_right = |route| {
+                let expected = if route == Route::Dns { listed } else { hosts };
+                let expected = BTreeSet::from_iter(expected.iter().copied());
                 let own = || samples.iter().filter(move |sample| sample.route == route);
                 own().all(|sample| !sample.hosts.is_empty())
                     && BTreeSet::from_iter(own().flat_map(|it| it.hosts.clone())) == expected
@@ -165,15 +172,20 @@ impl Scenario {
         self.testbed.cut(&[]);
     }
 
-    /// Stops an agent, and waits until gossip alone would have removed its backend.
+    /// Stops an agent, and waits until the first host lists its backend as unchecked.
     pub async fn stop_agent_until_it_has_failed(&mut self, host: usize) {
         self.testbed.hosts[host].stop();
-        eventually("the agent has failed", async || {
-            let members = self.testbed.hosts[0].client.members().await.ok()?;
-            members.iter().any(|member| member.state == MemberState::Failed).then_some(())
+        let name = &self.testbed.hosts[host].name;
+        eventually(&format!("the agent of {name} counts as silent"), async || {
+            // Each poll starts a process, which is slow on an emulated host.
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            let services: Value = self.testbed.hosts[0].weft(&["service", "ls", "--json"]).json();
+            let backends = services[0]["backends"].as_array()?;
+            backends
+                .iter()
+                .any(|it| it["host"] == *name && it["state"] == "agent_silent")
+                .then_some(())
         })
         .await;
-        // Entries are hidden 5 s after their node has failed.
-        tokio::time::sleep(Duration::from_secs(6)).await;
     }
 }

@@ -1,6 +1,7 @@
 //! A Swarm that runs before Weft is installed, and the ways to install Weft in it.
 
 use std::fs::{self, File};
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -9,7 +10,7 @@ use super::distribution::Distribution;
 use super::docker::{Docker, Mode};
 use super::eventually;
 use super::process::Process;
-use super::program::{Ran, built, weft_binary};
+use super::program::{Ran, built};
 use super::release::Release;
 
 const REGISTRY_PORT: u16 = 5000;
@@ -44,6 +45,13 @@ impl Registry {
 /// The statically linked build, which packages and the image contain.
 fn static_weft() -> PathBuf {
     built("plugin", "make plugin").join("rootfs/bin/weft")
+}
+
+/// A dynamically linked program names its loader in its first page.
+fn is_dynamic(program: &Path) -> bool {
+    let mut page = Vec::new();
+    File::open(program).and_then(|file| file.take(4096).read_to_end(&mut page)).expect("a program");
+    page.windows(4).any(|bytes| bytes == b"/ld-")
 }
 
 fn text(path: &Path) -> &str {
@@ -97,15 +105,51 @@ impl Docker {
         host.answers().await;
     }
 
+    /// Creates the relay plugin, which `weft swarm setup` then only enables. The engine would spend
+    /// many seconds compressing the test build's executable, so that is added afterwards.
+    ///
+    /// # Panics
+    /// The engine returns an error.
+    pub fn create_relay(&self, host: usize) {
+        let (engine, directory) = (&self.engines[host], self.testbed.hosts[host].directory());
+        let config = serde_json::json!({
+            "entrypoint": ["/bin/weft-relay"],
+            "interface": {
+                "socket": "weft.sock",
+                "types": ["docker.networkdriver/1.0", "docker.ipamdriver/1.0"],
+            },
+            "network": {"type": "none"},
+            "mounts": [{
+                "source": "/run/docker/plugins",
+                "destination": "/host/run/docker/plugins",
+                "type": "bind",
+                "options": ["bind"],
+            }],
+        });
+        let source = directory.join("relay");
+        fs::create_dir_all(source.join("rootfs/bin")).expect("a directory");
+        fs::write(source.join("config.json"), config.to_string()).expect("a file");
+        engine.docker(&["plugin", "create", "weft:latest", text(&source)]).done();
+        let id = engine.docker(&["plugin", "inspect", "--format={{.ID}}", "weft:latest"]).line();
+        let relay = directory.join(format!("var-lib/docker/plugins/{id}/rootfs/bin/weft-relay"));
+        let weft = self.static_binary(host).canonicalize().expect("a program");
+        let linked = fs::hard_link(&weft, &relay);
+        linked.or_else(|_| fs::copy(&weft, &relay).map(drop)).expect("a file");
+    }
+
+    /// The relay plugin has no shared libraries. Earlier releases are always linked statically.
+    fn static_binary(&self, host: usize) -> PathBuf {
+        let installed = self.testbed.hosts[host].binary();
+        if is_dynamic(installed) { static_weft() } else { installed.to_owned() }
+    }
+
     /// Builds a `weft swarm` command for a host. It reaches only that host's engine and agent,
     /// because each host has its own `/run`.
     pub fn swarm_command(&self, host: usize, arguments: &[&str]) -> Command {
         let config = self.testbed.hosts[host].directory().join("weft.toml");
         let config = format!("WEFT_CONFIG={}", config.display());
-        // The command copies its own executable into the relay plugin, so it must be linked
-        // statically. Earlier releases always are.
-        let installed = self.testbed.hosts[host].binary();
-        let weft = if installed == weft_binary() { static_weft() } else { installed.to_owned() };
+        // The command copies its own executable into the relay plugin.
+        let weft = self.static_binary(host);
         let command = ["--ignore-environment", &config, text(&weft), "swarm"];
         let cli = self.engines[host].cli.with_timeout(SWARM_COMMAND_TIMEOUT);
         cli.bounded("env", &[&command, arguments].concat())

@@ -40,6 +40,8 @@ pub enum Cut {
     Between(usize, usize),
     /// Drops the VXLAN packets from a quarter of the source ports, like a dead ECMP path.
     QuarterOfFlows(u8),
+    /// Drops a host's packets to the control port of the Swarm's managers.
+    SwarmControl(usize),
 }
 
 impl Cut {
@@ -79,6 +81,9 @@ impl Cut {
                 format!("iifname {set} oifname {set} drop;")
             }
             Self::QuarterOfFlows(rest) => format!("udp dport 4789 udp sport & 3 == {rest} drop;"),
+            Self::SwarmControl(host) => {
+                format!("iifname \"{}\" tcp dport 2377 drop;", port(host + 1))
+            }
             Self::Loss(percent) => format!("numgen random mod 100 < {percent} drop;"),
         }
     }

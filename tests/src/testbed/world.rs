@@ -67,6 +67,11 @@ impl Drop for HostNamespaces {
 }
 
 impl Entrance {
+    /// The PID of the host's init process, as the test sees it.
+    pub(super) fn init_id(self) -> u32 {
+        self.init
+    }
+
     /// Wraps a command so that it runs in the host's namespaces.
     pub(super) fn enter(self, inner: &Command) -> Command {
         let mut command = Command::new("nsenter");

@@ -1,6 +1,8 @@
-//! New connections avoid a host that the client's host cannot reach, and only such a host.
+//! New connections avoid a host that the client's host cannot reach, and only such a host. They
+//! prefer backends whose agent checks them.
 
 mod disturbances;
+mod silent_agents;
 
 use std::net::{SocketAddr, UdpSocket};
 use std::thread;
@@ -65,23 +67,6 @@ async fn all_routes_avoid_a_host_whose_tunnel_is_down_and_return_to_it() {
 
 mod tier_ci {
     use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_stopped_agents_backends_stay_in_use_while_its_kernel_answers() {
-        let mut scenario = Scenario::new().await;
-        scenario.stop_agent_until_it_has_failed(VICTIM).await;
-        scenario.reaches(&ALL).await;
-        scenario.testbed.hosts[0].kill();
-        scenario.testbed.hosts[0].start(&[]);
-        scenario.testbed.hosts[0].answers().await;
-        scenario.reaches(&ALL).await;
-        scenario.inject(Fault::BlackHole);
-        scenario.reaches(&SURVIVORS).await;
-        scenario.testbed.cut(&[]);
-        scenario.reaches(&ALL).await;
-        scenario.testbed.hosts[0].weft(&["forget", "h3", "--force"]).done();
-        scenario.reaches(&SURVIVORS).await;
-    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_repeated_syn_reaches_another_backend_while_the_clients_agent_is_down() {
