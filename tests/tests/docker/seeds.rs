@@ -8,8 +8,8 @@ use serde::Serialize;
 
 /// The number of seeds that run at the same time. A seed spends most of its time waiting, except in
 /// an emulated guest, which has one CPU.
-fn worker_count() -> usize {
-    if thread::available_parallelism().is_ok_and(|cpus| cpus.get() == 1) { 1 } else { 3 }
+fn worker_count(most: usize) -> usize {
+    if thread::available_parallelism().is_ok_and(|cpus| cpus.get() == 1) { 1 } else { most }
 }
 
 pub(crate) fn selected(default: Range<u64>) -> Range<u64> {
@@ -20,6 +20,16 @@ pub(crate) fn selected(default: Range<u64>) -> Range<u64> {
 
 /// Runs every seed, and then fails with the seed and the steps of each run that panicked.
 pub(crate) fn run_all<Step: Serialize + Sync>(
+    default: Range<u64>,
+    steps_of: impl Fn(u64) -> Vec<Step> + Sync,
+    run: impl Fn(u64, &[Step]) + Sync,
+) {
+    run_all_on(3, default, steps_of, run);
+}
+
+/// As [`run_all`], with another limit on the seeds that run at the same time.
+pub(crate) fn run_all_on<Step: Serialize + Sync>(
+    workers: usize,
     default: Range<u64>,
     steps_of: impl Fn(u64) -> Vec<Step> + Sync,
     run: impl Fn(u64, &[Step]) + Sync,
@@ -37,7 +47,7 @@ pub(crate) fn run_all<Step: Serialize + Sync>(
     };
     let work = || std::iter::from_fn(next_seed).filter_map(failure).collect::<String>();
     let failures = thread::scope(|scope| {
-        let workers: Vec<_> = (0..worker_count()).map(|_| scope.spawn(work)).collect();
+        let workers: Vec<_> = (0..worker_count(workers)).map(|_| scope.spawn(work)).collect();
         workers.into_iter().map(|worker| worker.join().expect("a worker")).collect::<String>()
     });
     assert!(failures.is_empty(), "{failures}");
