@@ -1,6 +1,8 @@
 //! Measures what clients observe when a host fails. Each fault has its own cluster, and all
 //! clusters run at the same time.
 
+pub(crate) mod half_failures;
+
 use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
@@ -119,7 +121,7 @@ fn rows(fault: Fault, runs: &[Run]) -> Vec<Row> {
     ]
 }
 
-/// Counts the DNS responses without the backend of a stopped agent, and the failed requests.
+/// Counts the `tasks.web` responses without the backend of a stopped agent, and failed requests.
 fn stop_agent(scenario: &mut Scenario) -> Row {
     let load = scenario.load();
     for _ in 0..RUNS {
@@ -133,7 +135,7 @@ fn stop_agent(scenario: &mut Scenario) -> Row {
     let count = samples.iter().filter(|it| is_dropped(it) || it.hosts.is_empty()).count();
     let measured = format!("{count} of {}", samples.len());
     Row::judged(
-        "Stopped agent: requests that fail or miss its backend",
+        "Stopped agent: failed requests, and `tasks.web` without its backend",
         "none",
         measured,
         count == 0,

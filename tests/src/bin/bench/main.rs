@@ -46,8 +46,8 @@ const PART_MAX: Duration = Duration::from_secs(1800);
 const USAGE: &str = "usage: bench --weft PROGRAM [--markdown FILE] [--only PART]...
        bench --weft PROGRAM --path NAME,CLIENT_NETNS,SERVER_NETNS,ADDRESS:PORT...
 parts: entries attach peers addresses race paths policy idle metrics insight background trace
-       networks page strangers docker names forwarding maps services cni repair failover probing
-       scale";
+       networks page strangers docker names forwarding maps services cni repair failover
+       half-failures probing scale";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Part {
@@ -74,12 +74,13 @@ enum Part {
     Cni,
     Repair,
     Failover,
+    HalfFailures,
     Probing,
     Scale,
 }
 
 /// The parts of the benchmark and their names, in the order of the result table.
-const PARTS: [(&str, Part); 25] = [
+const PARTS: [(&str, Part); 26] = [
     ("entries", Part::Entries),
     ("attach", Part::Attach),
     ("peers", Part::Peers),
@@ -103,6 +104,7 @@ const PARTS: [(&str, Part); 25] = [
     ("cni", Part::Cni),
     ("repair", Part::Repair),
     ("failover", Part::Failover),
+    ("half-failures", Part::HalfFailures),
     ("probing", Part::Probing),
     ("scale", Part::Scale),
 ];
@@ -235,6 +237,7 @@ async fn one(part: Part, beds: Fixtures) -> anyhow::Result<Vec<Row>> {
         Part::Cni => cni::measure().await,
         Part::Repair => repair::measure().await,
         Part::Failover => failover::measure().await,
+        Part::HalfFailures => failover::half_failures::measure().await,
         Part::Probing => background::measure_probing().await,
         Part::Scale => scale::measure(&beds).await,
     }
