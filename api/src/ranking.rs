@@ -30,7 +30,7 @@ pub enum BackendState {
     Unreachable,
     /// Neither its host nor its agent responds, or the host has rebooted.
     Offline,
-    /// Its health check port accepts no connections.
+    /// It has not passed the check of its service's port.
     PortCheckFailed,
     /// It fails its Docker health check.
     DockerUnhealthy,
@@ -82,7 +82,7 @@ impl fmt::Display for BackendState {
             Self::Paused => "paused",
             Self::SwarmNodeDown => "Swarm node is down",
             Self::Unreachable | Self::Offline => "unreachable",
-            Self::PortCheckFailed => "unhealthy: port check fails",
+            Self::PortCheckFailed => "unhealthy: has not passed its port check",
             Self::DockerUnhealthy => "unhealthy: Docker's health check fails",
             Self::NotReady => "not ready",
         })

@@ -11,6 +11,7 @@ mod storage;
 #[cfg(test)]
 mod tests;
 mod tracker;
+mod udp_flows;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -232,7 +233,7 @@ impl Catalog {
                 }
                 let serves = container.virtual_ips().collect();
                 let record = ContainerRecord { names, addresses, serves };
-                let is_unreachable = !container.host.has_live_agent();
+                let is_unreachable = matches!(container.host, HostState::Offline | HostState::Lost);
                 updates.push(Update::Container { network, endpoint, record, is_unreachable });
                 let status = ContainerStatus {
                     node,

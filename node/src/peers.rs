@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use weft_api::{Boot, Definition, NodeId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::{Member, MemberState, NetworkDb};
+use weft_planner::FailedHosts;
 
 use crate::tunnel_ends;
 
@@ -60,6 +61,17 @@ pub enum Verdict {
     Down,
     /// The peer answers, but is avoided because the path has failed repeatedly.
     Flapping,
+}
+
+/// The results of all probes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Verdicts {
+    /// A tunnel is missing until it has answered or timed out.
+    pub tunnels: SortedMap<Tunnel, Verdict>,
+    /// The peers whose hosts answer some probe, if only at the gossip port.
+    pub running: SortedSet<NodeId>,
+    /// The lost hosts by address, for the data path.
+    pub hosts: FailedHosts,
 }
 
 /// A way to send packets to a peer.
@@ -146,6 +158,8 @@ pub struct Peer {
     agent: Agent,
     /// In the order of preference.
     paths: Vec<Path>,
+    /// The host answers some probe.
+    is_running: bool,
     /// The host has answered no probe of any kind for 30 s.
     is_lost: bool,
     /// The short ids of the members that this peer, as a Swarm manager, reports as down.
@@ -168,6 +182,7 @@ impl Peer {
             (true, None | Some(Verdict::Up)) => HostState::Live,
             (true, Some(_)) => HostState::Unreachable,
             (false, Some(Verdict::Up)) => HostState::AgentSilent,
+            (false, None) if transport.is_none() && self.is_running => HostState::AgentSilent,
             (false, _) if self.is_lost => HostState::Lost,
             (false, _) => HostState::Offline,
         }
@@ -244,6 +259,7 @@ impl PeerTable {
         if !state.has_live_agent() {
             peer.agent = Agent::Silent(boot);
         }
+        peer.is_running |= state == HostState::AgentSilent;
         let verdict = match state {
             HostState::Live | HostState::Offline | HostState::Lost => None,
             HostState::AgentSilent => Some(Verdict::Up),
@@ -260,18 +276,18 @@ impl PeerTable {
     }
 
     /// Stores the probes' results. Returns the peers that have changed.
-    pub(crate) fn set_verdicts(
-        &mut self,
-        verdicts: &SortedMap<Tunnel, Verdict>,
-        is_lost: &dyn Fn(IpAddr) -> bool,
-    ) -> SortedSet<NodeId> {
+    pub(crate) fn set_verdicts(&mut self, verdicts: &Verdicts) -> SortedSet<NodeId> {
         let mut changed = SortedSet::new();
         for (&node, peer) in &mut self.peers {
             let before = peer.clone();
             for transport in [Transport::Vxlan, Transport::WireGuard] {
-                peer.set_verdict(transport, verdicts.get(&Tunnel { node, transport }).copied());
+                peer.set_verdict(
+                    transport,
+                    verdicts.tunnels.get(&Tunnel { node, transport }).copied(),
+                );
             }
-            peer.is_lost = is_lost(peer.address);
+            peer.is_running = verdicts.running.contains(&node);
+            peer.is_lost = verdicts.hosts.lost.contains(&peer.address);
             if *peer != before {
                 changed.insert(node);
             }
@@ -298,6 +314,7 @@ impl PeerTable {
                 boot: member.boot,
                 agent: Agent::Live,
                 paths: Vec::new(),
+                is_running: false,
                 is_lost: false,
                 reported_down: Vec::new(),
                 is_swarm_node_down: false,

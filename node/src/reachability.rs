@@ -13,9 +13,8 @@ use std::time::{Duration, Instant};
 
 use weft_api::NodeId;
 use weft_collections::{SharedSort, SortedMap};
-use weft_planner::FailedHosts;
 
-use crate::peers::{Tunnel, Verdict};
+use crate::peers::{Tunnel, Verdict, Verdicts};
 pub use targets::{Target, Targets};
 
 /// The interval between the probes of a tunnel that [is used](Target::is_used).
@@ -51,15 +50,6 @@ const FLAP_WINDOW: Duration = Duration::from_secs(10);
 /// A host is lost after this many unanswered probes of its gossip port, which span at least 30 s.
 /// Probes are counted instead of time, because this agent may have been stalled.
 const LOST_AFTER_PROBES: u32 = 7;
-
-/// What [`Reachability`] has decided.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Verdicts {
-    /// A tunnel is missing until it has answered or timed out.
-    pub tunnels: SortedMap<Tunnel, Verdict>,
-    /// The lost hosts by address, for the data path.
-    pub hosts: FailedHosts,
-}
 
 /// A probe to send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -163,6 +153,11 @@ impl Reachability {
     /// Handles a probe of a failed peer's gossip port, where the kernel answers without an agent.
     /// Returns whether the host has just become lost.
     pub fn handle_gossip_probe(&mut self, node: NodeId, is_silent: bool) -> bool {
+        // If only the agent answers a tunnel's probes, their loss says nothing about the host.
+        let paths = self.paths.values_mut().filter(|path| !is_silent && path.tunnel.node == node);
+        for path in paths.filter(|path| path.is_kernel == Some(false)) {
+            path.misses.take_if(|_| matches!(path.state, State::Used(_)));
+        }
         let misses = self.gossip_misses.entry(node).or_default();
         *misses = if is_silent { misses.saturating_add(1) } else { 0 };
         *misses == LOST_AFTER_PROBES
@@ -209,6 +204,10 @@ impl Reachability {
             }
         }
         all.hosts.lost = lost;
+        let answering = self.gossip_misses.iter().filter(|(_, misses)| **misses == 0);
+        let with_reply = all.tunnels.iter().filter(|(_, verdict)| **verdict == Verdict::Up);
+        all.running =
+            answering.map(|(id, _)| *id).chain(with_reply.map(|(it, _)| it.node)).collect();
         all
     }
 

@@ -1,6 +1,7 @@
 //! Public items of earlier releases, kept only for compatibility. `weft-agent` re-exports them.
 
 pub mod doctor;
+mod views;
 
 use serde::{Deserialize, Serialize};
 use weft_api::control::{EventResource, TraceEnd, TraceReport};

@@ -23,7 +23,8 @@ use weft_api::NodeId;
 use weft_collections::SortedMap;
 use weft_datapath::kernel::probe;
 use weft_datapath::programs::probe_reply::Responder;
-use weft_node::reachability::{Reachability, Targets, Verdicts};
+use weft_node::peers::Verdicts;
+use weft_node::reachability::{Reachability, Targets};
 use weft_planner::op::FdbEntry;
 
 use frame::{Fragmentation, Frame, Kind};

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use weft_api::ranking::BackendState;
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::{Cause, Change, Entry, NetworkDb, TableEvent};
@@ -11,20 +10,16 @@ use weft_planner::{PEER_TABLE, PeerRecord};
 
 use super::duplicates::Duplicates;
 use super::replaced::ReplacedNodes;
+use super::udp_flows::UdpFlowDelays;
 use super::{Catalog, Container};
 use crate::hostnames::Value;
-use crate::peers::{HostState, Peer, PeerTable, Transport, Verdict};
-use crate::reachability::Verdicts;
+use crate::peers::{HostState, Peer, PeerTable, Transport, Verdict, Verdicts};
 use crate::services::Service;
 use crate::{HOSTNAMES_TABLE, Hostnames};
 
 const TABLES: [&str; 2] = [PEER_TABLE, HOSTNAMES_TABLE];
 /// How long a ready node without a stored catalog waits for its peers' tables.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long established UDP flows stay with a backend that has lost its rank.
-const UDP_FLOW_DELAY: Duration = Duration::from_secs(3);
-/// The steps in which that time is extended while the backend's path recovers.
-const UDP_FLOW_EXTENSION: Duration = Duration::from_millis(500);
 
 /// The catalog, and the state that only its updates need.
 #[derive(Debug, Default)]
@@ -36,8 +31,7 @@ pub(crate) struct Tracker {
     /// which its log must arrive to replace them.
     restored: SortedMap<(NetworkId, NodeId), u64>,
     pub(crate) peers: PeerTable,
-    /// The deadlines of [`Container::keeps_udp_flows`].
-    udp_flow_deadlines: SortedSet<(Instant, NetworkId, EndpointId)>,
+    udp_flows: UdpFlowDelays,
     sync_deadline: Option<Instant>,
 }
 
@@ -69,7 +63,8 @@ impl Tracker {
             let seq = self.restored.entry((id, container.node)).or_default();
             *seq = container.seq.max(*seq);
             let container = Container { udp_flows_until: None, ..container.clone() };
-            self.catalog.set(id, endpoint, Some(self.marked(db, id, container)));
+            let container = self.updated(db, (id, endpoint), container, now);
+            self.catalog.set(id, endpoint, Some(container));
         }
     }
 
@@ -112,8 +107,7 @@ impl Tracker {
         }
         container.node = owner;
         container.apply(&event.table, (event.change != Change::Delete).then_some(&event.value));
-        let mut container = self.marked(db, network, container);
-        self.delay_udp_flows(network, endpoint, &mut container, now);
+        let container = self.updated(db, (network, endpoint), container, now);
         self.put(db, network, endpoint, container);
     }
 
@@ -200,47 +194,33 @@ impl Tracker {
         Container { host, is_swarm_node_down, ..container }
     }
 
-    /// Starts the delay of a backend's UDP flows if `new` has lost the rank of the stored record.
-    /// A stopping backend is about to close its socket, so its flows move at once.
-    fn delay_udp_flows(
+    /// Like [`Self::marked`], for a change that can cost a backend its rank.
+    fn updated(
         &mut self,
-        network: NetworkId,
-        id: EndpointId,
-        new: &mut Container,
+        db: &NetworkDb,
+        (network, id): (NetworkId, EndpointId),
+        container: Container,
         now: Instant,
-    ) {
-        let (old, state) = (self.catalog.container(network, id).map(Container::state), new.state());
-        if matches!(state, BackendState::Healthy | BackendState::Stopping)
-            || new.virtual_ips().next().is_none()
-        {
-            new.udp_flows_until = None;
-        } else if old.is_some_and(|old| old.probably_works() && old < state) {
-            new.udp_flows_until = Some(now + UDP_FLOW_DELAY);
-            self.udp_flow_deadlines.insert((now + UDP_FLOW_DELAY, network, id));
-        }
+    ) -> Container {
+        let (old, mut new) =
+            (self.catalog.container(network, id), self.marked(db, network, container));
+        self.udp_flows.handle_change((network, id), old, &mut new, now);
+        new
     }
 
-    /// Lets UDP flows move after their delay, unless their backend's path has just recovered.
-    fn end_udp_flow_delays(&mut self, db: &NetworkDb, now: Instant) {
-        while self.udp_flow_deadlines.first().is_some_and(|(due, ..)| *due <= now) {
-            let Some((due, network, id)) = self.udp_flow_deadlines.pop_first() else { return };
-            let container = self.catalog.container(network, id);
-            let Some(container) = container.filter(|one| one.udp_flows_until == Some(due)) else {
-                continue;
-            };
+    fn advance_udp_flows(&mut self, db: &NetworkDb, now: Instant) {
+        let is_recovering = |network, container: &Container| {
             let peer = self.peers.get(container.node).zip(transport_of(db, network));
-            let verdict = peer.and_then(|(peer, transport)| peer.selected_path(transport)?.verdict);
-            let until = (verdict == Some(Verdict::Silent)).then_some(now + UDP_FLOW_EXTENSION);
-            let container = Container { udp_flows_until: until, ..container.clone() };
-            self.udp_flow_deadlines.extend(until.map(|until| (until, network, id)));
-            self.catalog.set(network, id, Some(container));
-        }
+            let path = peer.and_then(|(peer, transport)| peer.selected_path(transport));
+            path.is_some_and(|path| path.verdict == Some(Verdict::Silent))
+        };
+        self.udp_flows.advance(&mut self.catalog, &is_recovering, now);
     }
 
     pub(crate) fn set_verdicts(&mut self, db: &NetworkDb, verdicts: &Verdicts, now: Instant) {
-        let is_lost = |address| verdicts.hosts.lost.contains(&address);
-        let changed = self.peers.set_verdicts(&verdicts.tunnels, &is_lost);
+        let changed = self.peers.set_verdicts(verdicts);
         self.mark_containers(db, &changed, now);
+        self.advance_udp_flows(db, now);
     }
 
     /// Excludes the containers of nodes that have been replaced, or includes them again.
@@ -266,15 +246,14 @@ impl Tracker {
         let before = self.catalog.clone();
         for (network, known) in before.networks() {
             for (id, container) in known.records().filter(|(_, one)| nodes.contains(&one.node)) {
-                let mut container = self.marked(db, network, container.clone());
-                self.delay_udp_flows(network, id, &mut container, now);
+                let container = self.updated(db, (network, id), container.clone(), now);
                 self.catalog.set(network, id, Some(container));
             }
         }
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        let flows = self.udp_flow_deadlines.first().map(|(due, ..)| *due);
+        let flows = self.udp_flows.poll_timeout();
         [self.peers.poll_timeout(), flows, self.sync_deadline].into_iter().flatten().min()
     }
 
@@ -282,7 +261,6 @@ impl Tracker {
     /// Returns the deletions of the stored forwarding entries that turned out to be withdrawn.
     pub(crate) fn advance(&mut self, db: &NetworkDb, own: NodeId, now: Instant) -> Vec<TableEvent> {
         self.update_peers(db, now);
-        self.end_udp_flow_delays(db, now);
         if !self.catalog.is_complete && (db.is_ready() || self.sync_deadline.is_some()) {
             let has_arrived = |network| {
                 let has_log = |peer| peer == own || db.log_progress(network, peer).0 > 0;
@@ -292,7 +270,9 @@ impl Tracker {
                 || db.own_attachments().into_iter().all(has_arrived);
         }
         self.sync_deadline.take_if(|_| self.catalog.is_complete);
-        self.replace_restored(db, now)
+        let deletions = self.replace_restored(db, now);
+        self.advance_udp_flows(db, now);
+        deletions
     }
 
     /// Replaces a peer's stored records once its log has arrived, or can no longer arrive.

@@ -25,6 +25,7 @@ fn peer(paths: &[(Transport, u16)]) -> Peer {
         boot: FIRST_BOOT,
         agent: Agent::Live,
         paths: paths.iter().map(path).collect(),
+        is_running: false,
         is_lost: false,
         reported_down: Vec::new(),
         is_swarm_node_down: false,
@@ -51,6 +52,8 @@ fn only_an_answered_probe_shows_that_the_host_of_a_silent_agent_runs() {
     peer.set_verdict(Transport::Vxlan, Some(Verdict::Up));
     assert_eq!(peer.state(Some(Transport::Vxlan)), HostState::AgentSilent);
     assert_eq!(peer.state(None), HostState::Offline);
+    peer.is_running = true;
+    assert_eq!(peer.state(None), HostState::AgentSilent);
 }
 
 #[test]

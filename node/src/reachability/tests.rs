@@ -90,6 +90,19 @@ fn an_agent_that_answers_may_stall_for_six_seconds() {
 }
 
 #[test]
+fn a_stopped_agent_that_answered_is_excused_while_its_gossip_port_responds() {
+    let (mut fixture, node) = (Fixture::new(1, false), tunnel(0).node);
+    for is_silent in [false, false, false, false, true] {
+        assert_eq!(fixture.verdict(), Some(Verdict::Up));
+        fixture.prober.handle_gossip_probe(node, is_silent);
+        fixture.run(SECOND * 5, |_| None);
+    }
+    assert_eq!(fixture.verdict(), Some(Verdict::Down));
+    fixture.prober.handle_gossip_probe(node, false);
+    assert_eq!(fixture.verdict(), Some(Verdict::Down));
+}
+
+#[test]
 fn loss_delay_and_a_stall_of_the_prober_accuse_no_peer() {
     let hash = |number: usize| xxhash_rust::xxh3::xxh3_64(&number.to_be_bytes());
     let mut fixture = Fixture::new(1, true);

@@ -55,7 +55,7 @@ pub struct BackendView {
     pub host: String,
     /// The reason for the rank.
     pub state: BackendState,
-    /// From 1, the best, to 3. `None` if the backend never receives connections in this state.
+    /// From 1, the best, to 3. `None` if the backend has not passed its checks.
     pub rank: Option<u8>,
     /// The backend has the best rank, and so receives new connections.
     pub selected: bool,
@@ -103,7 +103,10 @@ impl ServiceView {
     /// Describes the backends that are not healthy, with their hosts and the reasons.
     pub fn down(&self) -> Vec<String> {
         let describe = |(one, state): (&ContainerResource, BackendState)| {
-            format!("{} on {} ({state})", one.name, one.host)
+            // An agent of release 0.5.0 gives no reason for a backend that it can reach.
+            let is_known = !self.backends.is_empty() || state == BackendState::Offline;
+            let reason = if is_known { format!(" ({state})") } else { String::new() };
+            format!("{} on {}{reason}", one.name, one.host)
         };
         self.unhealthy_states().into_iter().map(describe).collect()
     }

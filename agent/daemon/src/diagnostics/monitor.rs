@@ -63,11 +63,11 @@ pub(in crate::diagnostics) fn pool_usage(
     swarm: &SwarmServices,
 ) -> Vec<PoolUsage> {
     let own = containers.iter().filter(|one| one.container.network_id == network.id);
-    let own: Vec<ContainerView> = own.cloned().collect();
+    let own: Vec<_> = own.map(|one| &one.container).collect();
     let swarm = swarm.range((network.id, String::new())..);
     let swarm = swarm.map_while(|((id, _), service)| (*id == network.id).then_some(service));
     let mut running = SortedMap::<&str, u128>::new();
-    for service in own.iter().filter_map(|one| services::swarm_service(&one.container)) {
+    for service in own.iter().filter_map(|one| services::swarm_service(one)) {
         *running.entry(service).or_default() += 1;
     }
     // The Swarm allocates a task's address before it finds a node for the task.
@@ -87,7 +87,7 @@ pub(in crate::diagnostics) fn pool_usage(
         // An endpoint has its addresses before it joins a container.
         let local = node.endpoints().of(network.id).flat_map(|one| [one.address, one.address_ipv6]);
         let reserved = reserved.chain(local.flatten().map(|address| address.ip()));
-        let mut usage = PoolUsage::of(&network.name, subnet, &own, reserved, failed.collect());
+        let mut usage = PoolUsage::count(&network.name, subnet, &own, reserved, failed.collect());
         if subnet.pool.is_ipv4() {
             let allocated = pending.min(usage.available());
             (usage.used, pending) = (usage.used + allocated, pending - allocated);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
 use weft_agent_client::exit_reason::ExitReason;
-use weft_agent_client::views::{Condition, Finding, ServiceView};
+use weft_agent_client::views::{Condition, Finding};
 use weft_api::control::{
     AddedAddress, Check, EndpointResource, MemberResource, NetworkResource, ServiceResource,
 };
@@ -18,6 +18,7 @@ use weft_datapath::kernel::neighbour_tables::LowThreshold;
 use weft_datapath::programs::fast_path::Status;
 use weft_datapath::routing::uplink::FeatureKind;
 
+use super::views::ServiceView;
 use crate::doctor::encryption::{self, Obstacle, Unsupported};
 use crate::doctor::engine::{self, EngineNetworks, SocketListener};
 use crate::doctor::tunnels::{self, PeerProbe, ProbeSettings};
@@ -80,7 +81,6 @@ released! {
     doctor::privileges(status: &str) -> Check;
     doctor::probes(sent: u32, missed: u32) -> Check;
     doctor::repairs(repairs: &BTreeMap<String, u64>, last: Option<Duration>) -> Check;
-    doctor::service_health(all: &[ServiceView]) -> Vec<Check>;
     doctor::services(faults: &BTreeMap<String, String>) -> Option<Check>;
     doctor::unserved(all: &[ServiceResource]) -> Option<Check>;
     encryption::ignored_encryption(networks: &[NetworkResource]) -> Vec<Check>;
@@ -94,6 +94,11 @@ released! {
     tunnels::broken(why: &str) -> Check;
     tunnels::judge(settings: &ProbeSettings, tried: &[PeerProbe]) -> Vec<Check>;
     tunnels::unneeded(port: u16) -> Check;
+}
+
+/// Reports each service that has an unhealthy backend, or no backend.
+pub fn service_health(all: &[ServiceView]) -> Vec<Check> {
+    doctor::service_health(&Vec::from_iter(all.iter().map(ServiceView::current))).into_released()
 }
 
 /// Builds the check for a kernel feature from the result of trying the feature. A feature whose

@@ -190,7 +190,7 @@ pub fn swarm_nodes_down(containers: &[ContainerView]) -> Vec<Finding> {
     let check = |(host, tasks): (&str, SortedSet<String>)| {
         let summary = format!(
             "the Swarm reports {host} as down, but its tasks may still run, and receive connections \
-             if their service has no other"
+             if their service has no other backend"
         );
         let hint =
             format!("check Docker on {host} and its connection to the managers, or restart it");

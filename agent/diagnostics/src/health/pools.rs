@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
-use weft_agent_client::views::ContainerView;
 use weft_api::NodeId;
+use weft_api::control::ContainerResource;
 use weft_api::definition::Subnet;
 use weft_collections::SortedSet;
 
@@ -32,10 +32,11 @@ pub struct PoolUsage {
 impl PoolUsage {
     /// Counts the usage. `failed_shares` gives each failed node's name, and the number of addresses
     /// in the part of the subnet that the node allocates from.
-    pub fn of(
+    #[doc(hidden)]
+    pub fn count(
         network: &str,
         subnet: &Subnet,
-        containers: &[ContainerView],
+        containers: &[&ContainerResource],
         reserved: impl IntoIterator<Item = IpAddr>,
         failed_shares: BTreeMap<NodeId, (String, u128)>,
     ) -> Self {
@@ -47,16 +48,15 @@ impl PoolUsage {
         let ends = [subnet.pool.network(), subnet.pool.broadcast()];
         let unusable = ends.iter().filter(|end| pool.is_ipv4() && pool.contains(**end)).count();
         let size = 1_u128.checked_shl(bits).unwrap_or(u128::MAX).saturating_sub(unusable as u128);
-        let addresses = |one: &ContainerView| {
-            [&one.container.addresses[..], &one.container.serves].concat().into_iter()
-        };
+        let addresses =
+            |one: &&ContainerResource| [&one.addresses[..], &one.serves].concat().into_iter();
         let used = containers.iter().flat_map(addresses).chain(reserved).chain(subnet.gateway);
         let used = used.filter(|ip| pool.contains(*ip)).collect::<SortedSet<_>>().len() as u128;
         // Nodes divide the whole subnet among themselves. If allocation is limited to a range, it
         // is unknown how much of a failed node's part lies in that range, so none is counted.
         let shares = failed_shares.into_iter().filter(|_| subnet.range.is_none());
         let stranded = shares.map(|(node, (name, share))| {
-            let own = containers.iter().filter(|one| one.container.node == node);
+            let own = containers.iter().filter(|one| one.node == node);
             (name, share.saturating_sub(own.count() as u128))
         });
         let stranded = stranded.filter(|(_, free)| *free > 0).collect();
@@ -107,7 +107,7 @@ mod tests {
             };
             let reserved = (1..=reserved).map(|last| IpAddr::from([10, 0, 0, last]));
             let shares = [(NodeId::default(), ("h3".to_owned(), share))].into();
-            PoolUsage::of("blue", &subnet, &[], reserved, shares).problem()
+            PoolUsage::count("blue", &subnet, &[], reserved, shares).problem()
         };
         assert_eq!(usage("10.0.0.0/24", 228, 0), None);
         assert_eq!(usage("10.0.0.0/24", 229, 0).unwrap(), "has 25 of 254 addresses left");

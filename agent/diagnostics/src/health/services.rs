@@ -25,13 +25,22 @@ pub fn of_network(
     containers: Option<&[ContainerView]>,
 ) -> Vec<ServiceView> {
     let view = |name, port, addresses: Vec<IpAddr>, backends: Option<Vec<&ContainerView>>| {
-        let all = backends.iter().flatten().map(|one| (*one, state_in(one, &addresses, port)));
-        let all: Vec<_> = all.collect();
-        let ranking = Ranking::of(&mut all.iter().map(|(one, state)| (one.container.node, *state)));
+        let all = || backends.iter().flatten().copied();
+        let has_passed = |one: &ContainerView| {
+            let mut passed = one.container.serves.iter().chain(&one.faults.last_resort_for);
+            passed.any(|ip| addresses.contains(ip))
+        };
+        let ranked = all().filter(|one| has_passed(one));
+        let ranking = Ranking::of(&mut ranked.map(|one| (one.container.node, one.faults.state)));
         let (mut healthy, mut unhealthy, mut ranked) = (Vec::new(), Vec::new(), Vec::new());
-        for (one, state) in all {
+        for one in all() {
             let ContainerResource { endpoint, name, host, .. } = one.container.clone();
-            let (rank, selected) = (ranking.rank(state).map(|it| it as u8), ranking.selects(state));
+            let (state, rank, selected) = if has_passed(one) {
+                let state = one.faults.state;
+                (state, ranking.rank(state).map(|rank| rank as u8), ranking.selects(state))
+            } else {
+                (exclusion_of(one, port), None, false)
+            };
             ranked.push(BackendView { endpoint, name, host, state, rank, selected });
             if state == BackendState::Healthy {
                 healthy.push(one.container.clone());
@@ -75,10 +84,9 @@ pub fn of_network(
     own.chain(of_swarm).collect()
 }
 
-/// Returns a container's state in the service with these virtual IPs and this health check port.
-fn state_in(one: &ContainerView, virtual_ips: &[IpAddr], port: Option<u16>) -> BackendState {
-    let mut passed = one.container.serves.iter().chain(&one.faults.last_resort_for);
-    if passed.any(|ip| virtual_ips.contains(ip)) {
+/// Returns why a container has no rank in a service with this health check port.
+fn exclusion_of(one: &ContainerView, port: Option<u16>) -> BackendState {
+    if !one.faults.state.probably_works() {
         one.faults.state
     } else if one.faults.is_docker_unhealthy {
         BackendState::DockerUnhealthy

@@ -17,6 +17,8 @@ pub(crate) const SERVICE: &str = "com.docker.swarm.service.name";
 pub(super) const SERVICE_ID: &str = "com.docker.swarm.service.id";
 /// The label with the name of a Swarm task's stack.
 const STACK: &str = "com.docker.stack.namespace";
+/// The number of failed health checks after which the engine reports a container as unhealthy.
+const DEFAULT_RETRIES: u64 = 3;
 
 /// A container as the engine last reported it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -102,6 +104,13 @@ pub(super) struct State {
     health: Option<Health>,
 }
 
+#[derive(Debug, Clone, Copy, Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct Healthcheck {
+    /// 0 selects the default.
+    retries: i64,
+}
+
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "PascalCase", default)]
 struct Health {
@@ -113,6 +122,7 @@ struct Health {
 #[serde(rename_all = "PascalCase")]
 pub(super) struct ContainerConfig {
     pub(super) hostname: Option<String>,
+    healthcheck: Option<Healthcheck>,
     #[serde(default)]
     pub(super) labels: Option<BTreeMap<String, String>>,
     pub(super) stop_signal: Option<String>,
@@ -257,7 +267,9 @@ fn places_of(container: Inspection) -> Vec<ContainerNetwork> {
     let Health { status: health, failing_streak } = health.unwrap_or_default();
     let (is_unhealthy, is_starting) = (paused || health == "unhealthy", health == "starting");
     // A pause sets the status `unhealthy`, which lasts until the next check after the pause.
-    let has_failed = health == "unhealthy" && failing_streak != Some(0);
+    let retries = container.config.healthcheck.and_then(|check| u64::try_from(check.retries).ok());
+    let retries = retries.filter(|count| *count > 0).unwrap_or(DEFAULT_RETRIES);
+    let has_failed = health == "unhealthy" && failing_streak.is_none_or(|streak| streak >= retries);
     let is_paused = is_unhealthy && !has_failed;
     let has_dns = container.host_config.dns.is_some_and(|servers| !servers.is_empty());
     let udp_ports = container.network_settings.published_udp_ports();

@@ -304,9 +304,12 @@ fn matches(known: &Container, listed: &ContainerSummary) -> bool {
     let Some(details) = &known.details else { return false };
     let shows = |state: &str| listed.status.ends_with(state);
     let health = (shows("(unhealthy)") || shows("(Paused)"), shows("(health: starting)"));
+    // After a pause, no event announces that the health check fails, because the status stays.
+    let awaits_check = !shows("(Paused)") && known.places.iter().any(|place| place.is_paused);
     let endpoints = listed.network_settings.endpoints().map(|it| &it.endpoint_id);
     listed.names.iter().any(|name| name.strip_prefix('/') == Some(&details.name))
         && !known.image.needs_retry()
+        && !awaits_check
         && known.places.iter().all(|place| (place.is_unhealthy, place.is_starting) == health)
         && known.places.iter().map(|place| &place.endpoint).eq(endpoints)
 }
@@ -376,6 +379,7 @@ mod tests {
             assert_eq!(fault(is_paused, "unhealthy", 0), Some(Fault::Paused));
             assert_eq!(fault(is_paused, "unhealthy", 3), Some(Fault::DockerUnhealthy));
         }
+        assert_eq!(fault(true, "unhealthy", 2), Some(Fault::Paused));
         assert_eq!(fault(true, "starting", 0), Some(Fault::Paused));
         assert_eq!(fault(false, "healthy", 1), None);
     }

@@ -302,6 +302,19 @@ fn udp_flows_stay_for_3_s_and_throughout_a_recovery() {
 }
 
 #[test]
+fn udp_flows_stay_with_a_backend_that_another_hosts_return_has_outranked() {
+    let mut cluster = Cluster::new(1, &[1, 2, 3], false);
+    [2, 3].into_iter().for_each(|host| cluster.nodes.crash(host, Crash::Now));
+    cluster.run(SECOND * 30);
+    assert_eq!(cluster.selected(), [0, 1, 2]);
+    cluster.nodes.restart(2);
+    cluster.holds(SECOND * 5, |it| it.selected().contains(&2) || it.keeps_udp_flows(2));
+    assert_eq!(cluster.selected(), [0, 1]);
+    cluster.run(SECOND * 3);
+    assert!(!cluster.keeps_udp_flows(2));
+}
+
+#[test]
 fn a_report_of_a_down_node_survives_its_managers_restart_but_not_its_silence() {
     let mut cluster = Cluster::new(1, &[2, 3], true);
     let down = [cluster.nodes.node(3).id()];
