@@ -180,6 +180,7 @@ impl World {
                 let nodes = (0..self.engines.len()).map(|node| SwarmNode {
                     id: format!("node{node}"),
                     is_manager: node < store.managers,
+                    is_down: store.down.contains(&node),
                     is_leader: store.leader == Some(node),
                     ..SwarmNode::default()
                 });

@@ -8,6 +8,7 @@ mod agent;
 mod api;
 mod check;
 mod containers;
+mod down_nodes;
 mod engine;
 mod rebuild;
 mod recorded;

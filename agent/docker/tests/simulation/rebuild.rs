@@ -36,7 +36,7 @@ impl Absence {
 }
 
 impl World {
-    fn with_workers(seed: u64) -> Self {
+    pub(crate) fn with_workers(seed: u64) -> Self {
         let mut world = Self::new(seed, 3);
         (1..3).for_each(|host| world.nodes.join(host, &[0]));
         world.run(1000);

@@ -22,6 +22,8 @@ pub(crate) struct Swarm {
     pub(crate) managers: usize,
     /// `None` during an election.
     pub(crate) leader: Option<usize>,
+    /// The hosts whose nodes are down.
+    pub(crate) down: BTreeSet<usize>,
     /// The services' network.
     pub(crate) mesh: Network,
     /// A network without services, and whether the Swarm still has it.
@@ -121,6 +123,7 @@ impl World {
             Network { id, is_swarms: true, ..network }
         });
         self.swarm = Some(Swarm {
+            down: BTreeSet::new(),
             managers,
             leader: Some(0),
             mesh,
@@ -192,7 +195,7 @@ impl World {
         });
     }
 
-    fn swarm_event(&mut self, kind: &str, action: &str, id: &str) {
+    pub(crate) fn swarm_event(&mut self, kind: &str, action: &str, id: &str) {
         for host in 0..self.swarm().managers {
             self.emit(host, Event::new(kind, action, id, &json!({})));
         }
