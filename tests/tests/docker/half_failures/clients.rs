@@ -115,7 +115,11 @@ pub(super) fn resolve(
         })
     };
     if !ranking.selected().is_empty() {
-        resolves(&deployment.name, [deployment.inside.destination.ip()].into())?;
+        // Nodes that create a service at the same time can each reserve a virtual IP (ADR 28).
+        let found = cluster.resolve(&deployment.name).unwrap_or_default();
+        let is_virtual = found.contains(&deployment.inside.destination.ip())
+            && addresses(&ranking.0).iter().all(|address| !found.contains(address));
+        ensure(is_virtual, || format!("`{}` resolves to {found:?}", deployment.name))?;
     }
     // A port check belongs to the virtual IP. The other names still lead to such a container.
     let mut ranking = ranking.clone();
