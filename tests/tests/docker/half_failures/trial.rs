@@ -68,10 +68,12 @@ impl Trial<'_> {
         let step = self.step;
         let before =
             Ranking(self.deployment.backends.iter().map(|it| (it.clone(), HEALTHY)).collect());
-        let since = Instant::now();
-        let sticky = within(PATIENCE, || self.clients_follow(&before, since)).await;
-        let sticky = sticky.unwrap_or_else(|difference| panic!("before {step:?}: {difference}"));
+        let mut sticky = self.await_clients(&before).await;
         report.check(until(|| self.names_and_listing_follow(&before)).await);
+        if step.service.is_sticky {
+            // The port can get its last backend later than the virtual IP, which moves clients.
+            sticky = self.await_clients(&before).await;
+        }
         let mut connections = sessions::open_tcp(&self.deployment);
         let idle_flows = sessions::open_udp(&self.deployment);
         let flows = Flows::start(sessions::open_udp(&self.deployment));
@@ -112,6 +114,12 @@ impl Trial<'_> {
             connections.retain(|connection| !self.is_affected(&connection.backend));
         }
         self.check_recovery(&connections, &sticky, report).await;
+    }
+
+    async fn await_clients(&self, ranking: &Ranking) -> Assignment {
+        let since = Instant::now();
+        let verdict = within(PATIENCE, || self.clients_follow(ranking, since)).await;
+        verdict.unwrap_or_else(|difference| panic!("before {:?}: {difference}", self.step))
     }
 
     fn target(&self) -> &Backend {
