@@ -14,7 +14,7 @@ mod sessions;
 mod wire;
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::panic::AssertUnwindSafe;
 use std::path::Path;
 use std::process::ExitCode;
@@ -117,9 +117,30 @@ async fn new_connections_avoid_a_host_behind_a_dead_tunnel() {
         scenario.testbed.hosts[0].finds("encrypted tunnel h3", "no reply").await;
         scenario.testbed.hosts[2].run("nft", &["delete table inet wall"]);
         selects(&scenario, &["0", "1", "2"]).await;
+        // The backends of a majority of silent agents stay in use, if their kernels answer probes.
+        scenario.testbed.hosts[1].stop();
         scenario.stop_agent_until_it_has_failed(2).await;
         selects(&scenario, &["0", "1", "2"]).await;
     }
+}
+
+/// Gossip passes throughout, so only the probes inside WireGuard can show the fault.
+async fn failover_needs_no_vxlan_probe_device() {
+    let mut testbed = Testbed::cluster(3).await;
+    testbed.hosts[0].stop();
+    let _blocker = eventually("another program has the VXLAN port", async || {
+        let bind = || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 4789));
+        namespace::run_in(&testbed.hosts[0].namespace, bind).ok()?.ok()
+    })
+    .await;
+    testbed.hosts[0].start(&[]);
+    testbed.settled().await;
+    let scenario = Scenario::on(testbed, "--encrypted", "").await;
+    scenario.testbed.hosts[0].finds("tunnels", "not probed").await;
+    let rule = format!("udp dport {WIREGUARD_PORT} drop");
+    let chain = format!("chain in {{ type filter hook input priority 0; {rule}; }}");
+    scenario.testbed.hosts[2].run("nft", &[&format!("table inet wall {{ {chain}; }}")]);
+    selects(&scenario, &["0", "1"]).await;
 }
 
 async fn policies_agree_with_a_model() {
@@ -166,6 +187,7 @@ async fn main() -> ExitCode {
         ("detach", isolation::encrypted_subnet_never_takes_the_default_route().boxed_local()),
         ("access", access::hosts_and_outside_clients_reach_a_container().boxed_local()),
         ("failover", new_connections_avoid_a_host_behind_a_dead_tunnel().boxed_local()),
+        ("probe-device", failover_needs_no_vxlan_probe_device().boxed_local()),
         ("policy", policies_agree_with_a_model().boxed_local()),
         ("source", packets_leave_from_the_advertised_address().boxed_local()),
         ("rotation", sessions::peer_stays_routable_during_key_rotation().boxed_local()),
