@@ -64,6 +64,12 @@ async fn the_last_full_plugin_migrates_to_the_package_without_losing_a_request()
         .deploy(&format!("{network}    ipam: {{driver: \"weft:latest\"}}\n"), "shop_default")
         .await;
 
+    // The plugin's resolver dies with the plugin, and loses the queries that it has not answered.
+    // The application waits only 2 s, so it must repeat a query sooner than the default 5 s.
+    let retry = "sh -c 'echo options timeout:1 >>/etc/resolv.conf'";
+    for node in 0..2 {
+        swarm.0.sh(node, &format!("docker exec $(docker ps -qf name=shop_web) {retry}")).done();
+    }
     let calls = swarm.keep_calling();
     let [migrate] = blocks("CHANGELOG.md", "Migrate from the full plugin", "sh");
     for node in 0..2 {
