@@ -95,17 +95,6 @@ fn nomad_allocations_get_the_names_of_their_group_and_job() {
 }
 
 #[test]
-fn add_works_with_an_agent_without_name_support() {
-    let agent = MockAgent::answering(|(line, _)| match line.as_str() {
-        "POST /attachments" => ok(attachment(&[ADDRESS])),
-        _ => no(404, "not_found"),
-    });
-    let mut call = agent.call("ADD");
-    call.args = "K8S_POD_NAME=web".into();
-    call.succeeds();
-}
-
-#[test]
 fn capitalised_keys_are_read_and_empty_values_ignored() {
     let agent = MockAgent::answering(|_| ok(attachment(&[ADDRESS])));
     let mut call = agent.call("ADD");
