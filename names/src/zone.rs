@@ -136,23 +136,19 @@ impl Entry {
             if self.is_unreachable { BackendState::Offline } else { BackendState::Healthy };
         self.status.map_or((NodeId::default(), implied), |status| (status.node, status.state))
     }
-
-    /// Like [`Self::backend`], but an unconfirmed record resolves only if no other does.
-    fn name_owner(&self) -> (NodeId, BackendState) {
-        let (node, state) = self.backend();
-        (node, if self.is_unconfirmed { BackendState::Offline } else { state })
-    }
 }
 
-/// Returns a test for whether a DNS response lists one of these entries.
-fn selector(
-    entries: &mut dyn Iterator<Item = &Entry>,
-    purpose: Purpose,
-) -> impl Fn(&Entry) -> bool + use<> {
-    let ranking = Ranking::of(&mut entries.map(Entry::name_owner));
+/// Returns a test for whether a DNS response lists one of these entries. An unconfirmed entry is
+/// listed only if no confirmed one works.
+fn selector(entries: &[&Entry], purpose: Purpose) -> impl Fn(&Entry) -> bool + use<> {
+    let has_confirmed =
+        entries.iter().any(|it| !it.is_unconfirmed && it.backend().1.probably_works());
+    let counts = move |entry: &Entry| !(has_confirmed && entry.is_unconfirmed);
+    let ranking = Ranking::of(&mut entries.iter().filter(|it| counts(it)).map(|it| it.backend()));
     move |entry| {
-        let (_, state) = entry.name_owner();
-        ranking.selects(state) || (purpose == Purpose::Discovery && state.probably_works())
+        let (_, state) = entry.backend();
+        let is_peer = purpose == Purpose::Discovery && state.probably_works();
+        counts(entry) && (ranking.selects(state) || is_peer)
     }
 }
 
@@ -292,7 +288,7 @@ impl Zone {
         if found.is_empty() {
             return None;
         }
-        let is_listed = selector(&mut found.iter().copied(), Purpose::of(&name));
+        let is_listed = selector(&found, Purpose::of(&name));
         let there = found.iter().filter(|entry| is_listed(entry));
         Some(there.flat_map(|entry| entry.record.addresses.iter().copied()).collect())
     }
@@ -431,7 +427,7 @@ impl Names {
         purpose: Purpose,
     ) -> SortedSet<EndpointId> {
         let all: Vec<_> = all.filter_map(|id| Some((*id, self.entries.get(id)?))).collect();
-        let is_listed = selector(&mut all.iter().map(|(_, entry)| *entry), purpose);
+        let is_listed = selector(&Vec::from_iter(all.iter().map(|(_, entry)| *entry)), purpose);
         all.into_iter().filter(|(_, entry)| is_listed(entry)).map(|(id, _)| id).collect()
     }
 
