@@ -66,9 +66,10 @@ impl Condition {
             grace: if swarm_service(one).is_some() { SWARM_GRACE } else { GRACE },
         };
         let down = view.unhealthy_states().into_iter().map(|(one, state)| {
-            let problem = match state {
-                BackendState::SwarmNodeDown => "is on a Swarm node that is down".to_owned(),
-                state => format!("is {state}"),
+            let problem = if state == BackendState::SwarmNodeDown {
+                "is on a Swarm node that is down".to_owned()
+            } else {
+                format!("is {state}")
             };
             backend(one, Some(&problem))
         });
