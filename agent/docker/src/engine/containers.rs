@@ -267,11 +267,6 @@ impl Containers {
         self.of_endpoint(endpoint).is_some_and(|it| it.places.iter().all(|it| it.service.is_none()))
     }
 
-    /// Whether an endpoint's container is paused or fails its health check.
-    pub fn is_unhealthy(&self, endpoint: &str) -> bool {
-        self.of_endpoint(endpoint).is_some_and(|it| it.places.iter().any(|it| it.is_unhealthy))
-    }
-
     /// Returns the fault of an endpoint's container, or `None` if it has none or is unknown.
     pub fn fault(&self, endpoint: &str) -> Option<Fault> {
         let place = self.of_endpoint(endpoint)?.places.first()?;

@@ -8,6 +8,7 @@ use weft_api::NetworkId;
 use weft_api::access::PortMapping;
 use weft_node::Node;
 use weft_node::access::{self, swarm_services};
+use weft_node::backend_reports::Fault;
 use weft_node::policies::TopologySource;
 use weft_node::voting::EngineRole;
 use weft_policy::Labels;
@@ -117,7 +118,9 @@ impl World {
         let known = &self.agents[host].as_ref().expect("a member's agent").snapshot.containers;
         for container in self.engines[host].running() {
             for endpoint in container.joined().map(|it| it.endpoint.to_string()) {
-                let state = (known.is_unhealthy(&endpoint), known.is_stopping(&endpoint));
+                let is_unhealthy =
+                    matches!(known.fault(&endpoint), Some(Fault::Paused | Fault::DockerUnhealthy));
+                let state = (is_unhealthy, known.is_stopping(&endpoint));
                 same("the health and stop flags", &state, &(container.is_unhealthy(), false))?;
             }
         }
