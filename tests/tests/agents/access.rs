@@ -4,7 +4,7 @@
 mod expose;
 mod failures;
 mod fast_path;
-mod fixture;
+pub(crate) mod fixture;
 mod flows;
 mod publish;
 mod refusals;

@@ -7,7 +7,8 @@ use std::net::{IpAddr, TcpStream};
 use weft_tests::testbed::reporter::{self, ATTEMPT};
 use weft_tests::testbed::{Cut, PATIENCE, eventually, eventually_within};
 
-use crate::service_routes::{Balancer, Client, Fixture, sh};
+use crate::access::fixture::sh;
+use crate::service_routes::{Balancer, Client, Fixture};
 
 const HOSTS: [usize; 5] = [1, 2, 1, 2, 1];
 const STICKY: Balancer = Balancer::Ebpf("--sticky");

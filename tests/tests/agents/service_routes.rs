@@ -1,12 +1,10 @@
 //! A dual-stack service on three nodes, and each route on which the first node's clients reach it.
 
 use std::net::{IpAddr, SocketAddr};
-use std::process::Command;
 
 use serde_json::json;
 use weft_api::control::ServiceResource;
 use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
 use weft_tests::failover::{OUTSIDE, PORT, PUBLISHED, attach};
 use weft_tests::testbed::reporter::Reporter;
 use weft_tests::testbed::{Runtime, Sandbox, Testbed, knows, pod};
@@ -103,13 +101,4 @@ impl Fixture {
         let list = runtime.list("blue", "1.0.0", json!({}), &[]);
         runtime.del(&list, &pod(&format!("web{index}"), sandbox));
     }
-}
-
-/// Runs a shell script that has to succeed, and returns its output.
-#[track_caller]
-pub(super) fn sh(namespace: &Namespace, script: &str) -> String {
-    let run = || Command::new("sh").args(["-ec", script]).output();
-    let ran = run_in(namespace, run).expect("the namespace").expect("sh starts");
-    assert!(ran.status.success(), "{script}: {ran:?}");
-    String::from_utf8_lossy(&ran.stdout).into_owned()
 }

@@ -102,7 +102,7 @@ pub(super) fn address_like(host: &Host, other: IpAddr) -> IpAddr {
 
 /// Runs a shell script that has to succeed, and returns its output.
 #[track_caller]
-pub(super) fn sh(namespace: &Namespace, script: &str) -> String {
+pub(crate) fn sh(namespace: &Namespace, script: &str) -> String {
     let run = || Command::new("sh").args(["-ec", script]).output();
     let ran = run_in(namespace, run).expect("the namespace").expect("sh starts");
     assert!(ran.status.success(), "{script}: {ran:?}");
