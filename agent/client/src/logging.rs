@@ -1,6 +1,6 @@
 //! Logging to standard error, as text or JSON.
 
-use std::io::{self, IsTerminal};
+use std::io::{self, IsTerminal, Write};
 
 use tracing_subscriber::EnvFilter;
 
@@ -59,13 +59,30 @@ fn data_path_directives(directive: &str) -> Vec<String> {
     folders.map(|folder| format!(",weft_datapath{folder}{rest}")).into()
 }
 
+/// Escapes the line breaks within an event, so that a label's text cannot forge another event.
+/// `tracing` writes each event with one call.
+struct OneLine<W>(W);
+
+impl<W: Write> Write for OneLine<W> {
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        let text = String::from_utf8_lossy(event.strip_suffix(b"\n").unwrap_or(event));
+        let line = text.replace('\n', "\\n").replace('\r', "\\r") + "\n";
+        self.0.write_all(line.as_bytes()).map(|()| event.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
 /// Starts logging as configured.
 ///
 /// # Errors
 /// The filter is invalid.
 pub fn start(config: &Config) -> Result<(), Failure> {
     let filter = filter(config)?;
-    let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr);
+    let lines =
+        tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| OneLine(io::stderr()));
     // Do not let `tracing` report failed log writes. It would print the report to the same full
     // disk or closed pipe, and a failed print panics.
     let lines = lines.log_internal_errors(false);
@@ -74,4 +91,16 @@ pub fn start(config: &Config) -> Result<(), Failure> {
         LogFormat::Json => lines.json().flatten_event(true).try_init(),
     };
     started.map_err(|error| Failure::failed(format!("cannot start logging: {error}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_break_in_an_event_starts_no_new_line() {
+        let mut log = OneLine(Vec::new());
+        log.write_all(b"WARN service `web\r\nERROR forged`\n").unwrap();
+        assert_eq!(log.0, b"WARN service `web\\r\\nERROR forged`\n");
+    }
 }
