@@ -111,8 +111,8 @@ impl Cluster {
         }
         self.eviction_step(&plan, EvictionStep::Prepare).await.map_err(|error| {
             error.with_hint(
-                "nothing was changed; check that the agents on those nodes are running and are \
-                 upgraded to this version",
+                "nothing was changed; start the agents on those nodes, or repeat the command once \
+                 `weft members` shows them as failed",
             )
         })?;
         let present = members.iter().filter(|member| !member.state.is_gone()).map(|m| m.id);
