@@ -15,6 +15,7 @@ pub mod port_conflicts;
 pub mod port_edits;
 pub mod requesters;
 #[doc(hidden)]
+mod service_hashes;
 pub mod stopping;
 pub mod swarm_services;
 pub mod waiting;

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use weft_api::EndpointId;
 use weft_api::driver::TableEntry;
 use weft_networkdb::TableError;
-use weft_policy::Labels;
+use weft_policy::{LabelHashes, Labels};
 
 use crate::backend_reports::{self, Report};
 use crate::endpoints::{Endpoint, Sandbox};
@@ -18,8 +18,11 @@ use crate::policies;
 /// exists while its endpoint is in a sandbox.
 pub const HOSTNAMES_TABLE: &str = "hostnames";
 
-/// The maximum number of names per endpoint. Further names are dropped.
-const NAMES_MAX: usize = 64;
+/// The maximum number of names per endpoint. One further name is kept, by which policies recognise
+/// that others may have been dropped.
+pub(crate) const NAMES_MAX: usize = 64;
+/// With more labels, the entry has no room for both their hashes and their extensions.
+const EXTENDED_LABELS_MAX: usize = Labels::MAX / 2;
 /// The maximum number of virtual IPs per endpoint. Further addresses are dropped.
 pub const SERVES_MAX: usize = 64;
 /// The maximum length of a name in bytes (RFC 1035, section 3.1, without the length octets).
@@ -57,6 +60,8 @@ pub(crate) struct Value {
     #[serde(skip_serializing_if = "Option::is_none")]
     extensions: Option<Labels>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    hashes: Option<LabelHashes>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) is_ready: Option<bool>,
     #[serde(default, skip_serializing_if = "Report::is_empty")]
     pub(crate) report: Report,
@@ -71,6 +76,7 @@ impl Value {
             host_boot: None,
             labels: None,
             extensions: None,
+            hashes: None,
             is_ready: None,
             report: Report::default(),
         };
@@ -79,6 +85,7 @@ impl Value {
         if let Some(extensions) = value.extensions.take() {
             value.labels = value.labels.and_then(|labels| labels.with(&extensions));
         }
+        value.labels = value.labels.map(|labels| labels.with_hashes(value.hashes.take()));
         Some(value)
     }
 
@@ -110,7 +117,7 @@ pub(crate) fn usable(names: Vec<String>) -> Vec<String> {
     let mut kept: Vec<String> = Vec::new();
     for name in names {
         let is_new = !kept.iter().any(|one| one.eq_ignore_ascii_case(&name));
-        if kept.len() < NAMES_MAX && is_new && is_hostname(&name) {
+        if kept.len() <= NAMES_MAX && is_new && is_hostname(&name) {
             kept.push(name);
         }
     }
@@ -144,8 +151,11 @@ impl Node {
         serves.retain(|address| is_ready.is_none() || !addresses.contains(address));
         let hostnames = Hostnames { names, addresses, since_s: sandbox.since_s, serves };
         let labels = policies::labels_of(endpoint).filter(|_| self.can_enforce);
+        let (labels, hashes) = labels.map(Labels::without_hashes).unzip();
+        let hashes = hashes.flatten();
+        let has_room = hashes.as_ref().is_none_or(|it| it.count() <= EXTENDED_LABELS_MAX);
         let (labels, extensions) = labels.as_ref().map(Labels::split).unzip();
-        let extensions = extensions.filter(|it| *it != Labels::default());
+        let extensions = extensions.filter(|it| has_room && *it != Labels::default());
         let host_boot = sandbox.boot.as_deref().map(crate::release::host_boot_hash);
         let value = Value {
             hostnames,
@@ -153,6 +163,7 @@ impl Node {
             host_boot,
             labels,
             extensions,
+            hashes,
             is_ready,
             report,
         };
@@ -217,6 +228,6 @@ mod tests {
         let given = given.into_iter().map(ToOwned::to_owned).collect();
         assert_eq!(usable(given), ["web", "a_b-c.d"]);
         let many = (0..100).map(|number| number.to_string()).collect();
-        assert_eq!(usable(many).len(), NAMES_MAX);
+        assert_eq!(usable(many).len(), NAMES_MAX + 1);
     }
 }

@@ -7,6 +7,7 @@ mod identity;
 mod members;
 pub mod perimeter;
 mod record;
+mod shared_addresses;
 pub mod waiting;
 
 use std::time::Instant;
@@ -21,7 +22,7 @@ use crate::access::BY_NAME;
 use crate::{Node, limits};
 
 #[doc(hidden)]
-pub use identity::EngineLabels;
+pub use identity::{EngineLabels, unhashed_labels};
 pub(crate) use identity::labels_of;
 pub use members::TopologySource;
 pub(crate) use record::PolicyJoin;

@@ -2,7 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::labels::extensions_match;
 use crate::perimeter::Perimeter;
 use crate::policy::{Policy, Rule};
 use crate::ports::Port;
@@ -83,6 +82,9 @@ fn mismatch(
     if let Some((end, _)) = ends.iter().find(|(_, party)| party.has_unknown_labels()) {
         return Some(Mismatch::UnknownServiceLabels(*end));
     }
+    if let Some((end, _)) = ends.iter().find(|(_, party)| party.has_unknown_names()) {
+        return Some(Mismatch::TooManyNames(*end));
+    }
     let rules = || policies.all().flat_map(|policy| &policy.allow);
     if rules().any(|rule| matches(rule, (from, to), port) == Match::Maybe) {
         return Some(Mismatch::UntrustedMatch);
@@ -138,12 +140,7 @@ fn evaluate(
 }
 
 pub(crate) fn matches(rule: &Rule, (from, to): (&Party, &Party), port: Port) -> Match {
-    let shared = rule.same_key().map_or(Match::Yes, |key| {
-        let pairs = from.values(key).flat_map(|own| to.values(key).map(move |other| (own, other)));
-        let equal =
-            pairs.filter(|(own, other)| own.0 == other.0 && extensions_match(own.2, other.2));
-        equal.map(|(own, other)| own.1.min(other.1)).max().unwrap_or(Match::No)
-    });
+    let shared = rule.same_key().map_or(Match::Yes, |key| from.matches_same(to, key));
     shared.min(matches_selectors(rule, (from, to), port))
 }
 

@@ -6,10 +6,12 @@
 //!
 //! This crate is internal.
 
+mod ambiguity;
 mod check;
 mod compile;
 mod decide;
 mod gaps;
+mod hashes;
 mod labels;
 mod learn;
 mod overlap;
@@ -45,8 +47,11 @@ pub use table::{End, Table};
 pub use topology::{Identity, Member, Party, Topology, Zone};
 #[doc(hidden)]
 pub use {
+    ambiguity::ambiguous_names,
     compile::{MESH_CLASS, MESH_MAC},
     gaps::Gaps,
+    hashes::LabelHashes,
+    labels::LabelValue,
     learn::{keep_general_rules, omit_project_flows},
     overlap::adds_to,
     perimeter::{Binding, Perimeter, PublishedPort, Publisher},

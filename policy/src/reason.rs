@@ -123,6 +123,7 @@ pub(crate) enum PathCause {
 pub(crate) enum Mismatch {
     Unidentified(Role),
     UnknownServiceLabels(Role),
+    TooManyNames(Role),
     UntrustedMatch,
     /// The ends differ in this label, which the rule's `same` names.
     NotSame(String),
@@ -270,6 +271,7 @@ impl Display for Mismatch {
             Self::UnknownServiceLabels(end) => {
                 write!(f, "the `deploy.labels` of the {end} are unknown")
             }
+            Self::TooManyNames(end) => write!(f, "the {end} has too many DNS names"),
             Self::UntrustedMatch => {
                 f.write_str("image labels and host names do not count in allow rules")
             }

@@ -7,7 +7,7 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 use weft_api::{EndpointId, Mac, NodeId};
 
-use crate::labels::Labels;
+use crate::labels::{LabelValue, Labels};
 use crate::policy::Rule;
 use crate::selector::Selector;
 
@@ -135,15 +135,30 @@ impl Party {
         self.identity.as_ref().is_some_and(|identity| identity.labels.is_incomplete())
     }
 
+    /// Whether the party is a container of which only some DNS names are known.
+    pub(crate) fn has_unknown_names(&self) -> bool {
+        self.identity.as_ref().is_some_and(|identity| identity.labels.has_too_many_names())
+    }
+
     pub(crate) fn host_address(&self) -> Option<IpAddr> {
         self.ranges.first().filter(|_| self.zone == Zone::Host).map(IpNetwork::ip)
     }
 
-    /// Lists the digests of the known labels with this key, each with its extension.
-    pub(crate) fn values(&self, key: &str) -> impl Iterator<Item = (u64, Match, Option<u64>)> {
-        self.identity.iter().flat_map(move |Identity { labels, .. }| {
-            labels.values(key).map(move |(it, found)| (it, found, labels.extension(it)))
-        })
+    /// Lists the values that `same` compares for a label's key.
+    pub(crate) fn shared_values(&self, key: &str) -> Vec<LabelValue> {
+        self.identity.as_ref().map(|it| it.labels.shared_values(key)).unwrap_or_default()
+    }
+
+    /// Whether both parties have the same value of a label.
+    pub(crate) fn matches_same(&self, other: &Self, key: &str) -> Match {
+        let others = other.shared_values(key);
+        if self.shared_values(key).iter().any(|own| others.iter().any(|it| own.matches(it))) {
+            return Match::Yes;
+        }
+        let both = self.identity.as_ref().zip(other.identity.as_ref());
+        let is_untrusted =
+            both.is_some_and(|(a, b)| a.labels.shares_untrusted_value(&b.labels, key));
+        if is_untrusted { Match::Maybe } else { Match::No }
     }
 
     pub(crate) fn matches_client(&self, rule: &Rule) -> Match {
@@ -168,7 +183,8 @@ impl Party {
             Selector::Host => is(self.zone == Zone::Host),
             Selector::Outside => is(self.zone == Zone::Outside),
             Selector::Service(_) | Selector::Label { .. }
-                if selector.needs_manager() && self.has_unknown_labels() =>
+                if (selector.needs_manager() && self.has_unknown_labels())
+                    || (matches!(selector, Selector::Service(_)) && self.has_unknown_names()) =>
             {
                 let known = self.identity.as_ref().map(|identity| identity.matches(selector));
                 known.unwrap_or(Match::No).max(Match::Maybe)
@@ -273,7 +289,8 @@ impl Topology {
             Selector::Name(name) => container(&[name], Labels::default()),
             Selector::Service(name) => container(&["", name], Labels::default()),
             Selector::Label { key, values } => {
-                let value = values.first().map_or("", String::as_str);
+                // An empty value would never match under `same`.
+                let value = values.first().map_or("any value", String::as_str);
                 container(&[], Labels::of([(key.as_str(), value)]).unwrap_or_default())
             }
         };

@@ -7,6 +7,7 @@ mod editing;
 mod effect;
 pub(crate) mod enforcer;
 mod learning;
+mod observation;
 mod recording;
 mod surveys;
 

@@ -32,7 +32,7 @@ pub(crate) fn labels_of(
     let own = own.and_then(|own| untrusted.with(&own));
     // A manager of release 0.4.0 or earlier never publishes the labels, so waiting for them would
     // block traffic during an upgrade.
-    let is_published = record.is_none_or(|record| record.label_digests.is_some());
+    let is_published = record.is_none_or(|it| it.label_digests.is_some() || it.has_label_hashes);
     let needs_service = service.is_some() && is_published;
     EngineLabels {
         container: if needs_service {

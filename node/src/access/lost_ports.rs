@@ -26,6 +26,9 @@ struct Refusal {
     /// The highest rank of the declarations that were refused.
     rank: u64,
     error: ControlError,
+    /// Tells apart two Compose services whose keys are equal.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    origin: Option<Vec<u8>>,
 }
 
 /// Published ports that one node could not open.
@@ -40,6 +43,7 @@ struct Closed {
 pub struct Deployment {
     network: NetworkId,
     key: String,
+    origin: Option<Vec<u8>>,
     /// Rises when one of the containers starts or gets other labels, but not when one exits.
     rank: u64,
 }
@@ -48,20 +52,25 @@ impl Deployment {
     /// Returns the deployment of `first`, which is one of a service's `declarers`.
     pub fn of(network: NetworkId, first: &Declarer, declarers: &[Declarer]) -> Self {
         let service = &first.declaration.service;
-        let ranks = declarers.iter().filter(|one| one.origin == first.origin).map(|one| one.rank);
+        let ranks =
+            declarers.iter().filter(|one| one.origin.matches(&first.origin)).map(|one| one.rank);
         let rank = ranks.max().unwrap_or_default();
         let key = match first.origin {
-            Origin::Compose(project, name) => format!("{service}:{project:x}:{name:x}"),
+            Origin::Compose(project, name) => {
+                format!("{service}:{:x}:{:x}", project.digest(), name.digest())
+            }
             Origin::Swarm => format!("{service}:swarm"),
             Origin::Other => service.clone(),
         };
-        Self { network, key, rank }
+        Self { network, key, origin: first.origin.hashes(), rank }
     }
 
     /// Returns why a node has refused the ports of this deployment.
     pub fn refusal(&self, node: &Node) -> Option<ControlError> {
         let refusal: Refusal = read(node, (self.network, REFUSAL, self.key.as_bytes()))?;
-        (self.rank <= refusal.rank).then_some(refusal.error)
+        let origins = self.origin.as_ref().zip(refusal.origin.as_ref());
+        let is_own = origins.is_none_or(|(own, refused)| own == refused);
+        (is_own && self.rank <= refusal.rank).then_some(refusal.error)
     }
 
     /// Records that a node has refused the ports, and removes the refusals of past services.
@@ -83,7 +92,7 @@ impl Deployment {
         for key in past.collect::<Vec<_>>() {
             write(node, (self.network, REFUSAL, &key), None::<Refusal>, now)?;
         }
-        let refusal = Refusal { rank: self.rank, error };
+        let refusal = Refusal { rank: self.rank, error, origin: self.origin.clone() };
         write(node, (self.network, REFUSAL, self.key.as_bytes()), Some(refusal), now)
     }
 }

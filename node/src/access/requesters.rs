@@ -4,7 +4,7 @@ use weft_api::access::Publication;
 use weft_api::{EndpointId, NetworkId};
 use weft_collections::SortedSet;
 use weft_names::service_of_task;
-use weft_policy::Labels;
+use weft_policy::{LabelValue, Labels};
 
 use super::Published;
 use super::declarations::Declarer;
@@ -18,13 +18,13 @@ const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 /// The labels that select the ports and their clients.
 const PORT_LABELS: [&str; 2] = ["weft.publish", "weft.publish.from"];
 
-/// What has deployed a container that has a service's name.
+/// What has deployed a container that has a service's name. Compare with [`Origin::matches`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Origin {
     /// The Swarm service of that name.
     Swarm,
-    /// A Compose service: the digests of its project's label and of its own.
-    Compose(u64, u64),
+    /// A Compose service: the values of its project's label and of its own.
+    Compose(LabelValue, LabelValue),
     /// Anything else, including `docker compose run`.
     Other,
 }
@@ -34,14 +34,29 @@ impl Origin {
     pub fn of(container: &Container, service: &str) -> Self {
         let Some(labels) = &container.labels else { return Self::Other };
         let task_of =
-            service_of_task(&container.names).filter(|_| labels.digest_of(SWARM_SERVICE).is_some());
+            service_of_task(&container.names).filter(|_| labels.value_of(SWARM_SERVICE).is_some());
         if let Some(name) = task_of {
             return if name.eq_ignore_ascii_case(service) { Self::Swarm } else { Self::Other };
         }
-        let digests = labels.digest_of(COMPOSE_PROJECT).zip(labels.digest_of(COMPOSE_SERVICE));
+        let values = labels.value_of(COMPOSE_PROJECT).zip(labels.value_of(COMPOSE_SERVICE));
         // An image that Compose has built has the other two labels, but not this one.
-        let digests = digests.filter(|_| labels.has(COMPOSE_ONE_OFF, "False"));
-        digests.map_or(Self::Other, |(project, service)| Self::Compose(project, service))
+        let values = values.filter(|_| labels.has_trusted(COMPOSE_ONE_OFF, "False"));
+        values.map_or(Self::Other, |(project, service)| Self::Compose(project, service))
+    }
+
+    /// Unlike `==`, this also recognises a Compose service on a node with an earlier release.
+    pub fn matches(&self, other: &Self) -> bool {
+        if let (Self::Compose(project, service), Self::Compose(other, its_service)) = (self, other)
+        {
+            return project.matches(other) && service.matches(its_service);
+        }
+        self == other
+    }
+
+    /// Returns the hashes of a Compose service's labels, unless an earlier release published them.
+    pub(super) fn hashes(&self) -> Option<Vec<u8>> {
+        let Self::Compose(project, service) = self else { return None };
+        Some([project.hash()?, service.hash()?].concat())
     }
 }
 
@@ -79,7 +94,7 @@ impl<'a> Requesters<'a> {
         // Another project's label that requests more than the record has is refused as a whole.
         let origin = holder.map(|one| Origin::of(one, service));
         let requesting = requesting.filter(|one| {
-            origin.is_none_or(|origin| origin == one.origin)
+            origin.is_none_or(|origin| origin.matches(&one.origin))
                 || one.declaration.publication.as_ref() == Some(&record.publication)
         });
         let all = requesting.map(|one| (one.endpoint, one.origin));
@@ -91,8 +106,9 @@ impl<'a> Requesters<'a> {
 
     /// Whether the ports may reach a container that has the service's name.
     pub fn contains(&self, id: EndpointId, container: &Container) -> bool {
+        let origin = Origin::of(container, self.service);
         self.endpoints.contains(&id)
-            || self.origins.contains(&Origin::of(container, self.service))
+            || self.origins.iter().any(|it| it.matches(&origin))
             || container.is_partial
             || (self.lacks_declaration(container) && self.has_holders_labels(container))
     }
@@ -100,7 +116,7 @@ impl<'a> Requesters<'a> {
     /// Whether a container may have connections from before the record's last change.
     pub(super) fn may_be_replaced(&self, container: &Container) -> bool {
         let origin = |one| Origin::of(one, self.service);
-        self.holder.is_some_and(|holder| origin(holder) == origin(container))
+        self.holder.is_some_and(|holder| origin(holder).matches(&origin(container)))
     }
 
     /// The stored catalog has no declarations.
@@ -109,8 +125,13 @@ impl<'a> Requesters<'a> {
     }
 
     fn has_holders_labels(&self, container: &Container) -> bool {
-        let digests = |labels: &Labels| PORT_LABELS.map(|key| labels.digest_of(key));
-        let own = container.labels.as_ref().map(digests).filter(|[ports, _]| ports.is_some());
-        own.is_some() && own == self.holder.and_then(|it| it.labels.as_ref()).map(digests)
+        let values = |labels: &Labels| PORT_LABELS.map(|key| labels.value_of(key));
+        let own = container.labels.as_ref().map(values).filter(|[ports, _]| ports.is_some());
+        let holders = self.holder.and_then(|it| it.labels.as_ref()).map(values);
+        own.zip(holders).is_some_and(|(own, holders)| {
+            own.into_iter().zip(holders).all(|(own, other)| {
+                own.zip(other).map_or(own == other, |(own, other)| own.matches(&other))
+            })
+        })
     }
 }

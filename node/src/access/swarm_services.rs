@@ -16,7 +16,7 @@ use weft_networkdb::FactError;
 use weft_policy::{Binding, Labels};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{read, records, write};
+use super::{read, records, service_hashes, write};
 use crate::Node;
 use crate::endpoints::Endpoint;
 use crate::hostnames::usable;
@@ -46,8 +46,12 @@ pub struct SwarmService {
     pub is_global: bool,
     /// The `weft.*` keys of `deploy.labels`.
     pub labels: BTreeMap<String, String>,
-    /// All of `deploy.labels`, for policies. `None` from a manager of release 0.4.0.
+    /// All of `deploy.labels`, for policies. `None` from a manager of release 0.4.0, and until the
+    /// labels' hashes have arrived.
     pub label_digests: Option<Labels>,
+    /// Another record has the hashes of `label_digests`. [`replace`] sets this.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_label_hashes: bool,
     /// The ports in the routing mesh.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub mesh_ports: Vec<Binding>,
@@ -58,9 +62,11 @@ pub type SwarmServices = SortedMap<(NetworkId, String), SwarmService>;
 
 /// Lists the services as a manager last published them.
 pub fn all(node: &Node) -> SwarmServices {
-    let services = records::<Vec<SwarmService>>(node, TAG).flat_map(|(network, _, services)| {
-        services.into_iter().map(move |service| ((network, service.name.clone()), service))
-    });
+    let services =
+        records::<Vec<SwarmService>>(node, TAG).flat_map(|(network, key, mut services)| {
+            service_hashes::join(node, network, key, &mut services);
+            services.into_iter().map(move |service| ((network, service.name.clone()), service))
+        });
     services.collect()
 }
 
@@ -111,6 +117,10 @@ pub fn replace(
     let stored: SortedMap<u8, Vec<SwarmService>> =
         stored.filter_map(|(_, key, services)| Some((*key.first()?, services))).collect();
     let mut result = Ok(());
+    for bucket in 0..BUCKETS {
+        let services = wanted.get_mut(&bucket).map(Vec::as_mut_slice).unwrap_or_default();
+        result = result.and(service_hashes::split_off(node, network, &[bucket], services, now));
+    }
     for bucket in (0..BUCKETS).filter(|bucket| wanted.get(bucket) != stored.get(bucket)) {
         let key = (network, TAG, &[bucket][..]);
         if let Err(error) = write(node, key, wanted.get(&bucket), now) {

@@ -11,9 +11,9 @@ use std::net::IpAddr;
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::SortedMap;
 use weft_networkdb::{Cause, Change, Entry, SWARM_NETWORK_OPTION, TableEvent};
-use weft_planner::PEER_TABLE;
+use weft_planner::{PEER_TABLE, PeerRecord, conflict_winner};
 
-use super::Container;
+use super::{Container, Network};
 use crate::{Effect, Node};
 
 #[derive(Debug, Default)]
@@ -33,6 +33,16 @@ impl Duplicates {
     pub(super) fn withholds(&self, network: NetworkId, table: &str, key: &str) -> bool {
         let withheld = self.withheld.get(&network).filter(|_| table == PEER_TABLE);
         withheld.is_some_and(|all| key.parse::<EndpointId>().is_ok_and(|id| all.contains(&id)))
+    }
+}
+
+impl Network {
+    /// Returns the container to which the data path sends an address or MAC that all of these have.
+    pub(crate) fn conflict_winner(&self, claimants: &[EndpointId]) -> Option<EndpointId> {
+        let claims = claimants.iter().filter_map(|id| {
+            Some((*id, PeerRecord::decode(self.record(*id)?.peer_record.as_deref()?).ok()?))
+        });
+        conflict_winner(&Vec::from_iter(claims))
     }
 }
 

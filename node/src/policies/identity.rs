@@ -46,6 +46,16 @@ pub(crate) fn labels_of(endpoint: &Endpoint) -> Option<Labels> {
     }
 }
 
+/// Lists the labels that release 0.5.0 or earlier stored for an engine's containers, each with the
+/// engine's id of the endpoint.
+pub fn unhashed_labels(node: &Node) -> Vec<(String, Labels)> {
+    let stored = node.endpoints().all().filter_map(|endpoint| {
+        let labels: Labels = endpoint.options.get(ENGINE_LABELS)?.parse().ok()?;
+        Some((endpoint.engine.as_ref()?.engine_endpoint.clone(), labels))
+    });
+    stored.filter(|(_, labels)| labels.lacks_hashes()).collect()
+}
+
 impl Node {
     /// Sets the labels that an engine reported for an endpoint's container. They are stored and
     /// published with the container's names, so rename the endpoint next if this returns true.

@@ -10,12 +10,16 @@ use weft_collections::{SharedSort, SortedSet};
 use weft_planner::access::HOST_LINK_ADDRESSES;
 use weft_policy::{Identity, Member, Topology};
 
+use super::shared_addresses;
 use crate::catalog::{Container, Network};
+use crate::hostnames::NAMES_MAX;
+use crate::peers::HostState;
 use crate::{Node, access};
 
 /// What a network's [`Topology`] is built from. Reading it from the node visits no container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TopologySource {
+    own: NodeId,
     pools: Vec<IpNetwork>,
     hosts: BTreeSet<IpAddr>,
     /// The live nodes whose current records have arrived.
@@ -33,6 +37,7 @@ impl TopologySource {
         let gateways = network.subnets.iter().filter_map(|subnet| subnet.gateway);
         let live = node.db().members().filter(|one| one.state.is_live()).map(|one| one.id);
         Self {
+            own: node.id(),
             pools: network.subnets.iter().map(|subnet| subnet.pool).collect(),
             hosts: nodes.chain(behind_nat).chain(gateways).chain(HOST_LINK_ADDRESSES).collect(),
             current: live.filter(|id| !node.tracker.is_restored(network.id, *id)).collect(),
@@ -48,10 +53,11 @@ impl TopologySource {
         Topology { services, ..self.build_part(&|_, _| true) }
     }
 
-    /// Whether [`Self::build`] has omitted a container from `topology`.
+    /// Whether [`Self::build`] has omitted a container or an address from `topology`.
     pub fn has_omissions(&self, topology: &Topology) -> bool {
-        self.network.records().filter(|(_, one)| one.mac.is_some()).count()
-            != topology.members.len()
+        let known = self.network.records().filter(|(_, one)| one.mac.is_some());
+        let known: usize = known.map(|(_, one)| 1 + one.addresses.len()).sum();
+        known != topology.members.iter().map(|one| 1 + one.addresses.len()).sum::<usize>()
     }
 
     /// Whether another snapshot has the same subnets and hosts.
@@ -71,14 +77,16 @@ impl TopologySource {
     pub(super) fn build_part(&self, selects: &dyn Fn(EndpointId, &Container) -> bool) -> Topology {
         let (mut members, mut reachable, mut unreachable) = (Vec::new(), Vec::new(), Vec::new());
         for (endpoint, container) in self.network.records().filter(|(id, one)| selects(*id, one)) {
-            let group =
-                match (self.current.contains(&container.node), container.host.has_live_agent()) {
-                    (true, _) => &mut members,
-                    (false, true) => &mut reachable,
-                    (false, false) => &mut unreachable,
-                };
+            let is_running =
+                self.current.contains(&container.node) || container.host == HostState::AgentSilent;
+            let group = match (is_running, container.host.has_live_agent()) {
+                (true, _) => &mut members,
+                (false, true) => &mut reachable,
+                (false, false) => &mut unreachable,
+            };
             group.extend(member(endpoint, container, &self.suffix));
         }
+        shared_addresses::resolve(&mut members, &self.network, self.own);
         for mut group in [reachable, unreachable].into_iter().filter(|group| !group.is_empty()) {
             let macs: SortedSet<_> = members.iter().map(|one| one.mac).collect();
             let taken: SortedSet<_> = members.iter().flat_map(|one| &one.addresses).collect();
@@ -96,12 +104,16 @@ impl TopologySource {
 fn member(endpoint: EndpointId, container: &Container, suffix: &str) -> Option<Member> {
     let names = container.names.iter().map(String::as_str).chain([suffix]);
     let names = names.map(str::to_ascii_lowercase).collect();
+    let mut labels = container.labels.clone();
+    if let Some(labels) = labels.as_mut().filter(|_| container.names.len() > NAMES_MAX) {
+        labels.mark_too_many_names();
+    }
     Some(Member {
         endpoint,
         node: container.node,
         name: container.display_name(endpoint),
         mac: container.mac?,
         addresses: container.addresses.clone(),
-        identity: container.labels.clone().map(|labels| Identity { names, labels }),
+        identity: labels.map(|labels| Identity { names, labels }),
     })
 }

@@ -49,9 +49,10 @@ impl Node {
         let again = (now < until).then_some(now + POLL_INTERVAL);
         let addresses: Vec<IpNetwork> = life.endpoint.addresses().collect();
         let network = definition.id;
-        // Checking a Swarm-allocated address for conflicts needs the other nodes' endpoint records.
-        // If these are still being fetched, check again shortly.
-        if !borrowed.is_empty() && self.db.is_fetching(network, now) && again.is_some() {
+        // The checks need the other nodes' endpoint records. If these are still being fetched,
+        // check again shortly. A MAC waits only for the first records, after this node's attach.
+        let needs_records = !borrowed.is_empty() || !self.db.is_compared(network);
+        if needs_records && self.db.is_fetching(network, now) && again.is_some() {
             return Ok(again);
         }
         if !borrowed.is_empty() && now < until + REFETCH_TIMEOUT && self.awaits_refetch(network) {

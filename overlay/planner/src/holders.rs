@@ -11,6 +11,7 @@ use weft_api::{EndpointId, NetworkId, Stamp};
 use weft_collections::map::Entry;
 
 use crate::peer_db::{Claimant, Conflict, Subject};
+use crate::record::PeerRecord;
 
 /// Where the claiming endpoint is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -124,6 +125,17 @@ impl<T> Holders<T> {
     fn claims(&self) -> impl Iterator<Item = &Holder<T>> {
         std::iter::once(&self.winner).chain(&self.others)
     }
+}
+
+/// Returns the endpoint that gets the traffic if all of these claim one address or MAC.
+#[doc(hidden)]
+pub fn conflict_winner(claims: &[(EndpointId, PeerRecord)]) -> Option<EndpointId> {
+    let mut all = claims.iter().map(|&(endpoint, PeerRecord { stamp, vtep, replaces, .. })| {
+        Holder { stamp, endpoint, origin: Origin::Peer, vtep, replaces, target: () }
+    });
+    let mut holders = Holders { winner: all.next()?, others: all.collect() };
+    holders.elect();
+    Some(holders.winner.endpoint)
 }
 
 #[cfg(test)]

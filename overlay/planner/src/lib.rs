@@ -28,6 +28,8 @@ pub mod wireguard;
 pub use compat::{FarEnd, Knowledge};
 pub use endpoint::{Addresses, ContainerEnd, DefaultRoute, Sandbox};
 pub use error::{PlanError, Refusal};
+#[doc(hidden)]
+pub use holders::conflict_winner;
 pub use network::{Network, gateway_mac};
 pub use op::HandOver;
 pub use peer_db::{Claimant, Conflict, Subject};

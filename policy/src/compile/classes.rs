@@ -1,11 +1,12 @@
 //! Groups parties into classes, and finds the classes that selectors match.
 
 use ipnetwork::IpNetwork;
+use sha2::{Digest, Sha256};
 use weft_collections::{SortedMap, SortedSet};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{Class, restriction};
-use crate::labels;
+use crate::labels::{self, LabelValue};
 use crate::perimeter::Perimeter;
 use crate::policy::{Policy, Rule};
 use crate::scoped::PolicySet;
@@ -83,7 +84,12 @@ impl Index {
         let candidates = [Selector::All, zone].into_iter().chain(names).chain(ranges);
         let found = candidates.filter_map(|selector| self.number(&selector));
         let digests = party.identity.iter().flat_map(|identity| identity.labels.index_keys());
-        found.chain(digests.filter_map(|key| self.by_label.get(&key)).flatten().copied()).collect()
+        let labelled = digests.filter_map(|key| self.by_label.get(&key)).flatten().copied();
+        // Different labels can have the same digest.
+        let is_confirmed = |number: &usize| {
+            party.identity.iter().any(|it| it.matches(&self.selectors[*number]) != Match::No)
+        };
+        found.chain(labelled.filter(is_confirmed)).collect()
     }
 }
 
@@ -95,8 +101,8 @@ pub(crate) struct Classes {
     /// By selector number, the classes that the selector certainly matches.
     certain: Vec<Vec<u64>>,
     /// By the digest of a compared label, the classes that certainly have that label, each with the
-    /// label's extension.
-    by_value: SortedMap<u64, Vec<(u64, Option<u64>)>>,
+    /// label's value.
+    by_value: SortedMap<u64, Vec<(u64, LabelValue)>>,
     /// The classes that some selectors match with `Maybe`, each with one of its parties.
     uncertain: Vec<(u64, Party)>,
     /// The classes of secondary host addresses, each with its party now and in release 0.3.0.
@@ -170,24 +176,25 @@ impl Classes {
         if has_unknown_labels {
             hash.update(b"unknown labels");
         }
-        let values = Vec::from_iter(self.index.compared.iter().flat_map(|key| party.values(key)));
-        for (digest, found, extension) in &values {
-            hash.update(&extension.unwrap_or_default().to_le_bytes());
-            hash.update(&digest.to_le_bytes());
-            hash.update(&[*found as u8]);
+        let has_unknown_names = party.has_unknown_names();
+        if has_unknown_names {
+            hash.update(b"unknown names");
         }
         hash.update(&perimeter.distinction(party));
-        let id = hash.digest() | 1 << 63;
+        let compared = self.index.compared.iter();
+        let values = Vec::from_iter(compared.flat_map(|key| party.shared_values(key)));
+        let id = class_id(hash.digest(), &values);
         if !self.classes.contains_key(&id) {
             new.insert(id);
             self.classes.insert(id, Class { id, zone: party.zone, isolation: 0 });
             numbers.iter().for_each(|number| self.certain[*number].push(id));
-            for (digest, _, extension) in values.iter().filter(|(_, found, _)| *found == Match::Yes)
-            {
-                self.by_value.entry(*digest).or_default().push((id, *extension));
+            for value in values {
+                self.by_value.entry(value.digest()).or_default().push((id, value));
             }
-            let is_uncertain =
-                party.is_unidentified() || has_unknown_labels || !untrusted.is_empty();
+            let is_uncertain = party.is_unidentified()
+                || has_unknown_labels
+                || has_unknown_names
+                || !untrusted.is_empty();
             if is_uncertain {
                 self.uncertain.push((id, party.clone()));
             }
@@ -242,7 +249,7 @@ impl Classes {
         for (_, all) in self.by_value.range(labels::digests_of(key)) {
             for own in all.iter().map(|it| it.1).collect::<SortedSet<_>>() {
                 let clients = all.iter().filter(|it| it.1 == own).map(|it| it.0);
-                let servers = all.iter().filter(|it| labels::extensions_match(it.1, own));
+                let servers = all.iter().filter(|it| it.1.matches(&own));
                 let servers = servers.map(|it| it.0).collect();
                 groups.push([among(clients.collect(), ends[0]), among(servers, ends[1])]);
             }
@@ -269,6 +276,17 @@ impl Classes {
             class.into_iter().for_each(|class| class.isolation |= bit);
         }
     }
+}
+
+/// Combines the hash of a party's matches with its values for `same`. Tenants choose those values,
+/// so they need a cryptographic hash.
+fn class_id(matches: u64, values: &[LabelValue]) -> u64 {
+    let mut id = matches.to_le_bytes();
+    for value in values {
+        let hash = Sha256::new().chain_update(id).chain_update(value.to_bytes()).finalize();
+        id.copy_from_slice(&hash[..size_of::<u64>()]);
+    }
+    u64::from_le_bytes(id) | 1 << 63
 }
 
 const fn zones(selector: &Selector) -> Option<&'static [Zone]> {

@@ -135,3 +135,93 @@ fn same_separates_values_whose_digests_collide() {
         }
     }
 }
+
+/// The two values have the same digest for the key `project`.
+const COLLIDING: [&str; 2] = ["shop82560", "shop95892"];
+
+/// Lists the connections between members that pass, by the last byte of their addresses. Checks
+/// that the table and the rule-by-rule evaluation agree.
+fn passing(policy: &Policy, members: Vec<Member>) -> Vec<(u8, u8)> {
+    let topology = Topology { members, ..topology() };
+    let (table, mut passing) = (Table::compile(&[policy], &topology).unwrap(), Vec::new());
+    for from in &topology.members {
+        for to in topology.members.iter().filter(|to| to.endpoint != from.endpoint) {
+            let verdict = table.verdict(from.addresses[0], to.addresses[0], tcp(80));
+            assert_eq!(verdict, decide(&[policy], (&from.party(), &to.party()), tcp(80)).verdict);
+            if verdict == Verdict::Allowed {
+                passing.push((from.endpoint.as_bytes()[0], to.endpoint.as_bytes()[0]));
+            }
+        }
+    }
+    passing
+}
+
+#[test]
+fn a_selector_separates_values_whose_digests_collide() {
+    let [own, other] = COLLIDING.map(|value| crate::labels::digest("project", value));
+    assert_eq!(own, other);
+    let of = |at, value| member(at, &["x"], &[("project", value)]);
+    let mut members = vec![member(2, &["db"], &[]), of(3, COLLIDING[0]), of(4, COLLIDING[1])];
+    // Release 0.5.0 has published this container's label.
+    members.push(of(5, COLLIDING[0]));
+    let labels = &mut members[3].identity.as_mut().unwrap().labels;
+    *labels = labels.clone().without_hashes().0;
+    let allow = json!([{"from": [format!("label:project={}", COLLIDING[0])], "to": ["name:db"]}]);
+    let policy = policy(json!({"isolate": {"ingress": ["all"]}, "allow": allow}));
+    assert_eq!(passing(&policy, members), [(3, 2), (5, 2)]);
+}
+
+#[test]
+fn same_separates_values_whose_digests_and_extensions_collide() {
+    let mut members = Vec::from_iter((2..5).map(|at| member(at, &["x"], &[("env", "prod")])));
+    let (_, chosen) = Labels::of([("env", "chosen")]).unwrap().without_hashes();
+    let labels = &mut members[2].identity.as_mut().unwrap().labels;
+    *labels = labels.clone().with_hashes(chosen);
+    assert_eq!(passing(&same_env(), members), [(2, 3), (3, 2)]);
+}
+
+#[test]
+fn an_empty_value_matches_no_other() {
+    let mut members = Vec::from_iter((2..5).map(|at| member(at, &["x"], &[("env", "")])));
+    let labels = &mut members[2].identity.as_mut().unwrap().labels;
+    *labels = labels.clone().without_hashes().0;
+    assert_eq!(passing(&same_env(), members), []);
+}
+
+#[test]
+fn a_container_with_too_many_names_matches_every_service_that_restricts() {
+    let members = || {
+        let mut members = vec![member(2, &["web"], &[]), member(3, &["many", "known"], &[])];
+        members[1].identity.as_mut().unwrap().labels.mark_too_many_names();
+        members
+    };
+    let to = |selector: &str| json!([{"from": ["name:web"], "to": [selector]}]);
+    let isolated = json!({"ingress": ["all"]});
+    for (fields, expected) in [
+        (json!({"deny": to("service:admin")}), &[(3, 2)][..]),
+        (json!({"deny": to("name:admin")}), &[(2, 3), (3, 2)]),
+        (json!({"isolate": {"ingress": ["service:adm*"]}}), &[(3, 2)]),
+        (json!({"isolate": isolated, "allow": to("service:admin")}), &[]),
+        (json!({"isolate": isolated, "allow": to("service:known")}), &[(2, 3)]),
+    ] {
+        assert_eq!(passing(&policy(fields.clone()), members()), expected, "{fields}");
+    }
+}
+
+#[test]
+fn an_exact_name_is_ambiguous_only_across_projects() {
+    let allow = json!([{"from": ["name:proxy", "name:prox*", "service:proxy"], "to": ["all"]}]);
+    let policy = policy(json!({"isolate": {"ingress": ["all"]}, "allow": allow}));
+    let count = |both: [(&str, Option<&str>); 2]| {
+        let members = (2..).zip(both).map(|(at, (name, project))| {
+            let label = project.map(|it| ("com.docker.compose.project", it));
+            Member { name: name.to_owned(), ..member(at, &["proxy"], label.as_slice()) }
+        });
+        ambiguous_names(&[&policy], &Topology { members: members.collect(), ..topology() }).len()
+    };
+    assert_eq!(count([("proxy", None); 2]), 0);
+    assert_eq!(count([("proxy", Some("edge")); 2]), 0);
+    assert_eq!(count([("proxy", None), ("Proxy", None)]), 1);
+    assert_eq!(count([("proxy", None), ("proxy", Some("shop"))]), 1);
+    assert_eq!(count([("proxy", Some("edge")), ("proxy", Some("shop"))]), 1);
+}

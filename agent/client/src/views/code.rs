@@ -455,6 +455,10 @@ codes! {
     PolicyContainersUnidentified(name): Network, "policy";
     /// The `deploy.labels` of some tasks are unknown.
     PolicyLabelsUnknown(name): Network, "policy";
+    /// Some containers have more DNS names than policies can match.
+    PolicyTooManyNames(name): Network, "policy";
+    /// An exact `name:` in an allow rule matches containers of several projects.
+    PolicyNameAmbiguous(name): Network, "policy";
     /// A selector matches no container, but resembles a container's name.
     PolicySelectorUnmatched(name): Network, "policy";
     /// No policy covers the containers' other interfaces.

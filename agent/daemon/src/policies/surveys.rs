@@ -33,6 +33,7 @@ use weft_policy::{
 };
 
 use super::enforcer::{Enforcer, compiling};
+use super::observation::observe;
 use crate::control::Answer;
 use crate::core::CoreHandle;
 use crate::drivers::overlay_driver::OverlayDriver;
@@ -438,32 +439,8 @@ impl Surveys {
                 Ok((Gaps::find(&enforced.scoped().collect(), &site).unwrap_or_default(), unmatched))
             });
             let (gaps, unmatched) = examined.await?;
-            let members = network.topology.members.clone();
-            let mut selectors = network.scoped().flat_map(|it| it.selectors());
-            let uses_labels = selectors.any(|it| it.needs_manager());
-            let unlabelled = members.iter().filter(|member| {
-                uses_labels && member.identity.iter().any(|it| it.labels.is_incomplete())
-            });
-            let unlabelled = unlabelled.map(|member| member.name.clone()).collect();
-            let named = self.core.with_node(move |node, _| {
-                let own =
-                    members.iter().filter(|it| it.node == node.id()).map(|it| it.name.clone());
-                let unidentified = members.iter().filter(|member| member.identity.is_none());
-                let unidentified =
-                    unidentified.map(|it| (node.member_name(it.node), it.name.clone()));
-                (own.collect(), unidentified.collect())
-            });
-            let (containers, unidentified) = named.await?;
-            observations.push(NetworkObservation {
-                name: network.name.clone(),
-                is_enforced: network.policies().iter().any(|policy| policy.mode == Mode::Enforce),
-                error: network.error.clone(),
-                containers,
-                unidentified,
-                unlabelled,
-                gaps,
-                unmatched,
-            });
+            let observed = self.core.with_node(move |node, _| observe(node, &network));
+            observations.push(NetworkObservation { gaps, unmatched, ..observed.await? });
         }
         let conflicts = self.core.with_node(|node, _| {
             let all = policies::versions(node).into_iter();

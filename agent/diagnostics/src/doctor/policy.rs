@@ -23,6 +23,11 @@ pub struct NetworkObservation {
     pub unidentified: Vec<(String, String)>,
     /// The tasks whose `deploy.labels` are unknown, if a policy selects by label or by prefix.
     pub unlabelled: Vec<String>,
+    /// The containers of which only some DNS names are known.
+    pub with_too_many_names: Vec<String>,
+    /// The `name:` selectors of allow rules that match several projects, each with the node and
+    /// name of its containers.
+    pub ambiguous: Vec<(String, Vec<(String, String)>)>,
     /// The traffic of this node's containers that evades the policies.
     pub gaps: Gaps,
     /// The selectors that match no running container.
@@ -225,12 +230,12 @@ fn of_network(status: &PolicyStatus, network: &NetworkObservation) -> Vec<Findin
         Finding::fail(Condition::PolicyInvalid(name), detail, hint).with_error(error)
     }));
     if !unidentified.is_empty() {
-        let listed =
-            short_list(unidentified.iter().map(|(node, name)| format!("`{name}` on `{node}`")));
+        let listed = list_containers(unidentified);
         let summary =
             format!("these containers of `{name}` are unidentified, and may be unprotected");
-        let hint = "their node needs eBPF, and access to the container engine's API; until \
-                    then, no allow rule matches them by name or label";
+        let hint = "a container needs at most 512 labels and its own MAC address, and its node \
+                    needs eBPF and access to the container engine's API; until then, no allow \
+                    rule matches them by name or label";
         let finding = Finding::warn(Condition::PolicyContainersUnidentified(name), summary, hint);
         checks.push(finding.with_specifics(&listed));
     }
@@ -246,6 +251,7 @@ fn of_network(status: &PolicyStatus, network: &NetworkObservation) -> Vec<Findin
             .with_specifics(&listed),
         );
     }
+    checks.extend(name_checks(network));
     for (kind, detail, hint) in list_gaps(&network.gaps) {
         let condition = match kind {
             GapKind::Uncovered => Condition::PolicyInterfacesUncovered(name),
@@ -261,6 +267,35 @@ fn of_network(status: &PolicyStatus, network: &NetworkObservation) -> Vec<Findin
             format!("in `{name}`, {}", typo.text),
             "correct the selector and apply the policy again, or start the container",
         ));
+    }
+    checks
+}
+
+fn list_containers(containers: &[(String, String)]) -> String {
+    short_list(containers.iter().map(|(node, name)| format!("`{name}` on `{node}`")))
+}
+
+/// Reports the containers whose names make rules match more than the operator expects.
+fn name_checks(network: &NetworkObservation) -> Vec<Finding> {
+    let NetworkObservation { name, with_too_many_names, ambiguous, .. } = network;
+    let mut checks = Vec::new();
+    if !with_too_many_names.is_empty() {
+        let finding = Finding::warn(
+            Condition::PolicyTooManyNames(name),
+            format!("these containers of `{name}` have more than 64 DNS names"),
+            "remove some aliases; until then, every `service:` selector in deny rules and \
+             `isolate` matches these containers",
+        );
+        let listed = short_list(with_too_many_names.iter().map(|name| format!("`{name}`")));
+        checks.push(finding.with_specifics(&listed));
+    }
+    for (selector, containers) in ambiguous.iter().take(LISTED_MAX) {
+        let finding = Finding::warn(
+            Condition::PolicyNameAmbiguous(name),
+            format!("in `{name}`, `{selector}` in an allow rule matches several projects"),
+            "select the intended container by a label that only you set, or rename the others",
+        );
+        checks.push(finding.with_specifics(&list_containers(containers)));
     }
     checks
 }

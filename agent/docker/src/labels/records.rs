@@ -17,6 +17,10 @@ struct Claim<'a> {
     key: Option<ServiceKey>,
 }
 
+fn includes(origins: &[Origin], origin: &Origin) -> bool {
+    origins.iter().any(|it| it.matches(origin))
+}
+
 /// Returns whether a claim should get a record.
 type Preference<'a> = &'a dyn Fn(&Claim<'_>, &Published) -> bool;
 
@@ -44,7 +48,7 @@ pub(super) fn assign(
     };
     let preferences: [Preference<'_>; 3] = [
         &|claim, record| record.publication == *claim.wanted,
-        &|claim, record| holder(record).is_some_and(|origin| claim.origins.contains(&origin)),
+        &|claim, record| holder(record).is_some_and(|origin| includes(&claim.origins, &origin)),
         &|claim, record| holder(record).is_none() && overlaps(&record.publication, claim.wanted),
     ];
     let (mut claims, mut taken) = (claims(declarers), Vec::new());
@@ -62,7 +66,7 @@ pub(super) fn assign(
             |key: &_| !taken.contains(key) && published.get(key).and_then(holder).is_none();
         let Some(key) = key.or_else(|| keys.find(is_free)) else { continue };
         taken.push(key.clone());
-        let own = declarers.iter().filter(|one| origins.contains(&one.origin));
+        let own = declarers.iter().filter(|one| includes(&origins, &one.origin));
         all.insert(key, own.cloned().collect());
     }
     all
@@ -71,7 +75,7 @@ pub(super) fn assign(
 fn claims(declarers: &[Declarer]) -> Vec<Claim<'_>> {
     let mut claims = Vec::<Claim<'_>>::new();
     for Declarer { origin, declaration, .. } in declarers {
-        let is_first = claims.iter().all(|claim| !claim.origins.contains(origin));
+        let is_first = claims.iter().all(|claim| !includes(&claim.origins, origin));
         let Some(wanted) = declaration.publication.as_ref().filter(|_| is_first) else { continue };
         match claims.iter_mut().find(|claim| claim.wanted == wanted) {
             Some(claim) => claim.origins.push(*origin),

@@ -193,6 +193,7 @@ fn records(
             is_global: spec.mode.global.is_some(),
             labels: weft_labels(spec.labels.clone()),
             label_digests: Some(digests.unwrap_or_else(Labels::incomplete)),
+            has_label_hashes: false,
             mesh_ports: Binding::merged(ports),
         };
         Some((network, record))
