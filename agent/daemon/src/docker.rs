@@ -113,6 +113,7 @@ pub struct Plugin {
 #[derive(Debug)]
 pub(crate) struct Handles {
     pub(crate) core: CoreHandle,
+    pub(crate) data_dir: std::path::PathBuf,
     pub(crate) journal: Journal,
     pub(crate) tasks: RequestTasks,
     pub(crate) calls: Arc<Calls>,
@@ -190,7 +191,7 @@ impl Plugin {
             handles;
         let Handles { definitions, addresses, routing, networks, engine_endpoints, holds, .. } =
             handles;
-        let services = handles.services;
+        let (services, data_dir) = (handles.services, handles.data_dir);
         let (scope, name, unused_s_max) = (config.scope, &config.name, config.unused.as_secs());
         let is_global = scope == Scope::Global;
         let state = Arc::new(State { is_global, ..State::default() });
@@ -247,7 +248,7 @@ impl Plugin {
         });
         let background = Arc::new(cloned!(DockerTasks {
             core, state, engine, addresses, pools, deletions, provisioner;
-            names, reconciler
+            data_dir, names, reconciler
         }));
         let ipam = cloned!(IpamDriver {
             name, core, definitions, addresses, holds, pools, deletions, endpoints, state;

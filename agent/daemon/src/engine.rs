@@ -1,5 +1,7 @@
 //! The daemon's only connection to the Docker Engine's API (ADR 69).
 
+mod image_store;
+mod images;
 mod listener;
 mod reads;
 mod watchdog;
@@ -20,6 +22,7 @@ use weft_agent_docker::engine::{
 
 use crate::runtime::clock::sleep_until;
 use crate::runtime::locks::locked;
+pub(crate) use images::Images;
 use reads::{Events, Reader};
 pub(crate) use reads::{describe, has_unallocated, swarm_id, swarm_listing};
 
@@ -156,8 +159,12 @@ impl EngineApi {
     ///
     /// `serves_dns` looks for the engine's DNS server in its containers. That shows that an idle
     /// engine runs if the agent cannot see its PID file.
-    pub(crate) async fn follow<'a>(&self, serves_dns: &(dyn Fn() -> BoxFuture<'a, bool> + Sync)) {
-        let (reader, mut requests) = (Reader::new(self.trust), FuturesUnordered::new());
+    pub(crate) async fn follow<'a>(
+        &self,
+        images: Images,
+        serves_dns: &(dyn Fn() -> BoxFuture<'a, bool> + Sync),
+    ) {
+        let (reader, mut requests) = (Reader::new(self.trust, images), FuturesUnordered::new());
         let mut events: Option<Events> = None;
         let mut watchdog = Box::pin(watchdog::run(self));
         loop {

@@ -20,4 +20,5 @@ mod ports;
 mod redeployment;
 mod restarts;
 mod services;
+mod tenants;
 mod trace;

@@ -215,7 +215,7 @@ impl Controller {
         let handles = cloned!(self => Handles {
             core, journal, tasks, calls, access_changes, dns, definitions, addresses, routing,
             networks, engine_endpoints, holds, services;
-            engine_state: self.engine.clone()
+            engine_state: self.engine.clone(), data_dir: self.settings.data_dir.clone()
         });
         Plugin::with_handles(handles, config, trust)
     }

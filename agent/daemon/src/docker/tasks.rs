@@ -1,11 +1,13 @@
 //! The plugin's background tasks. Each runs until the agent stops, and they start in any order.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, join_all};
 use weft_agent_docker::coordinator::needs_engine;
 use weft_agent_docker::engine::Follower;
+use weft_node::policies::unhashed_labels;
 
 use super::State;
 use super::deletions::{Attempts, Deletions};
@@ -14,7 +16,7 @@ use super::pools::Pools;
 use super::provisioner::Provisioner;
 use super::reconciler::Reconciler;
 use crate::core::{Core, CoreHandle};
-use crate::engine::EngineApi;
+use crate::engine::{EngineApi, Images};
 use crate::networks::addresses::Addresses;
 use crate::runtime::clock::sleep_until;
 
@@ -24,6 +26,7 @@ const PROBES_MAX: usize = 16;
 #[derive(Debug)]
 pub(crate) struct DockerTasks {
     pub(super) core: CoreHandle,
+    pub(super) data_dir: PathBuf,
     pub(super) state: Arc<State>,
     pub(super) engine: Arc<EngineApi>,
     pub(super) addresses: Arc<Addresses>,
@@ -37,6 +40,9 @@ pub(crate) struct DockerTasks {
 impl DockerTasks {
     /// Follows the engine from its first call, or from when the cluster needs it.
     pub(crate) async fn follow_engine(self: Arc<Self>, joins_through_swarm: bool) {
+        // The first inspections replace these labels. A node without a cluster has none.
+        let inherited = self.core.with_node(|node, _| unhashed_labels(node)).await;
+        let images = Images::open(&self.data_dir, inherited.unwrap_or_default());
         let start = async {
             let mut sandboxes = self.names.engine_endpoints.sandboxes().await;
             sandboxes.retain(|path| !matches!(weft_agent_dns::open_namespace(path), Ok(None)));
@@ -61,7 +67,7 @@ impl DockerTasks {
         };
         tokio::join!(
             start,
-            self.engine.follow(&serves_dns),
+            self.engine.follow(images, &serves_dns),
             self.names.run(self.engine.subscribe())
         );
     }

@@ -5,26 +5,25 @@ use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
-use serde_json::json;
 use tokio::time::timeout;
 use weft_agent_client::client::{Lines, segment};
 use weft_agent_client::engine::{Engine, EngineError};
 use weft_agent_docker::engine::SwarmListing;
 use weft_agent_docker::engine::{
-    Container, EVENT_FILTER, Event, Failure, FailureKind, Image, ImageTrust, Inspection, Network,
-    Part, Request, Response,
+    Container, EVENT_FILTER, Event, Failure, FailureKind, ImageTrust, Inspection, Network, Part,
+    Request, Response,
 };
 use weft_collections::SortedMap;
 
-use super::EngineApi;
+use super::{EngineApi, Images};
 use crate::runtime::locks::locked;
 
 /// An engine waits this long for a plugin, or for its Swarm's leader.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// The age of the oldest event that a new stream replays. Signals appear in no other response.
+/// The age of the oldest event that a new stream replays, if it is among the engine's last 256.
+/// Signals appear in no other response.
 const REPLAY_PERIOD: Duration = Duration::from_secs(60);
-/// The number of networks, and of images, that are cached.
+/// The number of networks that are cached.
 const CACHED_MAX: usize = 1024;
 
 /// The engine's event stream.
@@ -62,15 +61,14 @@ impl Events {
 /// Sends the follower's requests.
 pub(super) struct Reader {
     trust: ImageTrust,
-    /// The images of inspected containers, by path. An id is a hash of the content.
-    images: Mutex<SortedMap<String, Image>>,
+    images: Images,
     /// The networks of inspected containers, by path. Their settings never change.
     networks: Mutex<SortedMap<String, Network>>,
 }
 
 impl Reader {
-    pub(super) fn new(trust: ImageTrust) -> Self {
-        Self { trust, images: Mutex::default(), networks: Mutex::default() }
+    pub(super) fn new(trust: ImageTrust, images: Images) -> Self {
+        Self { trust, images, networks: Mutex::default() }
     }
 
     pub(super) async fn send(
@@ -91,7 +89,10 @@ impl Reader {
     async fn read(&self, engine: &Engine, request: &Request) -> Result<Response, EngineError> {
         Ok(match request {
             Request::Events => Response::Events,
-            Request::Containers => Response::Containers(engine.read("/containers/json").await?),
+            Request::Containers => {
+                self.images.clean_up(engine).await;
+                Response::Containers(engine.read("/containers/json").await?)
+            }
             Request::Container(id) => Response::Container(self.inspect(engine, id).await?),
             Request::Service(id) => {
                 Response::Service(engine.find(&format!("/services/{}", segment(id))).await?)
@@ -120,16 +121,7 @@ impl Reader {
         let path = format!("/containers/{}/json", segment(id));
         let Some(mut container) = engine.find::<Inspection>(&path).await? else { return Ok(None) };
         if self.trust != ImageTrust::Trusted {
-            let image = match container.labelled_image() {
-                Some(id) => {
-                    let mut path = format!("/images/{}/json", segment(id));
-                    if let Some(platform) = container.foreign_platform() {
-                        path = format!("{path}?platform={}", segment(&json!(platform).to_string()));
-                    }
-                    cached(engine, &self.images, path).await
-                }
-                None => Ok(Image::default()),
-            };
+            let image = self.images.of(engine, &container).await;
             if let Err(error @ EngineError::Socket { .. }) = image {
                 return Err(error);
             }
@@ -148,17 +140,17 @@ impl Reader {
     }
 }
 
-/// Reads an object that never changes.
-async fn cached<T: Clone + DeserializeOwned>(
+/// Reads a network, whose settings never change.
+async fn cached(
     engine: &Engine,
-    cache: &Mutex<SortedMap<String, T>>,
+    cache: &Mutex<SortedMap<String, Network>>,
     path: String,
-) -> Result<T, EngineError> {
+) -> Result<Network, EngineError> {
     let known = locked(cache).get(&path).cloned();
     if let Some(object) = known {
         return Ok(object);
     }
-    let object: T = engine.read(&path).await?;
+    let object: Network = engine.read(&path).await?;
     let mut cache = locked(cache);
     if cache.len() >= CACHED_MAX {
         cache.clear();
@@ -226,6 +218,7 @@ pub(crate) fn describe(error: EngineError) -> Failure {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
     use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
     use tokio::net::UnixListener;
 
@@ -259,7 +252,8 @@ mod tests {
     async fn labels_of_another_platforms_image_grant_nothing() {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("docker.sock");
-        let (reader, engine) = (Reader::new(ImageTrust::Distrusted), Engine::new(&socket));
+        let images = Images::open(directory.path(), Vec::new());
+        let (reader, engine) = (Reader::new(ImageTrust::Distrusted, images), Engine::new(&socket));
         let container = tokio::select! {
             () = serve(UnixListener::bind(&socket).unwrap()) => panic!("the server has stopped"),
             container = reader.inspect(&engine, "one") => container.unwrap().unwrap(),

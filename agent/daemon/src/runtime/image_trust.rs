@@ -19,6 +19,11 @@ pub(crate) fn distrust_by_default(data_dir: &Path) -> Result<(), Failure> {
     })
 }
 
+/// Whether this is certainly a new installation.
+pub(crate) fn is_distrusted_by_default(data_dir: &Path) -> bool {
+    data_dir.join(MARKER).exists()
+}
+
 pub(crate) fn select(setting: Option<bool>, data_dir: &Path) -> ImageTrust {
     match setting {
         Some(true) => ImageTrust::Trusted,

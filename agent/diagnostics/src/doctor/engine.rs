@@ -110,8 +110,8 @@ pub fn image_labels(unreadable: &[(String, String)], relying: &[(String, String)
         Finding::warn(
             Condition::ImageUnreadable,
             format!("the labels of {listed} grant nothing, because the image cannot be read"),
-            "allow `GET /images` in a socket proxy, create the container again if its image was \
-             removed, or set `trust_image_labels = true`",
+            "re-create these containers, for example with `docker compose up -d --force-recreate`; \
+             a socket proxy must allow `GET /images`",
         )
         .because(error)
     });

@@ -218,6 +218,20 @@ impl Inspection {
         (!is_native).then_some(platform)
     }
 
+    /// Returns the container's id.
+    pub fn id(&self) -> &str {
+        &self.id
+    }
+
+    /// Reconstructs the image from the labels that an earlier release verified and `stored`, by the
+    /// engine's id of the endpoint.
+    pub fn inferred_image(&self, stored: &[(String, weft_policy::Labels)]) -> Option<Image> {
+        let is_own =
+            |id: &String| self.network_settings.endpoints().any(|it| it.endpoint_id == *id);
+        let mut own = stored.iter().filter(|(endpoint, _)| is_own(endpoint));
+        own.find_map(|(_, labels)| Image::inferred(self.config.labels.as_ref()?, labels))
+    }
+
     /// Separates the image's labels. Without this call, all labels and the host name are trusted.
     pub fn apply_trust(&mut self, image: Result<Image, String>, trust: ImageTrust) {
         let labels = self.config.labels.get_or_insert_default();

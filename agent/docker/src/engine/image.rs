@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
+use weft_policy::LabelHashes;
 
 use super::container::{ContainerConfig, SERVICE};
 
@@ -11,6 +12,7 @@ type Labels = BTreeMap<String, String>;
 
 const TASK_ID: &str = "com.docker.swarm.task.id";
 const TASK_ID_LENGTH: usize = 25;
+const SWARM_PREFIX: &str = "com.docker.swarm.";
 /// The labels after `com.docker.swarm.` that a Swarm sets on every task.
 const SWARM_KEYS: [&str; 6] =
     ["node.id", "service.id", "service.name", "task", "task.id", "task.name"];
@@ -38,7 +40,25 @@ pub enum ImageTrust {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(try_from = "ImageResponse")]
 pub struct Image {
-    labels: Labels,
+    /// The image's labels.
+    pub labels: LabelHashes,
+}
+
+impl Image {
+    fn with(labels: &Labels) -> Self {
+        let mut image = Self::default();
+        labels.iter().for_each(|(key, value)| image.labels.insert(key, value));
+        image
+    }
+
+    /// Reconstructs an image from its container's labels, and from what an earlier release stored
+    /// for that container. Returns `None` if that release could not read the image either.
+    pub(super) fn inferred(all: &Labels, stored: &weft_policy::Labels) -> Option<Self> {
+        let (own, others): (Labels, Labels) =
+            all.clone().into_iter().partition(|(key, value)| stored.has_trusted(key, value));
+        let needs_image = |key: &String| key != RESTRICTION && !key.starts_with(SWARM_PREFIX);
+        own.keys().any(needs_image).then(|| Self::with(&others))
+    }
 }
 
 #[derive(Deserialize)]
@@ -56,7 +76,7 @@ impl TryFrom<ImageResponse> for Image {
         let has_platform = response.architecture.is_some_and(|it| !it.is_empty());
         let config = response.config.filter(|_| has_platform);
         let config = config.ok_or("the engine returned no configuration for the image")?;
-        Ok(Self { labels: config.labels.unwrap_or_default() })
+        Ok(Self::with(&config.labels.unwrap_or_default()))
     }
 }
 
@@ -79,7 +99,7 @@ impl ImageLabels {
         let error = image.as_ref().err().cloned();
         let known = image.ok().map(|it| it.labels);
         let is_own = |key: &str| {
-            all.contains_key(key) && known.as_ref().is_some_and(|it| it.get(key) != all.get(key))
+            known.as_ref().zip(all.get(key)).is_some_and(|(it, value)| !it.contains(key, value))
         };
         // An image cannot choose its container's name, which for a task is `SERVICE.SLOT.ID`.
         let is_task = all.get(SERVICE).zip(all.get(TASK_ID)).is_some_and(|(service, id)| {
@@ -92,7 +112,7 @@ impl ImageLabels {
             let is_among = |prefix, keys: &[&str]| {
                 key.strip_prefix(prefix).is_some_and(|it| keys.contains(&it))
             };
-            (is_task && is_among("com.docker.swarm.", &SWARM_KEYS))
+            (is_task && is_among(SWARM_PREFIX, &SWARM_KEYS))
                 || (is_composed && is_among("com.docker.compose.", &COMPOSE_KEYS))
         };
         let mut labels = all.clone();
@@ -129,7 +149,7 @@ mod tests {
     /// Returns the labels that count for a container that was created with the labels `given`.
     fn trusted(name: &str, image: &str, given: &str, is_readable: bool) -> Labels {
         let mut all = labels(&format!("{image} {given}"));
-        let image = is_readable.then_some(Image { labels: labels(image) }).ok_or_else(String::new);
+        let image = is_readable.then_some(Image::with(&labels(image))).ok_or_else(String::new);
         ImageLabels::split((name, &mut all), image, ImageTrust::Distrusted);
         all
     }
@@ -168,6 +188,20 @@ mod tests {
             assert_eq!(trusted("/api.example.com", domain, "", is_readable), labels(""));
         }
         assert_eq!(trusted(&name, &task, "", true), labels(""));
+    }
+
+    #[test]
+    fn an_inferred_image_has_the_labels_that_an_earlier_release_did_not_verify() {
+        let all = labels("role=good env=prod swarm.task.id=1");
+        let inferred = |verified: &str| {
+            let verified = labels(verified);
+            let verified = verified.iter().map(|(key, value)| (&**key, &**value));
+            let (stored, _) = weft_policy::Labels::of(verified).unwrap().without_hashes();
+            Image::inferred(&all, &stored).map(|image| image.labels)
+        };
+        let expected = Image::with(&labels("role=good")).labels;
+        assert_eq!(inferred("env=prod swarm.task.id=1"), Some(expected));
+        assert_eq!(inferred("swarm.task.id=1"), None);
     }
 
     #[test]

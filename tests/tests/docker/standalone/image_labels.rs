@@ -65,7 +65,7 @@ async fn image_labels_and_host_names_open_no_port_and_match_no_allow_rule() {
 }
 
 /// Takes the place of the engine's socket. While `hides_images` is set, requests for images fail.
-fn start_proxy(socket: &Path, hides_images: Arc<AtomicBool>) {
+pub(super) fn start_proxy(socket: &Path, hides_images: Arc<AtomicBool>) {
     let engine = socket.with_file_name("engine.sock");
     std::fs::rename(socket, &engine).expect("the engine's socket");
     let listener = UnixListener::bind(socket).expect("a socket");
@@ -170,10 +170,13 @@ mod tier_long {
 
         let hides_images = Arc::new(AtomicBool::new(true));
         host.stop();
+        // Without this file, the agent has never verified the labels.
+        std::fs::remove_file(host.data_dir().join("image-labels.json")).expect("the stored labels");
         start_proxy(&host.data_dir().with_file_name("docker/docker.sock"), hides_images.clone());
         host.start(&PLUGIN);
         host.answers().await;
         host.finds("image labels", "the image cannot be read").await;
+        assert!(format!("{:?}", host.doctor()).contains("re-create these containers"));
         web.reaches_none_of(&db).await;
         hides_images.store(false, Ordering::SeqCst);
         let is_silent = async || {
