@@ -48,6 +48,7 @@ pub use cni::CniInstallArgs;
 pub(crate) use cni::CniInvocation;
 #[cfg(not(weft_program_only))]
 pub use compat::*;
+pub(crate) use container::ResolveClient;
 pub use container::{PsArgs, ResolveArgs};
 pub use endpoint::{
     AddressArgs, AttachArgs, DetachArgs, EndpointArgs, EndpointCommand, EndpointCreateArgs,
@@ -61,6 +62,7 @@ pub(crate) use invite::{InviteArgs, InviteCommand};
 pub use key::{KeyArgs, KeyCommand, KeyLsArgs, KeyRmArgs, KeyRotateArgs};
 pub use lab::{LabArgs, LabCommand, LabDownArgs, LabRunArgs, LabShape, LabUpArgs};
 pub(crate) use network::NetworkInvocation;
+pub(crate) use network::NetworkNamesArgs;
 pub use network::{NetworkCreateArgs, NetworkInspectArgs, NetworkLsArgs, NetworkRmArgs};
 pub use ping::PingArgs;
 pub use pod::{
@@ -143,7 +145,7 @@ pub(crate) enum Invocation {
     Detach(DetachArgs),
     Endpoint(EndpointArgs),
     Ps(PsArgs),
-    Resolve(ResolveArgs),
+    Resolve(Extended<ResolveArgs, ResolveClient>),
     #[command(subcommand)]
     Service(ServiceInvocation),
     Ipam(IpamArgs),

@@ -155,7 +155,7 @@ where
         Invocation::Detach(args) => detach::exec(args).await,
         Invocation::Endpoint(args) => endpoint::exec(args.command).await,
         Invocation::Ps(args) => ps::exec(args).await,
-        Invocation::Resolve(args) => resolve::exec(args).await,
+        Invocation::Resolve(Extended { args, flags }) => resolve::exec(args, flags).await,
         Invocation::Service(command) => service::exec(command).await,
         Invocation::Ipam(args) => ipam::exec(args.command).await,
         Invocation::Table(args) => table::exec(args.command).await,

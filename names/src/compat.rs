@@ -83,6 +83,7 @@ impl TryFrom<Update> for Told {
             | Update::Avoided(..)
             | Update::ContainerStatus(..)
             | Update::Service(_)
+            | Update::Projects(_)
             | Update::EgressFilters(_) => {
                 return Err(update);
             }

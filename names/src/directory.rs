@@ -2,6 +2,7 @@
 //! that replaces it.
 
 pub(crate) mod balancing;
+pub(crate) mod withheld;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,6 +15,7 @@ use weft_collections::SortedMap;
 use crate::answer::{Querier, Transport, answer, asked_name, deny_below, respond};
 use crate::clients::{Host, Sandbox};
 use crate::egress::EgressFilter;
+use crate::projects::Membership;
 use crate::search::{Identities, Search};
 use crate::update::Update;
 use crate::view::{Inspection, View, ViewNetwork};
@@ -64,6 +66,7 @@ impl Directory {
         });
         [balanced, services, Update::EgressFilters(self.egress_filters.clone())]
             .into_iter()
+            .chain(self.zone.projects.snapshot().into_iter().map(Update::Projects))
             .chain(tasks)
             .chain(views)
             .chain(identities)
@@ -118,7 +121,9 @@ impl Directory {
                 self.zone.remove(network, endpoint);
                 self.identities.remove((network, endpoint));
                 self.zone.swarm.readiness.remove(&(network, endpoint));
+                self.zone.projects.set_member((network, endpoint), Membership::default());
             }
+            Update::Projects(update) => self.zone.projects.apply(update),
             Update::ContainerStatus(network, endpoint, status) => {
                 self.zone.set_status(network, endpoint, status);
             }
@@ -322,8 +327,12 @@ impl Directory {
     pub fn probe(&self, query: &[u8], view: &View) -> Option<(Vec<u8>, Vec<IpNetwork>)> {
         let name = asked_name(query)?;
         let found = self.search(view).find(&name).filter(|found| found.addresses.is_some())?;
-        let later = &view.networks[found.position..];
-        let subnets = later.iter().flat_map(|network| network.subnets.iter().copied());
+        // In a network with project names, the engine's answer may be another project's container.
+        let later = view.networks.iter().enumerate().filter(|(position, network)| {
+            *position >= found.position
+                || network.id.is_some_and(|id| self.zone.projects.covers(id))
+        });
+        let subnets = later.flat_map(|(_, network)| network.subnets.iter().copied());
         Some((crate::ask(0, &name)?, subnets.collect()))
     }
 

@@ -10,6 +10,7 @@ mod clients;
 mod compat;
 mod directory;
 mod egress;
+mod projects;
 mod query;
 mod search;
 mod update;
@@ -24,7 +25,14 @@ pub use directory::Directory;
 #[doc(hidden)]
 pub use directory::balancing::FlowBackends;
 #[doc(hidden)]
+pub use directory::withheld::Withheld;
+#[doc(hidden)]
 pub use egress::{EgressFilter, QueryFlow};
+#[doc(hidden)]
+pub use projects::{
+    Choice, Membership, NameKind, NameMode, NameRule, Project, ProjectNames, ProjectService,
+    ProjectUpdate,
+};
 pub use query::{addresses, ask, unqualify};
 pub use update::Update;
 pub use view::{Inspection, View, ViewNetwork};

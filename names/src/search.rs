@@ -7,7 +7,8 @@ use std::net::IpAddr;
 use weft_api::{EndpointId, NetworkId};
 use weft_collections::{SortedMap, SortedSet};
 
-use crate::view::View;
+use crate::projects::Project;
+use crate::view::{Inspection, View};
 use crate::zone::swarm::service_of_task;
 use crate::zone::{Selection, Zone};
 
@@ -100,15 +101,66 @@ impl Search<'_> {
     /// healthy backend resolves to its virtual IPs too. Its own containers get their addresses
     /// instead, because their health checks may use the name.
     fn select(&self, network: NetworkId, name: &str) -> Option<Selection> {
-        let mut selected = self.zone.select(network, name)?;
+        let (mut selected, addresses) = if self.zone.has_project_names(network, name) {
+            if self.is_unidentified() && self.zone.is_contested(network, name) {
+                return None;
+            }
+            self.zone.select_in_projects(network, name, self.owner_of(name))?
+        } else {
+            let virtual_ips = self.zone.virtual_ips(network, name);
+            (self.zone.select(network, name)?, virtual_ips.unwrap_or_default())
+        };
         let mut own = self.view.networks.iter().filter_map(|one| one.endpoint);
-        if let Some(addresses) = self.zone.virtual_ips(network, name)
+        if !addresses.is_empty()
             && addresses.is_disjoint(&selected.addresses)
             && !own.any(|id| selected.endpoints.contains(&id))
         {
             selected.addresses = addresses;
         }
         Some(selected)
+    }
+
+    fn own_endpoints(&self) -> impl Iterator<Item = Endpoint> {
+        self.view.networks.iter().filter_map(|one| one.id.zip(one.endpoint))
+    }
+
+    fn project(&self) -> Option<&Project> {
+        self.own_endpoints().find_map(|(network, id)| self.zone.projects.of(network, id))
+    }
+
+    /// Returns the client's project if it has a lower-case name.
+    fn owner_of(&self, name: &str) -> Option<&Project> {
+        self.project().filter(|project| self.zone.project_has(project, name))
+    }
+
+    /// Whether the client's project is unknown, because its engine has never reported it.
+    pub(crate) fn is_unidentified(&self) -> bool {
+        self.view.inspection != Inspection::Done
+            && self.own_endpoints().next().is_some()
+            && self.own_endpoints().all(|(network, id)| self.zone.get(network, id).is_none())
+    }
+
+    /// Whether the engine must not answer a name from a Weft network, in which it would list the
+    /// containers of all projects.
+    pub(crate) fn withholds(&self, name: &str) -> bool {
+        let name = name.to_ascii_lowercase();
+        self.view.networks.iter().any(|network| {
+            let Some(id) = network.id else { return false };
+            network.unqualified(&name).into_iter().chain([&*name]).any(|name| {
+                self.zone.is_contested(id, name)
+                    && (self.is_unidentified()
+                        || self.owner_of(name).is_some()
+                        || self.zone.is_reserved(name))
+            })
+        })
+    }
+
+    fn idle_service(&self, network: NetworkId, name: &str) -> Option<BTreeSet<IpAddr>> {
+        if !self.zone.has_project_names(network, name) {
+            return self.zone.virtual_ips(network, name);
+        }
+        let is_known = !self.is_unidentified() || !self.zone.is_contested(network, name);
+        self.zone.idle_project_services(network, name, self.project()).filter(|_| is_known)
     }
 
     /// Finds a service without containers, preferably in an encrypted network. It must not hide a
@@ -120,7 +172,7 @@ impl Search<'_> {
         }
         let found = networks.iter().enumerate().filter_map(|(position, network)| {
             let bare = network.unqualified(name).unwrap_or(name);
-            Some((!network.is_encrypted, position, self.zone.virtual_ips(network.id?, bare)?))
+            Some((!network.is_encrypted, position, self.idle_service(network.id?, bare)?))
         });
         found.min().map(|(_, position, addresses)| Found { position, addresses: Some(addresses) })
     }

@@ -7,6 +7,7 @@ use weft_api::{EndpointId, NetworkId};
 
 use crate::clients::{Host, Sandbox};
 use crate::egress::EgressFilter;
+use crate::projects::ProjectUpdate;
 use crate::view::View;
 use crate::zone::swarm::SwarmRecord;
 use crate::zone::{ContainerRecord, ContainerStatus, ServiceRecord};
@@ -106,4 +107,7 @@ pub enum Update {
     /// Replaces a container's status. Follows the container's record.
     #[doc(hidden)]
     ContainerStatus(NetworkId, EndpointId, ContainerStatus),
+    /// Changes what the resolver knows about projects.
+    #[doc(hidden)]
+    Projects(ProjectUpdate),
 }

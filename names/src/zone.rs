@@ -1,5 +1,6 @@
 //! The DNS records of all containers known to this node, indexed by name and by address.
 
+mod projects;
 pub(crate) mod swarm;
 #[cfg(test)]
 mod tests;
@@ -88,6 +89,7 @@ pub struct Zone {
     /// The virtual IPs of services, by network and lower-case name.
     services: SortedMap<(NetworkId, String), Vec<IpAddr>>,
     pub(crate) swarm: swarm::Swarm,
+    pub(crate) projects: projects::Projects,
 }
 
 /// A service, whose name resolves to its virtual IPs instead of its containers' addresses.
@@ -255,6 +257,7 @@ impl Zone {
         self.swarm.readiness.retain(|(network, endpoint), _| {
             self.networks.get(network).is_some_and(|names| names.entries.contains_key(endpoint))
         });
+        self.drop_unused_members();
     }
 
     pub(crate) fn statuses(
@@ -279,10 +282,7 @@ impl Zone {
     pub fn addresses(&self, of: &[InNetwork], name: &str) -> Option<BTreeSet<IpAddr>> {
         let name = name.to_ascii_lowercase();
         let found = of.iter().flat_map(|one| {
-            let names = self.networks.get(&one.network);
-            one.candidates(&name)
-                .filter_map(move |candidate| names.map(|names| names.with_name(candidate)))
-                .flatten()
+            one.candidates(&name).flat_map(|candidate| self.with_name(one.network, candidate))
         });
         let found: Vec<&Entry> = found.collect();
         if found.is_empty() {
@@ -291,6 +291,23 @@ impl Zone {
         let is_listed = selector(&found, Purpose::of(&name));
         let there = found.iter().filter(|entry| is_listed(entry));
         Some(there.flat_map(|entry| entry.record.addresses.iter().copied()).collect())
+    }
+
+    /// Lists the containers that a lower-case name leads to for a client outside all projects.
+    fn with_name(&self, network: NetworkId, name: &str) -> Vec<&Entry> {
+        let Some(names) = self.networks.get(&network) else { return Vec::new() };
+        let choice = self.has_project_names(network, name).then(|| self.choose(network, name));
+        let mut holders = names.holders(name);
+        holders.retain(|id| {
+            choice.as_ref().is_none_or(|it| it.admits(self.projects.of(network, *id)))
+        });
+        holders.iter().map(|id| &names.entries[id]).collect()
+    }
+
+    /// Whether the rules for projects apply to a lower-case name in a network.
+    pub(crate) fn has_project_names(&self, network: NetworkId, name: &str) -> bool {
+        self.projects.covers(network)
+            && !self.is_network_service(network, name.strip_prefix(TASKS).unwrap_or(name))
     }
 
     /// Replaces all services.
@@ -342,7 +359,7 @@ impl Zone {
         }
         let purpose = Purpose::of(name);
         let name = name.strip_prefix(TASKS).filter(|of| service(of).is_some()).unwrap_or(name);
-        self.swarm.select(network, names, name, purpose)
+        self.swarm.select(network, names, (name, purpose), (&names.holders(name), &|_| true))
     }
 
     /// The virtual IPs of the service with a lower-case name, whether or not it has backends.
@@ -435,9 +452,9 @@ impl Names {
         endpoints.iter().flat_map(|id| &self.entries[id].record.addresses).copied().collect()
     }
 
-    fn with_name(&self, name: &str) -> impl Iterator<Item = &Entry> {
-        let endpoints = self.by_name.get(name).into_iter().flatten();
-        endpoints.filter_map(|endpoint| self.entries.get(endpoint))
+    /// Lists the endpoints that have a lower-case name.
+    fn holders(&self, name: &str) -> Vec<EndpointId> {
+        self.by_name.get(name).into_iter().flatten().copied().collect()
     }
 }
 

@@ -28,6 +28,7 @@ use serde::{Deserialize, Serialize};
 use weft_api::access::{PortMapping, Publication};
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SortedMap, SortedSet};
+use weft_names::Project;
 use weft_networkdb::{FactError, FactKind, Join, JoinError, Joined, Output};
 
 use crate::policies::perimeter;
@@ -154,7 +155,7 @@ fn version(state: &[u8]) -> Result<u64, JoinError> {
     decoded.map(|state| state.version).map_err(|error| JoinError(format!("access record: {error}")))
 }
 
-fn records<T: DeserializeOwned>(
+pub(crate) fn records<T: DeserializeOwned>(
     node: &Node,
     tag: u8,
 ) -> impl Iterator<Item = (NetworkId, &[u8], T)> {
@@ -188,7 +189,7 @@ pub(crate) fn write<T: Serialize>(
 }
 
 /// Writes a record that a user has requested. A full cluster refuses it if it is new.
-fn write_limited<T: Serialize>(
+pub(crate) fn write_limited<T: Serialize>(
     node: &mut Node,
     key @ (network, tag, rest): Key<'_>,
     value: Option<T>,
@@ -219,6 +220,15 @@ pub(crate) fn next_version<T: Serialize>(
     let version = current.unwrap_or_default().saturating_add(1).max(node.db().lamport());
     let state = serde_json::to_vec(&State { version, value }).expect("all keys are text");
     Some((subject, state))
+}
+
+/// Like [`next_version`], with a version that loses against any other write.
+pub(crate) fn first_version<T: Serialize>(
+    (network, tag, key): Key<'_>,
+    value: T,
+) -> (Vec<u8>, Vec<u8>) {
+    let state = serde_json::to_vec(&State { version: 0, value: Some(value) });
+    ([network.as_bytes(), &[tag][..], key].concat(), state.expect("all keys are text"))
 }
 
 /// Returns the removals of this node's records about published ports that have been archived.
@@ -288,20 +298,42 @@ pub fn published(node: &Node) -> SortedMap<(NetworkId, String), Published> {
 
 /// Combines the ports of each service's records, with the clients that any of them accepts.
 pub fn by_service(node: &Node) -> SortedMap<(NetworkId, String), Publication> {
-    let mut all = SortedMap::<_, Publication>::new();
+    let mut all = SortedMap::new();
     for ((network, key), Published { publication, .. }) in published(node) {
-        let add = |sum: &mut Publication| {
-            sum.ports.extend(&publication.ports);
-            if sum.from.is_empty() || publication.from.is_empty() {
-                sum.from.clear();
-            } else {
-                sum.from.extend(&publication.from);
-            }
-        };
         let key = (network, service_of(&key).to_owned());
-        all.entry(key).and_modify(add).or_insert(publication);
+        all.entry(key).and_modify(|sum| combine(sum, &publication)).or_insert(publication);
     }
     all
+}
+
+/// Like [`by_service`], for each project of a network, with the records that its labels request.
+pub fn by_project(
+    node: &Node,
+    network: NetworkId,
+) -> SortedMap<(Option<Project>, String), Publication> {
+    let (declarers, mut all) = (declarations::of_network(node, network), SortedMap::new());
+    for ((_, key), Published { publication, .. }) in
+        published(node).iter().filter(|it| it.0.0 == network)
+    {
+        let name = service_of(key);
+        let requesting = declarers
+            .iter()
+            .filter(|it| it.declaration.service == name && requesters::requests(it, publication));
+        for project in requesting.map(|it| it.project.clone()).collect::<SortedSet<_>>() {
+            let sum = all.entry((project, name.to_owned()));
+            sum.and_modify(|sum| combine(sum, publication)).or_insert_with(|| publication.clone());
+        }
+    }
+    all
+}
+
+fn combine(sum: &mut Publication, other: &Publication) {
+    sum.ports.extend(&other.ports);
+    if sum.from.is_empty() || other.from.is_empty() {
+        sum.from.clear();
+    } else {
+        sum.from.extend(&other.from);
+    }
 }
 
 /// Exposes a network on this host, so that the host's programs can connect to the network's

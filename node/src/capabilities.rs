@@ -22,6 +22,8 @@ pub enum Capability {
     EngineStatus,
     /// Answers the probes of unencrypted tunnels in the kernel, also while its agent is down.
     KernelProbeReplies,
+    /// Resolves names within projects (ADR 93).
+    ProjectNames,
     /// Evaluates policies with `same` or a name prefix (ADR 83).
     ProjectPolicies,
     /// Selects the voters by rank (ADR 76).
@@ -30,12 +32,13 @@ pub enum Capability {
 
 impl Capability {
     /// The capabilities of this release.
-    const ALL: [Self; 7] = [
+    const ALL: [Self; 8] = [
         Self::Archive,
         Self::AddedDockerFlag,
         Self::EncryptionDefault,
         Self::EngineStatus,
         Self::KernelProbeReplies,
+        Self::ProjectNames,
         Self::ProjectPolicies,
         Self::VoteRanks,
     ];
@@ -48,6 +51,7 @@ impl Capability {
             Self::EncryptionDefault => "encryption_default",
             Self::EngineStatus => "engine_status",
             Self::KernelProbeReplies => "kernel_probe_replies",
+            Self::ProjectNames => "project_names",
             Self::ProjectPolicies => "project_policies",
             Self::VoteRanks => "vote_ranks",
         }
@@ -71,6 +75,11 @@ pub fn supports(node: &Node, member: &Member, capability: Capability) -> bool {
 pub fn members_without(node: &Node, capability: Capability) -> impl Iterator<Item = &Member> {
     let current = node.db().members().filter(|member| !member.state.is_gone());
     current.filter(move |member| !supports(node, member, capability))
+}
+
+/// Lists the members whose record of their current boot has arrived, and lacks a capability.
+pub fn members_lacking(node: &Node, capability: Capability) -> impl Iterator<Item = &Member> {
+    members_without(node, capability).filter(|it| tunnel_ends::extension(node.db(), it).is_some())
 }
 
 /// Lists this release's capabilities for its tunnel record.

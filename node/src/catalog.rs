@@ -6,6 +6,7 @@
 
 mod container;
 mod duplicates;
+mod projects;
 mod replaced;
 mod replaced_tasks;
 mod storage;
@@ -21,10 +22,13 @@ use std::sync::Arc;
 use weft_api::ranking::Ranking;
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SharedSort, SortedMap, SortedSet};
-use weft_names::{ContainerRecord, ContainerStatus, ServiceRecord, Update};
+use weft_names::{
+    ContainerRecord, ContainerStatus, Project, ProjectNames, ProjectService, ProjectUpdate,
+    ServiceRecord, Update,
+};
 
 use crate::peers::HostState;
-use crate::services::Service;
+use crate::services::scoped::{Scope, ScopedService};
 
 pub use container::Container;
 pub(crate) use tracker::Tracker;
@@ -33,8 +37,9 @@ pub(crate) use tracker::Tracker;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Network {
     containers: SortedMap<EndpointId, Arc<Container>>,
-    services: Arc<[Service]>,
-    /// The names of the services that prefer local backends, in lower case.
+    /// Sorted by name and scope.
+    services: Arc<[ScopedService]>,
+    /// The [keys](Scope::key) of the services that prefer local backends.
     local_first: Arc<BTreeSet<String>>,
 }
 
@@ -58,31 +63,46 @@ impl Network {
         differences(&earlier.containers, &self.containers)
     }
 
-    /// Looks up a Weft service by its name in lower case.
-    pub fn service(&self, name: &str) -> Option<&Service> {
-        let found = self.services.binary_search_by(|one| one.name.name.as_str().cmp(name));
-        self.services.get(found.ok()?)
+    /// Lists the Weft services with a lower-case name. Each project can have one.
+    pub fn services_named(&self, name: &str) -> &[ScopedService] {
+        let rest = &self.services[self.services.partition_point(|it| *it.name.name < *name)..];
+        &rest[..rest.partition_point(|it| it.name.name == name)]
     }
 
-    /// Lists the names of the services that were added, changed or removed since a snapshot.
-    pub fn changed_services<'a>(&'a self, earlier: &'a Self) -> SortedSet<&'a str> {
+    /// Looks up a Weft service by its lower-case name and its scope.
+    pub fn service(&self, name: &str, scope: &Scope) -> Option<&ScopedService> {
+        let named = self.services_named(name);
+        named.get(named.binary_search_by(|it| it.scope.cmp(scope)).ok()?)
+    }
+
+    /// Lists the services that a user can mean by a name, such as `web` or `blog_web`.
+    pub fn find_services(&self, name: &str) -> Vec<&ScopedService> {
+        let name = name.to_ascii_lowercase();
+        match self.services_named(&name) {
+            [] => self.services.iter().filter(|it| it.unique_name() == name).collect(),
+            named => named.iter().collect(),
+        }
+    }
+
+    /// Lists the services that were added, changed or removed since a snapshot.
+    pub fn changed_services<'a>(&'a self, earlier: &'a Self) -> SortedSet<(&'a str, &'a Scope)> {
         let (mut old, mut new) =
             (earlier.services.iter().peekable(), self.services.iter().peekable());
         let mut names = SortedSet::new();
         while !Arc::ptr_eq(&earlier.services, &self.services) {
             let next = match (old.peek(), new.peek()) {
                 (Some(a), Some(b)) if a == b => old.next().and(new.next()).and(None),
-                (Some(a), b) if b.is_none_or(|b| a.name.name < b.name.name) => old.next(),
+                (Some(a), b) if b.is_none_or(|b| a.id() < b.id()) => old.next(),
                 (None, None) => break,
                 _ => new.next(),
             };
-            names.extend(next.map(|service| service.name.name.as_str()));
+            names.extend(next.map(ScopedService::id));
         }
         names
     }
 
     /// Returns the Weft services, by name. A Swarm's services appear only in [`Container::serves`].
-    pub fn services(&self) -> &[Service] {
+    pub fn services(&self) -> &[ScopedService] {
         &self.services
     }
 
@@ -119,9 +139,10 @@ impl Network {
         for (address, all) in backends.iter_mut().filter(|_| !self.local_first.is_empty()) {
             let Some(local) = all.iter().find(|one| one.node == node) else { continue };
             let service = self.services.iter().find(|one| one.addresses.contains(address));
-            let name = service.map(|one| one.name.name.as_str());
-            let name = name.or_else(|| weft_names::service_of_task(&local.names));
-            if name.is_some_and(|name| self.prefers_local(name)) {
+            let of_swarm =
+                || weft_names::service_of_task(&local.names).map(str::to_ascii_lowercase);
+            let key = service.map(ScopedService::key).or_else(of_swarm);
+            if key.is_some_and(|key| self.local_first.contains(&key)) {
                 all.retain(|one| one.node == node);
             }
         }
@@ -130,7 +151,8 @@ impl Network {
 
     /// Whether a service's virtual IP prefers the backends on the client's host.
     pub fn prefers_local(&self, service: &str) -> bool {
-        self.local_first.contains(&service.to_ascii_lowercase())
+        let key = self.find_services(service).first().map(|it| it.key());
+        self.local_first.contains(&key.unwrap_or_else(|| service.to_ascii_lowercase()))
     }
 }
 
@@ -163,6 +185,7 @@ pub type Change<'c> = (NetworkId, EndpointId, Option<&'c Container>);
 pub struct Catalog {
     networks: Arc<SortedMap<NetworkId, Arc<Network>>>,
     is_complete: bool,
+    pub(crate) projects: projects::Projects,
 }
 
 impl Catalog {
@@ -193,14 +216,41 @@ impl Catalog {
     }
 
     /// Lists the services of the networks in which this node knows a container.
-    pub fn services(&self) -> impl Iterator<Item = &Service> {
+    pub fn services(&self) -> impl Iterator<Item = &ScopedService> {
         let used = self.networks.values().filter(|network| !network.containers.is_empty());
         used.flat_map(|network| network.services())
     }
 
+    /// Whether a network's names belong to projects.
+    pub fn has_project_names(&self, network: NetworkId) -> bool {
+        self.projects.networks.contains(&network)
+    }
+
+    /// Whether any network's names belong to projects.
+    pub fn uses_project_names(&self) -> bool {
+        !self.projects.networks.is_empty()
+    }
+
+    /// Lists each project's names, including those of its containers that do not run.
+    pub fn project_names(&self) -> impl Iterator<Item = (&Project, &ProjectNames)> {
+        self.projects.names.iter().map(|(project, names)| (project, &**names))
+    }
+
+    /// Returns the scope of the service that the labels of a project's container declare.
+    pub fn scope_of(&self, network: NetworkId, service: &str, project: Option<&Project>) -> Scope {
+        let known = self.networks.get(&network);
+        let is_shared = known.is_some_and(|it| it.service(service, &Scope::Network).is_some());
+        if is_shared || !self.has_project_names(network) {
+            return Scope::Network;
+        }
+        Scope::Project(project.cloned())
+    }
+
     /// Whether nothing has changed since an earlier snapshot. This takes constant time.
     pub fn is_unchanged_since(&self, earlier: &Self) -> bool {
-        Arc::ptr_eq(&self.networks, &earlier.networks) && self.is_complete == earlier.is_complete
+        Arc::ptr_eq(&self.networks, &earlier.networks)
+            && self.is_complete == earlier.is_complete
+            && self.projects.is_unchanged_since(&earlier.projects)
     }
 
     /// Lists the networks that differ from an earlier snapshot, including removed ones.
@@ -226,7 +276,13 @@ impl Catalog {
         let mut updates = Vec::new();
         for (network, endpoint, container) in self.changes_since(earlier) {
             if let Some(container) = container.filter(is_named) {
-                let Container { node, sandbox, names, addresses, .. } = container.clone();
+                let Container { node, sandbox, names, addresses, membership, .. } =
+                    container.clone();
+                let old = earlier.container(network, endpoint);
+                if !membership.is_empty() || old.is_some_and(|old| old.project().is_some()) {
+                    let update = ProjectUpdate::Member(network, endpoint, membership);
+                    updates.push(Update::Projects(update));
+                }
                 let id = sandbox.map(|sandbox| format!("{node}/{sandbox}"));
                 updates.extend(id.map(|id| Update::Identity(network, endpoint, id)));
                 if weft_names::service_of_task(&names).is_some() {
@@ -250,19 +306,46 @@ impl Catalog {
         updates
     }
 
-    /// Returns the changes to [`Self::services`] for a resolver that has an earlier snapshot's.
-    pub fn service_updates(&self, earlier: &Self) -> Vec<Update> {
-        let mut updates = Vec::new();
+    /// Returns the projects' names and the networks' modes for a resolver that has an earlier
+    /// snapshot's, or with `None` any.
+    pub fn project_updates(&self, earlier: Option<&Self>) -> impl Iterator<Item = Update> {
+        self.projects.updates(earlier.map(|it| &it.projects)).into_iter().map(Update::Projects)
+    }
+
+    /// Like [`Self::project_updates`], for [`Self::services`]. Removals come last, so that a name
+    /// resolves throughout while its service changes its scope.
+    pub fn service_updates(&self, earlier: Option<&Self>) -> Vec<Update> {
+        let Some(earlier) = earlier else {
+            let (mut shared, mut of_projects) = (Vec::new(), Vec::new());
+            for service in self.services() {
+                match dns_record(service.network, service.id(), service.addresses.clone()) {
+                    DnsService::Shared(record) => shared.push(record),
+                    DnsService::OfProject(record) => of_projects.push(record),
+                }
+            }
+            let of_projects = Update::Projects(ProjectUpdate::AllServices(of_projects));
+            return vec![of_projects, Update::Services(shared)];
+        };
+        let (mut updates, mut removals) = (Vec::new(), Vec::new());
         for network in self.changed_networks(earlier) {
             let is_used = |it: &Arc<Network>| !it.containers.is_empty();
             let of = |it: &Self| Some(it.network(network)).filter(is_used).unwrap_or_default();
             let (old, new) = (of(earlier), of(self));
-            updates.extend(new.changed_services(&old).into_iter().map(|name| {
-                let addresses =
-                    new.service(name).map(|it| it.addresses.clone()).unwrap_or_default();
-                Update::Service(ServiceRecord { network, name: name.to_owned(), addresses })
-            }));
+            for (name, scope) in new.changed_services(&old) {
+                // The resolver has one record for both of these scopes.
+                let alike: &[Scope] = &[Scope::Unassigned, Scope::Project(None)];
+                let scopes =
+                    if alike.contains(scope) { alike } else { std::slice::from_ref(scope) };
+                let services = scopes.iter().filter_map(|scope| new.service(name, scope));
+                let addresses = Vec::from_iter(services.flat_map(|it| &it.addresses).copied());
+                let list = if addresses.is_empty() { &mut removals } else { &mut updates };
+                list.push(match dns_record(network, (name, scope), addresses) {
+                    DnsService::Shared(record) => Update::Service(record),
+                    DnsService::OfProject(it) => Update::Projects(ProjectUpdate::Service(it)),
+                });
+            }
         }
+        updates.append(&mut removals);
         updates
     }
 
@@ -292,18 +375,35 @@ impl Catalog {
     }
 }
 
+/// A service as a resolver stores it.
+enum DnsService {
+    Shared(ServiceRecord),
+    OfProject(ProjectService),
+}
+
+fn dns_record(network: NetworkId, id: (&str, &Scope), addresses: Vec<IpAddr>) -> DnsService {
+    let (name, project) = (id.0.to_owned(), id.1.project().cloned());
+    if *id.1 == Scope::Network {
+        return DnsService::Shared(ServiceRecord { network, name, addresses });
+    }
+    DnsService::OfProject(ProjectService { network, name, project, addresses })
+}
+
 /// Returns the keys whose values two maps do not share, in one pass over both.
-fn differences<K: Ord + Copy, V>(old: &SortedMap<K, Arc<V>>, new: &SortedMap<K, Arc<V>>) -> Vec<K> {
+fn differences<K: Ord + Clone, V>(
+    old: &SortedMap<K, Arc<V>>,
+    new: &SortedMap<K, Arc<V>>,
+) -> Vec<K> {
     let (mut keys, mut old) = (Vec::new(), old.iter().peekable());
     for (key, value) in new {
         while let Some((removed, _)) = old.next_if(|(other, _)| *other < key) {
-            keys.push(*removed);
+            keys.push(removed.clone());
         }
         let before = old.next_if(|(other, _)| *other == key);
         if before.is_none_or(|(_, before)| !Arc::ptr_eq(before, value)) {
-            keys.push(*key);
+            keys.push(key.clone());
         }
     }
-    keys.extend(old.map(|(removed, _)| *removed));
+    keys.extend(old.map(|(removed, _)| removed.clone()));
     keys
 }

@@ -6,13 +6,14 @@ use std::time::Instant;
 use serde::{Deserialize, Serialize};
 use weft_api::EndpointId;
 use weft_api::driver::TableEntry;
+use weft_names::Membership;
 use weft_networkdb::TableError;
 use weft_policy::{LabelHashes, Labels};
 
 use crate::backend_reports::{self, Report};
 use crate::endpoints::{Endpoint, Sandbox};
 use crate::node::Node;
-use crate::policies;
+use crate::{policies, projects};
 
 /// The table of host names. Key: the endpoint's id as text. Value: [`Hostnames`] as JSON. An entry
 /// exists while its endpoint is in a sandbox.
@@ -65,6 +66,9 @@ pub(crate) struct Value {
     pub(crate) is_ready: Option<bool>,
     #[serde(default, skip_serializing_if = "Report::is_empty")]
     pub(crate) report: Report,
+    /// If this is missing, readers infer the membership from the names and labels.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) membership: Option<Membership>,
 }
 
 impl Value {
@@ -79,6 +83,7 @@ impl Value {
             hashes: None,
             is_ready: None,
             report: Report::default(),
+            membership: None,
         };
         let mut value: Self =
             serde_json::from_slice(value).ok().or_else(|| Hostnames::decode(value).map(bare))?;
@@ -124,7 +129,9 @@ pub(crate) fn usable(names: Vec<String>) -> Vec<String> {
     kept
 }
 
-pub(crate) fn is_hostname(name: &str) -> bool {
+/// Whether a name is valid in DNS.
+#[doc(hidden)]
+pub fn is_hostname(name: &str) -> bool {
     let fits = |label: &str| {
         (1..=LABEL_BYTES_MAX).contains(&label.len())
             && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
@@ -140,7 +147,7 @@ impl Node {
         sandbox: &Sandbox,
         report: Report,
     ) -> Option<TableEntry> {
-        let names = endpoint.hostnames();
+        let names = projects::names_of(self, endpoint);
         if names.is_empty() {
             return None;
         }
@@ -154,6 +161,9 @@ impl Node {
         let (labels, hashes) = labels.map(Labels::without_hashes).unzip();
         let hashes = hashes.flatten();
         let has_room = hashes.as_ref().is_none_or(|it| it.count() <= EXTENDED_LABELS_MAX);
+        let membership = Some(projects::membership_of(endpoint)).filter(|own| {
+            !own.is_empty() || !projects::infer(&hostnames.names, labels.as_ref()).is_empty()
+        });
         let (labels, extensions) = labels.as_ref().map(Labels::split).unzip();
         let extensions = extensions.filter(|it| has_room && *it != Labels::default());
         let host_boot = sandbox.boot.as_deref().map(crate::release::host_boot_hash);
@@ -166,6 +176,7 @@ impl Node {
             hashes,
             is_ready,
             report,
+            membership,
         };
         let value = serde_json::to_vec(&value).expect("names and numbers are JSON");
         Some(TableEntry { table: HOSTNAMES_TABLE.to_owned(), key: endpoint.id.to_string(), value })

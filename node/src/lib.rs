@@ -45,6 +45,8 @@ pub mod peers;
 #[doc(hidden)]
 pub mod policies;
 #[doc(hidden)]
+pub mod projects;
+#[doc(hidden)]
 pub mod reachability;
 #[doc(hidden)]
 pub mod readmission;
@@ -67,6 +69,8 @@ use weft_api::Definition;
 pub use compat::{Book, Output, dns_updates};
 pub use definitions::first_host;
 pub use effect::Effect;
+#[doc(hidden)]
+pub use hostnames::is_hostname;
 pub use hostnames::{HOSTNAMES_TABLE, Hostnames, SERVES_MAX};
 pub use node::{AGENTS_CHANNEL, Node, NodeConfig, RestoreError};
 pub use reservations::{Expired, ReservationRequest};

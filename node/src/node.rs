@@ -21,7 +21,7 @@ use crate::peers::{PeerTable, Verdicts};
 use crate::readmission::{self, Readmission};
 use crate::tunnel_ends;
 use crate::voting::{self, Voting};
-use crate::{address_reuse, counters, descriptions, joins, policies, services};
+use crate::{address_reuse, counters, descriptions, joins, policies, projects, services};
 
 /// The channel number that marks messages between the address allocators of different nodes.
 const IPAM_CHANNEL: u8 = 1;
@@ -91,6 +91,7 @@ pub struct Node {
     /// See [`crate::access::revision`].
     pub(crate) records_revision: u64,
     is_locality_outdated: bool,
+    pub(crate) outdated_projects: projects::follower::Outdated,
     /// A policy, network or member has changed since the policies were compared with their copies.
     are_policies_outdated: bool,
     /// False during [`Node::new`], whose caller may still have to report a rollback.
@@ -152,6 +153,7 @@ impl Node {
             outdated_services,
             records_revision: 0,
             is_locality_outdated: true,
+            outdated_projects: projects::follower::Outdated::default(),
             are_policies_outdated: true,
             can_repair_policies: false,
             lost: SortedMap::new(),
@@ -176,6 +178,7 @@ impl Node {
     /// just created a new cluster with `weft init`.
     pub fn found_cluster(&mut self, pools: &ClusterPools, now: Instant) {
         self.ipam.found_cluster(pools, now);
+        projects::follower::write_modes(self, projects::mode::of_new_cluster(self), now);
         self.settle(now);
     }
 
@@ -335,6 +338,7 @@ impl Node {
                 self.advance(id, now);
             } else if !self.withdraw_lost(now)
                 && !self.repair_policies(now)
+                && !self.follow_projects(now)
                 && !limits::maintain(self, now)
             {
                 break;
@@ -345,12 +349,21 @@ impl Node {
         let outdated = std::mem::take(&mut self.outdated_services);
         self.resolve_duplicates(!outdated.is_empty());
         for network in outdated.into_iter().filter_map(|id| self.db.definition(id)) {
-            let services = services::of_network(self, network);
+            let services = services::scoped::of_network(self, network);
             self.tracker.set_services(network.id, services);
         }
         if std::mem::take(&mut self.is_locality_outdated) {
             self.tracker.set_local_first(crate::access::locality::all(self));
         }
+    }
+
+    /// Updates what depends on the projects, and returns whether that may have caused output.
+    fn follow_projects(&mut self, now: Instant) -> bool {
+        let switched = projects::follower::update_catalog(self, now);
+        self.outdated_services.extend(switched.iter().copied());
+        let can_write =
+            self.can_repair_policies && self.readmission.is_none() && self.db.is_ready();
+        !switched.is_empty() || (can_write && projects::follower::repair_modes(self, now))
     }
 
     /// Updates the policies' copies, and returns whether it wrote a record.
@@ -400,6 +413,7 @@ impl Node {
     fn update_catalog(&mut self, output: &weft_networkdb::Output, now: Instant) {
         use weft_networkdb::Output as Db;
         self.records_revision += u64::from(crate::access::is_affected_by(output));
+        self.outdated_projects.observe(output);
         self.is_locality_outdated |= matches!(
             output,
             Db::Defined(_) | Db::Deleted(_) | Db::Fact { kind: FactKind::ACCESS, .. }

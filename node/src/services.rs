@@ -5,14 +5,15 @@
 //! If two nodes create the same service concurrently, each may reserve an address, and both
 //! addresses work.
 
+#[doc(hidden)]
+pub mod scoped;
+
 use std::fmt;
 use std::net::IpAddr;
 
 use weft_api::{Definition, NetworkId};
-use weft_collections::SortedMap;
-use weft_ipam::{Purpose, Space};
+use weft_ipam::Purpose;
 
-use crate::access::declarations;
 use crate::hostnames::is_hostname;
 use crate::node::Node;
 
@@ -61,9 +62,8 @@ impl ServiceName {
         let Purpose::Auxiliary(text) = purpose else { return None };
         let mut words = text.strip_prefix(SERVICE)?.split(' ');
         let name = words.next()?.to_owned();
-        // The label's second word is the port. Ignore any further words, which later releases may
-        // add.
-        let port = words.next().map(str::parse).transpose().ok()?;
+        // The label's second word is the port. A third word is the project.
+        let port = words.next().map(str::parse).transpose().ok()?.filter(|port| *port != 0);
         Some(Self { name, port }).filter(Self::is_valid)
     }
 }
@@ -82,46 +82,20 @@ pub fn here(node: &Node) -> Vec<Service> {
     definitions.flat_map(|definition| of_network(node, definition)).collect()
 }
 
-/// Returns the services of a network. If a service was created more than once, it has all of the
-/// virtual IPs, and the highest of the health check ports.
+/// Returns the services of a network. If a service was created more than once, or by several
+/// projects, it has all of the virtual IPs, and the highest of the health check ports.
 pub fn of_network(node: &Node, definition: &Definition) -> Vec<Service> {
-    let mut services = group(node, definition, |ServiceName { name, port }| {
-        let port = declarations::settings(node, definition.id, &name).map_or(port, |it| it.port);
-        ServiceName { name, port }
-    });
+    let all = scoped::of_network(node, definition).into_iter();
+    let mut services: Vec<_> = all.map(|it| it.service).collect();
     services.dedup_by(|next, kept| {
         let is_same = next.name.name == kept.name.name;
         if is_same {
-            kept.name.port = next.name.port;
+            kept.name.port = next.name.port.max(kept.name.port);
             kept.addresses.append(&mut next.addresses);
         }
         is_same
     });
     services
-}
-
-/// Like [`of_network`], with the health check ports under which the virtual IPs are reserved.
-#[doc(hidden)]
-pub fn reservations(node: &Node, definition: &Definition) -> Vec<Service> {
-    group(node, definition, |name| name)
-}
-
-fn group(
-    node: &Node,
-    definition: &Definition,
-    key: impl Fn(ServiceName) -> ServiceName,
-) -> Vec<Service> {
-    let mut services: SortedMap<ServiceName, Vec<IpAddr>> = SortedMap::new();
-    for subnet in &definition.subnets {
-        let space = Space::Subnet { network: definition.id, pool: subnet.pool };
-        for (address, purpose) in node.ipam().allocations(space) {
-            if let Some(name) = ServiceName::of(&purpose) {
-                services.entry(key(name)).or_default().push(address);
-            }
-        }
-    }
-    let service = |(name, addresses)| Service { network: definition.id, name, addresses };
-    services.into_iter().map(service).collect()
 }
 
 #[cfg(test)]

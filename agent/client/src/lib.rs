@@ -20,6 +20,7 @@ pub mod firewall;
 pub mod invitations;
 pub mod logging;
 pub mod mute;
+pub mod names;
 pub mod network_options;
 pub mod policy;
 pub mod ports;

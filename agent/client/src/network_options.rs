@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use weft_api::Definition;
 use weft_api::control::{NetworkCreate, SubnetRequest};
 use weft_collections::SortedSet;
+use weft_names::NameMode;
 
 use crate::Answer;
 use crate::error::AgentError;
@@ -172,6 +173,7 @@ pub fn unclear(key: &str, value: &str) -> AgentError {
 pub fn check(options: &BTreeMap<String, String>) -> Answer<()> {
     for (key, value) in options {
         bridge::check(key, value)?;
+        check_name_mode(key, value)?;
         let meant = misspelt(key);
         if meant.unwrap_or(key) == INTERNAL && !is_false(value) {
             return Err(AgentError::invalid(format!("`{key}` cannot be set as an option"))
@@ -180,6 +182,17 @@ pub fn check(options: &BTreeMap<String, String>) -> Answer<()> {
         if let Some(right) = meant {
             return Err(no_such(key, right));
         }
+    }
+    Ok(())
+}
+
+/// Validates an option if it is the mode of the network's names.
+///
+/// # Errors
+/// The mode is unknown.
+pub fn check_name_mode(key: &str, value: &str) -> Answer<()> {
+    if key == NameMode::OPTION && value.parse::<NameMode>().is_err() {
+        return Err(invalid_value(key, value, "`project` or `shared`"));
     }
     Ok(())
 }

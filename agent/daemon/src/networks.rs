@@ -35,6 +35,7 @@ use crate::runtime::errors::record_error;
 use crate::runtime::settings::Settings;
 
 pub(crate) mod addresses;
+pub(crate) mod name_modes;
 pub(crate) mod requests;
 pub(crate) mod tables;
 

@@ -16,6 +16,7 @@ pub mod membership;
 pub mod merge;
 pub mod policy;
 pub mod programs;
+pub mod projects;
 pub mod quorum;
 pub mod rejected_senders;
 pub mod shortage;

@@ -7,6 +7,7 @@
 pub mod compat;
 pub mod doctor;
 pub mod health;
+pub mod name_rules;
 pub mod other_clusters;
 pub mod outcomes;
 pub mod peer_messages;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout, timeout_at};
 use weft_datapath::kernel::namespace::Namespace;
-use weft_names::{Directory, Inspection, TASKS, Transport, View};
+use weft_names::{Directory, Inspection, TASKS, Transport, View, Withheld};
 
 use super::egress::passes;
 use super::socket_pool::{Route, SocketPool};
@@ -82,6 +82,11 @@ impl Queries {
         if !is_engines && let Some(answer) = self.answer(query, transport) {
             return Some(answer);
         }
+        let withheld =
+            self.shared.view(self.namespace.inode(), |all, view| all.withheld(query, view))?;
+        if let Some(withheld) = withheld {
+            return Some(self.resolve_withheld(withheld, query, transport).await);
+        }
         let is_internal = self.shared.view(self.namespace.inode(), |_, view| view.is_internal)?;
         let is_denied = is_internal
             && self.is_engine_endpoint
@@ -99,6 +104,30 @@ impl Queries {
         } else {
             self.forward_to_engine(query, transport).await
         }
+    }
+
+    /// Lets the engine answer only from the networks of other drivers.
+    async fn resolve_withheld(
+        &self,
+        withheld: Withheld,
+        query: &[u8],
+        transport: Transport,
+    ) -> Vec<u8> {
+        for (probe, alternative) in withheld.alternatives.iter().filter(|_| self.has_engine) {
+            let Some(found) = self.engine_records(Some(probe.clone())).await else {
+                return weft_names::fail(query).unwrap_or_default();
+            };
+            if withheld.accepts(&found)
+                && let Ok(response) = self.ask_engine(alternative, transport).await
+                // The container may have exited since the probe.
+                && weft_names::addresses(&response)
+                    .is_none_or(|found| found.is_empty() || withheld.accepts(&found))
+                && let Some(response) = weft_names::unqualify(&response, query)
+            {
+                return response;
+            }
+        }
+        withheld.response
     }
 
     async fn forward(

@@ -12,6 +12,7 @@ use weft_node::swarm::swarm_network_id;
 use crate::engine::Status;
 use crate::orphans::Orphans;
 use crate::plan::{Inputs, Plan, Query, Step};
+use crate::project_names::ProjectNamesWriter;
 use crate::provisioning::has_docker_flag;
 use crate::swarm::{
     Aliases, AllocationRetry, DownNodes, Lookups, MemberRemovals, NetworkRemovals, Readiness,
@@ -44,6 +45,7 @@ pub struct Coordinator {
     readiness: Readiness,
     aliases: Aliases,
     services: ServiceRecords,
+    project_names: ProjectNamesWriter,
     members: MemberRemovals,
     down_nodes: DownNodes,
     networks: NetworkRemovals,
@@ -69,6 +71,7 @@ impl Coordinator {
             plan.steps.push(Step::RecoverEngine);
         }
         self.services.decide(node, inputs, &mut self.records, &mut plan, now);
+        self.project_names.decide(node, (engine, &self.records), &mut plan, now);
         self.readiness.decide(node, engine, &self.records, &mut self.lookups, &mut plan, now);
         self.aliases.decide(node, inputs, &self.records, &mut self.lookups, &mut plan, now);
         plan.steps.extend(self.lookups.end_round().into_iter().map(Step::Resolve));

@@ -9,6 +9,7 @@ mod gate;
 mod image;
 mod listing;
 mod objects;
+mod projects;
 mod snapshot;
 
 pub(crate) use container::SERVICE;
@@ -23,4 +24,5 @@ pub(crate) use image::RESTRICTION;
 pub use image::{Image, ImageLabels, ImageTrust};
 pub use listing::SwarmListing;
 pub use objects::{ContainerSummary, EVENT_FILTER, Event, Network, Plugin, Service};
+pub use projects::{PROJECT_FILTER, ProjectContainer, ProjectContainers};
 pub use snapshot::{Failure, FailureKind, Outage, Part, Reading, Snapshot, Status};

@@ -41,6 +41,7 @@ pub(crate) fn labels_of(
             own
         },
         service: record.and_then(|record| record.label_digests.clone()),
+        membership: container.membership.clone(),
     }
 }
 

@@ -19,5 +19,6 @@ pub mod labels;
 pub mod names;
 pub mod orphans;
 pub mod plan;
+mod project_names;
 pub mod provisioning;
 pub mod swarm;

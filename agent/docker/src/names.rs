@@ -28,7 +28,8 @@ pub fn renames(node: &Node, containers: &Containers, earlier: &Containers) -> Ve
     let records = LazyCell::new(|| swarm_services::all(node));
     let mut all = Vec::new();
     for (container, old) in containers.changed_since(earlier) {
-        let old = old.filter(|old| old.image == container.image);
+        let old = old
+            .filter(|old| old.image == container.image && old.membership == container.membership);
         for place in &container.places {
             let mut known = old.iter().flat_map(|old| &old.places);
             let is_known = known.any(|it| it.endpoint == place.endpoint && it.names == place.names);

@@ -1,6 +1,7 @@
 //! `weft ps` and `weft resolve`.
 
 use clap::Args;
+use weft_names::Project;
 
 use crate::cli::value::{host, name};
 use crate::cli::{Connection, Output};
@@ -28,7 +29,11 @@ pub struct PsArgs {
 /// You can look up a container by its name, an alias, its Compose service name or the first twelve
 /// characters of its ID. Each of these can be followed by a dot and the network's name.
 #[derive(Debug, Args)]
-#[command(after_help = "Examples:\n  weft resolve web\n  weft resolve web.blue --json")]
+#[command(after_help = "\
+Examples:
+  weft resolve web
+  weft resolve db --project blog
+  weft resolve web.blue --json")]
 pub struct ResolveArgs {
     /// How to reach the agent.
     #[command(flatten)]
@@ -39,4 +44,12 @@ pub struct ResolveArgs {
     /// Name to resolve; a trailing :PORT is ignored
     #[arg(value_parser = host)]
     pub name: String,
+}
+
+// An additional flag of `weft resolve`. Clap would use a doc comment as the command's help.
+#[derive(Debug, Args)]
+pub(crate) struct ResolveClient {
+    /// Resolve the name as a container of this Compose project or stack does
+    #[arg(long)]
+    pub(crate) project: Option<Project>,
 }

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use clap::{Args, Subcommand};
 use ipnetwork::IpNetwork;
+use weft_names::NameMode;
 
 use crate::cli::value::{KeyValue, address, cidr, key_value, name};
 use crate::cli::{Connection, Extended, Output};
@@ -20,9 +21,10 @@ Examples:
   weft network inspect blue --verbose
   weft network rm blue")]
 pub(crate) enum NetworkInvocation {
-    Create(Extended<NetworkCreateArgs, DockerFlag>),
+    Create(Extended<NetworkCreateArgs, NetworkCreateFlags>),
     Ls(NetworkLsArgs),
     Inspect(NetworkInspectArgs),
+    Names(NetworkNamesArgs),
     Rm(NetworkRmArgs),
 }
 
@@ -95,14 +97,41 @@ pub struct NetworkCreateArgs {
     pub ipam_options: Vec<KeyValue>,
 }
 
-// An additional flag of `weft network create`. Clap would use a doc comment as the command's help.
+// The additional flags of `weft network create`. Clap would use a doc comment as the command's help.
 #[derive(Debug, Args)]
-pub(crate) struct DockerFlag {
+pub(crate) struct NetworkCreateFlags {
     /// Also create the network in the Docker Engine of every host, now and later. On a Swarm
     /// manager, create one attachable Swarm network instead. Outside a Swarm, you can add this flag
     /// to an existing network
     #[arg(long, display_order = 0)]
     pub(crate) docker: bool,
+    /// Whether each Compose project and stack has its own DNS names, or all share them as in
+    /// Docker's networks [default: the mode of the last network with this name, or `project`]
+    #[arg(long, value_name = "project|shared")]
+    pub(crate) names: Option<NameMode>,
+}
+
+/// Shows or switches whether a network's DNS names belong to projects.
+///
+/// In the mode `project`, a container gets its own Compose project's or stack's `db`, and never
+/// another project's. In the mode `shared`, it gets every `db` in the network, as in Docker's
+/// networks. A switch restarts nothing, and also applies to later networks with the same name.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  weft network names apps
+  weft network names apps project")]
+pub(crate) struct NetworkNamesArgs {
+    #[command(flatten)]
+    pub(crate) connection: Connection,
+    #[command(flatten)]
+    pub(crate) output: Output,
+    /// Network name, ID or ID prefix
+    #[arg(value_parser = name)]
+    pub(crate) network: String,
+    /// The new mode
+    #[arg(value_name = "project|shared")]
+    pub(crate) mode: Option<NameMode>,
 }
 
 /// Lists the cluster's networks.

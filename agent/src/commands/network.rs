@@ -13,7 +13,9 @@ use weft_agent_client::docker_networks::{
     serves_docker,
 };
 use weft_agent_client::error::AgentError;
+use weft_agent_client::failed_nodes::abridged;
 use weft_agent_client::failure::Failure;
+use weft_agent_client::names::Names;
 use weft_agent_client::network_options;
 use weft_agent_client::policy::Policies;
 use weft_agent_client::progress::with_progress;
@@ -22,12 +24,13 @@ use weft_api::control::{
     ListFilter, NetworkCreate, NetworkDetail, NetworkOverlap, NetworkResource, SubnetRequest,
 };
 use weft_datapath::routing::egress::stands_for_default;
+use weft_names::NameMode;
 
 use super::output::{self, list_or_dash, or_dash};
 use super::{endpoint, plaintext, tunnel};
 use crate::cli::{
     Extended, KeyValue, NetworkCreateArgs, NetworkInspectArgs, NetworkInvocation, NetworkLsArgs,
-    NetworkRmArgs,
+    NetworkNamesArgs, NetworkRmArgs,
 };
 
 /// Creates, lists, inspects and removes networks.
@@ -38,10 +41,13 @@ pub(crate) async fn exec(command: NetworkInvocation) -> Result<(), Failure> {
                 args.options
                     .push(KeyValue { key: DOCKER_OPTION.to_owned(), value: "true".to_owned() });
             }
+            let key = NameMode::OPTION.to_owned();
+            args.options.extend(flags.names.map(|mode| KeyValue { key, value: mode.to_string() }));
             create(args).await
         }
         NetworkInvocation::Ls(args) => list(args).await,
         NetworkInvocation::Inspect(args) => inspect(args).await,
+        NetworkInvocation::Names(args) => names(args).await,
         NetworkInvocation::Rm(args) => remove(args).await,
     }
 }
@@ -191,6 +197,22 @@ async fn inspect(args: NetworkInspectArgs) -> Result<(), Failure> {
         output::table(&endpoint::HEADER, network.endpoints.iter().map(endpoint::row))?;
     }
     network.detail.as_ref().map_or(Ok(()), show_detail)
+}
+
+async fn names(args: NetworkNamesArgs) -> Result<(), Failure> {
+    let client = args.connection.client();
+    let before = Names(&client).mode(&args.network).await?;
+    let names = match args.mode {
+        Some(mode) => Names(&client).set_mode(&args.network, mode).await?,
+        None => before.clone(),
+    };
+    if names.mode != before.mode && !names.shared.is_empty() {
+        output::warn(format!(
+            "several projects have {}; restart the clients that keep the addresses of these names",
+            abridged(&names.shared)
+        ));
+    }
+    if args.output.json { output::json(&names) } else { output::line(&names.mode.to_string()) }
 }
 
 async fn remove(args: NetworkRmArgs) -> Result<(), Failure> {

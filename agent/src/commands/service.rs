@@ -87,7 +87,7 @@ async fn wait_for_backends(
 ) -> Result<ServiceView, Failure> {
     let (begun, query) =
         (Instant::now(), ServiceQuery { network: Some(service.network_id.to_string()) });
-    let mut view = ServiceView { service, unhealthy: None, backends: Vec::new(), published: None };
+    let mut view = ServiceView::new(service);
     while view.service.containers.is_empty() && begun.elapsed() < BACKENDS_TIMEOUT {
         tokio::time::sleep(POLL_INTERVAL).await;
         view = Views(client).service(&view.service.name, &query).await?.items.pop().unwrap_or(view);
@@ -134,6 +134,15 @@ async fn inspect(args: ServiceInspectArgs) -> Result<(), Failure> {
     let found = listing::gather(Views(&client).service(&args.name, &query)).await?.items;
     let view = match &found[..] {
         [view] => view,
+        [first, others @ ..]
+            if others.iter().all(|it| it.service.network == first.service.network) =>
+        {
+            let is_exact = |it: &&ServiceView| it.service.name.eq_ignore_ascii_case(&args.name);
+            found.iter().find(is_exact).ok_or_else(|| {
+                Failure::failed(format!("several projects have a service `{}`", args.name))
+                    .with_hint(format!("add the project's name, as in `{}`", first.service.name))
+            })?
+        }
         [] => {
             let scope =
                 args.network.map(|network| format!(" in network `{network}`")).unwrap_or_default();

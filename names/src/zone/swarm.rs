@@ -86,19 +86,31 @@ impl Swarm {
         self.readiness.get(&(network, endpoint)) == Some(&false)
     }
 
-    /// Selects all containers and Swarm services that have a lower-case name.
+    /// Lists the tasks of the services that a manager has published with a lower-case alias.
+    pub(super) fn aliased_tasks(
+        &self,
+        network: NetworkId,
+        all: &Names,
+        alias: &str,
+    ) -> Vec<EndpointId> {
+        let services = self.by_alias.get(&(network, alias.to_owned())).into_iter().flatten();
+        services.flat_map(|service| all.holders(&format!("{TASKS}{service}"))).collect()
+    }
+
+    /// Selects the containers and Swarm services that have a lower-case name. `holders` are the
+    /// candidates among the containers with that name, and `admits` filters containers and tasks.
     pub(super) fn select(
         &self,
         network: NetworkId,
         all: &Names,
-        name: &str,
-        purpose: Purpose,
+        (name, purpose): (&str, Purpose),
+        (holders, admits): (&[EndpointId], &dyn Fn(EndpointId) -> bool),
     ) -> Option<Selection> {
         let bare = name.strip_prefix(TASKS).unwrap_or(name);
         let aliased = self.by_alias.get(&(network, bare.to_owned())).into_iter().flatten();
         let mut services: BTreeSet<String> = aliased.cloned().collect();
         let (mut containers, tasks_name) = (SortedSet::new(), format!("{TASKS}{bare}"));
-        for id in all.by_name.get(name).into_iter().flatten() {
+        for id in holders.iter().filter(|id| admits(**id)) {
             let (entry, names) = (&all.entries[id], &all.entries[id].record.names);
             let is_of_service = || names.iter().any(|one| one.eq_ignore_ascii_case(&tasks_name));
             let is_published = |name: &str| self.services.contains_key(&(network, name.to_owned()));
@@ -110,7 +122,11 @@ impl Swarm {
                 None => _ = containers.insert(*id),
             }
         }
-        let with_tasks = |service: String| (self.ready_tasks(network, all, &service), service);
+        let with_tasks = |service: String| {
+            let mut tasks = self.ready_tasks(network, all, &service);
+            tasks.retain(|id| admits(*id));
+            (tasks, service)
+        };
         let services: Vec<_> = services.into_iter().map(with_tasks).collect();
         let tasks = services.iter().flat_map(|(tasks, _)| tasks);
         let endpoints = all.listed(containers.iter().chain(tasks), purpose);

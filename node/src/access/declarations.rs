@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use weft_api::access::Publication;
 use weft_api::{EndpointId, NetworkId};
 use weft_collections::SortedMap;
+use weft_names::Project;
 use weft_networkdb::{FactError, TableError};
 
 use super::entries::set_entry;
@@ -64,6 +65,8 @@ pub struct Declarer {
     pub has_live_agent: bool,
     /// What has deployed the container.
     pub origin: Origin,
+    /// The container's Compose project or stack.
+    pub project: Option<Project>,
     /// Rises whenever the declaration changes.
     pub(super) rank: u64,
     /// The requested settings.
@@ -94,15 +97,20 @@ pub fn of_network(node: &Node, network: NetworkId) -> Vec<Declarer> {
         let Declaration { service, is_task, .. } = &declaration;
         // A task's declaration can arrive before its names and labels.
         let origin = if *is_task { Origin::Swarm } else { Origin::of(container, service) };
-        let declarer = Declarer { endpoint, is_local, has_live_agent, origin, rank, declaration };
+        let project = container.project().cloned();
+        let declarer =
+            Declarer { endpoint, is_local, has_live_agent, origin, project, rank, declaration };
         Some(((has_live_agent, was_healthy, rank, endpoint), declarer))
     });
     ranked.collect::<SortedMap<_, _>>().into_values().rev().collect()
 }
 
 /// Lists a network's declarations, including those of containers that the catalog lacks.
-pub(crate) fn all(node: &Node, network: NetworkId) -> impl Iterator<Item = Declaration> {
-    values(node, network).map(|(_, value)| value.declaration)
+pub(crate) fn all(
+    node: &Node,
+    network: NetworkId,
+) -> impl Iterator<Item = (EndpointId, Declaration)> {
+    values(node, network).map(|(endpoint, value)| (endpoint, value.declaration))
 }
 
 /// Whether this node has received the declarations of a network's reachable nodes.
@@ -146,7 +154,8 @@ pub fn declare(
     Ok(old.is_none())
 }
 
-/// Returns the record of a service, whose name must be in lower case.
+/// Returns the record of a service by its [key](crate::services::scoped::Scope::key). The record
+/// under the bare name decides whether labels or a command own the services of that name.
 pub fn settings(node: &Node, network: NetworkId, name: &str) -> Option<Settings> {
     read(node, (network, SETTINGS, name.as_bytes()))
 }

@@ -49,7 +49,9 @@ impl Source {
             let mut names = changed.flat_map(|it| &it.names).map(|it| it.to_ascii_lowercase());
             access.is_exposed
                 || names.any(|it| published.contains(it.strip_prefix(TASKS).unwrap_or(&it)))
-                || published.iter().any(|name| before.service(name) != now.service(name))
+                || published
+                    .iter()
+                    .any(|name| before.services_named(name) != now.services_named(name))
         };
         let is_same = (self.revision, &self.attachments) == (new.revision, &new.attachments)
             && self.catalog.is_complete() == new.catalog.is_complete()
@@ -107,7 +109,8 @@ fn add_backends(
 ) {
     let (network, declarers) = (node.catalog().network(id), declarations::of_network(node, id));
     let mut virtual_ips: SortedMap<String, BTreeSet<IpAddr>> = SortedMap::new();
-    for service in access.published.keys().filter_map(|key| network.service(service_of(key))) {
+    let published: SortedSet<_> = access.published.keys().map(|key| service_of(key)).collect();
+    for service in published.into_iter().flat_map(|name| network.services_named(name)) {
         virtual_ips.entry(service.name.name.clone()).or_default().extend(&service.addresses);
     }
     let names = access.published.keys().map(|key| (service_of(key).to_owned(), Vec::new()));

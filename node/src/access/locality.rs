@@ -9,15 +9,24 @@ use weft_networkdb::FactError;
 
 use super::{declarations, read, records, write_limited};
 use crate::Node;
+use crate::catalog::Container;
+use crate::services::scoped::Scope;
 
-/// A record's key is the network's id, this byte, and the service's name.
+/// A record's key is the network's id, this byte, and the service's [key](Scope::key).
 const TAG: u8 = b'n';
 
-/// Lists the services' names by network. One container's label suffices, and a command's setting
+/// Lists the services' keys by network. One container's label suffices, and a command's setting
 /// overrides the labels.
 pub(crate) fn all(node: &Node) -> SortedMap<NetworkId, BTreeSet<String>> {
-    let names = |id| declarations::all(node, id).filter(|it| it.prefer_local).map(|it| it.service);
-    let labelled = |id| (id, names(id).collect::<BTreeSet<_>>());
+    let labelled = |id| {
+        let mut keys = BTreeSet::new();
+        for (endpoint, it) in declarations::all(node, id).filter(|(_, it)| it.prefer_local) {
+            // The key that applies depends on the service's current scope.
+            let project = node.catalog().container(id, endpoint).and_then(Container::project);
+            keys.extend([Scope::Project(project.cloned()).key(&it.service), it.service]);
+        }
+        (id, keys)
+    };
     let mut all: SortedMap<_, _> = node.db().own_attachments().into_iter().map(labelled).collect();
     for (network, name, prefers_local) in records::<bool>(node, TAG) {
         let (names, name) = (all.entry(network).or_default(), String::from_utf8_lossy(name));
@@ -36,12 +45,11 @@ pub(crate) fn all(node: &Node) -> SortedMap<NetworkId, BTreeSet<String>> {
 /// The replicated database refused the record.
 pub fn set(
     node: &mut Node,
-    (network, name): (NetworkId, &str),
+    (network, service): (NetworkId, &str),
     prefers_local: Option<bool>,
     now: Instant,
 ) -> Result<(), FactError> {
-    let name = name.to_ascii_lowercase();
-    let key = (network, TAG, name.as_bytes());
+    let key = (network, TAG, service.as_bytes());
     if read::<bool>(node, key) == prefers_local {
         return Ok(());
     }

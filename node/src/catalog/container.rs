@@ -6,6 +6,7 @@ use std::time::Instant;
 use serde::{Deserialize, Serialize};
 use weft_api::ranking::BackendState;
 use weft_api::{EndpointId, Mac, NodeId};
+use weft_names::{Membership, Project};
 use weft_policy::Labels;
 
 use crate::backend_reports::{Fault, Report};
@@ -34,6 +35,9 @@ pub struct Container {
     pub sandbox: Option<String>,
     /// `None` if policies must treat the container as unidentified.
     pub labels: Option<Labels>,
+    /// The container's Compose project or stack.
+    #[serde(skip_serializing_if = "Membership::is_empty")]
+    pub membership: Membership,
     /// The faults that the container's agent reports.
     #[serde(skip_serializing_if = "Report::is_empty")]
     pub report: Report,
@@ -81,6 +85,11 @@ impl Container {
             Some(Fault::Paused) => BackendState::Paused,
         };
         of_host.max(reported)
+    }
+
+    /// Returns the container's Compose project or stack.
+    pub const fn project(&self) -> Option<&Project> {
+        self.membership.project.as_ref()
     }
 
     /// Lists the virtual IPs for which the container is a backend of any rank.

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use weft_names::Directory;
 
 use super::*;
-use crate::services::ServiceName;
+use crate::services::{Service, ServiceName};
 
 const BLUE: NetworkId = NetworkId::from_bytes([1; 16]);
 
@@ -31,7 +31,8 @@ fn any_container() -> impl Strategy<Value = Container> {
 fn set_services(network: &mut Network, addresses: &[Option<u8>], local: u8) {
     let services = addresses.iter().enumerate().filter_map(|(number, address)| {
         let name = ServiceName { name: format!("s{number}"), port: None };
-        Some(Service { network: BLUE, name, addresses: vec![ip((*address)?)] })
+        let service = Service { network: BLUE, name, addresses: vec![ip((*address)?)] };
+        Some(ScopedService { service, scope: Scope::Network, has_namesake: false })
     });
     network.services = services.collect();
     network.local_first = BTreeSet::from_iter((0..local).map(|it| format!("s{it}"))).into();
@@ -79,7 +80,9 @@ proptest! {
             backends.retain(|_, all| !all.is_empty());
             prop_assert_eq!(&backends, &owned(network.prefer_local(network.backends(), node)));
 
-            catalog.service_updates(&earlier).into_iter().for_each(|it| _ = resolver.apply(it));
+            for update in catalog.service_updates(Some(&earlier)) {
+                resolver.apply(update);
+            }
             let served = resolver.zone().services().map(|it| (it.name, it.addresses));
             let listed = catalog.services().map(|it| (it.name.name.clone(), it.addresses.clone()));
             prop_assert_eq!(Vec::from_iter(served), Vec::from_iter(listed));

@@ -15,7 +15,7 @@ use super::udp_flows::UdpFlowDelays;
 use super::{Catalog, Container};
 use crate::hostnames::Value;
 use crate::peers::{HostState, Peer, PeerTable, Transport, Verdict, Verdicts};
-use crate::services::Service;
+use crate::services::scoped::ScopedService;
 use crate::{HOSTNAMES_TABLE, Hostnames};
 
 const TABLES: [&str; 2] = [PEER_TABLE, HOSTNAMES_TABLE];
@@ -171,7 +171,7 @@ impl Tracker {
         self.catalog.set(network, endpoint, None);
     }
 
-    pub(crate) fn set_services(&mut self, network: NetworkId, services: Vec<Service>) {
+    pub(crate) fn set_services(&mut self, network: NetworkId, services: Vec<ScopedService>) {
         if self.catalog.network(network).services() != services {
             self.catalog.edit(network, |network| network.services = services.into());
         }
@@ -352,6 +352,8 @@ impl Container {
             let Hostnames { names, addresses, since_s, serves } = value.hostnames;
             (self.names, self.addresses) = (names, addresses);
             (self.since_s, self.serves) = (since_s, serves);
+            let inferred = || crate::projects::infer(&self.names, self.labels.as_ref());
+            self.membership = value.membership.unwrap_or_else(inferred);
         }
     }
 }

@@ -6,10 +6,12 @@
 use std::time::Instant;
 
 use weft_api::EndpointId;
+use weft_names::Membership;
 use weft_policy::Labels;
 
 use crate::Node;
 use crate::endpoints::Endpoint;
+use crate::projects::MEMBERSHIP_OPTION;
 
 /// The prefix of the endpoint options that are labels: `weft.label.KEY=VALUE`.
 const LABEL_OPTION: &str = "weft.label.";
@@ -27,6 +29,8 @@ pub struct EngineLabels {
     /// The labels of a task's service. `None` keeps the last ones, because a task outlives the
     /// record of its removed service.
     pub service: Option<Labels>,
+    /// The project that the container's verified labels name.
+    pub membership: Membership,
 }
 
 fn option_labels(endpoint: &Endpoint) -> impl Iterator<Item = (&str, &str)> {
@@ -68,6 +72,11 @@ impl Node {
         options.remove(ENGINE_LABELS);
         for (key, digests) in [(ENGINE_LABELS, own), (SERVICE_LABELS, labels.service)] {
             options.extend(digests.map(|all| (key.to_owned(), all.to_string())));
+        }
+        options.remove(MEMBERSHIP_OPTION);
+        if !labels.membership.is_empty() {
+            let stored = serde_json::to_string(&labels.membership).expect("it has no maps");
+            options.insert(MEMBERSHIP_OPTION.to_owned(), stored);
         }
         // Mutable access counts as a change of the node, which would start another round.
         let is_changed = options != endpoint.options;

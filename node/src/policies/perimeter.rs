@@ -133,7 +133,7 @@ impl PerimeterSource {
         let mut pools = node.db().definition(network).into_iter().flat_map(|it| &it.subnets);
         let any = pools.all(|subnet| subnet.pool.is_ipv4()).then_some(IpAddr::from([0; 4]));
         let mut labels = SortedMap::<_, SortedSet<_>>::new();
-        for it in declarations::all(node, network) {
+        for (_, it) in declarations::all(node, network) {
             labels.entry(it.service).or_default().extend(it.publication.unwrap_or_default().ports);
         }
         for ((_, key), it) in access::published(node).iter().filter(|it| it.0.0 == network) {

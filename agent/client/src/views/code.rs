@@ -506,8 +506,12 @@ codes! {
     ContainerStranded(name, network): Container, "stopped container";
     /// A Compose container runs on several hosts.
     ComposeContainerRepeated(name, network): Container, "compose container";
-    /// A name resolves to containers of several Compose projects.
+    /// A name resolves to containers of several projects.
     ComposeNameShared(name, network): Name, "compose project";
+    /// A stopped container keeps its project's clients from another project's running one.
+    NameHidden(name, network): Name, "compose project";
+    /// Two projects have the same unique name for different services.
+    UniqueNameShared(name, network): Name, "compose project";
     /// A name resolves to containers with separate volumes.
     StatefulNameShared(name, network): Name, "stateful name";
 

@@ -34,6 +34,9 @@ pub struct ExpectedService {
     /// The Weft service that the container's labels declare. `None` from release 0.5.0.
     #[serde(default)]
     pub declared: Option<String>,
+    /// The stopped container's names in all of its networks, in lower case. Empty outside Compose.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub names: Vec<String>,
     /// Why the container or the service's tasks do not run.
     #[serde(default)]
     pub exit: Exit,

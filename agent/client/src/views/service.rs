@@ -8,6 +8,7 @@ use weft_api::access::Publication;
 use weft_api::control::{ContainerResource, ServiceResource};
 use weft_api::ranking::BackendState;
 use weft_collections::SortedMap;
+use weft_names::{Membership, NameRule, Project};
 
 /// A container on any host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,6 +18,12 @@ pub struct ContainerView {
     pub container: ContainerResource,
     /// False if the container's node has failed. The container may still be running.
     pub reachable: bool,
+    /// The container's Compose project or stack, and its Compose service.
+    #[serde(flatten)]
+    pub membership: Membership,
+    /// In the response to a lookup, the rule that has selected the container.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rule: Option<NameRule>,
     /// Only the agent has these. Clients get them through [`ServiceView::backends`].
     #[serde(skip)]
     pub faults: ContainerFaults,
@@ -89,9 +96,34 @@ pub struct ServiceView {
     /// The ports that every node opens for the service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub published: Option<Publication>,
+    /// The project whose labels have declared the service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<Project>,
+    /// The name in the labels, if `service` has the unique name because another project has a
+    /// service of the same name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub short_name: Option<String>,
 }
 
 impl ServiceView {
+    /// Returns the view of a service whose backends are unknown.
+    pub const fn new(service: ServiceResource) -> Self {
+        let backends = Vec::new();
+        Self {
+            service,
+            unhealthy: None,
+            backends,
+            published: None,
+            project: None,
+            short_name: None,
+        }
+    }
+
+    /// Returns the name that the service's containers have.
+    pub fn short_name(&self) -> &str {
+        self.short_name.as_ref().unwrap_or(&self.service.name)
+    }
+
     /// Formats the number of healthy backends, such as `1/3 healthy`, or `unknown`.
     pub fn health(&self) -> String {
         let healthy = self.service.containers.len();

@@ -5,7 +5,7 @@ use weft_api::Definition;
 use weft_api::control::{ContainerQuery, ContainerResource};
 use weft_api::ranking::BackendState;
 use weft_collections::SharedSort;
-use weft_names::{InNetwork, TASKS};
+use weft_names::{InNetwork, Membership, TASKS};
 use weft_networkdb::MemberState;
 use weft_node::Node;
 use weft_node::backend_reports::Fault;
@@ -42,12 +42,12 @@ pub(crate) async fn list_containers(
     .await
 }
 
-/// Adds a container's faults. For a network that this node is not attached to, `listed` has them as
-/// an attached node sees them, unless that node runs release 0.5.0.
+/// Adds a container's faults and project. For a network that this node is not attached to, the
+/// caller has them from an attached node, unless that node runs release 0.5.0.
 pub(crate) fn with_faults(
     node: &Node,
     container: ContainerResource,
-    listed: Option<ContainerFaults>,
+    (listed, membership): (Option<ContainerFaults>, Membership),
 ) -> ContainerView {
     if let Some(known) = node.catalog().container(container.network_id, container.endpoint) {
         let faults = ContainerFaults {
@@ -56,18 +56,22 @@ pub(crate) fn with_faults(
             is_docker_unhealthy: known.report.fault == Some(Fault::DockerUnhealthy),
         };
         let reachable = matches!(known.host, HostState::Live | HostState::AgentSilent);
-        return ContainerView { container, reachable, faults };
+        let membership = known.membership.clone();
+        return ContainerView { container, reachable, membership, rule: None, faults };
     }
     let member = node.db().member(container.node);
     let reachable = member.is_none_or(|member| member.state != MemberState::Failed);
     let state = if reachable { BackendState::Healthy } else { BackendState::Offline };
     let faults = listed.unwrap_or_else(|| ContainerFaults { state, ..ContainerFaults::default() });
-    ContainerView { container, reachable, faults }
+    ContainerView { container, reachable, membership, rule: None, faults }
 }
 
 /// Like [`containers`], with the faults of each.
 pub(crate) fn container_views(node: &Node, network: &Definition) -> Vec<ContainerView> {
-    containers(node, network).into_iter().map(|one| with_faults(node, one, None)).collect()
+    containers(node, network)
+        .into_iter()
+        .map(|one| with_faults(node, one, Default::default()))
+        .collect()
 }
 
 pub(crate) fn is_called(one: &ContainerResource, name: &str) -> bool {

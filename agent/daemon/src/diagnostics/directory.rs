@@ -9,16 +9,19 @@ use futures_util::StreamExt;
 use futures_util::stream::{self, FuturesUnordered};
 use serde::{Deserialize, Serialize};
 use weft_agent_client::error::AgentError;
+use weft_agent_client::names::LookupQuery;
 use weft_agent_client::views::{
     ContainerFaults, ContainerView, Inventory, InventoryItem, Listing, ServiceView, UnknownNetwork,
 };
-use weft_agent_diagnostics::health;
-use weft_agent_diagnostics::health::outages::ProjectLabel;
 use weft_agent_diagnostics::peer_messages::{Call, Survey, SurveyDepth};
+use weft_agent_diagnostics::{health, name_rules};
 use weft_api::control::{ContainerQuery, ContainerResource, ServiceQuery};
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SharedSort, SortedMap, SortedSet};
+use weft_names::{Membership, Project};
 use weft_networkdb::MemberState;
+use weft_node::catalog::Catalog;
+use weft_node::projects::COMPOSE_PROJECT;
 use weft_node::{Node, access};
 use weft_policy::{Member, Publisher, Selector, Site, Topology, unmatched};
 
@@ -32,7 +35,6 @@ use crate::policies::enforcer::{Enforcer, compiling};
 
 const CONCURRENT_NETWORKS: usize = 4;
 const CONCURRENT_NODES: usize = 16;
-const COMPOSE_PROJECT: &str = "com.docker.compose.project";
 
 const TIMEOUTS: Timeouts = Timeouts::from_millis(1000, 10_000);
 /// Maximum number of attached nodes that are asked for one network's containers.
@@ -42,13 +44,13 @@ const NEXT_SOURCE_DELAY: Duration = Duration::from_millis(250);
 const CONCURRENT_REQUESTS_MAX: usize = 8;
 
 /// The containers and services of some networks, sorted by network and name.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Directory {
     pub(super) containers: Vec<ContainerView>,
     pub(super) services: Vec<ServiceView>,
     pub(super) unknown: Vec<UnknownNetwork>,
-    /// The projects that other nodes have listed for their networks' containers.
-    pub(super) projects: SortedMap<EndpointId, ProjectLabel>,
+    /// For the networks' modes and the projects' names, which all nodes know.
+    pub(super) catalog: Catalog,
 }
 
 /// The containers of a network that this node is not attached to, or why they are unknown.
@@ -60,7 +62,8 @@ pub(crate) struct ListedContainer {
     #[serde(flatten)]
     container: ContainerResource,
     faults: Option<ContainerFaults>,
-    project: Option<ProjectLabel>,
+    #[serde(default)]
+    membership: Membership,
 }
 
 /// The name of each node that did not list a network's containers, and a sentence with the reason.
@@ -80,39 +83,64 @@ impl Directory {
         Self::of(node, &Vec::from_iter(known), Vec::new(), None)
     }
 
+    /// See [`name_rules::restrict`].
+    pub(super) fn restrict(&mut self, name: &str, client: Option<&Project>) -> Option<String> {
+        name_rules::restrict(
+            &self.catalog,
+            (&mut self.containers, &mut self.services),
+            name,
+            client,
+        )
+    }
+
+    /// Like [`Self::restrict`], for the client that has these endpoints.
+    pub(super) fn restrict_for(
+        &mut self,
+        name: &str,
+        client: &[ContainerResource],
+    ) -> Option<String> {
+        self.restrict(name, self.project_of(client).cloned().as_ref())
+    }
+
+    /// Returns the project of the container that has these endpoints.
+    pub(super) fn project_of(&self, client: &[ContainerResource]) -> Option<&Project> {
+        let is_client =
+            |it: &&ContainerView| client.iter().any(|own| own.endpoint == it.container.endpoint);
+        self.containers.iter().find(is_client)?.membership.project.as_ref()
+    }
+
     fn of(node: &Node, attached: &[NetworkId], fetched: Vec<Fetched>, only: Option<&str>) -> Self {
-        let mut directory = Self::default();
+        let mut directory = Self { catalog: node.catalog().clone(), ..Self::default() };
         let local = attached.iter().map(|id| (*id, None));
         for (id, fetched) in local.chain(fetched.into_iter().map(|(id, all)| (id, Some(all)))) {
             let Some(network) = node.db().definition(id) else { continue };
-            let listed = fetched.unwrap_or_else(|| {
-                let all = containers_named(node, network, only).into_iter();
-                Ok(all
-                    .map(|container| ListedContainer { container, faults: None, project: None })
-                    .collect())
-            });
-            let all = listed.iter().flatten();
-            directory
-                .projects
-                .extend(all.filter_map(|it| Some((it.container.endpoint, it.project?))));
-            let containers: Option<Vec<_>> = match listed {
-                Ok(all) => Some(
-                    all.into_iter().map(|it| with_faults(node, it.container, it.faults)).collect(),
-                ),
-                Err(failures) => {
+            let known = node.catalog().network(id);
+            let own: Vec<_> = match only {
+                Some(name) => known.find_services(name).into_iter().cloned().collect(),
+                None => known.services().to_vec(),
+            };
+            let only = only.map(|name| own.first().map_or(name, |it| &it.name.name));
+            let containers: Option<Vec<_>> = match fetched {
+                None => {
+                    let all = containers_named(node, network, only).into_iter();
+                    Some(all.map(|it| with_faults(node, it, Default::default())).collect())
+                }
+                Some(Ok(all)) => {
+                    let view = |it: ListedContainer| {
+                        with_faults(node, it.container, (it.faults, it.membership))
+                    };
+                    Some(all.into_iter().map(view).collect())
+                }
+                Some(Err(failures)) => {
                     let (nodes, reasons): (Vec<_>, Vec<_>) = failures.into_iter().unzip();
                     let (network, reason) = (network.name.clone(), reasons.join("; "));
                     directory.unknown.push(UnknownNetwork { network, reason, nodes });
                     None
                 }
             };
-            let known = node.catalog().network(id);
-            let own =
-                known.services().iter().filter(|it| only.is_none_or(|name| it.name.name == name));
-            let own = own.cloned().collect();
             directory.services.extend(health::services::of_network(
                 network,
-                own,
+                &own,
                 containers.as_deref(),
             ));
             directory.containers.extend(containers.unwrap_or_default());
@@ -149,6 +177,19 @@ impl Listings {
         Ok(Listing { items, unknown: directory.unknown })
     }
 
+    /// Lists the containers that a name leads to for a client in a project, or outside all.
+    pub(crate) async fn lookup(
+        &self,
+        name: String,
+        query: LookupQuery,
+    ) -> Answer<Listing<ContainerView>> {
+        let mut directory = self.directory(None, None).await?;
+        let name = name.trim_end_matches('.').to_ascii_lowercase();
+        directory.restrict(&name, query.project.as_ref());
+        directory.containers.retain(|one| one.rule.is_some());
+        Ok(Listing { items: directory.containers, unknown: directory.unknown })
+    }
+
     /// With a name, it reads only that service's containers in the attached networks.
     pub(crate) async fn services(
         &self,
@@ -157,15 +198,9 @@ impl Listings {
     ) -> Answer<Listing<ServiceView>> {
         let name = name.map(|name| name.to_ascii_lowercase());
         let directory = self.directory(query.network, name.clone()).await?;
-        let mut published = self.core.with_node(|node, _| access::by_service(node)).await?;
         let mut items = directory.services;
-        items.retain(|it| {
-            name.as_ref().is_none_or(|name| it.service.name.eq_ignore_ascii_case(name))
-        });
-        for view in &mut items {
-            let key = (view.service.network_id, view.service.name.to_ascii_lowercase());
-            view.published = published.remove(&key);
-        }
+        items.retain(|it| name.as_ref().is_none_or(|name| has_name(it, name)));
+        let items = self.core.with_node(move |node, _| with_ports(node, items)).await?;
         Ok(Listing { items, unknown: directory.unknown })
     }
 
@@ -226,7 +261,7 @@ impl Listings {
             let all = container_views(node, db.definition(id).filter(|_| is_complete)?).into_iter();
             Some(
                 all.map(|it| ListedContainer {
-                    project: project_of(node, id, it.container.endpoint),
+                    membership: it.membership,
                     container: it.container,
                     faults: Some(it.faults),
                 })
@@ -284,9 +319,29 @@ impl Listings {
     }
 }
 
-/// Looks up a container's Compose project in this node's catalog.
-pub(super) fn project_of(node: &Node, network: NetworkId, id: EndpointId) -> Option<ProjectLabel> {
-    ProjectLabel::of(node.catalog().container(network, id)?.labels.as_ref()?)
+/// Whether a lower-case name is a service's short or unique name.
+pub(super) fn has_name(view: &ServiceView, name: &str) -> bool {
+    let short = view.short_name();
+    short.eq_ignore_ascii_case(name)
+        || view.project.as_ref().is_some_and(|it| it.qualify(short) == name)
+}
+
+/// Adds the published ports. Only the network's nodes know which of several projects requests them.
+fn with_ports(node: &Node, mut views: Vec<ServiceView>) -> Vec<ServiceView> {
+    let (all, mut by_project) = (access::by_service(node), SortedMap::new());
+    for view in &mut views {
+        let network = view.service.network_id;
+        let key = (network, view.short_name().to_ascii_lowercase());
+        let has_namesake = node.catalog().network(network).services_named(&key.1).len() > 1;
+        view.published = if has_namesake && all.contains_key(&key) {
+            let own =
+                by_project.entry(network).or_insert_with(|| access::by_project(node, network));
+            own.get(&(view.project.clone(), key.1)).cloned()
+        } else {
+            all.get(&key).cloned()
+        };
+    }
+    views
 }
 
 /// Returns some of the nodes that are attached to a network, live ones first.

@@ -6,6 +6,7 @@ mod gossip;
 mod host_faults;
 mod host_paths;
 mod outages;
+mod projects;
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::unix::fs::MetadataExt;

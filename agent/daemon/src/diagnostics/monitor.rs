@@ -232,7 +232,7 @@ fn evaluate(node: &Node, now: Instant) -> Option<(Vec<Condition>, Gauges)> {
         conditions.extend(all.map(|conflict| Condition::of_conflict(&network.name, conflict)));
         let containers = container_views(node, network);
         let own = node.catalog().network(network.id).services().to_vec();
-        for view in services::of_network(network, own, Some(&containers)) {
+        for view in services::of_network(network, &own, Some(&containers)) {
             let services = [monitored(node, view.clone())];
             let outage =
                 outages::find(Evidence { services: &services, ..Evidence::default() }).pop();

@@ -257,7 +257,16 @@ impl Tracer {
             Resolved::Containers(all) => all.clone(),
             Resolved::Outside(_) => Vec::new(),
         };
-        let name = self.check_name(directory, &sources, &request.to);
+        let mut directory = directory.clone();
+        let rule = directory.restrict_for(&ends::dns_name(&request.to), &sources);
+        let directory = &directory;
+        let name = async {
+            let mut check = self.check_name(directory, &sources, &request.to).await;
+            if let NameCheck::Done(hop, _) = &mut check {
+                name::add_rule(hop, rule.as_deref());
+            }
+            check
+        };
         let services = targets::services(directory, &sources, &request.to);
         if let Some(service) = services.first().filter(|_| !sources.is_empty()) {
             let backends: Vec<_> = targets::backends(service).collect();

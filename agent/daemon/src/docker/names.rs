@@ -62,8 +62,9 @@ impl NamePublisher {
         let Some(missing) = read.await.ok().filter(|all| !all.is_empty()) else { return };
         let services = self.services.clone();
         let created = self.tasks.run(async move {
-            for (network, it) in missing {
-                drop(services.apply_labels(&network, &it.service, it.port, &it.addresses).await);
+            for (network, scope, it) in missing {
+                let service = (it.service.as_str(), &scope);
+                drop(services.apply_labels(&network, service, it.port, &it.addresses).await);
             }
         });
         drop(timeout(SERVICE_TIMEOUT, created).await);

@@ -81,6 +81,7 @@ impl Settings {
         }
         for (key, value) in &self.others {
             bridge::check(key, value)?;
+            network_options::check_name_mode(key, value)?;
             let wish = network_options::encryption(key, value);
             let is_unclear = self.encrypted == Some(true) && wish == EncryptionRequest::Unwanted;
             if is_unclear || wish == EncryptionRequest::Unclear {

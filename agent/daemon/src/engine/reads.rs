@@ -10,8 +10,8 @@ use weft_agent_client::client::{Lines, segment};
 use weft_agent_client::engine::{Engine, EngineError};
 use weft_agent_docker::engine::SwarmListing;
 use weft_agent_docker::engine::{
-    Container, EVENT_FILTER, Event, Failure, FailureKind, ImageTrust, Inspection, Network, Part,
-    Request, Response,
+    Container, EVENT_FILTER, Event, Failure, FailureKind, ImageTrust, Inspection, Network,
+    PROJECT_FILTER, Part, Request, Response,
 };
 use weft_collections::SortedMap;
 
@@ -93,7 +93,13 @@ impl Reader {
                 self.images.clean_up(engine).await;
                 Response::Containers(engine.read("/containers/json").await?)
             }
-            Request::Container(id) => Response::Container(self.inspect(engine, id).await?),
+            Request::ProjectContainers => {
+                let path = format!("/containers/json?all=1&filters={}", segment(PROJECT_FILTER));
+                Response::Containers(engine.read(&path).await?)
+            }
+            Request::Container(id) | Request::ProjectContainer(id) => {
+                Response::Container(self.inspect(engine, id).await?)
+            }
             Request::Service(id) => {
                 Response::Service(engine.find(&format!("/services/{}", segment(id))).await?)
             }

@@ -48,12 +48,14 @@ impl ServiceView {
     pub(super) fn current(&self) -> views::ServiceView {
         let Self { service, unhealthy, published } = self.clone();
         let convert = |ContainerView { container, reachable }| views::ContainerView {
+            membership: weft_names::Membership::default(),
+            rule: None,
             container,
             reachable,
             faults: ContainerFaults::default(),
         };
         let unhealthy = unhealthy.map(|all| all.into_iter().map(convert).collect());
-        views::ServiceView { service, unhealthy, backends: Vec::new(), published }
+        views::ServiceView { unhealthy, published, ..views::ServiceView::new(service) }
     }
 }
 

@@ -34,18 +34,16 @@ impl<'a> ComposeName<'a> {
     }
 }
 
-/// Reports service names that several Compose projects use in one network. Also lists the
-/// containers that run on several hosts, without a warning, because replicas look the same.
-pub fn projects(containers: &[ContainerResource]) -> Vec<Finding> {
+/// Lists the containers that run on several hosts, without a warning, because replicas look the
+/// same.
+pub fn repeated(containers: &[ContainerResource]) -> Vec<Finding> {
     let mut hosts = SortedMap::<_, SortedSet<&str>>::new();
-    let mut projects = SortedMap::<_, SortedSet<&str>>::new();
     for container in containers {
         let Some(ComposeName { project, service, number }) = ComposeName::of(container) else {
             continue;
         };
         let network = container.network.as_str();
         hosts.entry((network, project, service, number)).or_default().insert(&container.host);
-        projects.entry((network, service)).or_default().insert(project);
     }
     let repeated = hosts.into_iter().filter(|(_, hosts)| hosts.len() > 1);
     let repeated = repeated.map(|((network, project, service, number), hosts)| {
@@ -58,15 +56,7 @@ pub fn projects(containers: &[ContainerResource]) -> Vec<Finding> {
             ),
         )
     });
-    let shared = projects.into_iter().filter(|(_, projects)| projects.len() > 1);
-    let shared = shared.map(|((network, service), projects)| {
-        Finding::warn(
-            Condition::ComposeNameShared(service, network),
-            format!("`{service}` resolves to projects {} in network `{network}`", quoted(projects)),
-            "rename one of the services, or give each project its own network",
-        )
-    });
-    repeated.chain(shared).collect()
+    repeated.collect()
 }
 
 /// Finds the DNS names that containers on several hosts share without a service.

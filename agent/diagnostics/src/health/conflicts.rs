@@ -3,10 +3,13 @@
 use weft_agent_client::text::listed;
 use weft_agent_client::views::{Condition, Finding, Severity};
 use weft_api::{Definition, NetworkId};
+use weft_collections::SortedSet;
+use weft_node::Node;
 use weft_node::access::port_conflicts::{LostPort, remove_losers};
 use weft_node::access::{self, declarations, port_edits};
 use weft_node::conflicts::shared_resource;
-use weft_node::{Node, services};
+use weft_node::services::Service;
+use weft_node::services::scoped::{self, ScopedService};
 
 /// A conflict and its outcome.
 #[derive(Debug, Clone)]
@@ -102,13 +105,14 @@ pub fn overruled_ports(node: &Node) -> Vec<(NetworkId, Conflict)> {
 
 /// Lists a network's services that were created more than once. They need no operator.
 pub fn merged_services(node: &Node, network: &Definition) -> Vec<Conflict> {
-    let merged = services::of_network(node, network).into_iter().filter(|service| {
+    let merged = scoped::of_network(node, network).into_iter().filter(|service| {
         let ipv4 = service.addresses.iter().filter(|address| address.is_ipv4()).count();
         ipv4 > 1 || service.addresses.len() - ipv4 > 1
     });
-    let describe = |services::Service { name, addresses, .. }| {
-        let mut versions = services::reservations(node, network);
-        versions.retain(|version| version.name.name == name.name);
+    let describe = |ScopedService { service: Service { name, addresses, .. }, .. }| {
+        let all = scoped::reservations(node, network).into_iter();
+        let versions: SortedSet<_> =
+            all.map(|it| it.name).filter(|it| it.name == name.name).collect();
         let has_loser =
             versions.len() > 1 && declarations::settings(node, network.id, &name.name).is_none();
         let mut kept = vec![format!("the virtual IPs {}", listed(addresses))];

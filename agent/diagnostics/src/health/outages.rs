@@ -1,15 +1,12 @@
 //! Decides which services are down, for doctor, the web UI, events and metrics (ADR 90).
 
-use serde::{Deserialize, Serialize};
 use weft_agent_client::failed_nodes::abridged;
 use weft_agent_client::views::{
     ContainerView, Exit, ExpectedService, OutageCause, ServiceOutage, ServiceView, UnknownNetwork,
 };
 use weft_api::control::ContainerResource;
 use weft_collections::{SortedMap, SortedSet};
-use weft_policy::Labels;
-
-const COMPOSE_PROJECT: &str = "com.docker.compose.project";
+use weft_names::Project;
 
 /// A service with a virtual IP.
 #[derive(Debug, Clone)]
@@ -20,24 +17,6 @@ pub struct Monitored {
     pub follows_labels: bool,
 }
 
-/// The digest of a container's label for its Compose project, if it has that label.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ProjectLabel {
-    digest: Option<u64>,
-}
-
-impl ProjectLabel {
-    /// Returns `None` if the label is unknown.
-    pub fn of(labels: &Labels) -> Option<Self> {
-        let digest = labels.digest_of(COMPOSE_PROJECT);
-        (digest.is_some() || !labels.is_incomplete()).then_some(Self { digest })
-    }
-
-    fn named(project: &str) -> Option<Self> {
-        Self::of(&Labels::of([(COMPOSE_PROJECT, project)])?)
-    }
-}
-
 /// What is known about some networks. Missing evidence makes no service count as down.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Evidence<'a> {
@@ -45,8 +24,8 @@ pub struct Evidence<'a> {
     pub services: &'a [Monitored],
     /// The running containers of the networks of `expected`.
     pub containers: &'a [ContainerView],
-    /// The project of each of `containers`, in the same order. Release 0.5.0 sends none.
-    pub projects: &'a [Option<ProjectLabel>],
+    /// The names of the networks whose DNS names belong to projects.
+    pub project_networks: &'a [String],
     /// The networks whose containers are missing from `containers`.
     pub unknown: &'a [UnknownNetwork],
     /// The stopped containers, and the Swarm services without a running task.
@@ -55,14 +34,14 @@ pub struct Evidence<'a> {
 
 /// Returns the services that are down, sorted by network and name.
 pub fn find(
-    Evidence { services, containers, projects, unknown, expected }: Evidence<'_>,
+    Evidence { services, containers, project_networks, unknown, expected }: Evidence<'_>,
 ) -> Vec<ServiceOutage> {
-    let mut causes = SortedMap::<(&str, &str), (OutageCause, Vec<(String, String)>)>::new();
+    let mut causes = SortedMap::<(&str, String), (OutageCause, Vec<(String, String)>)>::new();
     let mut has_backends = SortedMap::new();
     for Monitored { view, follows_labels } in services {
         let Some(unhealthy) = &view.unhealthy else { continue };
-        let key = (view.service.network.as_str(), view.service.name.as_str());
-        has_backends.insert(key, view.is_served() || !unhealthy.is_empty());
+        let key = (view.service.network.as_str(), view.service.name.clone());
+        has_backends.insert(key.clone(), view.is_served() || !unhealthy.is_empty());
         if !view.is_served() && !unhealthy.is_empty() {
             causes.insert(key, (OutageCause::Backends, Vec::new()));
         } else if !view.is_served() && !follows_labels {
@@ -72,21 +51,48 @@ pub fn find(
     for one in expected.iter().filter(|one| unknown.iter().all(|it| it.network != one.network)) {
         let Some(cause) = possible_cause(one) else { continue };
         let network = one.network.as_str();
+        let has_namesake = |name: &str| {
+            let mut all = services.iter().map(|it| &it.view).filter(|it| it.project.is_some());
+            all.any(|it| it.service.network == network && it.short_name() == name)
+        };
         // Release 0.5.0 reports no labels, and a label may have no effect in this network.
         let declared =
             if one.exit == Exit::Unknown { Some(&one.name) } else { one.declared.as_ref() };
-        let declared =
-            declared.map(String::as_str).filter(|it| has_backends.contains_key(&(network, *it)));
-        let key = (network, declared.unwrap_or(one.name.as_str()));
-        let others =
-            || containers.iter().map(|it| &it.container).filter(|it| it.network == network);
-        let runs = || others().flat_map(|it| &it.names).any(|it| it.eq_ignore_ascii_case(key.1));
+        let is_own =
+            |project: Option<&Project>| project.map(Project::as_str) == one.project.as_deref();
+        let declared = declared.and_then(|name| {
+            let mut all = services.iter().map(|it| &it.view).filter(|it| it.unhealthy.is_some());
+            let is_declared = |it: &&ServiceView| {
+                (it.service.network == network && it.short_name() == name)
+                    && (is_own(it.project.as_ref())
+                        || (it.project.is_none() && !has_namesake(name)))
+            };
+            all.find(is_declared)
+        });
+        let name = declared.map_or(one.name.as_str(), ServiceView::short_name);
+        let others = || containers.iter().filter(|it| it.container.network == network);
+        let named = || {
+            others().filter(|it| it.container.names.iter().any(|it| it.eq_ignore_ascii_case(name)))
+        };
+        let is_scoped = one.project.is_some() && project_networks.contains(&one.network);
+        let runs = || named().any(|it| !is_scoped || is_own(it.membership.project.as_ref()));
+        // Another project's service or container can have the same name.
+        let key = match (declared, &one.project) {
+            (Some(view), _) => view.service.name.clone(),
+            (None, Some(project))
+                if is_scoped
+                    && one.host.is_some()
+                    && (named().next().is_some() || has_namesake(name)) =>
+            {
+                format!("{project}_{name}")
+            }
+            (None, _) => one.name.clone(),
+        };
+        let key = (network, key);
         let project_runs = |project: &str| {
-            let label = ProjectLabel::named(project);
-            containers.iter().map(|it| &it.container).enumerate().any(|(index, it)| {
-                let own = projects.get(index).copied().flatten();
-                it.network == network
-                    && own.map_or_else(|| is_named_after(it, project), |own| Some(own) == label)
+            others().any(|it| match &it.membership.project {
+                Some(own) => own.as_str() == project,
+                None => is_named_after(&it.container, project),
             })
         };
         let is_needed = || match one.exit {
@@ -109,11 +115,13 @@ pub fn find(
     }
     let outages = causes.into_iter().map(|((network, name), (cause, mut exited))| {
         exited.sort_unstable();
-        ServiceOutage { network: network.to_owned(), name: name.to_owned(), cause, exited }
+        ServiceOutage { network: network.to_owned(), name, cause, exited }
     });
     outages.collect()
 }
 
+/// For a list from release 0.5.0, which has no projects.
+///
 /// Recognises Compose's default name, `PROJECT-SERVICE-NUMBER`, in which the service is one of the
 /// container's aliases.
 fn is_named_after(container: &ContainerResource, project: &str) -> bool {
@@ -232,13 +240,29 @@ mod tests {
         assert_eq!(cause(&[], &[], &needed(Exit::Stopped)), Some(OutageCause::Exited));
     }
 
+    fn in_project(name: &str, service: &str, project: &str) -> ContainerView {
+        let mut container = container(name, service);
+        container["project"] = json!(project);
+        from_value(container).unwrap()
+    }
+
+    #[test]
+    fn another_projects_container_replaces_a_stopped_one_only_with_shared_names() {
+        let containers =
+            &[in_project("shop-web-1", "web", "shop"), in_project("blog-db-1", "db", "blog")];
+        let expected = &[stopped(Exit::Stopped)];
+        let shared = Evidence { containers, expected, ..Evidence::default() };
+        assert_eq!(find(shared), []);
+        let found = find(Evidence { project_networks: &["shop".to_owned()], ..shared });
+        assert_eq!(Vec::from_iter(found.iter().map(|it| &it.name)), ["shop_db"]);
+    }
+
     #[test]
     fn the_project_label_takes_precedence_over_the_name() {
         for (name, project, down) in [("custom", "shop", 1), ("shop-web-1", "blog", 0)] {
-            let containers = &[from_value(container(name, "web")).unwrap()];
-            let projects = &[ProjectLabel::named(project)];
+            let containers = &[in_project(name, "web", project)];
             let expected = &[stopped(Exit::Stopped)];
-            let found = find(Evidence { containers, projects, expected, ..Evidence::default() });
+            let found = find(Evidence { containers, expected, ..Evidence::default() });
             assert_eq!(found.len(), down, "{name}");
         }
     }

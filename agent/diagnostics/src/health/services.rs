@@ -8,7 +8,7 @@ use weft_api::control::{ContainerResource, ServiceResource};
 use weft_api::ranking::{BackendState, Ranking};
 use weft_collections::{SortedMap, SortedSet};
 use weft_names::TASKS;
-use weft_node::services::Service;
+use weft_node::services::scoped::ScopedService;
 
 /// Returns the service of a Swarm task.
 pub fn swarm_service(container: &ContainerResource) -> Option<&str> {
@@ -21,7 +21,7 @@ pub fn swarm_service(container: &ContainerResource) -> Option<&str> {
 /// while at least one of its tasks is a backend of its virtual IP.
 pub fn of_network(
     network: &Definition,
-    own: Vec<Service>,
+    own: &[ScopedService],
     containers: Option<&[ContainerView]>,
 ) -> Vec<ServiceView> {
     let view = |name, port, addresses: Vec<IpAddr>, backends: Option<Vec<&ContainerView>>| {
@@ -57,7 +57,7 @@ pub fn of_network(
             addresses,
         };
         let unhealthy = backends.map(|_| unhealthy);
-        ServiceView { service, unhealthy, backends: ranked, published: None }
+        ServiceView { unhealthy, backends: ranked, ..ServiceView::new(service) }
     };
     let mut named: SortedMap<String, Vec<&ContainerView>> = SortedMap::new();
     let mut tasks: SortedMap<&str, Vec<&ContainerView>> = SortedMap::new();
@@ -72,9 +72,15 @@ pub fn of_network(
             }
         }
     }
-    let own = own.into_iter().map(|Service { name, addresses, .. }| {
-        let backends = containers.map(|_| named.get(&name.name).cloned().unwrap_or_default());
-        view(name.name, name.port, addresses, backends)
+    let own = own.iter().map(|service| {
+        let all = named.get(&service.name.name).into_iter().flatten().copied();
+        let all = all.filter(|one| service.scope.includes(one.membership.project.as_ref()));
+        let (name, backends) = (service.display_name(), containers.map(|_| all.collect()));
+        ServiceView {
+            project: service.scope.project().cloned(),
+            short_name: Some(service.name.name.clone()).filter(|short| *short != name),
+            ..view(name, service.name.port, service.addresses.clone(), backends)
+        }
     });
     let of_swarm = tasks.into_iter().filter_map(|(name, tasks)| {
         let served = tasks.iter().flat_map(|task| task.container.serves.iter().copied());

@@ -9,6 +9,7 @@ use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_names::service_of_task;
 use weft_node::catalog::{Catalog, Container};
+use weft_node::services::scoped::Scope;
 
 use super::Client;
 use super::owners::{FormerOwner, Owners, workload};
@@ -131,14 +132,15 @@ impl<'a> Directory<'a> {
         wanted: &SortedSet<IpAddr>,
     ) -> Self {
         let (mut containers, mut services) = (SortedMap::new(), SortedMap::new());
-        let of_swarm = layout.swarm_services.iter().map(|(key, name)| (*key, name.as_str()));
+        let of_swarm = layout.swarm_services.iter();
+        let of_swarm = of_swarm.map(|(key, name)| (*key, (name.as_str(), &Scope::Network)));
         let own = catalog.services().flat_map(|service| {
-            service.addresses.iter().map(|ip| ((service.network, *ip), service.name.name.as_str()))
+            service.addresses.iter().map(|ip| ((service.network, *ip), service.id()))
         });
         let mut by_name = SortedMap::<_, Vec<_>>::new();
-        for (key, name) in of_swarm.chain(own).filter(|((_, ip), _)| wanted.contains(ip)) {
+        for (key, (name, scope)) in of_swarm.chain(own).filter(|((_, ip), _)| wanted.contains(ip)) {
             services.insert(key, (name, Members::new()));
-            by_name.entry((key.0, name.to_ascii_lowercase())).or_default().push(key);
+            by_name.entry((key.0, name.to_ascii_lowercase())).or_default().push((key, scope));
         }
         for (network, known) in catalog.networks() {
             for (endpoint, container) in known.containers() {
@@ -147,8 +149,9 @@ impl<'a> Directory<'a> {
                 }
                 let names = container.names.iter().filter(|_| !by_name.is_empty());
                 let names: SortedSet<_> = names.map(|name| name.to_ascii_lowercase()).collect();
-                for key in names.into_iter().filter_map(|it| by_name.get(&(network, it))).flatten()
-                {
+                let named =
+                    names.into_iter().filter_map(|it| by_name.get(&(network, it))).flatten();
+                for (key, _) in named.filter(|(_, scope)| scope.includes(container.project())) {
                     services.entry(*key).and_modify(|(_, all)| all.push((endpoint, container)));
                 }
             }

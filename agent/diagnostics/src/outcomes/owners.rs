@@ -5,11 +5,9 @@ use std::time::{Duration, Instant};
 
 use weft_api::NetworkId;
 use weft_collections::{SharedSort, SortedMap};
-use weft_names::service_of_task;
+use weft_names::{Membership, service_of_task};
 use weft_node::catalog::{Catalog, Container};
 
-const COMPOSE_PROJECT: &str = "com.docker.compose.project";
-const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 /// The number of released addresses that are remembered.
 const RELEASED_MAX: usize = 4096;
 /// How long a container's start is remembered.
@@ -133,14 +131,8 @@ impl Owners {
 /// name for a Swarm task, and otherwise the container's name.
 pub fn workload(container: &Container) -> String {
     let name = container.names.first().map_or("", String::as_str);
-    // Labels are replicated as digests, which can only confirm a candidate.
-    let of_compose = || {
-        let labels = container.labels.as_ref()?;
-        let service = container.names.iter().find(|it| labels.has_trusted(COMPOSE_SERVICE, it))?;
-        let mut prefixes = name.match_indices(['-', '_']).map(|(end, _)| &name[..end]);
-        let project = prefixes.find(|it| labels.has_trusted(COMPOSE_PROJECT, it))?;
-        Some(format!("{project}/{service}"))
-    };
+    let Membership { project, service } = &container.membership;
+    let of_compose = || Some(format!("{}/{}", project.as_ref()?, service.as_ref()?));
     let of_swarm = service_of_task(&container.names).map(str::to_owned);
     of_swarm.or_else(of_compose).unwrap_or_else(|| name.to_owned())
 }

@@ -22,11 +22,12 @@ pub struct StoppedContainer {
 impl StoppedContainer {
     /// Returns a node's stopped container if it, or its service, has the DNS name `wanted`.
     pub fn named(stopped: ExpectedService, wanted: &str) -> Option<Self> {
-        let ExpectedService { network, name, host, container, declared, .. } = stopped;
+        let ExpectedService { network, name, host, container, declared, names, .. } = stopped;
         let is_wanted = |own: &String| {
             [own, &format!("{own}.{network}")].iter().any(|it| it.eq_ignore_ascii_case(wanted))
         };
-        let is_named = [&name].into_iter().chain(&container).chain(&declared).any(is_wanted);
+        let is_named =
+            [&name].into_iter().chain(&container).chain(&declared).chain(&names).any(is_wanted);
         Some(Self { name: container.unwrap_or(name), host: host.filter(|_| is_named)? })
     }
 

@@ -59,6 +59,11 @@ pub fn of_node(host: &str, name: &str) -> TraceFinding {
     )
 }
 
+/// Adds the rule that has selected among several projects to the hop of a name.
+pub fn add_rule(hop: &mut TraceFinding, rule: Option<&str>) {
+    hop.detail.extend(rule.map(|rule| format!(" (rule: {rule})")));
+}
+
 /// The hint for a name outside the cluster, for which no DNS server gave an answer.
 fn upstream_hint(name: &str, asks_weft: bool) -> String {
     let servers = if asks_weft {

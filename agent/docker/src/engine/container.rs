@@ -7,16 +7,15 @@ use serde::{Deserialize, Serialize};
 use weft_agent_client::docker_names::SHORT_ID_LENGTH;
 use weft_agent_client::docker_networks::DOCKER_OPTION;
 use weft_collections::SortedMap;
-use weft_names::TASKS;
+use weft_names::{Membership, TASKS};
+use weft_node::projects::{COMPOSE_SERVICE, STACK};
 
-use super::details::COMPOSE_SERVICE;
+use super::projects::{ProjectContainer, membership};
 use super::{ContainerNetwork, Details, Image, ImageLabels, ImageTrust, Network, weft_labels};
 
 /// The label with the service name of a Swarm task.
 pub(crate) const SERVICE: &str = "com.docker.swarm.service.name";
 pub(super) const SERVICE_ID: &str = "com.docker.swarm.service.id";
-/// The label with the name of a Swarm task's stack.
-const STACK: &str = "com.docker.stack.namespace";
 /// The number of failed health checks after which the engine reports a container as unhealthy.
 const DEFAULT_RETRIES: u64 = 3;
 
@@ -31,6 +30,10 @@ pub struct Container {
     pub image: ImageLabels,
     /// `None` unless the container is known to be running.
     pub details: Option<Details>,
+    /// The project that the trusted labels name.
+    pub membership: Membership,
+    /// `None` unless the container belongs to a Compose service.
+    pub in_project: Option<ProjectContainer>,
 }
 
 /// The response to `GET /containers/ID/json`.
@@ -252,6 +255,8 @@ impl Inspection {
         let is_running = self.state.running && !self.state.restarting;
         let mut details = Details::of(&self);
         let image = self.image_labels.clone();
+        let membership = self.config.labels.as_ref().map(membership).unwrap_or_default();
+        let in_project = ProjectContainer::of(&self);
         let mut places = places_of(self);
         for place in &mut places {
             let Some(network) = networks.iter().find(|it| it.id == place.network) else { continue };
@@ -262,7 +267,14 @@ impl Inspection {
                 details.network_labels.insert(place.network_name.clone(), misplaced);
             }
         }
-        Container { places, labels, image, details: is_running.then_some(details) }
+        Container {
+            places,
+            labels,
+            image,
+            details: is_running.then_some(details),
+            membership,
+            in_project,
+        }
     }
 }
 

@@ -6,13 +6,12 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 use weft_agent_client::docker_names::SHORT_ID_LENGTH;
 use weft_collections::SortedMap;
+use weft_names::Project;
+use weft_node::projects::{COMPOSE_ONE_OFF, COMPOSE_SERVICE};
 use weft_policy::{Binding, Port, Publisher};
 
 use super::container::{Inspection, Mount, SERVICE, SERVICE_ID};
 
-pub(super) const COMPOSE_SERVICE: &str = "com.docker.compose.service";
-/// Marks a container of `docker compose run`, which has its service's labels but is no backend.
-pub(super) const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Labels = BTreeMap<String, String>;
@@ -28,6 +27,8 @@ pub struct Details {
     pub swarm_service_id: Option<String>,
     /// The Compose service.
     pub compose_service: Option<String>,
+    /// The Compose project or the stack.
+    pub project: Option<Project>,
     /// The default names for the container's Weft service, in order of preference.
     pub service_names: Vec<String>,
     /// The `weft.*` labels.
@@ -70,6 +71,7 @@ impl Details {
             swarm_service: labels.get(SERVICE).cloned(),
             swarm_service_id: labels.get(SERVICE_ID).cloned(),
             compose_service: labels.get(COMPOSE_SERVICE).cloned(),
+            project: super::projects::membership(&labels).project,
             name,
             labels: weft_labels(labels),
             is_one_off,

@@ -6,12 +6,11 @@ use std::time::{Duration, Instant};
 
 use weft_agent_client::views::{Exit, ExpectedService};
 use weft_collections::SortedMap;
+use weft_node::projects::{COMPOSE_ONE_OFF, COMPOSE_PROJECT, COMPOSE_SERVICE};
 
 use super::container::{EndpointSettings, NetworkSettings};
-use super::details::{COMPOSE_ONE_OFF, COMPOSE_SERVICE};
 use super::{Container, ContainerSummary};
 
-const COMPOSE_PROJECT: &str = "com.docker.compose.project";
 /// A comma-separated list of `SERVICE:CONDITION:RESTART`.
 const COMPOSE_DEPENDS_ON: &str = "com.docker.compose.depends_on";
 const COMPLETED: &str = "service_completed_successfully";

@@ -10,10 +10,11 @@ use std::time::{Duration, Instant};
 use weft_agent_client::backoff::Backoff;
 use weft_agent_client::engine::swarm::{Membership, SwarmNode};
 use weft_collections::{SortedMap, SortedSet};
+use weft_node::projects::COMPOSE_ONE_OFF;
 
 use super::{
     Container, ContainerSummary, Containers, Event, Exits, Failure, FailureKind, Network, Outage,
-    Part, Plugin, Service, Snapshot, Status, SwarmListing,
+    Part, Plugin, ProjectContainers, Service, Snapshot, Status, SwarmListing,
 };
 
 /// The interval between lists.
@@ -54,6 +55,10 @@ pub enum Request {
     Container(String),
     /// Reads the Swarm service with this id.
     Service(String),
+    /// Lists the containers of Compose's services, also those that do not run.
+    ProjectContainers,
+    /// Like `Container`, for a container of a Compose service that may not run.
+    ProjectContainer(String),
 }
 
 /// A request in flight.
@@ -65,8 +70,8 @@ pub struct Ticket {
     sent_at: Instant,
 }
 
-/// The engine's response to the [`Request`] or [`Part`] of the same name. `None` is an object that
-/// does not exist.
+/// The engine's response to the [`Request`] or [`Part`] of the same name, ignoring the prefix
+/// `Project`. `None` is an object that does not exist.
 #[derive(Debug)]
 #[expect(missing_docs, reason = "the requests describe them")]
 pub enum Response {
@@ -191,11 +196,18 @@ impl Follower {
         if is_replayed {
             return;
         }
+        if event.kind == "container" && event.action == "destroy" {
+            ProjectContainers::put(&mut self.snapshot.project_containers, &id, None);
+        }
         match (event.kind.as_str(), event.action.as_str()) {
             // The engine may be stopping, so containers that exit are not inspected.
             ("container", "die" | "destroy") => {
                 self.discard_inspection(&id, now);
                 self.containers().put(&id, None);
+            }
+            // Compose creates all containers before it starts the first.
+            ("container", "create") if attributes.contains_key(COMPOSE_ONE_OFF) => {
+                self.read(Request::ProjectContainer(id), now);
             }
             ("container", "kill" | "create" | "update") => {}
             ("container", _) => self.read(Request::Container(id), now),
@@ -241,6 +253,7 @@ impl Follower {
         (self.is_subscribed, self.is_expected, self.loading) = (false, false, None);
         self.containers().forget_details();
         self.containers().seen_ready.clear();
+        ProjectContainers::mark_incomplete(&mut self.snapshot.project_containers);
         let reason = "Docker has closed its event stream".to_owned();
         self.schedule.clear();
         self.fail_session(Failure { kind: FailureKind::Stopped, reason }, now);
@@ -313,9 +326,10 @@ impl Follower {
 
     /// Lists the scheduled requests that do not have to wait for others, with their due times.
     fn sendable(&self) -> impl Iterator<Item = (&Request, Instant)> {
-        let (mut containers, mut services, mut lists_services) = (0, 0, false);
+        let (mut containers, mut of_projects, mut services, mut lists_services) = (0, 0, 0, false);
         for (request, _) in self.schedule.iter().filter(|(_, slot)| slot.is_in_flight) {
             containers += usize::from(matches!(request, Request::Container(_)));
+            of_projects += usize::from(matches!(request, Request::ProjectContainer(_)));
             services += usize::from(matches!(request, Request::Service(_)));
             lists_services |= *request == Request::Part(Part::Services);
         }
@@ -327,6 +341,11 @@ impl Follower {
                 // If these overlapped, the older response could overwrite the newer one.
                 Request::Service(_) => services < CONCURRENT_MAX && !lists_services,
                 Request::Part(Part::Services) => services == 0,
+                Request::ProjectContainer(_) => of_projects < CONCURRENT_MAX,
+                // The running containers are inspected anyway.
+                Request::ProjectContainers => {
+                    self.snapshot.status == Status::Running && self.loading.is_none()
+                }
                 Request::Containers | Request::Part(_) => true,
             };
             Some((request, slot.due.filter(|_| is_sendable && !slot.is_in_flight)?))
@@ -334,7 +353,13 @@ impl Follower {
     }
 
     fn store(&mut self, request: &Request, response: Response, at: Instant, now: Instant) {
-        let id = if let Request::Container(id) | Request::Service(id) = request { id } else { "" };
+        let id = match request {
+            Request::Container(id) | Request::ProjectContainer(id) | Request::Service(id) => id,
+            Request::Events
+            | Request::Containers
+            | Request::ProjectContainers
+            | Request::Part(_) => "",
+        };
         let (was_manager, snapshot) = (self.snapshot.is_manager(), &mut self.snapshot);
         let mut interval = RESYNC_INTERVAL;
         match response {
@@ -344,7 +369,14 @@ impl Follower {
                 self.schedule.remove(request);
                 return self.resync(now);
             }
-            Response::Container(found) => return self.containers().put(id, found.map(|it| *it)),
+            Response::Container(found) => {
+                let in_project = found.as_ref().and_then(|it| it.in_project.clone());
+                ProjectContainers::put(&mut snapshot.project_containers, id, in_project);
+                if matches!(request, Request::Container(_)) {
+                    self.containers().put(id, found.map(|it| *it));
+                }
+                return;
+            }
             Response::Service(found) => {
                 if let Some((_, Ok(services))) = &mut snapshot.services.0 {
                     let read_at = found.is_some().then_some(at);
@@ -354,6 +386,11 @@ impl Follower {
                     services.extend(found.map(|one| (id.to_owned(), one.into())));
                 }
                 return;
+            }
+            Response::Containers(listed) if *request == Request::ProjectContainers => {
+                for id in ProjectContainers::compare(&mut snapshot.project_containers, &listed) {
+                    self.read(Request::ProjectContainer(id), now);
+                }
             }
             Response::Containers(listed) => self.compare(&listed, now),
             Response::Membership(own) => {
@@ -395,7 +432,7 @@ impl Follower {
             Request::Containers if self.snapshot.status != Status::Running => {
                 self.set_failed(failure);
             }
-            Request::Containers => {}
+            Request::Containers | Request::ProjectContainers | Request::ProjectContainer(_) => {}
             Request::Container(id) => {
                 self.containers().failures.insert(id.clone(), failure.reason);
             }
@@ -479,6 +516,7 @@ impl Follower {
 
     fn resync(&mut self, due: Instant) {
         self.read(Request::Containers, due);
+        self.read(Request::ProjectContainers, due);
         for part in ENGINE_PARTS.into_iter().chain([Part::Nodes, Part::Services]) {
             self.read(Request::Part(part), due);
         }

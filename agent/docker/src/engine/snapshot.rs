@@ -7,7 +7,7 @@ use std::time::Instant;
 use weft_agent_client::engine::swarm::{Membership, SwarmNode};
 use weft_collections::SortedMap;
 
-use super::{Containers, Exits, Network, Plugin, Service, SwarmListing};
+use super::{Containers, Exits, Network, Plugin, ProjectContainers, Service, SwarmListing};
 
 /// Why a request to the engine failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -124,6 +124,8 @@ pub struct Snapshot {
     pub session: u64,
     /// The running containers.
     pub containers: Arc<Containers>,
+    /// The containers of Compose's services, also those that do not run.
+    pub project_containers: Arc<ProjectContainers>,
     /// How the containers that still exist have stopped.
     pub exits: Arc<Exits>,
     /// The engine's role in a Swarm.

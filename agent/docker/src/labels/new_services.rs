@@ -7,6 +7,7 @@ use weft_collections::SharedSort;
 use weft_node::Node;
 use weft_node::access::declarations::{Declaration, are_current};
 use weft_node::endpoints::Endpoint;
+use weft_node::services::scoped::Scope;
 
 use super::placement::place;
 use super::syntax::{self, Kind};
@@ -17,7 +18,7 @@ pub fn new_services(
     node: &Node,
     containers: &Containers,
     now: Instant,
-) -> Vec<(Definition, Declaration)> {
+) -> Vec<(Definition, Scope, Declaration)> {
     let mut missing = Vec::new();
     let labelled = containers.running().filter(|(it, _)| !it.labels.is_empty() && !it.is_one_off);
     for (container, networks) in labelled.filter(|(it, _)| it.swarm_service.is_none()) {
@@ -36,13 +37,15 @@ pub fn new_services(
         let (request, mut problems) = syntax::parse(&container.labels, Kind::Container);
         let mut declared = place(container, &request, &places, &mut problems);
         for (endpoint, network) in places {
-            let known = node.catalog().network(network.id);
+            let Some(declaration) = declared.remove(&endpoint.id) else { continue };
+            let (known, name) = (node.catalog().network(network.id), &declaration.service);
+            let scope = node.catalog().scope_of(network.id, name, container.project.as_ref());
+            let exists =
+                [&scope, &Scope::Unassigned].iter().any(|it| known.service(name, it).is_some());
             // A fixed address is taken from a service that seems to have no containers.
-            let declaration = declared.remove(&endpoint.id).filter(|it| {
-                known.services().iter().all(|service| service.name.name != it.service)
-                    && (it.addresses.is_empty() || are_current(node, network.id, now))
-            });
-            missing.extend(declaration.map(|it| (network.clone(), it)));
+            if !exists && (declaration.addresses.is_empty() || are_current(node, network.id, now)) {
+                missing.push((network.clone(), scope, declaration));
+            }
         }
     }
     missing

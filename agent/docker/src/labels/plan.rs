@@ -10,12 +10,12 @@ use weft_api::access::Publication;
 use weft_api::{EndpointId, NetworkId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::MemberState;
-use weft_node::Node;
 use weft_node::access::declarations::{self, Declarer};
 use weft_node::access::lost_ports::Deployment;
 use weft_node::access::requesters::{self, Requesters};
 use weft_node::access::{self, Published, service_of, swarm_services};
-use weft_node::services::Service;
+use weft_node::services::scoped::{Scope, ScopedService};
+use weft_node::{Node, projects};
 
 use super::records;
 use super::reports::{Cause, Problem};
@@ -37,6 +37,8 @@ pub enum Setting {
 pub struct Goal {
     /// The service's network, and its name or the [key](access::record_key) of its ports.
     pub service: ServiceKey,
+    /// The scope of the service. Ports have no scope, because projects can share them.
+    pub scope: Scope,
     /// The container's endpoint.
     pub endpoint: EndpointId,
     /// The label for which a failure is reported.
@@ -61,11 +63,24 @@ impl Goal {
         setting: Setting,
     ) -> Self {
         let (moves_from, deployment, refusal) = (None, None, None);
-        Self { service, endpoint, label, setting, is_met: false, moves_from, deployment, refusal }
+        let scope = Scope::Network;
+        Self {
+            service,
+            scope,
+            endpoint,
+            label,
+            setting,
+            is_met: false,
+            moves_from,
+            deployment,
+            refusal,
+        }
     }
 
     pub(super) fn is_same(&self, other: &Self) -> bool {
-        self.endpoint == other.endpoint && self.setting == other.setting
+        self.endpoint == other.endpoint
+            && self.setting == other.setting
+            && self.scope == other.scope
     }
 }
 
@@ -85,6 +100,8 @@ pub(super) struct Plan {
     pub(super) deadlines: Vec<Instant>,
     /// The services that have a declaration, each with whether it is a Swarm's.
     declared: SortedMap<ServiceKey, bool>,
+    /// The scopes in which each of those services has a declaration.
+    scopes: SortedSet<(ServiceKey, Scope)>,
 }
 
 /// The declarations of one service or of one record of ports, in their order of precedence.
@@ -119,11 +136,11 @@ impl Plan {
         plan.syncing.retain(|network| !declarations::are_current(node, *network, now));
         let assigned = groups.iter().map(|(key, all)| records::assign(node, key, &published, all));
         let assigned: SortedMap<_, _> = assigned.flatten().collect();
-        let mut missing = SortedSet::new();
+        // The containers whose service does not exist yet.
+        let mut waiting = SortedSet::new();
         for (key, declarers) in &groups {
-            let group = Group { node, key, declarers };
-            if !plan.syncing.contains(&key.0) && !group.plan_service(&mut plan) {
-                missing.insert(key);
+            if !plan.syncing.contains(&key.0) {
+                waiting.extend(Group { node, key, declarers }.plan_services(&mut plan));
             }
         }
         for (key, declarers) in &assigned {
@@ -131,7 +148,8 @@ impl Plan {
                 continue;
             }
             let (group, record) = (Group { node, key, declarers }, published.get(key));
-            if !missing.contains(&&(key.0, service_of(&key.1).to_owned())) {
+            if declarers.is_empty() || declarers.iter().any(|one| !waiting.contains(&one.endpoint))
+            {
                 group.plan_ports(record, &mut plan);
             }
             if let Some(record @ Published { publication, labels_of: Some(holder) }) = record {
@@ -180,14 +198,15 @@ impl Plan {
         unlabelled: &BTreeSet<String>,
         now: Instant,
     ) {
-        let is_checked = |one: &&Service| {
-            let settings = declarations::settings(node, one.network, &one.name.name);
-            settings.is_some_and(|settings| settings.follows_labels && settings.port.is_some())
+        let is_checked = |one: &&ScopedService| {
+            let settings = declarations::settings(node, one.network, &one.key());
+            one.scope != Scope::Unassigned
+                && settings.is_some_and(|it| it.follows_labels && it.port.is_some())
         };
         let checked =
             node.catalog().services().filter(|_| !unlabelled.is_empty()).filter(is_checked);
         let mut checked: SortedSet<_> =
-            checked.map(|it| (it.network, it.name.name.clone())).collect();
+            checked.map(|it| ((it.network, it.name.name.clone()), it.scope.clone())).collect();
         if checked.is_empty() {
             return;
         }
@@ -195,19 +214,24 @@ impl Plan {
             if endpoint.engine.as_ref().is_none_or(|it| !unlabelled.contains(&it.engine_endpoint)) {
                 continue;
             }
+            let project = projects::membership_of(endpoint).project;
             for name in endpoint.hostnames().iter() {
                 let service = (endpoint.network, name.to_ascii_lowercase());
-                if !checked.remove(&service) {
+                let scope = node.catalog().scope_of(service.0, &service.1, project.as_ref());
+                let key = (service, scope);
+                if !checked.remove(&key) {
                     continue;
                 }
+                let is_declared = self.scopes.contains(&key);
+                let (service, scope) = key;
                 let is_current = declarations::are_current(node, service.0, now);
                 if !is_current {
                     self.deadlines.push(now);
                 }
-                let is_met = self.declared.contains_key(&service) || !is_current;
+                let is_met = is_declared || !is_current;
                 let setting = Setting::Service(None, Vec::new());
                 let goal = Goal::new(service, endpoint.id, SERVICE, setting);
-                self.goals.push(Goal { is_met, ..goal });
+                self.goals.push(Goal { is_met, scope, ..goal });
             }
         }
     }
@@ -229,19 +253,51 @@ impl Group<'_> {
         self.declarers.iter().filter(|one| one.is_local)
     }
 
+    /// Plans the service of each scope. Returns the containers whose service does not exist.
+    fn plan_services(&self, plan: &mut Plan) -> Vec<EndpointId> {
+        let (catalog, (id, name)) = (self.node.catalog(), self.key);
+        let scope_of = |one: &Declarer| catalog.scope_of(*id, name, one.project.as_ref());
+        let mut by_scope = SortedMap::<_, Vec<_>>::new();
+        for one in self.declarers {
+            by_scope.entry(scope_of(one)).or_default().push(one.clone());
+        }
+        // One project takes the service from the shared mode, and the others wait for that.
+        let successor =
+            catalog.network(*id).service(name, &Scope::Unassigned).and_then(|service| {
+                let own = self.declarers.iter().filter(|one| !one.declaration.is_task);
+                let has_address = |it: &&Declarer| {
+                    it.declaration.addresses.iter().any(|ip| service.addresses.contains(ip))
+                };
+                own.clone().find(has_address).or_else(|| own.clone().next()).map(scope_of)
+            });
+        let mut waiting = Vec::new();
+        for (scope, declarers) in &by_scope {
+            plan.scopes.insert((self.key.clone(), scope.clone()));
+            let is_ready = successor.as_ref().is_none_or(|successor| successor == scope);
+            let exists = is_ready && Group { declarers, ..*self }.plan_service(scope, plan);
+            if !exists && successor.is_none() {
+                waiting.extend(declarers.iter().map(|one| one.endpoint));
+            }
+        }
+        waiting
+    }
+
     /// Returns whether the service exists.
-    fn plan_service(&self, plan: &mut Plan) -> bool {
+    fn plan_service(&self, scope: &Scope, plan: &mut Plan) -> bool {
         let Some(first) = self.declarers.iter().find(|one| !one.declaration.is_task) else {
             return true;
         };
         let network = self.node.catalog().network(self.key.0);
-        let existing = || network.services().iter().filter(|one| one.name.name == self.key.1);
+        let existing = || network.service(&self.key.1, scope).into_iter();
         let has_port = |port| existing().any(|one| one.name.port == port);
         let has_all =
             |ips: &[IpAddr]| ips.iter().all(|ip| existing().any(|one| one.addresses.contains(ip)));
         let exists = existing().next().is_some();
         let settings = declarations::settings(self.node, self.key.0, &self.key.1);
-        if exists && !settings.is_some_and(|settings| settings.follows_labels) {
+        if exists
+            && *scope == Scope::Network
+            && !settings.is_some_and(|settings| settings.follows_labels)
+        {
             for Declarer { endpoint, declaration: own, .. } in self.local() {
                 if !own.is_implied && own.port.is_some() && !has_port(own.port) {
                     plan.problems.push((*endpoint, self.commanded(SERVICE, "health check")));
@@ -263,10 +319,11 @@ impl Group<'_> {
         if fixed.is_local {
             let label = if fixed.declaration.is_implied { PUBLISH } else { SERVICE };
             let label = if addresses.is_empty() { label } else { ADDRESS };
-            let is_met = has_port(port) && has_all(&addresses);
+            let is_assigned = network.service(&self.key.1, &Scope::Unassigned).is_none();
+            let is_met = has_port(port) && has_all(&addresses) && is_assigned;
             let setting = Setting::Service(port, addresses);
             let goal = Goal::new(self.key.clone(), fixed.endpoint, label, setting);
-            plan.goals.push(Goal { is_met, ..goal });
+            plan.goals.push(Goal { is_met, scope: scope.clone(), ..goal });
         }
         exists
     }

@@ -13,11 +13,11 @@ use weft_agent_docker::plan::{Inputs, Step};
 use weft_agent_docker::provisioning::{self, ClusterView, Drivers, EngineView};
 use weft_api::NetworkId;
 use weft_ipam::{Request, Space, Want};
-use weft_node::access::declarations::{self, Settings};
 use weft_node::access::{self, Published};
 use weft_node::catalog::Catalog;
 use weft_node::endpoints::{End, EndpointCommand};
-use weft_node::services::{ServiceName, reservations};
+use weft_node::services::ServiceName;
+use weft_node::services::scoped::follow_labels;
 use weft_sim::nodes::Crash;
 
 use crate::api::Connections;
@@ -359,15 +359,15 @@ impl World {
                 None
             }
             Setting::Service(port, _) => {
-                let settings = Some(Settings { port: *port, follows_labels: true });
-                declarations::set_settings(node, (network, name), settings, now).ok()?;
+                let held = follow_labels(node, (network, name), &goal.scope, *port, now).ok()??;
                 let definition = node.db().definition(network)?;
-                let is_new = reservations(node, definition).iter().all(|it| it.name.name != name);
-                is_new.then(|| Request {
+                held.is_empty().then(|| Request {
                     space: Space::Subnet { network, pool: definition.subnets[0].pool },
                     want: Want::First,
                     within: None,
-                    purpose: ServiceName { name: name.to_owned(), port: *port }.purpose(),
+                    purpose: goal
+                        .scope
+                        .purpose(&ServiceName { name: name.to_owned(), port: *port }),
                 })
             }
         });

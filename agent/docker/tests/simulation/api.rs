@@ -153,12 +153,16 @@ impl World {
         Some(match request {
             Request::Events => Response::Events,
             Request::Containers => Response::Containers(decode(engine.list())),
-            Request::Container(id) => Response::Container(engine.find(id).map(|container| {
-                let networks: Vec<_> =
-                    container.joined().map(|it| decode(it.network.json())).collect();
-                let inspection: Inspection = decode(container.inspection(engine));
-                Box::new(inspection.into_container(&networks))
-            })),
+            // The model has no Compose projects.
+            Request::ProjectContainers => Response::Containers(Vec::new()),
+            Request::Container(id) | Request::ProjectContainer(id) => {
+                Response::Container(engine.find(id).map(|container| {
+                    let networks: Vec<_> =
+                        container.joined().map(|it| decode(it.network.json())).collect();
+                    let inspection: Inspection = decode(container.inspection(engine));
+                    Box::new(inspection.into_container(&networks))
+                }))
+            }
             Request::Service(id) => {
                 let store = store?;
                 let service = store.services.values().find(|service| service.id == *id);

@@ -8,6 +8,7 @@ mod key_rotation;
 mod lifetime;
 mod networkdb;
 mod policies;
+mod projects;
 mod quorum;
 mod ranking;
 mod reachability;

@@ -4,13 +4,17 @@
 use std::sync::Arc;
 
 use axum::Router;
+use weft_agent_client::names::{NameModeRequest, NetworkNames};
 use weft_agent_client::views::{DoctorQuery, Event};
+use weft_names::NameMode;
 
 use super::{HandlerSource, Handlers};
+use crate::control::NetworkRef;
 use crate::control::extract::{Body, PathParams as Path, QueryParams as Query};
 use crate::control::routes::routes;
 use crate::control::{Answer, Context};
 use crate::core::failed_nodes;
+use crate::networks::name_modes::name_mode;
 
 /// Returns the routes that need no background tasks.
 pub(super) fn cluster(api: &Arc<Handlers>) -> Router<Context> {
@@ -27,6 +31,11 @@ pub(super) fn cluster(api: &Arc<Handlers>) -> Router<Context> {
         GET "/cluster/services" (Query(query)) => found(api.listings.services(query, None));
         GET "/cluster/services/{service}" (Path(name), Query(query))
             => found(api.listings.services(query, Some(name)));
+        GET "/cluster/names/{name}" (Path(name), Query(query))
+            => found(api.listings.lookup(name, query));
+        GET "/networks/{network}/names" (Path(network)) => found(names(&api, network, None));
+        PUT "/networks/{network}/names" (Path(network), Body(NameModeRequest { mode }))
+            => found(names(&api, network, Some(mode)));
         GET "/cluster/stopped-containers/{network}" (Path(network))
             => found(api.doctor.stopped_elsewhere(network));
         GET "/cluster/expected-services" () => found(api.doctor.expected_services());
@@ -78,4 +87,8 @@ pub(super) fn data_path(api: &Arc<Handlers>) -> Router<Context> {
             => found(api.policies.learn_policy(network, body));
         GET "/flows" (Query(query)) => found(api.policies.flows(query));
     }
+}
+
+async fn names(api: &Handlers, network: NetworkRef, new: Option<NameMode>) -> Answer<NetworkNames> {
+    name_mode((&api.core, &api.services.definitions, &api.services.journal), network, new).await
 }

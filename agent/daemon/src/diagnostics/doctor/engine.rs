@@ -202,7 +202,8 @@ impl Doctor {
         let mut containers =
             list_containers(&self.core, &self.definitions, ContainerQuery::default()).await?;
         containers.retain(|container| alive().any(|member| member.id == container.node));
-        let mut checks = compose::projects(&containers);
+        let mut checks = compose::repeated(&containers);
+        checks.extend(self.core.with_node(|node, _| super::projects::ambiguous_names(node)).await?);
         checks.extend(self.stateful_names(&containers).await?);
         // Compare across hosts only the networks that Weft named after Docker's network id. If the
         // user selected a Weft network with the option `network`, any difference between hosts is

@@ -26,9 +26,10 @@ use weft_names::TASKS;
 use weft_node::Node;
 use weft_node::access::swarm_services::{self, SwarmService};
 
+use super::projects::hidden_names;
 use super::{CONCURRENT_REQUESTS_MAX, Doctor};
 use crate::control::{Answer, ErrorKind};
-use crate::diagnostics::directory::{Directory, project_of};
+use crate::diagnostics::directory::Directory;
 use crate::peer_calls::Timeouts;
 use crate::runtime::locks::locked;
 use crate::services::discovery::monitored;
@@ -91,7 +92,9 @@ impl Doctor {
             let stopped = self.stopped_everywhere().await?;
             let examined = self.outages_of(stopped.items.clone()).await?;
             let down = examined.outages.iter().filter_map(backends::stopped);
-            Ok(down.chain(backends::not_examined(&stopped, &examined.unknown)).collect())
+            let unknown = backends::not_examined(&stopped, &examined.unknown);
+            let hidden = self.core.with_node(move |node, _| hidden_names(node, &stopped.items));
+            Ok(down.chain(unknown).chain(hidden.await?).collect())
         };
         let late = |_| Err(AgentError::unavailable("the nodes did not respond in time"));
         timeout(DOCTOR_TIMEOUT, found).await.unwrap_or_else(late).unwrap_or_else(|error| {
@@ -152,22 +155,23 @@ impl Doctor {
 
     async fn outages(
         &self,
-        Directory { containers, services, unknown, projects }: Directory,
+        Directory { containers, services, unknown, .. }: Directory,
         expected: Vec<ExpectedService>,
     ) -> Answer<Vec<ServiceOutage>> {
-        let needs_labels = expected.iter().any(|it| it.host.is_some() && it.project.is_some());
-        let ids = containers.iter().filter(|_| needs_labels).map(|it| &it.container);
-        let ids = Vec::from_iter(ids.map(|it| (it.network_id, it.endpoint)));
         let read = self.core.with_node(move |node, _| {
-            let project =
-                |(network, id)| project_of(node, network, id).or(projects.get(&id).copied());
+            let scoped =
+                node.db().definitions().filter(|it| node.catalog().has_project_names(it.id));
             let services = services.into_iter().map(|view| monitored(node, view));
-            (Vec::from_iter(services), Vec::from_iter(ids.into_iter().map(project)))
+            (Vec::from_iter(services), Vec::from_iter(scoped.map(|it| it.name.clone())))
         });
-        let (services, projects) = read.await?;
-        let (services, containers, projects) = (&services[..], &containers[..], &projects[..]);
-        let (unknown, expected) = (&unknown[..], &expected[..]);
-        Ok(outages::find(Evidence { services, containers, projects, unknown, expected }))
+        let (services, project_networks) = read.await?;
+        Ok(outages::find(Evidence {
+            services: &services,
+            containers: &containers,
+            project_networks: &project_networks,
+            unknown: &unknown,
+            expected: &expected,
+        }))
     }
 
     /// Lists the services of this host's stopped containers in Weft's networks. A manager adds the
@@ -200,14 +204,19 @@ impl Doctor {
             }
             found
         };
+        let of_projects = engine.project_containers.clone();
         let services = self.core.with_node(move |node, _| {
+            let names: SortedMap<_, _> =
+                of_projects.iter().map(|it| (&it.name, &it.names.all)).collect();
             let host = Some(node.member_name(node.id()));
             let in_weft = found.into_iter().filter_map(|(id, service)| {
                 // A Swarm's worker drops a network with its last running container.
                 let named = || node.db().definition_by_name(&service.network).map(|it| it.id);
                 let id = node.endpoints().hold(&id).map(|hold| hold.network).or_else(named)?;
                 let network = node.network_name(id);
-                Some(ExpectedService { network, host: host.clone(), ..service })
+                let own = service.container.as_ref().and_then(|it| names.get(it).copied());
+                let names = own.into_iter().flatten().cloned().collect();
+                Some(ExpectedService { network, host: host.clone(), names, ..service })
             });
             Vec::from_iter(in_weft.take(STOPPED_MAX))
         });

@@ -28,7 +28,7 @@ use weft_collections::{SharedSort, SortedMap, SortedSet};
 use weft_datapath::kernel::namespace::Namespace;
 use weft_node::Node;
 
-use super::ends::{End, Pair, end, machine, matching, own};
+use super::ends::{End, Pair, dns_name, end, machine, matching, own};
 use super::published::{AccessRecords, Backend, Entrance};
 use super::record::{Attempted, Record};
 use super::targets::{self, Host, Server, TARGETS_MAX, Target};
@@ -146,7 +146,11 @@ impl Tracer {
             directory = all.ok().and_then(Result::ok).unwrap_or(directory);
         }
         let text = destination.host.clone();
-        let (addresses, name) = self.addresses_of(&text, &client, &directory, &hosts).await?;
+        let rule = directory.restrict_for(&dns_name(&text), &client.endpoints);
+        let (addresses, mut name) = self.addresses_of(&text, &client, &directory, &hosts).await?;
+        if let Some((hop, _)) = &mut name {
+            name::add_rule(hop, rule.as_deref());
+        }
         if let Some(own) = hosts.first_mut().filter(|_| from.is_none()) {
             own.other_addresses.extend(addresses.iter().filter(|ip| ip.is_loopback()));
         }
@@ -204,8 +208,10 @@ impl Tracer {
         }
         let is_foreign = targets.iter().all(|one| matches!(one.server, Server::Outside));
         if trace.status == TraceStatus::Failed && is_foreign && from.is_some() {
-            let all = self.listings.directory(None, None).await?.containers;
-            if let Some(to) = matching(all.iter().map(|one| &one.container), &text).first() {
+            let mut all = self.listings.directory(None, None).await?;
+            all.restrict_for(&dns_name(&text), &client.endpoints);
+            let all = all.containers.iter().map(|one| &one.container);
+            if let Some(to) = matching(all, &text).first() {
                 return Ok(Trace {
                     port: Some(port),
                     ..no_common_network(client.end, end(to, &[])).into()
@@ -264,7 +270,10 @@ impl Tracer {
         }
         if expected.addresses.is_empty() && found.addresses.is_empty() {
             let networks = Vec::from_iter(client.endpoints.iter().map(|own| &*own.network));
-            if let Some(stopped) = self.find_stopped(text, &networks).await {
+            if let Some(stopped) = self
+                .find_stopped_for(text, &networks, directory.project_of(&client.endpoints))
+                .await
+            {
                 let hop = stopped.explain(&format!("`{text}` does not resolve"));
                 return Ok((Vec::new(), Some((hop, false))));
             }

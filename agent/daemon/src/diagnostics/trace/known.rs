@@ -17,6 +17,7 @@ use weft_api::ranking::BackendState;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_datapath::routing::container_bridges::container_bridge_of;
 use weft_datapath::routing::host_paths::gateway_bridge_addresses;
+use weft_names::Project;
 use weft_node::peers::Transport;
 
 use super::connection::Round;
@@ -227,12 +228,24 @@ impl Tracer {
         name: &str,
         networks: &[&str],
     ) -> Option<StoppedContainer> {
+        self.find_stopped_for(name, networks, None).await
+    }
+
+    /// Like [`Self::find_stopped`], but prefers the containers of the client's project.
+    pub(super) async fn find_stopped_for(
+        &self,
+        name: &str,
+        networks: &[&str],
+        project: Option<&Project>,
+    ) -> Option<StoppedContainer> {
         let hosts = self.trace_hosts().await.ok()?;
         let all = self.ask::<Vec<ExpectedService>>(&hosts, Call::StoppedServices).await;
         let all = all.into_iter().flat_map(|(_, stopped)| stopped);
-        let mut all = all.filter(|one| networks.is_empty() || networks.contains(&&*one.network));
+        let all = all.filter(|one| networks.is_empty() || networks.contains(&&*one.network));
+        let (own, others): (Vec<_>, Vec<_>) =
+            all.partition(|one| one.project.as_deref() == project.map(Project::as_str));
         let name = dns_name(name);
-        all.find_map(|one| StoppedContainer::named(one, &name))
+        own.into_iter().chain(others).find_map(|one| StoppedContainer::named(one, &name))
     }
 
     /// Names the local container that has an address on Docker's gateway bridge.

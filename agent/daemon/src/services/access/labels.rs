@@ -68,7 +68,7 @@ async fn apply(host: &HostAccess, goal: &Goal) -> Answer<Option<AgentError>> {
         Setting::Service(port, addresses) => {
             return host
                 .services
-                .apply_labels(&network, name, *port, addresses)
+                .apply_labels(&network, (name, &goal.scope), *port, addresses)
                 .await
                 .map(|()| None);
         }

@@ -268,7 +268,8 @@ pub(super) fn wanted(
             let subnet = subnets.iter().find(|subnet| subnet.pool.contains(address));
             routes.addresses.extend(subnet.and_then(|subnet| Some((address, subnet.gateway?))));
         }
-        let names: SortedSet<_> = endpoint.hostnames().iter().map(|n| n.to_lowercase()).collect();
+        let names = weft_node::projects::names_of(node, endpoint);
+        let names: SortedSet<_> = names.iter().map(|name| name.to_lowercase()).collect();
         let services =
             network.published.iter().filter(|(key, _)| names.contains(access::service_of(key)));
         let ports = services.flat_map(|(_, service)| &service.publication.ports);

@@ -22,11 +22,10 @@ use weft_agent_dns::{Report, STUCK_PREDECESSOR};
 use weft_api::NetworkId;
 use weft_api::driver::Scope;
 use weft_collections::SortedMap;
-use weft_names::{EgressFilter, Host, InNetwork, ServiceRecord, SwarmRecord, Update};
+use weft_names::{EgressFilter, Host, InNetwork, SwarmRecord, Update};
 use weft_node::Node;
 use weft_node::access::{self, swarm_services};
 use weft_node::catalog::Catalog;
-use weft_node::services::Service;
 
 use self::views::{Joined, Views};
 use super::balancing::Progress;
@@ -304,7 +303,8 @@ struct Served {
     /// empty settings must be sent once, because the resolver may have inherited older ones.
     host: Option<Host>,
     catalog: Catalog,
-    has_services: bool,
+    /// The resolver has received `catalog`, and not only the state of its predecessor.
+    has_catalog: bool,
     swarm: Option<(SwarmRevision, Vec<SwarmRecord>)>,
     /// The revision of the policy tables for which `filters` are current.
     tables: Option<u64>,
@@ -326,17 +326,11 @@ impl Served {
         if self.balanced_at_port.as_ref() != Some(&at_port) {
             updates.push(Update::BalancedAtPort(self.balanced_at_port.insert(at_port).clone()));
         }
+        let earlier = std::mem::replace(&mut self.has_catalog, true).then_some(&self.catalog);
+        // A project must have a name before another project's container with that name appears.
+        updates.extend(catalog.project_updates(earlier));
         updates.extend(catalog.dns_updates(&self.catalog));
-        if std::mem::replace(&mut self.has_services, true) {
-            updates.extend(catalog.service_updates(&self.catalog));
-        } else {
-            let record = |Service { network, name, addresses }| ServiceRecord {
-                network,
-                name: name.name,
-                addresses,
-            };
-            updates.push(Update::Services(catalog.services().cloned().map(record).collect()));
-        }
+        updates.extend(catalog.service_updates(earlier));
         self.catalog = catalog;
         updates
     }

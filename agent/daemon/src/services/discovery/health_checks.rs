@@ -12,13 +12,14 @@ use weft_agent_diagnostics::doctor::endpoints::{HealthCheckError, health_check_e
 use weft_agent_docker::engine::{Containers, Outage};
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SharedSort, SortedMap};
+use weft_names::Project;
 use weft_node::access::declarations::health_check_ports;
 use weft_node::access::stopping;
 use weft_node::backend_reports::{self, Fault, Report};
 use weft_node::catalog::{Catalog, Network};
 use weft_node::endpoints::Endpoint;
-use weft_node::services::Service;
-use weft_node::{Node, SERVES_MAX};
+use weft_node::services::scoped::{Scope, ScopedService};
+use weft_node::{Node, SERVES_MAX, projects};
 
 use super::Services;
 use super::port_checks::{Health, PortChecker};
@@ -64,6 +65,7 @@ struct Candidate {
     network: NetworkId,
     /// The container's DNS names, in lower case.
     names: BTreeSet<String>,
+    project: Option<Project>,
     /// The path of the container's namespace.
     sandbox: String,
     addresses: Vec<IpAddr>,
@@ -279,7 +281,7 @@ impl LastRound {
         let mut changed = BTreeSet::new();
         for id in catalog.changed_networks(&self.catalog) {
             let (old, new) = (self.catalog.network(id), catalog.network(id));
-            changed.extend(new.changed_services(&old).into_iter().map(str::to_owned));
+            changed.extend(new.changed_services(&old).into_iter().map(|(name, _)| name.to_owned()));
         }
         for (id, one) in &mut self.candidates {
             if self.ports.get(id) != ports.get(id) || !one.names.is_disjoint(&changed) {
@@ -306,7 +308,11 @@ impl Candidate {
             name: endpoint.called(),
             engine_endpoint: endpoint.engine.as_ref().map(|engine| engine.engine_endpoint.clone()),
             network: endpoint.network,
-            names: endpoint.hostnames().iter().map(|name| name.to_ascii_lowercase()).collect(),
+            names: projects::names_of(node, endpoint)
+                .iter()
+                .map(|it| it.to_ascii_lowercase())
+                .collect(),
+            project: projects::membership_of(endpoint).project,
             sandbox: sandbox.key.clone(),
             addresses: endpoint.addresses().map(|address| address.ip()).collect(),
             services: Vec::new(),
@@ -334,12 +340,18 @@ impl Candidate {
         all.filter(|ip| self.published.contains(ip) || self.report.last_resort_for.contains(ip))
     }
 
-    /// Selects the services that have one of the container's names.
+    /// Selects the services that have one of the container's names, and include its project.
     fn select(&mut self, network: &Network, ports: &LabelledPorts) {
-        let named = self.names.iter().filter_map(|name| network.service(name));
-        let port = |service: &Service| {
-            let own = ports.get(&self.endpoint).filter(|(name, _)| *name == service.name.name);
-            own.map_or(service.name.port, |(_, port)| *port)
+        let declared = |name: &str| ports.get(&self.endpoint).filter(|(own, _)| own == name);
+        let own = Scope::Project(self.project.clone());
+        let named = self.names.iter().flat_map(|name| {
+            let may_join = self.project.is_none() || declared(name).is_some();
+            let scopes =
+                [&Scope::Network, &own].into_iter().chain(may_join.then_some(&Scope::Unassigned));
+            scopes.filter_map(|scope| network.service(name, scope))
+        });
+        let port = |service: &ScopedService| {
+            declared(&service.name.name).map_or(service.name.port, |(_, port)| *port)
         };
         self.services = named.map(|one| (one.addresses.clone(), port(one))).collect();
         let all = self.services.iter().flat_map(|(addresses, _)| addresses).take(SERVES_MAX);

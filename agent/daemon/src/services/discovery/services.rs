@@ -16,7 +16,8 @@ use weft_ipam::Want;
 use weft_node::Node;
 use weft_node::access::declarations::{self, Settings};
 use weft_node::access::{self, Published, locality, stopping};
-use weft_node::services::{Service, ServiceName, of_network, reservations};
+use weft_node::services::ServiceName;
+use weft_node::services::scoped::{self, NAMES_BYTES_MAX, Reservation, Scope, ScopedService};
 
 use crate::control::{Answer, NetworkRef};
 use crate::core::CoreHandle;
@@ -73,16 +74,20 @@ impl Services {
         if let Some(address) = fixed.iter().find(|ip| !existing.is_empty() && !has(ip)) {
             return Err(conflict(format!("an address other than {address}")));
         }
-        let is_new = existing.is_empty();
-        let take_over = move |old: Option<Settings>| {
-            old.filter(|_| !is_new).map(|old| Settings { follows_labels: false, ..old })
-        };
-        self.edit_settings(definition.id, &name.name, take_over).await?;
-        self.allocate(&definition, &name, fixed, &existing).await?;
+        let (key, port, is_new) =
+            ((definition.id, name.name.clone()), name.port, existing.is_empty());
+        let taken_over = self.core.with_node(move |node, now| {
+            let old = declarations::settings(node, key.0, &key.1).filter(|_| !is_new);
+            let new = old.map(|_| Settings { port, follows_labels: false });
+            declarations::set_settings(node, (key.0, &key.1), new, now)
+        });
+        taken_over.await?.map_err(|error| record_error("the service", &error))?;
+        let held = Vec::from_iter(existing.iter().flat_map(|one| &one.addresses).copied());
+        self.allocate(&definition, (&name, &Scope::Network), fixed, &held).await?;
         let made: Vec<ServiceResource> = if existing.is_empty() {
             // A new service has no healthy backend yet, so the network's containers are not read.
             let own = self.services_named(&definition, &name.name).await?;
-            let views = health::services::of_network(&definition, own, None);
+            let views = health::services::of_network(&definition, &own, None);
             views.into_iter().map(|view| view.service).collect()
         } else {
             self.list_services(ServiceQuery { network: Some(definition.id.to_string()) }).await?
@@ -92,35 +97,40 @@ impl Services {
         })
     }
 
-    /// Allocates a virtual IP in each address family that the `existing` services lack.
+    /// Allocates a virtual IP in each address family that the service's `held` addresses lack.
     async fn allocate(
         &self,
         network: &Definition,
-        name: &ServiceName,
+        (name, scope): (&ServiceName, &Scope),
         fixed: &[IpAddr],
-        existing: &[Service],
+        held: &[IpAddr],
     ) -> Answer<()> {
-        if existing.is_empty() {
+        if held.is_empty() {
             let room = self.core.with_node(|node, _| weft_node::limits::check_room(node)).await?;
             room.map_err(|error| record_error(&format!("service `{}`", name.name), &error))?;
         }
         for (subnet, want) in requests(network, fixed)? {
-            let mut held = existing.iter().flat_map(|service| &service.addresses);
-            if held.any(|address| address.is_ipv4() == subnet.pool.is_ipv4()) {
+            if held.iter().any(|address| address.is_ipv4() == subnet.pool.is_ipv4()) {
                 continue;
             }
-            let within = subnet.range.filter(|_| want == Want::First);
+            let (within, purpose) =
+                (subnet.range.filter(|_| want == Want::First), scope.purpose(name));
             let allocated =
-                self.addresses.allocate_held(network.id, subnet.pool, want, within, name.purpose());
+                self.addresses.allocate_held(network.id, subnet.pool, want, within, purpose);
             if let Err(error) = allocated.await {
-                if existing.is_empty() {
-                    self.release(network, &name.name, |_| true).await?;
+                if held.is_empty() {
+                    let definition = network.clone();
+                    let all = move |node: &mut Node, _| scoped::reservations(node, &definition);
+                    let mut partial = self.core.with_node(all).await?;
+                    partial.retain(|it| it.name.name == name.name && it.scope == *scope);
+                    self.release(network, &partial).await?;
                 }
                 return Err(error);
             }
         }
-        if existing.is_empty() {
-            self.journal.note_network(&network.name, &format!("has a new service `{}`", name.name));
+        if held.is_empty() {
+            let text = format!("has a new service {}", describe(&name.name, scope));
+            self.journal.note_network(&network.name, &text);
         }
         Ok(())
     }
@@ -128,20 +138,53 @@ impl Services {
     /// Deletes a service and releases its addresses.
     pub(crate) async fn delete_service(&self, network: &NetworkRef, name: &str) -> Answer<()> {
         let definition = self.definitions.resolve(network).await?;
-        self.edit_settings(definition.id, name, |_| None).await?;
-        self.write_locality(definition.id, name, None).await?;
+        match self.find(&definition, name).await? {
+            Some(found) => {
+                let only = found.has_namesake.then_some(found.scope);
+                self.delete(&definition, &found.service.name.name, only).await
+            }
+            // A Swarm service can have published ports.
+            None => self.delete(&definition, &name.to_ascii_lowercase(), None).await,
+        }
+    }
+
+    /// Deletes one scope's service, or with `None` all that has this name. A project's ports close
+    /// once its labels no longer request them.
+    async fn delete(&self, network: &Definition, name: &str, only: Option<Scope>) -> Answer<()> {
+        let (id, own, scope) = (network.id, name.to_owned(), only.clone());
+        let removed = self.core.with_node(move |node, now| {
+            scoped::remove_records(node, (id, &own), scope.as_ref(), now)
+        });
+        let held = removed.await?.map_err(|error| record_error("the service", &error))?;
         let mut was_published = false;
-        for (id, key) in self.core.with_node(|node, _| access::published(node)).await?.keys() {
-            if *id == definition.id && access::service_of(key).eq_ignore_ascii_case(name) {
-                was_published |= self.set_published(*id, key, None).await?;
+        for (of, key) in self.core.with_node(|node, _| access::published(node)).await?.keys() {
+            if only.is_none() && *of == id && access::service_of(key) == name {
+                was_published |= self.set_published(id, key, None).await?;
             }
         }
-        if self.release(&definition, &name.to_ascii_lowercase(), |_| true).await? || was_published {
-            self.journal
-                .note_network(&definition.name, &format!("no longer has the service `{name}`"));
-            return Ok(());
+        if held.is_empty() && !was_published {
+            return Err(no_service(network, name));
         }
-        Err(no_service(&definition, name))
+        self.release(network, &held).await?;
+        let service = describe(name, &only.unwrap_or(Scope::Network));
+        self.journal.note_network(&network.name, &format!("no longer has the service {service}"));
+        Ok(())
+    }
+
+    /// Finds the service that a user means by a name, such as `web` or `blog_web`.
+    async fn find(&self, definition: &Definition, name: &str) -> Answer<Option<ScopedService>> {
+        let id = definition.id;
+        let network = self.core.with_node(move |node, _| node.catalog().network(id)).await?;
+        let mut found = network.find_services(name);
+        if found.iter().any(|it| it.scope.project().is_none()) {
+            found.retain(|it| it.scope.project().is_none());
+        } else if let [first, _, ..] = &found[..] {
+            let error =
+                format!("several projects have a service `{name}` in `{}`", definition.name);
+            let hint = format!("add the project's name, as in `{}`", first.unique_name());
+            return Err(AgentError::conflict(error).with_hint(hint));
+        }
+        Ok(found.first().copied().cloned())
     }
 
     /// Sets whether an existing service's virtual IP prefers local backends.
@@ -152,15 +195,11 @@ impl Services {
         locality: Locality,
     ) -> Answer<()> {
         let definition = self.definitions.resolve(network).await?;
-        if self.services_named(&definition, &name.to_ascii_lowercase()).await?.is_empty() {
-            return Err(no_service(&definition, name));
-        }
-        self.write_locality(definition.id, name, Some(locality.prefer_local)).await
-    }
-
-    async fn write_locality(&self, id: NetworkId, name: &str, value: Option<bool>) -> Answer<()> {
-        let name = name.to_owned();
-        let write = move |node: &mut Node, now| locality::set(node, (id, &name), value, now);
+        let service = self.find(&definition, name).await?;
+        let (id, key) =
+            (definition.id, service.ok_or_else(|| no_service(&definition, name))?.key());
+        let value = Some(locality.prefer_local);
+        let write = move |node: &mut Node, now| locality::set(node, (id, &key), value, now);
         self.core.with_node(write).await?.map_err(|error| record_error("the service", &error))
     }
 
@@ -184,36 +223,19 @@ impl Services {
         written.await?.map_err(|error| record_error("the service", &error))
     }
 
-    /// Releases the selected virtual IPs of a service. Returns whether the service existed.
-    async fn release(
-        &self,
-        definition: &Definition,
-        name: &str,
-        selects: impl Fn(IpAddr) -> bool,
-    ) -> Answer<bool> {
-        let network = definition.clone();
-        let mut existing = self.core.with_node(move |node, _| reservations(node, &network)).await?;
-        existing.retain(|service| service.name.name == name);
-        for service in &existing {
-            for address in &service.addresses {
-                if !selects(*address) {
-                    continue;
-                }
-                let mut subnets = definition.subnets.iter();
-                let of = subnets.find(|subnet| subnet.pool.contains(*address));
-                let Some(pool) = of.map(|subnet| subnet.pool) else { continue };
-                self.addresses
-                    .release_held(definition.id, pool, *address, service.name.purpose())
-                    .await?;
-            }
+    async fn release(&self, definition: &Definition, held: &[Reservation]) -> Answer<()> {
+        for Reservation { address, purpose, .. } in held {
+            let subnet = definition.subnets.iter().find(|subnet| subnet.pool.contains(*address));
+            let Some(pool) = subnet.map(|subnet| subnet.pool) else { continue };
+            self.addresses.release_held(definition.id, pool, *address, purpose.clone()).await?;
         }
-        Ok(!existing.is_empty())
+        Ok(())
     }
 
-    async fn services_named(&self, definition: &Definition, name: &str) -> Answer<Vec<Service>> {
-        let id = definition.id;
+    async fn services_named(&self, network: &Definition, name: &str) -> Answer<Vec<ScopedService>> {
+        let id = network.id;
         let network = self.core.with_node(move |node, _| node.catalog().network(id)).await?;
-        Ok(Vec::from_iter(network.service(name).cloned()))
+        Ok(network.services_named(name).to_vec())
     }
 
     /// Lists the services of one network, or of all.
@@ -241,83 +263,75 @@ impl Services {
     pub(crate) async fn apply_labels(
         &self,
         network: &Definition,
-        name: &str,
+        (name, scope): (&str, &Scope),
         port: Option<u16>,
         fixed: &[IpAddr],
     ) -> Answer<()> {
-        let definition = network.clone();
-        let mut held = self.core.with_node(move |node, _| reservations(node, &definition)).await?;
-        held.retain(|service| service.name.name == name);
-        let (is_new, wanted) = (held.is_empty(), Some(Settings { port, follows_labels: true }));
-        let edit = move |old: Option<Settings>| {
-            if is_new || old.is_some_and(|old| old.follows_labels) { wanted } else { old }
-        };
-        if self.edit_settings(network.id, name, edit).await? != wanted {
-            return Ok(());
+        if !scope.fits(name) {
+            let error = format!(
+                "the names of the service and its project exceed {NAMES_BYTES_MAX} characters"
+            );
+            return Err(AgentError::invalid(error).with_hint("shorten one of the names"));
         }
-        self.delete_unused_holders(network.id, name, fixed).await?;
+        let (id, own) = (network.id, (name.to_owned(), scope.clone()));
+        let recorded = self.core.with_node(move |node, now| {
+            scoped::follow_labels(node, (id, &own.0), &own.1, port, now)
+        });
+        let recorded = recorded.await?.map_err(|error| record_error("the service", &error))?;
+        let Some(held) = recorded else { return Ok(()) };
+        self.delete_unused_holders(network, (name, scope), fixed).await?;
         let named = |port| ServiceName { name: name.to_owned(), port };
-        self.allocate(network, &named(port), fixed, &held).await?;
+        let addresses = Vec::from_iter(held.iter().map(|it| it.address));
+        self.allocate(network, (&named(port), scope), fixed, &addresses).await?;
         for (subnet, want) in requests(network, fixed)? {
             let Want::Exact(new) = want else { continue };
-            let is_old = move |ip: IpAddr| ip != new && ip.is_ipv4() == new.is_ipv4();
             let mut old = held.clone();
-            old.retain(|one| one.addresses.iter().copied().any(is_old));
+            old.retain(|it| it.address != new && it.address.is_ipv4() == new.is_ipv4());
             if old.is_empty() {
                 continue;
             }
-            if !held.iter().any(|one| one.addresses.contains(&new)) {
+            if !addresses.contains(&new) {
                 // The new address is reserved first, so that a failure leaves the old one. The
                 // allocator gives each name one address, so the reservations differ in their port,
                 // which the service's settings override.
                 let mut ports = [port, None].into_iter().chain((1..=u16::MAX).map(Some));
                 let unused = ports.find(|port| old.iter().all(|one| one.name.port != *port));
-                let purpose = named(unused.flatten()).purpose();
+                let purpose = scope.purpose(&named(unused.flatten()));
                 self.addresses.allocate_held(network.id, subnet.pool, want, None, purpose).await?;
-                self.journal
-                    .note_network(&network.name, &format!("moved service `{name}` to {new}"));
+                let text = format!("moved service {} to {new}", describe(name, scope));
+                self.journal.note_network(&network.name, &text);
             }
-            self.release(network, name, is_old).await?;
+            self.release(network, &old).await?;
         }
         Ok(())
     }
 
     /// Deletes the other services that have one of these virtual IPs, if labels created them and
-    /// they have no container. A renamed service thereby keeps its address.
-    async fn delete_unused_holders(&self, id: NetworkId, name: &str, ips: &[IpAddr]) -> Answer<()> {
-        let (own, ips) = (name.to_owned(), ips.to_vec());
+    /// they have no container. A renamed service thereby keeps its address. A project never takes
+    /// another project's address, which that project's clients may have cached.
+    async fn delete_unused_holders(
+        &self,
+        definition: &Definition,
+        (name, scope): (&str, &Scope),
+        ips: &[IpAddr],
+    ) -> Answer<()> {
+        let (id, own, ips) = (definition.id, (name.to_owned(), scope.clone()), ips.to_vec());
         let unused = self.core.with_node(move |node, _| {
             let network = node.catalog().network(id);
-            let all = network.services().iter();
-            let holders = all.filter(|one| ips.iter().any(|ip| one.addresses.contains(ip)));
-            let mut unused: Vec<String> = holders.map(|one| one.name.name.clone()).collect();
-            unused.retain(|name| {
-                let mut names = network.records().flat_map(|(_, one)| &one.names);
-                *name != own
+            let is_unused = |it: &&ScopedService| {
+                let (name, mut all) = (&it.name.name, network.records().map(|(_, one)| one));
+                ips.iter().any(|ip| it.addresses.contains(ip))
+                    && *name != own.0
+                    && it.scope.includes(own.1.project())
                     && declarations::settings(node, id, name).is_some_and(|it| it.follows_labels)
-                    && !names.any(|other| other.eq_ignore_ascii_case(name))
-            });
-            unused
+                    && !all.any(|one| one.has_name(name) && it.scope.includes(one.project()))
+            };
+            Vec::from_iter(network.services().iter().filter(is_unused).cloned())
         });
-        for name in unused.await? {
-            self.delete_service(&NetworkRef::new(id.to_string()), &name).await?;
+        for ScopedService { service, scope, has_namesake } in unused.await? {
+            self.delete(definition, &service.name.name, has_namesake.then_some(scope)).await?;
         }
         Ok(())
-    }
-
-    /// Changes a service's record of settings, and returns the new record.
-    async fn edit_settings(
-        &self,
-        network: NetworkId,
-        name: &str,
-        edit: impl FnOnce(Option<Settings>) -> Option<Settings> + Send + 'static,
-    ) -> Answer<Option<Settings>> {
-        let name = name.to_ascii_lowercase();
-        let written = self.core.with_node(move |node, now| {
-            let new = edit(declarations::settings(node, network, &name));
-            declarations::set_settings(node, (network, &name), new, now).map(|()| new)
-        });
-        written.await?.map_err(|error| record_error("the service", &error))
     }
 
     pub(crate) fn label_checks(&self) -> Vec<Finding> {
@@ -338,6 +352,11 @@ impl Services {
     }
 }
 
+/// Names a service in an event.
+fn describe(name: &str, scope: &Scope) -> String {
+    scope.project().map_or_else(|| format!("`{name}`"), |it| format!("`{name}` of project `{it}`"))
+}
+
 fn no_service(network: &Definition, name: &str) -> AgentError {
     AgentError::not_found(format!("`{}` has no service `{name}`", network.name))
         .with_hint("`weft service ls` lists the services")
@@ -349,7 +368,7 @@ pub(crate) fn monitored(node: &Node, mut view: ServiceView) -> Monitored {
     if let Some(unhealthy) = &mut view.unhealthy {
         unhealthy.retain(|one| !stopping::contains(node, network, one.container.endpoint));
     }
-    let settings = declarations::settings(node, network, &view.service.name);
+    let settings = declarations::settings(node, network, view.short_name());
     Monitored { view, follows_labels: settings.is_some_and(|it| it.follows_labels) }
 }
 
@@ -395,6 +414,7 @@ fn requests<'d>(network: &'d Definition, fixed: &[IpAddr]) -> Answer<Vec<(&'d Su
 /// Returns a network's services, including Swarm services, as far as this node's tables show them.
 fn services(node: &Node, network: &Definition) -> Vec<ServiceResource> {
     let containers = container_views(node, network);
-    let all = health::services::of_network(network, of_network(node, network), Some(&containers));
+    let own = scoped::of_network(node, network);
+    let all = health::services::of_network(network, &own, Some(&containers));
     all.into_iter().map(|view| view.service).collect()
 }

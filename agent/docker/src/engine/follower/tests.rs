@@ -39,6 +39,8 @@ impl Manager {
         let service = |id: &str| decode::<Service>(json!({"ID": id, "Spec": {}}));
         match request {
             Request::Events => Response::Events,
+            Request::ProjectContainers => Response::Containers(Vec::new()),
+            Request::ProjectContainer(_) => Response::Container(None),
             Request::Containers => Response::Containers(Vec::new()),
             Request::Container(_) => Response::Container(None),
             Request::Service(id) => Response::Service(Some(Box::new(service(id)))),

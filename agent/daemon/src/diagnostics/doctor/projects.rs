@@ -1,0 +1,34 @@
+//! Passes the networks of this node to doctor's rules about projects.
+
+use weft_agent_client::views::{ExpectedService, Finding};
+use weft_agent_diagnostics::doctor::projects::{self, NamedNetwork};
+use weft_api::NetworkId;
+use weft_node::Node;
+use weft_node::capabilities::{Capability, members_lacking};
+
+fn in_each_network(
+    node: &Node,
+    check: &dyn Fn(NetworkId, NamedNetwork<'_>) -> Vec<Finding>,
+) -> Vec<Finding> {
+    let findings = node.catalog().networks().flat_map(|(id, known)| {
+        let has_project_names = node.catalog().has_project_names(id);
+        check(id, NamedNetwork { name: &node.network_name(id), known, has_project_names })
+    });
+    findings.collect()
+}
+
+pub(super) fn ambiguous_names(node: &Node) -> Vec<Finding> {
+    in_each_network(node, &|id, network| {
+        let (attached, older) =
+            (node.db().attached(id), members_lacking(node, Capability::ProjectNames));
+        let older = older.filter(|member| attached.contains(&member.id));
+        projects::ambiguous_names(network, &Vec::from_iter(older.map(|it| it.name.clone())))
+    })
+}
+
+pub(super) fn hidden_names(node: &Node, stopped: &[ExpectedService]) -> Vec<Finding> {
+    in_each_network(node, &|_, network| {
+        let own = stopped.iter().filter(|one| one.network == network.name);
+        projects::hidden_names(network, &Vec::from_iter(own.cloned()))
+    })
+}

@@ -1,0 +1,57 @@
+//! Reads and switches the mode of a network's names (ADR 93).
+
+use weft_agent_client::error::AgentError;
+use weft_agent_client::failed_nodes::abridged;
+use weft_agent_client::names::NetworkNames;
+use weft_agent_diagnostics::doctor::projects::shared_names;
+use weft_names::NameMode;
+use weft_node::Node;
+use weft_node::capabilities::{Capability, members_without};
+use weft_node::projects::mode;
+
+use crate::control::{Answer, NetworkRef};
+use crate::core::CoreHandle;
+use crate::core::definitions::Definitions;
+use crate::runtime::errors::record_error;
+use crate::runtime::journal::Journal;
+
+/// Returns a network's mode, after switching it if `new` is set.
+pub(crate) async fn name_mode(
+    (core, definitions, journal): (&CoreHandle, &Definitions, &Journal),
+    network: NetworkRef,
+    new: Option<NameMode>,
+) -> Answer<NetworkNames> {
+    let definition = definitions.resolve(&network).await?;
+    let switch = core.with_node(move |node, now| {
+        let old = mode::of(node, &definition);
+        if let Some(new) = new {
+            if new == NameMode::Project && old != new {
+                check_members(node)?;
+            }
+            let written = mode::set(node, &definition, new, now);
+            written.map_err(|error| record_error("the network's mode", &error))?;
+        }
+        let shared = shared_names(&node.catalog().network(definition.id)).into_keys().collect();
+        Answer::Ok((
+            old,
+            NetworkNames { network: definition.name, mode: new.unwrap_or(old), shared },
+        ))
+    });
+    let (old, names) = switch.await??;
+    if old != names.mode {
+        journal.note_network(&names.network, &format!("now has {} names", names.mode));
+    }
+    Ok(names)
+}
+
+fn check_members(node: &Node) -> Answer<()> {
+    let older = members_without(node, Capability::ProjectNames);
+    let older = Vec::from_iter(older.map(|member| format!("`{}`", member.name)));
+    if older.is_empty() {
+        return Ok(());
+    }
+    let error = format!("project names need Weft 0.6.0, which {} may not run", abridged(&older));
+    Err(AgentError::conflict(error).with_hint(
+        "upgrade those nodes, or remove them with `weft forget`; after a restart, wait a moment",
+    ))
+}

@@ -1,0 +1,63 @@
+//! The projects of containers, and the networks whose names belong to projects (ADR 93).
+
+pub(crate) mod follower;
+pub mod mode;
+pub mod names;
+
+use weft_api::Definition;
+use weft_names::{Membership, NameMode, service_of_task};
+use weft_policy::Labels;
+
+use crate::Node;
+use crate::endpoints::Endpoint;
+use crate::hostnames::{NAMES_MAX, is_hostname};
+
+/// The label with a container's Compose project.
+pub const COMPOSE_PROJECT: &str = "com.docker.compose.project";
+/// The label with a container's Compose service.
+pub const COMPOSE_SERVICE: &str = "com.docker.compose.service";
+/// The label that Compose sets on containers, but not on the images that it builds.
+pub const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
+/// The label with the stack of a Swarm service or task.
+pub const STACK: &str = "com.docker.stack.namespace";
+/// The endpoint option that stores the [`Membership`] that a container engine reported, as JSON.
+pub(crate) const MEMBERSHIP_OPTION: &str = "weft.endpoint.project";
+
+/// Returns the membership of a local endpoint.
+pub fn membership_of(endpoint: &Endpoint) -> Membership {
+    if endpoint.engine.is_some() {
+        let stored = endpoint.options.get(MEMBERSHIP_OPTION);
+        return stored.and_then(|it| serde_json::from_str(it).ok()).unwrap_or_default();
+    }
+    let label = |key| endpoint.options.get(&format!("weft.label.{key}"));
+    let project = label(COMPOSE_PROJECT).and_then(|name| name.parse().ok());
+    Membership { service: project.as_ref().and(label(COMPOSE_SERVICE)).cloned(), project }
+}
+
+/// Returns a local endpoint's DNS names, with the unique name of its Compose service.
+pub fn names_of(node: &Node, endpoint: &Endpoint) -> Vec<String> {
+    let mut names = endpoint.hostnames();
+    let has_project_names = |it: &Definition| mode::of(node, it) == NameMode::Project;
+    if let Some(unique) = membership_of(endpoint).unique_name()
+        && is_hostname(&unique)
+        && (1..NAMES_MAX).contains(&names.len())
+        && !names.iter().any(|name| name.eq_ignore_ascii_case(&unique))
+        && node.db().definition(endpoint.network).is_some_and(has_project_names)
+    {
+        names.push(unique);
+    }
+    names
+}
+
+/// Guesses the membership of a container whose node runs release 0.5.0, which publishes none.
+/// Labels are replicated as digests, so they can only confirm a prefix of the container's name.
+pub fn infer(names: &[String], labels: Option<&Labels>) -> Membership {
+    let Some((name, labels)) = names.first().zip(labels) else { return Membership::default() };
+    let is_task = service_of_task(names).is_some();
+    let key = if is_task { STACK } else { COMPOSE_PROJECT };
+    let mut prefixes = name.match_indices(['-', '_']).map(|(end, _)| &name[..end]);
+    let project = prefixes.find(|it| labels.has_trusted(key, it)).and_then(|it| it.parse().ok());
+    let mut services = names.iter().filter(|_| !is_task && project.is_some());
+    let service = services.find(|it| labels.has_trusted(COMPOSE_SERVICE, it)).cloned();
+    Membership { project, service }
+}
