@@ -75,7 +75,9 @@ pub(crate) use policy::{
     PolicyLearnArgs, PolicyLsArgs, PolicyName, PolicyRmArgs,
 };
 pub(crate) use quorum::QuorumCommand;
-pub(crate) use service::{LocalScope, ServiceInspectArgs, ServiceInvocation, ServiceOptions};
+pub(crate) use service::{
+    LocalScope, ServiceInspectArgs, ServiceInvocation, ServiceMoveArgs, ServiceOptions,
+};
 pub use service::{ServiceCreateArgs, ServiceLsArgs, ServiceRmArgs};
 pub(crate) use swarm::{SwarmAdoptArgs, SwarmCommand, SwarmNodeArgs, SwarmSetupArgs};
 pub use table::{

@@ -32,6 +32,8 @@ pub enum BackendState {
     Offline,
     /// It was a service's only task, and the Swarm has replaced it because its node is down.
     Replaced,
+    /// Its service is single, and belongs to another host.
+    Standby,
     /// It has not passed the check of its service's port.
     PortCheckFailed,
     /// It fails its Docker health check.
@@ -64,7 +66,11 @@ impl BackendState {
             | Self::SwarmNodeDown
             | Self::Unreachable
             | Self::Offline => Some(Rank::LastResort),
-            Self::Replaced | Self::PortCheckFailed | Self::DockerUnhealthy | Self::NotReady => None,
+            Self::Replaced
+            | Self::Standby
+            | Self::PortCheckFailed
+            | Self::DockerUnhealthy
+            | Self::NotReady => None,
         }
     }
 
@@ -85,6 +91,7 @@ impl fmt::Display for BackendState {
             Self::SwarmNodeDown => "Swarm node is down",
             Self::Unreachable | Self::Offline => "unreachable",
             Self::Replaced => "replaced while its Swarm node was down",
+            Self::Standby => "on standby: another host owns the service",
             Self::PortCheckFailed => "unhealthy: has not passed its port check",
             Self::DockerUnhealthy => "unhealthy: Docker's health check fails",
             Self::NotReady => "not ready",

@@ -84,6 +84,7 @@ impl TryFrom<Update> for Told {
             | Update::ContainerStatus(..)
             | Update::Service(_)
             | Update::Projects(_)
+            | Update::WithheldNames(_)
             | Update::EgressFilters(_) => {
                 return Err(update);
             }

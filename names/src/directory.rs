@@ -64,7 +64,8 @@ impl Directory {
                 (!status.state.probably_works()).then_some(Update::Avoided(network, endpoint));
             [Update::ContainerStatus(network, endpoint, status)].into_iter().chain(avoided)
         });
-        [balanced, services, Update::EgressFilters(self.egress_filters.clone())]
+        let withheld = Update::WithheldNames(self.zone.withheld.iter().cloned().collect());
+        [balanced, services, withheld, Update::EgressFilters(self.egress_filters.clone())]
             .into_iter()
             .chain(self.zone.projects.snapshot().into_iter().map(Update::Projects))
             .chain(tasks)
@@ -124,6 +125,7 @@ impl Directory {
                 self.zone.projects.set_member((network, endpoint), Membership::default());
             }
             Update::Projects(update) => self.zone.projects.apply(update),
+            Update::WithheldNames(all) => self.zone.withheld = all.into_iter().collect(),
             Update::ContainerStatus(network, endpoint, status) => {
                 self.zone.set_status(network, endpoint, status);
             }

@@ -8,7 +8,7 @@ use weft_api::{EndpointId, NetworkId};
 use weft_collections::{SortedMap, SortedSet};
 
 use crate::projects::Project;
-use crate::view::{Inspection, View};
+use crate::view::View;
 use crate::zone::swarm::service_of_task;
 use crate::zone::{Selection, Zone};
 
@@ -102,7 +102,7 @@ impl Search<'_> {
     /// instead, because their health checks may use the name.
     fn select(&self, network: NetworkId, name: &str) -> Option<Selection> {
         let (mut selected, addresses) = if self.zone.has_project_names(network, name) {
-            if self.is_unidentified() && self.zone.is_contested(network, name) {
+            if self.is_unidentified() && self.zone.is_contested(network, name, None) {
                 return None;
             }
             self.zone.select_in_projects(network, name, self.owner_of(name))?
@@ -133,24 +133,27 @@ impl Search<'_> {
         self.project().filter(|project| self.zone.project_has(project, name))
     }
 
-    /// Whether the client's project is unknown, because its engine has never reported it.
+    /// Whether the client's project is unknown, because its record has not arrived.
     pub(crate) fn is_unidentified(&self) -> bool {
-        self.view.inspection != Inspection::Done
-            && self.own_endpoints().next().is_some()
+        self.own_endpoints().next().is_some()
             && self.own_endpoints().all(|(network, id)| self.zone.get(network, id).is_none())
     }
 
     /// Whether the engine must not answer a name from a Weft network, in which it would list the
-    /// containers of all projects.
+    /// containers of all projects, and the standby containers of single services.
     pub(crate) fn withholds(&self, name: &str) -> bool {
         let name = name.to_ascii_lowercase();
         self.view.networks.iter().any(|network| {
             let Some(id) = network.id else { return false };
-            network.unqualified(&name).into_iter().chain([&*name]).any(|name| {
-                self.zone.is_contested(id, name)
+            let names = || network.unqualified(&name).into_iter().chain([&*name]);
+            if names().any(|name| self.zone.withheld.contains(&(id, name.to_owned()))) {
+                return true;
+            }
+            names().any(|name| {
+                self.zone.is_contested(id, name, self.project())
                     && (self.is_unidentified()
                         || self.owner_of(name).is_some()
-                        || self.zone.is_reserved(name))
+                        || !self.zone.reserving(id, name).is_empty())
             })
         })
     }
@@ -159,7 +162,7 @@ impl Search<'_> {
         if !self.zone.has_project_names(network, name) {
             return self.zone.virtual_ips(network, name);
         }
-        let is_known = !self.is_unidentified() || !self.zone.is_contested(network, name);
+        let is_known = !self.is_unidentified() || !self.zone.is_contested(network, name, None);
         self.zone.idle_project_services(network, name, self.project()).filter(|_| is_known)
     }
 
@@ -220,7 +223,7 @@ impl Search<'_> {
                     }
                 }
             }
-            let vips = services.iter().filter_map(|(of, service)| self.zone.select(*of, service));
+            let vips = services.iter().filter_map(|(of, service)| self.select(*of, service));
             addresses.extend(vips.flat_map(|selection| selection.addresses));
             Some(addresses).filter(|all| !all.is_empty())
         })

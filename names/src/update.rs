@@ -110,4 +110,8 @@ pub enum Update {
     /// Changes what the resolver knows about projects.
     #[doc(hidden)]
     Projects(ProjectUpdate),
+    /// Replaces the lower-case names that the engine must not answer from a network, because they
+    /// belong to a single service on another host.
+    #[doc(hidden)]
+    WithheldNames(Vec<(NetworkId, String)>),
 }

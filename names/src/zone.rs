@@ -90,6 +90,8 @@ pub struct Zone {
     services: SortedMap<(NetworkId, String), Vec<IpAddr>>,
     pub(crate) swarm: swarm::Swarm,
     pub(crate) projects: projects::Projects,
+    /// See [`Update::WithheldNames`](crate::Update::WithheldNames).
+    pub(crate) withheld: SortedSet<(NetworkId, String)>,
 }
 
 /// A service, whose name resolves to its virtual IPs instead of its containers' addresses.

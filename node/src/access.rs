@@ -170,7 +170,7 @@ pub(crate) fn records<T: DeserializeOwned>(
 }
 
 /// A record's network, tag and remaining key.
-type Key<'a> = (NetworkId, u8, &'a [u8]);
+pub(crate) type Key<'a> = (NetworkId, u8, &'a [u8]);
 
 pub(crate) fn read<T: DeserializeOwned>(node: &Node, (network, tag, key): Key<'_>) -> Option<T> {
     let state =
@@ -223,12 +223,24 @@ pub(crate) fn next_version<T: Serialize>(
 }
 
 /// Like [`next_version`], with a version that loses against any other write.
-pub(crate) fn first_version<T: Serialize>(
+pub(crate) fn first_version<T: Serialize>(key: Key<'_>, value: T) -> (Vec<u8>, Vec<u8>) {
+    with_version(key, 0, value)
+}
+
+/// Like [`next_version`], for a caller that chooses the version.
+pub(crate) fn with_version<T: Serialize>(
     (network, tag, key): Key<'_>,
+    version: u64,
     value: T,
 ) -> (Vec<u8>, Vec<u8>) {
-    let state = serde_json::to_vec(&State { version: 0, value: Some(value) });
+    let state = serde_json::to_vec(&State { version, value: Some(value) });
     ([network.as_bytes(), &[tag][..], key].concat(), state.expect("all keys are text"))
+}
+
+/// Returns a record's version, or 0 if it does not exist.
+pub(crate) fn version_of(node: &Node, (network, tag, key): Key<'_>) -> u64 {
+    let state = node.db().fact(FactKind::ACCESS, &[network.as_bytes(), &[tag][..], key].concat());
+    state.and_then(|state| version(state).ok()).unwrap_or_default()
 }
 
 /// Returns the removals of this node's records about published ports that have been archived.

@@ -26,13 +26,15 @@ pub enum Capability {
     ProjectNames,
     /// Evaluates policies with `same` or a name prefix (ADR 83).
     ProjectPolicies,
+    /// Keeps the clients of a single service on its owner's containers (ADR 94).
+    SingleServices,
     /// Selects the voters by rank (ADR 76).
     VoteRanks,
 }
 
 impl Capability {
     /// The capabilities of this release.
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::Archive,
         Self::AddedDockerFlag,
         Self::EncryptionDefault,
@@ -40,6 +42,7 @@ impl Capability {
         Self::KernelProbeReplies,
         Self::ProjectNames,
         Self::ProjectPolicies,
+        Self::SingleServices,
         Self::VoteRanks,
     ];
 
@@ -53,6 +56,7 @@ impl Capability {
             Self::KernelProbeReplies => "kernel_probe_replies",
             Self::ProjectNames => "project_names",
             Self::ProjectPolicies => "project_policies",
+            Self::SingleServices => "single_services",
             Self::VoteRanks => "vote_ranks",
         }
     }

@@ -6,9 +6,11 @@
 
 mod container;
 mod duplicates;
+mod older_nodes;
 mod projects;
 mod replaced;
 mod replaced_tasks;
+mod singles;
 mod storage;
 #[cfg(test)]
 mod tests;
@@ -31,6 +33,7 @@ use crate::peers::HostState;
 use crate::services::scoped::{Scope, ScopedService};
 
 pub use container::Container;
+pub use singles::Single;
 pub(crate) use tracker::Tracker;
 
 /// The containers and services of one network.
@@ -41,6 +44,8 @@ pub struct Network {
     services: Arc<[ScopedService]>,
     /// The [keys](Scope::key) of the services that prefer local backends.
     local_first: Arc<BTreeSet<String>>,
+    /// Sorted by name and scope.
+    singles: Arc<[Single]>,
 }
 
 impl Network {
@@ -226,11 +231,6 @@ impl Catalog {
         self.projects.networks.contains(&network)
     }
 
-    /// Whether any network's names belong to projects.
-    pub fn uses_project_names(&self) -> bool {
-        !self.projects.networks.is_empty()
-    }
-
     /// Lists each project's names, including those of its containers that do not run.
     pub fn project_names(&self) -> impl Iterator<Item = (&Project, &ProjectNames)> {
         self.projects.names.iter().map(|(project, names)| (project, &**names))
@@ -289,14 +289,19 @@ impl Catalog {
                     updates.push(Update::TaskReadiness(network, endpoint, container.is_ready));
                 }
                 let serves = container.virtual_ips().collect();
-                let record = ContainerRecord { names, addresses, serves };
+                let mut record = ContainerRecord { names, addresses, serves };
+                if container.is_standby {
+                    (record.names, record.serves) = (Vec::new(), Vec::new());
+                }
                 let is_unreachable = matches!(container.host, HostState::Offline | HostState::Lost);
                 updates.push(Update::Container { network, endpoint, record, is_unreachable });
                 let status = ContainerStatus {
                     node,
                     state: container.state(),
                     keeps_udp_flows: container.keeps_udp_flows(),
-                    is_gone: container.host == HostState::Lost || container.is_replaced,
+                    is_gone: container.host == HostState::Lost
+                        || container.is_replaced
+                        || container.is_standby,
                 };
                 updates.push(Update::ContainerStatus(network, endpoint, status));
             } else if earlier.container(network, endpoint).as_ref().is_some_and(is_named) {
@@ -350,6 +355,8 @@ impl Catalog {
     }
 
     fn set(&mut self, network: NetworkId, endpoint: EndpointId, container: Option<Container>) {
+        let container =
+            container.map(|it| self.with_standby_mark(network, self.completed(network, it)));
         if self.container(network, endpoint) != container.as_ref() {
             self.edit(network, |network| match container {
                 Some(container) => {
@@ -369,6 +376,7 @@ impl Catalog {
         if network.containers.is_empty()
             && network.services.is_empty()
             && network.local_first.is_empty()
+            && network.singles.is_empty()
         {
             networks.remove(&id);
         }

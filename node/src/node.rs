@@ -348,6 +348,7 @@ impl Node {
         self.outputs.extend(deletions.into_iter().map(Effect::Table));
         let outdated = std::mem::take(&mut self.outdated_services);
         self.resolve_duplicates(!outdated.is_empty());
+        self.tracker.singles.observe_services(!outdated.is_empty());
         for network in outdated.into_iter().filter_map(|id| self.db.definition(id)) {
             let services = services::scoped::of_network(self, network);
             self.tracker.set_services(network.id, services);
@@ -355,6 +356,7 @@ impl Node {
         if std::mem::take(&mut self.is_locality_outdated) {
             self.tracker.set_local_first(crate::access::locality::all(self));
         }
+        services::single::follow(self, now);
     }
 
     /// Updates what depends on the projects, and returns whether that may have caused output.
@@ -414,6 +416,7 @@ impl Node {
         use weft_networkdb::Output as Db;
         self.records_revision += u64::from(crate::access::is_affected_by(output));
         self.outdated_projects.observe(output);
+        self.tracker.singles.observe(output);
         self.is_locality_outdated |= matches!(
             output,
             Db::Defined(_) | Db::Deleted(_) | Db::Fact { kind: FactKind::ACCESS, .. }
@@ -429,7 +432,7 @@ impl Node {
             self.tracker.update_replaced(&self.db, *id);
         }
         if let Db::Table(event) = output {
-            self.is_locality_outdated |= &*event.table == crate::access::declarations::TABLE;
+            self.is_locality_outdated |= crate::access::locality::depends_on(&self.db, event);
             self.tracker.handle_table_event(&self.db, event, now);
         } else if let Db::Fact { kind: FactKind::TUNNEL_END, subject, .. } = output
             && let Some(id) = subject.first_chunk().copied()

@@ -7,6 +7,8 @@
 
 #[doc(hidden)]
 pub mod scoped;
+#[doc(hidden)]
+pub mod single;
 
 use std::fmt;
 use std::net::IpAddr;

@@ -29,6 +29,7 @@ pub mod quorum;
 pub mod reference;
 pub mod runtime_info;
 pub mod seed;
+pub mod single;
 pub mod spool;
 pub mod text;
 pub mod token;

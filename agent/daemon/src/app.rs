@@ -59,7 +59,7 @@ use crate::runtime::readiness::Readiness;
 use crate::runtime::supervisor::{Supervisor, TaskGroup};
 use crate::runtime::{capacities, image_trust};
 use crate::services::access::{HostAccess, follow_labels};
-use crate::services::discovery::{Balancing, DnsSync, HealthChecker};
+use crate::services::discovery::{Balancing, DnsSync, HealthChecker, reset_standby_connections};
 
 /// Maximum number of incoming streams queued for the core.
 const INCOMING_QUEUED_MAX: usize = 64;
@@ -450,6 +450,10 @@ fn start_discovery(
     let dns = cloned!(controller => DnsSync {
         core, settings, dns, engine, enforcer;
         catalog: catalog.clone(), balancer: balancing.progress(), counts_lookups: observes
+    });
+    let parts = (controller.core.clone(), catalog.clone(), controller.journal.clone());
+    tasks.supervise("standby", &parts, |(core, catalog, journal), _| {
+        reset_standby_connections(core, catalog, journal)
     });
     tasks.essential("load balancer", |_| balancing.run(catalog));
     tasks.supervise("DNS", &Arc::new(dns), |this, _| this.run());

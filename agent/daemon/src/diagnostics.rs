@@ -26,4 +26,4 @@ pub(crate) use outcomes::Outcomes;
 pub use trace::offline::OfflineTracer;
 pub(crate) use trace::{Tracer, ends::local_endpoints};
 pub(crate) use traffic::TrafficMeter;
-pub(crate) use tunnels::Prober;
+pub(crate) use tunnels::{Prober, find_member};

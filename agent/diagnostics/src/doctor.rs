@@ -20,6 +20,7 @@ pub mod projects;
 pub mod quorum;
 pub mod rejected_senders;
 pub mod shortage;
+pub mod singles;
 pub mod swarm;
 pub mod tasks;
 pub mod tunnels;

@@ -2,6 +2,7 @@
 
 use weft_agent_client::views::{ContainerView, ServiceView};
 use weft_api::NetworkId;
+use weft_api::ranking::BackendState;
 use weft_collections::SortedMap;
 use weft_names::{Choice, InNetwork, NameKind, NameRule, Project, TASKS};
 use weft_node::catalog::Catalog;
@@ -17,6 +18,9 @@ pub fn restrict(
     name: &str,
     client: Option<&Project>,
 ) -> Option<String> {
+    for view in containers.iter_mut().filter(|it| it.faults.state == BackendState::Standby) {
+        view.container.names.clear();
+    }
     let mut holders = SortedMap::<(NetworkId, &str), Vec<usize>>::new();
     for (index, ContainerView { container: one, .. }) in containers.iter().enumerate() {
         let network = InNetwork { network: one.network_id, name: one.network.clone() };
@@ -48,7 +52,7 @@ pub fn restrict(
                 )
             });
             let reserving =
-                catalog.project_names().filter(|(_, names)| names.unique.contains(bare));
+                catalog.project_names().filter(|(_, names)| names.reserves(network, bare));
             Ok(Choice::among(bare, &mut holders, &mut reserving.map(|(project, _)| project)))
         };
         let rule = choice.as_ref().map_or_else(|rule| *rule, |choice| choice.rule);

@@ -19,13 +19,14 @@ use weft_api::EndpointId;
 use weft_collections::SortedMap;
 use weft_node::Node;
 
-pub use self::new_services::new_services;
-pub use self::placement::{check_gateway, check_service_support};
+pub use self::new_services::{declare_new_singles, new_services};
+pub use self::placement::{check_gateway, check_service_support, check_single_support};
 pub use self::plan::{Goal, Setting};
 use self::plan::{Plan, ServiceKey};
 use self::reader::Reader;
 pub use self::reports::Report;
 use self::reports::{Cause, Noun, Problem, Reports, Subject};
+pub use self::syntax::is_replica;
 use crate::engine::Snapshot;
 use crate::swarm::unattached_labels;
 

@@ -20,12 +20,14 @@ Examples:
   weft service create web --network blue --port 80
   weft service ls
   weft service inspect web
+  weft service move db --to h2
   weft service rm web --network blue")]
 pub(crate) enum ServiceInvocation {
     Create(Extended<ServiceCreateArgs, ServiceOptions>),
     Ls(ServiceLsArgs),
     Rm(ServiceRmArgs),
     Inspect(ServiceInspectArgs),
+    Move(ServiceMoveArgs),
 }
 
 /// Creates a load-balanced virtual IP address for all containers that share a name.
@@ -40,6 +42,7 @@ pub(crate) enum ServiceInvocation {
 Examples:
   weft service create web --network blue --port 80
   weft service create web --network blue --port 80 --publish 8080:80
+  weft service create db --network blue --port 5432 --single
   weft service create syslog --network blue          # UDP: no health check")]
 pub struct ServiceCreateArgs {
     /// How to reach the agent.
@@ -79,6 +82,9 @@ pub(crate) struct ServiceOptions {
     /// published ports if `--publish` is given, and otherwise to the virtual IP
     #[arg(long, require_equals = true, value_name = "SCOPE", requires_if("ports", "publish"))]
     pub(crate) prefer_local: Option<Option<LocalScope>>,
+    /// Keep the service on the first host that runs it; containers on other hosts get no clients
+    #[arg(long)]
+    pub(crate) single: bool,
 }
 
 /// The connections that prefer local backends.
@@ -128,9 +134,35 @@ pub(crate) struct ServiceInspectArgs {
     pub(crate) network: Option<String>,
 }
 
+/// Gives a single service to another host.
+///
+/// Clients then reach only that host's containers, and their connections to the previous host's
+/// containers are reset. The command copies no data, and neither starts nor stops a container.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  weft service move db --to h2
+  weft service move shop_db --to h2          # if several projects have a `db`")]
+pub(crate) struct ServiceMoveArgs {
+    #[command(flatten)]
+    pub(crate) connection: Connection,
+    #[command(flatten)]
+    pub(crate) output: Output,
+    /// Name of the service
+    #[arg(value_parser = name)]
+    pub(crate) name: String,
+    /// Name, ID or address of the new owner's node
+    #[arg(long, value_name = "HOST", value_parser = name)]
+    pub(crate) to: String,
+    /// Network of the service; without it, a project's service moves in all of its networks
+    #[arg(long, value_parser = name)]
+    pub(crate) network: Option<String>,
+}
+
 /// Removes a service, but not its containers.
 ///
-/// The service's name resolves to the containers' own addresses again.
+/// The service's name resolves to the containers' own addresses again. A single service loses its
+/// owner, unless a running container's label declares it.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft service rm web --network blue")]
 pub struct ServiceRmArgs {

@@ -8,6 +8,7 @@ use weft_agent_client::access::{Access, Locality, ServiceSpec};
 use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::progress::with_progress;
+use weft_agent_client::single::{MoveRequest, Moved, OwnerState, Singles};
 use weft_agent_client::text::listed;
 use weft_agent_client::views::{ServiceView, Views};
 use weft_api::access::Publication;
@@ -17,7 +18,7 @@ use weft_collections::{SortedMap, SortedSet};
 
 use crate::cli::{
     Extended, LocalScope, ServiceCreateArgs, ServiceInspectArgs, ServiceInvocation, ServiceLsArgs,
-    ServiceOptions, ServiceRmArgs,
+    ServiceMoveArgs, ServiceOptions, ServiceRmArgs,
 };
 use crate::commands::listing;
 use crate::commands::output::{self, list_or_dash, or_dash};
@@ -35,13 +36,14 @@ struct Inspection<'a> {
     prefer_local: bool,
 }
 
-/// Creates, lists, inspects and removes services.
+/// Creates, lists, inspects, moves and removes services.
 pub(crate) async fn exec(command: ServiceInvocation) -> Result<(), Failure> {
     match command {
         ServiceInvocation::Create(Extended { args, flags }) => create(args, flags).await,
         ServiceInvocation::Ls(args) => list(args).await,
         ServiceInvocation::Rm(args) => remove(args).await,
         ServiceInvocation::Inspect(args) => inspect(args).await,
+        ServiceInvocation::Move(args) => move_service(args).await,
     }
 }
 
@@ -57,7 +59,10 @@ async fn create(args: ServiceCreateArgs, options: ServiceOptions) -> Result<(), 
     let published = Some(publication).filter(|publication| !publication.ports.is_empty());
     // Use the basic API route unless a fixed address or published port is requested, because older
     // agents lack the route that supports those options.
-    let made = if published.is_none() && options.ip.is_empty() {
+    let made = if options.single {
+        let spec = ServiceSpec { service, addresses: options.ip, published };
+        with_progress("checking all nodes", Singles(&client).create(&spec)).await?
+    } else if published.is_none() && options.ip.is_empty() {
         client.create_service(&service).await?
     } else {
         let spec = ServiceSpec { service, addresses: options.ip, published };
@@ -164,14 +169,16 @@ async fn inspect(args: ServiceInspectArgs) -> Result<(), Failure> {
         return output::json(&Inspection { view, prefer_local });
     }
     let preference = if prefer_local { "; prefers local backends" } else { "" };
-    output::fields(&[
+    let mut fields = vec![
         ("name", service.name.clone()),
         ("network", service.network.clone()),
         ("address", listed(&service.addresses) + preference),
         ("health check", or_dash(service.port.map(|port| format!("TCP port {port}")))),
         ("backends", view.health()),
         ("published", or_dash(view.published.as_ref().map(describe))),
-    ])?;
+    ];
+    fields.extend(view.single.as_ref().map(|owner| ("single on", owner.describe())));
+    output::fields(&fields)?;
     let ranks: SortedMap<_, _> = view.backends.iter().map(|one| (one.endpoint, one)).collect();
     let row = |(one, state): (&ContainerResource, BackendState)| {
         let rank = ranks.get(&one.endpoint).and_then(|backend| {
@@ -200,6 +207,24 @@ fn describe(published: &Publication) -> String {
         published.prefer_local.then(|| "prefers local backends".to_owned()),
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
+}
+
+async fn move_service(args: ServiceMoveArgs) -> Result<(), Failure> {
+    let request = MoveRequest { name: args.name, network: args.network, to: args.to };
+    let moves = Singles(&args.connection.client()).move_service(&request).await?;
+    for Moved { name, network, from, to } in &moves {
+        let verb = if from.is_some() { "now belongs" } else { "still belongs" };
+        output::say(&format!("`{name}` in `{network}` {verb} to {}", to.describe()));
+    }
+    let previous = moves.iter().filter_map(|it| it.from.as_ref());
+    let mut unreachable = previous.filter(|it| it.state == OwnerState::Unreachable);
+    if let Some(host) = unreachable.find_map(|it| it.host.as_ref()) {
+        output::say(&format!(
+            "warning: `{host}` is unreachable; if it still runs, the clients that reach it keep \
+             using its container until it reconnects"
+        ));
+    }
+    if args.output.json { output::json(&moves) } else { Ok(()) }
 }
 
 async fn remove(args: ServiceRmArgs) -> Result<(), Failure> {

@@ -43,6 +43,9 @@ pub struct Declaration {
     /// The virtual IP prefers the backends on the client's host.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub prefer_local: bool,
+    /// The service belongs to one host.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_single: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -100,7 +103,7 @@ pub fn of_network(node: &Node, network: NetworkId) -> Vec<Declarer> {
         let project = container.project().cloned();
         let declarer =
             Declarer { endpoint, is_local, has_live_agent, origin, project, rank, declaration };
-        Some(((has_live_agent, was_healthy, rank, endpoint), declarer))
+        Some(((!container.is_standby(), has_live_agent, was_healthy, rank, endpoint), declarer))
     });
     ranked.collect::<SortedMap<_, _>>().into_values().rev().collect()
 }

@@ -136,7 +136,7 @@ fn add_backends(
         let (name, record) = (service_of(key), &records[&(id, key.clone())]);
         let requesters = Requesters::of(node, (id, name), record, &declarers);
         let mut allowed = Vec::new();
-        for &(endpoint, container) in &named[name] {
+        for &(endpoint, container) in named[name].iter().filter(|(_, it)| !it.is_standby()) {
             let is_allowed = requesters.as_ref().is_none_or(|it| it.contains(endpoint, container));
             if is_allowed {
                 allowed.push(container);

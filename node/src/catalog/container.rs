@@ -38,6 +38,12 @@ pub struct Container {
     /// The container's Compose project or stack.
     #[serde(skip_serializing_if = "Membership::is_empty")]
     pub membership: Membership,
+    /// The container's node has not published `membership`, so this node has guessed it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_membership_inferred: bool,
+    /// Those of `serves` that belong to other projects. The catalog sets this.
+    #[serde(skip)]
+    pub(super) foreign_ips: Vec<IpAddr>,
     /// The faults that the container's agent reports.
     #[serde(skip_serializing_if = "Report::is_empty")]
     pub report: Report,
@@ -51,6 +57,9 @@ pub struct Container {
     /// The container was a service's only task, and the Swarm has replaced it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_replaced: bool,
+    /// See [`Self::is_standby`]. The catalog sets this whenever it stores a record.
+    #[serde(skip)]
+    pub(super) is_standby: bool,
     /// See [`Self::keeps_udp_flows`].
     #[serde(skip)]
     pub(super) udp_flows_until: Option<Instant>,
@@ -77,6 +86,7 @@ impl Container {
             HostState::Offline | HostState::Lost => BackendState::Offline,
         };
         let reported = match self.report.fault {
+            _ if self.is_standby => BackendState::Standby,
             _ if self.is_replaced => BackendState::Replaced,
             _ if self.is_swarm_node_down => BackendState::SwarmNodeDown,
             None | Some(Fault::DockerUnhealthy) => BackendState::Healthy,
@@ -87,6 +97,12 @@ impl Container {
         of_host.max(reported)
     }
 
+    /// Whether the container has the name of a single service that another host owns. It then has
+    /// no rank as a backend, and no DNS name leads to it.
+    pub const fn is_standby(&self) -> bool {
+        self.is_standby
+    }
+
     /// Returns the container's Compose project or stack.
     pub const fn project(&self) -> Option<&Project> {
         self.membership.project.as_ref()
@@ -95,13 +111,13 @@ impl Container {
     /// Lists the virtual IPs for which the container is a backend of any rank.
     pub fn virtual_ips(&self) -> impl Iterator<Item = IpAddr> {
         let last_resort = self.report.last_resort_for.iter().filter(|ip| !self.serves.contains(ip));
-        self.serves.iter().chain(last_resort).copied()
+        self.serves.iter().chain(last_resort).filter(|ip| !self.foreign_ips.contains(ip)).copied()
     }
 
     /// Whether established UDP flows must stay with the container even if it receives no new ones.
     /// It has just lost its rank, which may be a false alarm.
     pub const fn keeps_udp_flows(&self) -> bool {
-        self.udp_flows_until.is_some() && !self.is_replaced
+        self.udp_flows_until.is_some() && !self.is_replaced && !self.is_standby
     }
 
     /// Whether the container has a DNS name, ignoring case.

@@ -16,6 +16,7 @@ use super::{Catalog, Container};
 use crate::hostnames::Value;
 use crate::peers::{HostState, Peer, PeerTable, Transport, Verdict, Verdicts};
 use crate::services::scoped::ScopedService;
+use crate::services::single;
 use crate::{HOSTNAMES_TABLE, Hostnames};
 
 const TABLES: [&str; 2] = [PEER_TABLE, HOSTNAMES_TABLE];
@@ -33,6 +34,7 @@ pub(crate) struct Tracker {
     /// which its log must arrive to replace them.
     restored: SortedMap<(NetworkId, NodeId), u64>,
     pub(crate) peers: PeerTable,
+    pub(crate) singles: single::Follower,
     udp_flows: UdpFlowDelays,
     sync_deadline: Option<Instant>,
 }
@@ -143,6 +145,7 @@ impl Tracker {
         let old = self.catalog.container(network, id);
         new.seq = old.map_or(0, |old| old.seq);
         new.is_replaced = old.is_some_and(|old| old.is_replaced);
+        new.is_standby = old.is_some_and(|old| old.is_standby);
         self.replaced_tasks.handle_change(&new);
         if new.is_replaced {
             self.duplicates.check_later(network, &[]);
@@ -174,6 +177,7 @@ impl Tracker {
     pub(crate) fn set_services(&mut self, network: NetworkId, services: Vec<ScopedService>) {
         if self.catalog.network(network).services() != services {
             self.catalog.edit(network, |network| network.services = services.into());
+            self.catalog.complete_again(network);
         }
     }
 
@@ -353,6 +357,7 @@ impl Container {
             (self.names, self.addresses) = (names, addresses);
             (self.since_s, self.serves) = (since_s, serves);
             let inferred = || crate::projects::infer(&self.names, self.labels.as_ref());
+            self.is_membership_inferred = value.membership.is_none();
             self.membership = value.membership.unwrap_or_else(inferred);
         }
     }

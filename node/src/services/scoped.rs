@@ -76,7 +76,16 @@ impl Scope {
 
     fn of(purpose: &Purpose) -> Option<Self> {
         let Purpose::Auxiliary(text) = purpose else { return None };
-        let word = text.strip_prefix(SERVICE)?.split(' ').nth(2)?;
+        Self::of_word(text.strip_prefix(SERVICE)?.split(' ').nth(2)?)
+    }
+
+    /// Returns the service's name and the scope in a [key](Self::key).
+    pub(super) fn parse_key(key: &str) -> Option<(&str, Self)> {
+        let Some((service, word)) = key.split_once(' ') else { return Some((key, Self::Network)) };
+        Some((service, Self::of_word(word)?))
+    }
+
+    fn of_word(word: &str) -> Option<Self> {
         Some(Self::Project(if word == NO_PROJECT { None } else { Some(word.parse().ok()?) }))
     }
 }

@@ -29,6 +29,8 @@ pub(crate) mod ports;
 pub mod probe;
 pub mod qdisc;
 mod request_socket;
+#[doc(hidden)]
+pub mod resets;
 pub mod route;
 pub mod rule;
 pub mod sandbox;

@@ -390,6 +390,14 @@ codes! {
     /// Some of a service's backends are down.
     ServiceDegraded(name, network): Service, "services",
         explained by FAILED_PEER | BLOCKED_GOSSIP | TUNNEL_FAULT | ALL_TUNNELS | DOWN_IN_SWARM;
+    /// A single service has containers on hosts that do not own it.
+    SingleServiceStandby(name, network): Service, "single service";
+    /// Several hosts became a single service's owner at the same time.
+    SingleServiceContested(name, network): Service, "single service owner";
+    /// A single service's owner is no longer a member.
+    SingleServiceOwnerRemoved(name, network): Service, "single service owner";
+    /// A member runs a release that ignores single services.
+    SingleServiceUnsupported(name, network): Service, "single service release";
     /// Some nodes, networks or Swarm services were not examined for stopped services.
     ServicesNotExamined: Node, "stopped services";
     /// All exposed networks and published ports are set up.
@@ -510,7 +518,7 @@ codes! {
     ComposeNameShared(name, network): Name, "compose project";
     /// A stopped container keeps its project's clients from another project's running one.
     NameHidden(name, network): Name, "compose project";
-    /// Two projects have the same unique name for different services.
+    /// A service's unique name is also another project's, or a container's own name.
     UniqueNameShared(name, network): Name, "compose project";
     /// A name resolves to containers with separate volumes.
     StatefulNameShared(name, network): Name, "stateful name";

@@ -10,6 +10,8 @@ use weft_api::ranking::BackendState;
 use weft_collections::SortedMap;
 use weft_names::{Membership, NameRule, Project};
 
+use crate::single::Owner;
+
 /// A container on any host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerView {
@@ -103,6 +105,9 @@ pub struct ServiceView {
     /// service of the same name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub short_name: Option<String>,
+    /// The owner, if the service is single.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub single: Option<Owner>,
 }
 
 impl ServiceView {
@@ -116,6 +121,7 @@ impl ServiceView {
             published: None,
             project: None,
             short_name: None,
+            single: None,
         }
     }
 

@@ -2,6 +2,7 @@
 
 mod peer_requests;
 mod routes;
+mod singles;
 
 use std::sync::Arc;
 use std::time::Duration;

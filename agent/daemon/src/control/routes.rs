@@ -32,6 +32,7 @@ const INTERNAL_PATHS: &str = "/cluster/quorum /cluster/invitations /cluster/invi
     /cluster/init-encrypted /cluster/encryption /cluster/services/{service} \
     /cluster/stopped-containers/{network} /cluster/expected-services /status/docker \
     /cluster/names/{name} /networks/{network}/names \
+    /services/single /services/move \
     /exposures /services/configured /policies /flows /networks/{network}/exposure \
     /networks/{network}/services/{service}/locality /networks/{network}/policies/{name} \
     /networks/{network}/policy-check /networks/{network}/policy-audit \

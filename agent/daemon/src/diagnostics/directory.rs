@@ -13,6 +13,7 @@ use weft_agent_client::names::LookupQuery;
 use weft_agent_client::views::{
     ContainerFaults, ContainerView, Inventory, InventoryItem, Listing, ServiceView, UnknownNetwork,
 };
+use weft_agent_diagnostics::doctor::singles::owner_of;
 use weft_agent_diagnostics::peer_messages::{Call, Survey, SurveyDepth};
 use weft_agent_diagnostics::{health, name_rules};
 use weft_api::control::{ContainerQuery, ContainerResource, ServiceQuery};
@@ -138,11 +139,12 @@ impl Directory {
                     None
                 }
             };
-            directory.services.extend(health::services::of_network(
-                network,
-                &own,
-                containers.as_deref(),
-            ));
+            let mut services = health::services::of_network(network, &own, containers.as_deref());
+            for view in &mut services {
+                let single = known.single(view.short_name(), view.project.as_ref());
+                view.single = single.map(|single| owner_of(node, single));
+            }
+            directory.services.append(&mut services);
             directory.containers.extend(containers.unwrap_or_default());
         }
         directory.containers.sort_by_cached_key(|ContainerView { container: one, .. }| {

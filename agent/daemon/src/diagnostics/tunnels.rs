@@ -288,7 +288,7 @@ impl Prober {
 }
 
 /// Finds a member that has not left, by name, id or id prefix, or a live one by address.
-pub(super) async fn find_member(cluster: &Cluster, member: &str) -> Answer<MemberResource> {
+pub(crate) async fn find_member(cluster: &Cluster, member: &str) -> Answer<MemberResource> {
     let members = cluster.members().await?;
     let describe = |member: &MemberResource| (member.id.to_string(), member.name.clone());
     let present = members.iter().filter(|member| !member.state.is_gone());

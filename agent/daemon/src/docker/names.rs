@@ -7,7 +7,7 @@ use futures_util::{StreamExt, stream};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use weft_agent_docker::engine::{Containers, Snapshot};
-use weft_agent_docker::labels::new_services;
+use weft_agent_docker::labels::{declare_new_singles, new_services};
 use weft_agent_docker::names::{Rename, renames};
 
 use crate::core::CoreHandle;
@@ -58,7 +58,12 @@ impl NamePublisher {
     /// Without its service, a name would resolve to the container, and clients would keep that
     /// address. The rounds of `follow_labels` repeat a failed creation, and report it.
     async fn create_services(&self, containers: Arc<Containers>) {
-        let read = self.core.with_node(move |node, now| new_services(node, &containers, now));
+        let read = self.core.with_node(move |node, now| {
+            if let Err(error) = declare_new_singles(node, &containers, now) {
+                tracing::warn!(%error, "cannot store the owner of a single service; will retry");
+            }
+            new_services(node, &containers, now)
+        });
         let Some(missing) = read.await.ok().filter(|all| !all.is_empty()) else { return };
         let services = self.services.clone();
         let created = self.tasks.run(async move {

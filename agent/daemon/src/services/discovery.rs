@@ -8,8 +8,11 @@ mod dns_sync;
 mod health_checks;
 mod port_checks;
 mod services;
+pub(crate) mod singles;
+mod standby;
 
 pub(crate) use balancing::Balancing;
 pub(crate) use dns_sync::DnsSync;
 pub(crate) use health_checks::HealthChecker;
 pub(crate) use services::{Services, monitored, without_pending_tasks};
+pub(crate) use standby::reset_standby_connections;

@@ -1,9 +1,11 @@
 //! Checks for common mistakes of Compose projects and standalone engines on several hosts.
 
 use weft_agent_client::views::{Condition, Finding};
-use weft_api::control::{ContainerResource, ServiceResource};
+use weft_api::control::ContainerResource;
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SortedMap, SortedSet};
+use weft_node::catalog::{Catalog, Container};
+use weft_node::services::scoped::Scope;
 
 /// Maps the name of each network in a Docker Engine to the id of the Weft network that it uses.
 pub type NetworksByName = SortedMap<String, NetworkId>;
@@ -12,7 +14,7 @@ pub type NetworksByName = SortedMap<String, NetworkId>;
 pub type Volumes = SortedMap<EndpointId, String>;
 
 /// The containers that each DNS name in a network resolves to. The names are in lower case.
-pub type SharedNames<'a> = SortedMap<(NetworkId, String), Vec<&'a ContainerResource>>;
+pub type SharedNames<'a> = SortedMap<(NetworkId, String, Scope), Vec<&'a ContainerResource>>;
 
 /// The parts of a Compose container's name: `PROJECT-SERVICE-NUMBER`, with `_` in Compose 1.
 struct ComposeName<'a> {
@@ -59,24 +61,18 @@ pub fn repeated(containers: &[ContainerResource]) -> Vec<Finding> {
     repeated.collect()
 }
 
-/// Finds the DNS names that containers on several hosts share without a service.
-pub fn shared_names<'a>(
-    containers: &'a [ContainerResource],
-    services: &[ServiceResource],
-) -> SharedNames<'a> {
+/// Finds the DNS names that lead one client to containers on several hosts.
+pub fn shared_names<'a>(containers: &'a [ContainerResource], catalog: &Catalog) -> SharedNames<'a> {
     let mut all = SharedNames::new();
     for one in containers {
-        for name in &one.names {
-            all.entry((one.network_id, name.to_ascii_lowercase())).or_default().push(one);
+        let (id, known) = (one.network_id, catalog.container(one.network_id, one.endpoint));
+        let project = known.and_then(Container::project);
+        for name in one.names.iter().map(|name| name.to_ascii_lowercase()) {
+            let scope = catalog.scope_of(id, &name, project);
+            all.entry((id, name, scope)).or_default().push(one);
         }
     }
-    // A service also covers its backends' other names, such as their container names.
-    let backends = services.iter().filter_map(|it| all.get(&(it.network_id, it.name.clone())));
-    let backends: SortedSet<EndpointId> = backends.flatten().map(|one| one.endpoint).collect();
-    all.retain(|_, group| {
-        group.iter().any(|one| one.node != group[0].node)
-            && group.iter().any(|one| !backends.contains(&one.endpoint))
-    });
+    all.retain(|_, group| group.iter().any(|one| one.node != group[0].node));
     all
 }
 
@@ -88,7 +84,7 @@ pub fn stateful_names(
 ) -> Vec<Finding> {
     // Containers share several names. Report the shortest, which is a Compose service's.
     let mut shortest = SortedMap::<_, &String>::new();
-    for ((_, name), group) in names {
+    for ((_, name, _), group) in names {
         let stateful = group.iter().filter_map(|one| {
             let volume = match volumes.get(&one.node) {
                 Some(all) => format!("volume `{}`", all.get(&one.endpoint)?),
@@ -106,8 +102,8 @@ pub fn stateful_names(
         let summary = format!("`{name}` in `{network}` resolves to containers with separate data");
         let hint = format!(
             "keep the container that has your data, remove the others with `docker rm --force`, \
-             and give `{name}` a Compose profile that only its host enables; if they are replicas, \
-             add the label `weft.service={name}`"
+             and add the labels `weft.service={name}` and `weft.service.single=true`; if they are \
+             replicas, add the label `weft.replica=true`"
         );
         Finding::warn(Condition::StatefulNameShared(name, network), summary, hint)
             .with_specifics(&list)

@@ -199,6 +199,9 @@ pub fn backend_hint(
         BackendState::Unreachable | BackendState::Offline => {
             format!("run `weft ping {host}`, because the host has not answered recent probes")
         }
+        BackendState::Standby => {
+            format!("remove `{name}` on `{host}`, or use `weft service move` if it has your data")
+        }
         BackendState::DockerUnhealthy => BackendView::inspect_hint(name, host),
         BackendState::PortCheckFailed => {
             let port = port.map(|port| format!(", {port}")).unwrap_or_default();

@@ -4,14 +4,25 @@ use std::time::Instant;
 
 use weft_api::Definition;
 use weft_collections::SharedSort;
+use weft_names::Project;
+use weft_networkdb::FactError;
 use weft_node::Node;
 use weft_node::access::declarations::{Declaration, are_current};
 use weft_node::endpoints::Endpoint;
 use weft_node::services::scoped::Scope;
+use weft_node::services::single::{self, Start};
 
 use super::placement::place;
 use super::syntax::{self, Kind};
 use crate::engine::Containers;
+
+/// The declaration of a container whose names are not published yet, in one network.
+struct NewDeclaration {
+    network: Definition,
+    project: Option<Project>,
+    names: Vec<String>,
+    declaration: Declaration,
+}
 
 /// Lists the missing services that the labels of containers without DNS names declare.
 pub fn new_services(
@@ -20,6 +31,37 @@ pub fn new_services(
     now: Instant,
 ) -> Vec<(Definition, Scope, Declaration)> {
     let mut missing = Vec::new();
+    for NewDeclaration { network, project, declaration, .. } in new_declarations(node, containers) {
+        let (known, name) = (node.catalog().network(network.id), &declaration.service);
+        let scope = node.catalog().scope_of(network.id, name, project.as_ref());
+        let exists =
+            [&scope, &Scope::Unassigned].iter().any(|it| known.service(name, it).is_some());
+        // A fixed address is taken from a service that seems to have no containers.
+        if !exists && (declaration.addresses.is_empty() || are_current(node, network.id, now)) {
+            missing.push((network, scope, declaration));
+        }
+    }
+    missing
+}
+
+/// Makes this host the owner of the single services that it is the first to run.
+///
+/// # Errors
+/// The replicated database refused a record.
+pub fn declare_new_singles(
+    node: &mut Node,
+    containers: &Containers,
+    now: Instant,
+) -> Result<(), FactError> {
+    let all = new_declarations(node, containers).into_iter();
+    all.filter(|it| it.declaration.is_single).try_for_each(|it| {
+        let service = (it.network.id, it.declaration.service.as_str());
+        single::declare_by_label(node, service, (it.project.as_ref(), &it.names), Start::New, now)
+    })
+}
+
+fn new_declarations(node: &Node, containers: &Containers) -> Vec<NewDeclaration> {
+    let mut all = Vec::new();
     let labelled = containers.running().filter(|(it, _)| !it.labels.is_empty() && !it.is_one_off);
     for (container, networks) in labelled.filter(|(it, _)| it.swarm_service.is_none()) {
         let (mut named, mut is_new) = (Vec::new(), false);
@@ -37,16 +79,13 @@ pub fn new_services(
         let (request, mut problems) = syntax::parse(&container.labels, Kind::Container);
         let mut declared = place(container, &request, &places, &mut problems);
         for (endpoint, network) in places {
-            let Some(declaration) = declared.remove(&endpoint.id) else { continue };
-            let (known, name) = (node.catalog().network(network.id), &declaration.service);
-            let scope = node.catalog().scope_of(network.id, name, container.project.as_ref());
-            let exists =
-                [&scope, &Scope::Unassigned].iter().any(|it| known.service(name, it).is_some());
-            // A fixed address is taken from a service that seems to have no containers.
-            if !exists && (declaration.addresses.is_empty() || are_current(node, network.id, now)) {
-                missing.push((network.clone(), scope, declaration));
-            }
+            all.extend(declared.remove(&endpoint.id).map(|declaration| NewDeclaration {
+                network: network.clone(),
+                project: container.project.clone(),
+                names: endpoint.hostnames(),
+                declaration,
+            }));
         }
     }
-    missing
+    all
 }

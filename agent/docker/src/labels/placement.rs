@@ -6,10 +6,10 @@ use weft_collections::SortedMap;
 use weft_node::access::declarations::Declaration;
 use weft_node::endpoints::Endpoint;
 use weft_node::services::ServiceName;
-use weft_node::swarm::check_allocator;
+use weft_node::swarm::{check_allocator, swarm_network_id};
 
 use super::reports::{Cause, Problem};
-use super::syntax::{ADDRESS, LOCAL_VIP, PUBLISH, Request, SERVICE};
+use super::syntax::{ADDRESS, LOCAL_VIP, PUBLISH, Request, SERVICE, SINGLE};
 use crate::engine::Details;
 
 type Answer<T> = Result<T, AgentError>;
@@ -43,6 +43,13 @@ pub(super) fn place(
         match published {
             Ok(found) => all.extend(found.into_iter().take(1)),
             Err(error) => problems.push(Problem::of_error(PUBLISH, Cause::Placement, error)),
+        }
+    }
+    for (endpoint, network) in places.iter().filter(|_| request.is_single) {
+        let Some(declaration) = all.get_mut(&endpoint.id) else { continue };
+        match check_single_support(network) {
+            Ok(()) => declaration.is_single = true,
+            Err(error) => problems.push(Problem::of_error(SINGLE, Cause::Placement, error)),
         }
     }
     let is_used = |ip| all.values().any(|one| one.addresses.contains(ip));
@@ -111,6 +118,15 @@ pub fn check_service_support(network: &Definition) -> Answer<()> {
             .with_hint("services require a network with Weft's built-in drivers"));
     }
     Ok(check_allocator(network)?)
+}
+
+/// Checks that a network's services can be single.
+pub fn check_single_support(network: &Definition) -> Answer<()> {
+    if swarm_network_id(network).is_none() {
+        return Ok(());
+    }
+    let error = format!("`{}` belongs to a Swarm, which moves its tasks itself", network.name);
+    Err(AgentError::invalid(error).with_hint("use `replicas: 1` and a placement constraint"))
 }
 
 /// Checks that hosts can reach the network: it needs a built-in driver and a gateway, and must not

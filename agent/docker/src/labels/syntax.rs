@@ -12,12 +12,15 @@ use super::reports::{Cause, Problem};
 pub(super) const SERVICE: &str = "weft.service";
 pub(super) const ADDRESS: &str = "weft.service.ip";
 pub(super) const LOCAL_VIP: &str = "weft.service.prefer-local";
+pub(super) const SINGLE: &str = "weft.service.single";
+/// Marks a container that has its own volumes on purpose.
+const REPLICA: &str = "weft.replica";
 pub(super) const PUBLISH: &str = "weft.publish";
 const FROM: &str = "weft.publish.from";
 const STICKY: &str = "weft.publish.sticky";
 const PREFER_LOCAL: &str = "weft.publish.prefer-local";
-const KEYS: [&str; 8] =
-    [SERVICE, ADDRESS, LOCAL_VIP, PUBLISH, FROM, STICKY, PREFER_LOCAL, MUTE_LABEL];
+const KEYS: [&str; 10] =
+    [SERVICE, ADDRESS, LOCAL_VIP, SINGLE, PUBLISH, FROM, STICKY, PREFER_LOCAL, REPLICA, MUTE_LABEL];
 /// Marks the service of `weft swarm install`.
 const INSTALLER: &str = "weft.installer";
 
@@ -36,6 +39,12 @@ pub(super) struct Request {
     pub(super) addresses: Vec<IpAddr>,
     pub(super) publication: Option<Publication>,
     pub(super) prefer_local: bool,
+    pub(super) is_single: bool,
+}
+
+/// Whether a container's labels mark it as a replica that has its own volumes on purpose.
+pub fn is_replica(labels: &BTreeMap<String, String>) -> bool {
+    labels.get(REPLICA).is_some_and(|value| flag(value) == Ok(true))
 }
 
 /// Parses the labels. No port is published if a label that starts with `weft.publish` is invalid,
@@ -51,7 +60,15 @@ pub(super) fn parse(labels: &Labels, kind: Kind) -> (Request, Vec<Problem>) {
                 Err("the Swarm defines a task's service and its virtual IP".to_owned())
             }
             SERVICE => service(value).map(|service| request.service = Some(service)),
-            ADDRESS | LOCAL_VIP
+            SINGLE if kind == Kind::Task => match flag(value) {
+                Ok(false) => Ok(()),
+                Ok(true) | Err(_) => {
+                    Err("a Swarm moves its tasks itself; use `replicas: 1` and a \
+                                          placement constraint instead"
+                        .to_owned())
+                }
+            },
+            ADDRESS | LOCAL_VIP | SINGLE
                 if kind == Kind::Container
                     && !labels.contains_key(SERVICE)
                     && !labels.contains_key(PUBLISH) =>
@@ -61,6 +78,12 @@ pub(super) fn parse(labels: &Labels, kind: Kind) -> (Request, Vec<Problem>) {
             ADDRESS => list(value, |item| item.parse().or(Err(is_not(item, "an IP address"))))
                 .map(|addresses| request.addresses = addresses),
             LOCAL_VIP => flag(value).map(|prefers| request.prefer_local = prefers),
+            SINGLE => {
+                // A mistyped value must not leave a database unprotected.
+                request.is_single = flag(value) != Ok(false);
+                flag(value).map(|_| ()).map_err(|reason| reason + "; the service counts as single")
+            }
+            REPLICA => flag(value).map(|_| ()),
             PUBLISH => list(value, str::parse).map(|ports| publication.ports = ports),
             FROM | STICKY | PREFER_LOCAL if !labels.contains_key(PUBLISH) => {
                 Err(format!("it needs the label `{PUBLISH}`"))
@@ -156,6 +179,20 @@ mod tests {
         assert!(parsed(&[(LOCAL_VIP, "true")], Kind::Task).1.is_empty());
         assert_eq!(parsed(&[(LOCAL_VIP, "true")], Kind::Container).1, [LOCAL_VIP]);
         assert_eq!(parsed(&[(LOCAL_VIP, "near")], Kind::Task).1, [LOCAL_VIP]);
+    }
+
+    #[test]
+    fn a_service_is_single_unless_the_label_says_false_or_it_is_a_task() {
+        let outcome = |value: &str, kind| {
+            let labels = [(PUBLISH, "80:80"), (SINGLE, value)];
+            let (request, problems) =
+                parse(&labels.map(|(k, v)| (k.into(), v.into())).into(), kind);
+            (request.is_single, problems.len())
+        };
+        let of_container = ["true", "yes", "false"].map(|value| outcome(value, Kind::Container));
+        assert_eq!(of_container, [(true, 0), (true, 1), (false, 0)]);
+        assert_eq!(outcome("true", Kind::Task), (false, 1));
+        assert_eq!(parsed(&[(SINGLE, "true")], Kind::Container).1, [SINGLE]);
     }
 
     #[test]

@@ -12,10 +12,10 @@ use tokio::net::TcpSocket;
 
 use super::namespace::{Namespace, visit};
 
-const SOCK_DIAG_BY_FAMILY: u16 = 20;
+pub(super) const SOCK_DIAG_BY_FAMILY: u16 = 20;
 /// The lengths of `nlmsghdr`, and of that header with `inet_diag_req_v2` or `inet_diag_msg`.
-const HEADER_LEN: usize = 16;
-const REQUEST_LEN: usize = HEADER_LEN + 56;
+pub(super) const HEADER_LEN: usize = 16;
+pub(super) const REQUEST_LEN: usize = HEADER_LEN + 56;
 const RESPONSE_LEN: usize = HEADER_LEN + 72;
 /// A bit mask of the states of a connection in an accept queue: `ESTABLISHED` and `CLOSE_WAIT`.
 const QUEUED_STATES: u32 = (1 << 1) | (1 << 8);
@@ -118,8 +118,8 @@ pub fn parse_socket_address(text: &str) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip.to_canonical(), u16::from_str_radix(port, 16).ok()?))
 }
 
-/// Passes each `inet_diag_msg` of the response to `each`. A lookup ignores the request's states,
-/// and a dump ignores its address. The kernel responds during the system calls, so none blocks.
+/// Looks up a listener, or dumps the connections of its port. A lookup ignores the request's
+/// states, and a dump ignores its address.
 fn request(
     socket: &Socket,
     flags: u16,
@@ -141,7 +141,18 @@ fn request(
     }
     // `INET_DIAG_NOCOOKIE`.
     put(HEADER_LEN + 48, &[0xff; 8]);
-    socket.send(&request, MSG_DONTWAIT)?;
+    exchange(socket, &request, flags, each)
+}
+
+/// Passes each `inet_diag_msg` of the response to `each`. `flags` are those of the request, besides
+/// `NLM_F_REQUEST`. The kernel responds during the system calls, so none blocks.
+pub(super) fn exchange(
+    socket: &Socket,
+    request: &[u8],
+    flags: u16,
+    each: &mut dyn FnMut(&[u8]),
+) -> io::Result<()> {
+    socket.send(request, MSG_DONTWAIT)?;
     let mut buffer = [0; 8192];
     loop {
         let length = socket.recv(&mut &mut buffer[..], MSG_DONTWAIT)?;

@@ -8,7 +8,7 @@ use weft_agent_client::names::{NameModeRequest, NetworkNames};
 use weft_agent_client::views::{DoctorQuery, Event};
 use weft_names::NameMode;
 
-use super::{HandlerSource, Handlers};
+use super::{HandlerSource, Handlers, singles};
 use crate::control::NetworkRef;
 use crate::control::extract::{Body, PathParams as Path, QueryParams as Query};
 use crate::control::routes::routes;
@@ -65,6 +65,8 @@ pub(super) fn data_path(api: &Arc<Handlers>) -> Router<Context> {
             => done(api.run(|it| async move { it.access.unexpose_network(network).await }));
         POST "/services/configured" (Body(body))
             => created(api.run(|it| async move { it.access.create(body).await }));
+        POST "/services/single" (Body(body)) => created(api.run(|it| singles::create(it, body)));
+        POST "/services/move" (Body(body)) => found(singles::move_service(&api, body));
         GET "/networks/{network}/services/{service}/locality" (Path((network, service)))
             => found(api.access.locality(network, service));
         PUT "/networks/{network}/services/{service}/locality" (Path((network, service)), Body(new))

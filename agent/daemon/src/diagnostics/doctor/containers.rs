@@ -12,7 +12,8 @@ use weft_agent_client::views::Finding;
 use weft_agent_diagnostics::doctor::compose::{self, Volumes};
 use weft_agent_diagnostics::peer_messages::Call;
 use weft_agent_docker::engine::ContainerSummary;
-use weft_api::control::{ContainerResource, ServiceQuery};
+use weft_agent_docker::labels::is_replica;
+use weft_api::control::ContainerResource;
 use weft_collections::{SortedMap, SortedSet};
 
 use super::Doctor;
@@ -26,8 +27,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(1);
 impl Doctor {
     /// Checks the names that this host's stateful containers share with other hosts' containers.
     pub(super) async fn stateful_names(&self, all: &[ContainerResource]) -> Answer<Vec<Finding>> {
-        let services = self.services.list_services(ServiceQuery::default()).await?;
-        let mut names = compose::shared_names(all, &services);
+        let catalog = self.core.with_node(|node, _| node.catalog().clone()).await?;
+        let mut names = compose::shared_names(all, &catalog);
         // The check `docker names` reports an unreadable engine.
         let own = if names.is_empty() { None } else { self.volumes().await.ok() };
         let own = own.unwrap_or_default();
@@ -40,7 +41,7 @@ impl Doctor {
         Ok(compose::stateful_names(&names, &volumes))
     }
 
-    /// Lists the stateful containers, except Swarm tasks, whose service is declared.
+    /// Lists the stateful containers, except Swarm tasks and the declared replicas.
     pub(crate) async fn volumes(&self) -> Answer<Volumes> {
         let containers = self.engine.containers();
         if containers.is_loading || containers.is_unreadable {
@@ -56,7 +57,8 @@ impl Doctor {
             device.is_some_and(|it| it.contains(":/") || it.starts_with("//"))
         };
         let mut volumes = SortedMap::<String, String>::new();
-        for (one, places) in containers.running().filter(|(one, _)| one.swarm_service.is_none()) {
+        let standalone = containers.running().filter(|(one, _)| one.swarm_service.is_none());
+        for (one, places) in standalone.filter(|(one, _)| !is_replica(&one.labels)) {
             let Some(volume) = one.volumes.iter().find(|name| !is_shared(name)) else { continue };
             volumes.extend(places.iter().map(|place| (place.endpoint.clone(), volume.clone())));
         }

@@ -15,7 +15,7 @@ use weft_agent_client::engine::swarm::SwarmNode;
 use weft_agent_client::views::Finding;
 use weft_agent_diagnostics::doctor::compose::{self, NetworksByName};
 use weft_agent_diagnostics::doctor::engine::{self, EngineNetworks, SocketListener};
-use weft_agent_diagnostics::doctor::swarm;
+use weft_agent_diagnostics::doctor::{singles, swarm};
 use weft_agent_diagnostics::peer_messages::Call;
 use weft_agent_docker::engine::{Failure, FailureKind, Part, Status};
 use weft_agent_docker::identity;
@@ -24,6 +24,7 @@ use weft_api::NetworkId;
 use weft_api::control::{
     ContainerQuery, MemberResource, MemberState, NetworkResource, ServiceQuery,
 };
+use weft_node::Node;
 use weft_node::endpoints::Endpoints;
 
 use super::Doctor;
@@ -202,7 +203,12 @@ impl Doctor {
         let mut containers =
             list_containers(&self.core, &self.definitions, ContainerQuery::default()).await?;
         containers.retain(|container| alive().any(|member| member.id == container.node));
-        let mut checks = compose::repeated(&containers);
+        let read = |node: &mut Node, _| (node.catalog().clone(), singles::checks(node));
+        let (catalog, mut checks) = self.core.with_node(read).await?;
+        containers.retain(|it| {
+            catalog.container(it.network_id, it.endpoint).is_none_or(|it| !it.is_standby())
+        });
+        checks.extend(compose::repeated(&containers));
         checks.extend(self.core.with_node(|node, _| super::projects::ambiguous_names(node)).await?);
         checks.extend(self.stateful_names(&containers).await?);
         // Compare across hosts only the networks that Weft named after Docker's network id. If the

@@ -329,6 +329,7 @@ impl Served {
         let earlier = std::mem::replace(&mut self.has_catalog, true).then_some(&self.catalog);
         // A project must have a name before another project's container with that name appears.
         updates.extend(catalog.project_updates(earlier));
+        updates.extend(catalog.withheld_update(earlier));
         updates.extend(catalog.dns_updates(&self.catalog));
         updates.extend(catalog.service_updates(earlier));
         self.catalog = catalog;

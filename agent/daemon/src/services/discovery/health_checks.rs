@@ -282,6 +282,9 @@ impl LastRound {
         for id in catalog.changed_networks(&self.catalog) {
             let (old, new) = (self.catalog.network(id), catalog.network(id));
             changed.extend(new.changed_services(&old).into_iter().map(|(name, _)| name.to_owned()));
+            if old.singles() != new.singles() {
+                changed.extend(old.singles().iter().chain(new.singles()).map(|it| it.name.clone()));
+            }
         }
         for (id, one) in &mut self.candidates {
             if self.ports.get(id) != ports.get(id) || !one.names.is_disjoint(&changed) {
@@ -354,6 +357,11 @@ impl Candidate {
             declared(&service.name.name).map_or(service.name.port, |(_, port)| *port)
         };
         self.services = named.map(|one| (one.addresses.clone(), port(one))).collect();
+        // This also protects the clients of nodes that do not know the single service's owner.
+        let mut singles = self.names.iter().filter_map(|it| network.single(it, own.project()));
+        if singles.any(|single| !single.is_local) {
+            self.services.clear();
+        }
         let all = self.services.iter().flat_map(|(addresses, _)| addresses).take(SERVES_MAX);
         self.needs_check =
             self.services.iter().any(|(_, port)| port.is_some()) || all.ne(&self.published);

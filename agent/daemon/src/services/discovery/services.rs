@@ -10,6 +10,7 @@ use weft_agent_diagnostics::health;
 use weft_agent_diagnostics::health::outages::Monitored;
 use weft_agent_docker::labels::check_service_support;
 use weft_api::control::{ServiceCreate, ServiceQuery, ServiceResource};
+use weft_api::ranking::BackendState;
 use weft_api::{Definition, NetworkId, Subnet};
 use weft_collections::SharedSort;
 use weft_ipam::Want;
@@ -19,6 +20,7 @@ use weft_node::access::{self, Published, locality, stopping};
 use weft_node::services::ServiceName;
 use weft_node::services::scoped::{self, NAMES_BYTES_MAX, Reservation, Scope, ScopedService};
 
+use crate::control::ErrorKind::NotFound;
 use crate::control::{Answer, NetworkRef};
 use crate::core::CoreHandle;
 use crate::core::containers::container_views;
@@ -60,19 +62,19 @@ impl Services {
         }
         check_service_support(&definition)?;
         let existing = self.services_named(&definition, &name.name).await?;
-        let conflict = |difference: String| {
-            let (name, network) = (&name.name, &definition.name);
+        let conflict = |service: &ScopedService, difference: String| {
+            let (name, network) = (service.display_name(), &definition.name);
             let text = format!("service `{name}` already exists in `{network}`, with {difference}");
             let hint = format!("run `weft service rm {name} --network {network}` first");
             AgentError::conflict(text).with_hint(hint)
         };
         if let Some(other) = existing.iter().find(|service| service.name.port != name.port) {
             let port = other.name.port.map_or("no port".to_owned(), |port| format!("port {port}"));
-            return Err(conflict(port));
+            return Err(conflict(other, port));
         }
         let has = |address: &&IpAddr| existing.iter().any(|one| one.addresses.contains(address));
         if let Some(address) = fixed.iter().find(|ip| !existing.is_empty() && !has(ip)) {
-            return Err(conflict(format!("an address other than {address}")));
+            return Err(conflict(&existing[0], format!("an address other than {address}")));
         }
         let (key, port, is_new) =
             ((definition.id, name.name.clone()), name.port, existing.is_empty());
@@ -138,17 +140,21 @@ impl Services {
     /// Deletes a service and releases its addresses.
     pub(crate) async fn delete_service(&self, network: &NetworkRef, name: &str) -> Answer<()> {
         let definition = self.definitions.resolve(network).await?;
-        match self.find(&definition, name).await? {
+        let found = self.find(&definition, name).await?;
+        let was_single = super::singles::end(&self.core, &definition, name, found.clone()).await?;
+        let deleted = match found {
             Some(found) => {
                 let only = found.has_namesake.then_some(found.scope);
                 self.delete(&definition, &found.service.name.name, only).await
             }
             // A Swarm service can have published ports.
             None => self.delete(&definition, &name.to_ascii_lowercase(), None).await,
-        }
+        };
+        // A declaration outlasts the services of a re-created network.
+        deleted.or_else(|it| if was_single && it.kind() == NotFound { Ok(()) } else { Err(it) })
     }
 
-    /// Deletes one scope's service, or with `None` all that has this name. A project's ports close
+    /// Deletes one scope's service, or with `None` all services with this name. A project's ports close
     /// once its labels no longer request them.
     async fn delete(&self, network: &Definition, name: &str, only: Option<Scope>) -> Answer<()> {
         let (id, own, scope) = (network.id, name.to_owned(), only.clone());
@@ -364,8 +370,10 @@ fn no_service(network: &Definition, name: &str) -> AgentError {
 
 /// Prepares a service for the decision whether it is down.
 pub(crate) fn monitored(node: &Node, mut view: ServiceView) -> Monitored {
-    let network = view.service.network_id;
+    let (network, is_served) = (view.service.network_id, view.is_served());
     if let Some(unhealthy) = &mut view.unhealthy {
+        // Doctor reports these separately. Without a backend, they show that the service is needed.
+        unhealthy.retain(|one| !is_served || one.faults.state != BackendState::Standby);
         unhealthy.retain(|one| !stopping::contains(node, network, one.container.endpoint));
     }
     let settings = declarations::settings(node, network, view.short_name());

@@ -1,0 +1,146 @@
+//! Checks the single services (ADR 94).
+
+use weft_agent_client::failed_nodes::abridged;
+use weft_agent_client::single::{Owner, OwnerState};
+use weft_agent_client::views::{Condition, Finding};
+use weft_api::Definition;
+use weft_collections::SortedSet;
+use weft_node::Node;
+use weft_node::capabilities::{Capability, members_lacking};
+use weft_node::catalog::{Network, Single};
+use weft_node::services::scoped::Scope;
+use weft_node::services::single::rivals;
+
+/// Returns a single service's owner, with the state of its node.
+pub fn owner_of(node: &Node, single: &Single) -> Owner {
+    let Some(id) = single.owner else { return Owner { host: None, state: OwnerState::Undecided } };
+    let Some(member) = node.db().member(id).filter(|it| !it.state.is_gone()) else {
+        return Owner { host: Some(single.owner_name.clone()), state: OwnerState::Removed };
+    };
+    let state = if member.state.is_live() { OwnerState::Alive } else { OwnerState::Unreachable };
+    Owner { host: Some(member.name.clone()), state }
+}
+
+/// Checks the single services of all networks.
+pub fn checks(node: &Node) -> Vec<Finding> {
+    let older = members_lacking(node, Capability::SingleServices);
+    let older = Vec::from_iter(older.map(|member| format!("`{}`", member.name)));
+    let mut findings = Vec::new();
+    for (id, known) in node.catalog().networks() {
+        let Some(network) = node.db().definition(id) else { continue };
+        for single in known.singles() {
+            let service = Service { node, network, known, single };
+            findings.extend(service.unsupported(&older));
+            findings.extend(service.removed_owner().or_else(|| service.contested()));
+            findings.extend(service.standby());
+        }
+    }
+    findings
+}
+
+struct Service<'a> {
+    node: &'a Node,
+    network: &'a Definition,
+    known: &'a Network,
+    single: &'a Single,
+}
+
+impl Service<'_> {
+    /// Returns the short name, unless another project has it too.
+    fn name(&self) -> String {
+        let name = &self.single.name;
+        let namesakes = self.known.singles().iter().filter(|it| it.name == *name).count();
+        let is_ambiguous = namesakes > 1 || self.known.services_named(name).len() > 1;
+        if is_ambiguous { self.single.unique_name() } else { name.clone() }
+    }
+
+    fn subject(&self) -> String {
+        format!("the single service `{}` in `{}`", self.name(), self.network.name)
+    }
+
+    /// A project's unique name moves its service in all networks at once.
+    fn move_command(&self, host: &str) -> String {
+        let name = self.single.unique_name();
+        match self.single.declared_in.project() {
+            Some(_) => format!("`weft service move {name} --to {host}`"),
+            None => {
+                format!("`weft service move {name} --to {host} --network {}`", self.network.name)
+            }
+        }
+    }
+
+    fn unsupported(&self, older: &[String]) -> Option<Finding> {
+        let hosts = (!older.is_empty()).then(|| abridged(older))?;
+        let detail = format!(
+            "{} is not enforced on {hosts}, whose release of Weft lacks single services",
+            self.subject()
+        );
+        let hint = format!("upgrade Weft on {hosts}; until then, run no second container");
+        let name = self.name();
+        let condition = Condition::SingleServiceUnsupported(&name, &self.network.name);
+        Some(Finding::fail(condition, detail, hint))
+    }
+
+    fn removed_owner(&self) -> Option<Finding> {
+        let Owner { host, state } = owner_of(self.node, self.single);
+        let host = host.filter(|_| state == OwnerState::Removed)?;
+        let (name, network) = (self.name(), &self.network.name);
+        let detail =
+            format!("{} belongs to `{host}`, which was removed from the cluster", self.subject());
+        let hint = format!(
+            "restore its data on a host and run {}, or run `weft service rm {name} --network \
+             {network}`",
+            self.move_command("HOST")
+        );
+        Some(Finding::fail(Condition::SingleServiceOwnerRemoved(&name, network), detail, hint))
+    }
+
+    fn contested(&self) -> Option<Finding> {
+        let owner = owner_of(self.node, self.single).host?;
+        let rivals = rivals(self.node, self.network, self.single);
+        let rivals = Vec::from_iter(rivals.iter().map(|host| format!("`{host}`")));
+        let rivals = (!rivals.is_empty()).then(|| abridged(&rivals))?;
+        let detail = format!(
+            "{} belonged to `{owner}` and to {rivals} at the same time; `{owner}` has won, but \
+             clients may have written to {rivals} too",
+            self.subject()
+        );
+        let hint = format!(
+            "compare the data; then confirm the owner with {}, or name the other host instead",
+            self.move_command(&owner)
+        );
+        let name = self.name();
+        let condition = Condition::SingleServiceContested(&name, &self.network.name);
+        Some(Finding::warn(condition, detail, hint))
+    }
+
+    fn standby(&self) -> Option<Finding> {
+        let (single, owner) = (self.single, owner_of(self.node, self.single).host?);
+        let mut all = Vec::from_iter(self.known.containers());
+        all.retain(|(_, it)| it.is_standby() && Some(it.node) != single.owner && single.covers(it));
+        let described = all.iter().map(|(id, it)| {
+            format!("`{}` on `{}`", it.display_name(*id), self.node.member_name(it.node))
+        });
+        let described = Vec::from_iter(described.collect::<SortedSet<_>>());
+        let (id, first) = all.first()?;
+        let (container, host) = (first.display_name(*id), self.node.member_name(first.node));
+        let (name, network) = (self.name(), &self.network.name);
+        let is_of_other_project = !single.declared_in.includes(first.project());
+        let has_shared_names = !self.node.catalog().has_project_names(self.network.id);
+        let hint = if single.scope == Scope::Network && is_of_other_project && has_shared_names {
+            format!(
+                "to give each project its own names, run `weft network names {network} project`"
+            )
+        } else {
+            format!(
+                "on `{host}`, run `docker rm --force {container}`; or if that container has your \
+                 data, run {}",
+                self.move_command(&host)
+            )
+        };
+        let summary =
+            format!("{} belongs to `{owner}`, so these containers get no clients", self.subject());
+        let finding = Finding::warn(Condition::SingleServiceStandby(&name, network), summary, hint);
+        Some(finding.with_specifics(&abridged(&described)))
+    }
+}
