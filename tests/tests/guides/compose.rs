@@ -76,10 +76,11 @@ async fn a_project_keeps_its_data_and_doctor_reports_a_second_database() {
     paste(&machines, H2, "docker compose rm --stop --force app");
     serves_orders(&machines, H2).await;
 
-    let warns = || machines.sh(H1, &doctor).stdout.contains("stateful name");
+    let warns = || machines.sh(H1, &doctor).stdout.contains("get no clients");
     paste(&machines, H2, "docker compose up -d db");
     eventually("doctor reports the second database", async || warns().then_some(())).await;
     eprint!("{}", machines.sh(H1, &doctor).stdout);
+    serves_orders(&machines, H2).await;
     paste(&machines, H2, &remove);
     eventually("the warning ends", async || (!warns()).then_some(())).await;
     serves_orders(&machines, H1).await;
