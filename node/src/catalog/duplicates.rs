@@ -44,6 +44,15 @@ impl Network {
         });
         conflict_winner(&Vec::from_iter(claims))
     }
+
+    /// Returns a network whose containers have only these forwarding entries.
+    #[cfg(test)]
+    pub(crate) fn of_peers(peers: &[(EndpointId, PeerRecord)]) -> Self {
+        let containers = peers.iter().map(|(id, peer)| {
+            (*id, Container { peer_record: Some(peer.encode()), ..Container::default() }.into())
+        });
+        Self { containers: containers.collect(), ..Self::default() }
+    }
 }
 
 impl Node {
