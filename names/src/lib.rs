@@ -31,7 +31,7 @@ pub use egress::{EgressFilter, QueryFlow};
 #[doc(hidden)]
 pub use projects::{
     Choice, Membership, NameKind, NameMode, NameRule, Project, ProjectNames, ProjectService,
-    ProjectUpdate,
+    ProjectUpdate, UniqueNames,
 };
 pub use query::{addresses, ask, unqualify};
 pub use update::Update;

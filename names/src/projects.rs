@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use weft_api::{EndpointId, NetworkId};
+use weft_collections::SortedMap;
 
 use crate::zone::TASKS;
 use crate::zone::swarm::service_of_task;
@@ -133,16 +134,28 @@ impl fmt::Display for NameMode {
 pub struct ProjectNames {
     /// The names that the project's own clients never get from another project.
     pub all: BTreeSet<String>,
-    /// Those of `all` that no client gets from another project: `blog_db` and `blog-db-1`.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub unique: BTreeSet<String>,
+    /// The project's Weft networks, each with the names there that precede other projects' aliases.
+    pub networks: SortedMap<NetworkId, UniqueNames>,
 }
+
+/// The names of containers and services that are more than aliases, in lower case.
+pub type UniqueNames = SortedMap<String, NameKind>;
 
 impl ProjectNames {
     /// Adds the names of `other`.
     pub fn merge(&mut self, other: &Self) {
         self.all.extend(other.all.iter().cloned());
-        self.unique.extend(other.unique.iter().cloned());
+        for (network, unique) in &other.networks {
+            let own = self.networks.entry(*network).or_default();
+            for (name, kind) in unique {
+                own.entry(name.clone()).and_modify(|it| *it = *kind.max(it)).or_insert(*kind);
+            }
+        }
+    }
+
+    /// Returns the kind of a lower-case name in a network, unless it is only an alias.
+    pub fn kind_in(&self, network: NetworkId, name: &str) -> Option<NameKind> {
+        self.networks.get(&network)?.get(name).copied()
     }
 }
 
@@ -178,7 +191,8 @@ pub enum ProjectUpdate {
 }
 
 /// Why a container has a name. Among other projects' containers, the highest kind wins.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum NameKind {
     /// An alias, a host name, or a Compose service's short name.
     Alias,
@@ -255,19 +269,11 @@ impl Choice {
         Self { rule: NameRule::OwnProject, projects: vec![Some(project.clone())] }
     }
 
-    /// Returns the choice for a client whose project lacks the lower-case `name`. `holders` are the
-    /// running containers with the name, and `reserving` the projects for which it is unique.
-    pub fn among<'a>(
-        name: &str,
-        holders: &mut dyn Iterator<Item = (Option<&'a Project>, NameKind)>,
-        reserving: &mut dyn Iterator<Item = &'a Project>,
-    ) -> Self {
-        let reserved = reserving.map(|project| {
-            let is_service = name.as_bytes().get(project.as_str().len()) == Some(&b'_');
-            (Some(project), if is_service { NameKind::Service } else { NameKind::Container })
-        });
+    /// Returns the choice for a client whose project lacks the name. `holders` are the running
+    /// containers with the name, and the projects that have it as more than an alias.
+    pub fn among(holders: &mut dyn Iterator<Item = (Option<&Project>, NameKind)>) -> Self {
         let (mut best, mut projects) = (NameKind::Alias, Vec::new());
-        for (project, kind) in holders.chain(reserved) {
+        for (project, kind) in holders {
             if kind > best {
                 (best, projects) = (kind, Vec::new());
             }

@@ -146,7 +146,8 @@ impl Search<'_> {
         self.view.networks.iter().any(|network| {
             let Some(id) = network.id else { return false };
             let names = || network.unqualified(&name).into_iter().chain([&*name]);
-            if names().any(|name| self.zone.withheld.contains(&(id, name.to_owned()))) {
+            let mut targets = names().map(|it| network.links.get(it).map_or(it, String::as_str));
+            if targets.any(|name| self.zone.withheld.contains(&(id, name.to_owned()))) {
                 return true;
             }
             names().any(|name| {

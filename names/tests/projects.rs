@@ -4,8 +4,8 @@ use std::net::IpAddr;
 
 use weft_api::{EndpointId, NetworkId};
 use weft_names::{
-    ContainerRecord, Directory, Inspection, Membership, ProjectNames, ProjectService,
-    ProjectUpdate, ServiceRecord, SwarmRecord, Transport, Update, View, ViewNetwork,
+    ContainerRecord, Directory, Membership, NameKind, ProjectNames, ProjectService, ProjectUpdate,
+    ServiceRecord, SwarmRecord, Transport, Update, View, ViewNetwork,
 };
 
 const SHARED: NetworkId = NetworkId::from_bytes([1; 16]);
@@ -83,9 +83,11 @@ impl Resolver {
 
     /// Stops a project's container, whose names the project keeps.
     fn stop(&mut self, number: u8, project: &str, service: &str) {
-        let unique = [format!("{project}-{service}-1"), format!("{project}_{service}")];
-        let all = unique.iter().cloned().chain([service.to_owned()]).collect();
-        let names = ProjectNames { all, unique: unique.into() };
+        let unique = [
+            (format!("{project}-{service}-1"), NameKind::Container),
+            (format!("{project}_{service}"), NameKind::Service),
+        ];
+        let names = names_in(SHARED, service, &unique);
         self.apply(ProjectUpdate::Names(project.parse().expect("a name"), names));
         self.0.apply(Update::ContainerRemoved { network: SHARED, endpoint: endpoint(number) });
     }
@@ -116,6 +118,14 @@ impl Resolver {
     #[track_caller]
     fn expect(&self, client: u8, name: &str, addresses: &[u8]) {
         assert_eq!(self.resolve(client, name).as_deref(), Some(addresses), "{name} for {client}");
+    }
+}
+
+fn names_in(network: NetworkId, alias: &str, unique: &[(String, NameKind)]) -> ProjectNames {
+    let all = unique.iter().map(|(name, _)| name.clone()).chain([alias.to_owned()]).collect();
+    ProjectNames {
+        all,
+        networks: [(network, unique.iter().cloned().collect())].into_iter().collect(),
     }
 }
 
@@ -237,8 +247,7 @@ fn stacks_have_their_own_aliases() {
 
 #[test]
 fn a_client_that_the_engine_has_not_reported_gets_only_unambiguous_names() {
-    let (resolver, mut view) = (Resolver::new(), view(50));
-    view.inspection = Inspection::Pending;
+    let (resolver, view) = (Resolver::new(), view(50));
     assert_eq!(resolver.resolve_in(&view, "proxy"), Some(vec![PROXY]));
     assert_eq!(resolver.resolve_in(&view, "db"), None);
     let query = weft_names::ask(0, "db").unwrap();
@@ -256,4 +265,14 @@ fn the_next_resolver_inherits_the_projects() {
     second.expect(BLOG_WEB, "db", &[]);
     second.expect(WIKI_WEB, "db", &[104]);
     assert!(second.0.snapshot().eq(first.0.snapshot()));
+}
+
+#[test]
+fn a_project_changes_no_answer_in_a_network_that_it_is_not_in() {
+    let mut resolver = Resolver::new();
+    let names = names_in(PRIVATE, "proxy", &[("my_proxy".to_owned(), NameKind::Service)]);
+    resolver.apply(ProjectUpdate::Names("my".parse().unwrap(), names));
+    resolver.add(SHARED, 6, Membership::default(), vec!["my_proxy".to_owned()], &[]);
+    resolver.expect(BLOG_WEB, "my_proxy", &[6]);
+    resolver.expect(50, "proxy", &[PROXY]);
 }

@@ -16,6 +16,7 @@ use weft_api::control::{
 use weft_api::driver::Scope;
 use weft_api::{Definition, NetworkId, Vni};
 use weft_collections::SharedSort;
+use weft_names::NameMode;
 use weft_networkdb::ClaimError;
 use weft_node::endpoints::{Endpoint, Reply};
 use weft_node::policies::{self, ICC_OPTION};
@@ -151,6 +152,11 @@ impl Networks {
         // into a policy, so that an upgrade does not cut the traffic of their networks.
         if Definition::is_built_in(&request.driver) && bridge::disables_icc(&request.options) {
             request.options.insert(ICC_OPTION.to_owned(), "false".to_owned());
+        }
+        let mode = request.options.get(NameMode::OPTION).and_then(|it| it.parse().ok());
+        if mode == Some(NameMode::Project) {
+            let name = request.name.clone();
+            self.core.with_node(move |node, _| name_modes::check_option(node, &name)).await??;
         }
         // An existing network gains `--docker` once its other settings have matched.
         let existing = self.definitions.named(&request.name).await?;

@@ -44,16 +44,17 @@ pub fn restrict(
         } else if let Some(own) = own {
             Ok(Choice::own(own))
         } else {
-            let mut holders = indexes.iter().map(|index| {
+            let holders = indexes.iter().map(|index| {
                 let ContainerView { container, membership, .. } = &containers[*index];
                 (
                     membership.project.as_ref(),
                     NameKind::of(meant, &container.names, Some(membership)),
                 )
             });
-            let reserving =
-                catalog.project_names().filter(|(_, names)| names.reserves(network, bare));
-            Ok(Choice::among(bare, &mut holders, &mut reserving.map(|(project, _)| project)))
+            let reserving = catalog.project_names().filter_map(|(project, names)| {
+                Some((Some(project), names.kind_in(network, bare)?))
+            });
+            Ok(Choice::among(&mut holders.chain(reserving)))
         };
         let rule = choice.as_ref().map_or_else(|rule| *rule, |choice| choice.rule);
         let admits =

@@ -71,7 +71,7 @@ impl Coordinator {
             plan.steps.push(Step::RecoverEngine);
         }
         self.services.decide(node, inputs, &mut self.records, &mut plan, now);
-        self.project_names.decide(node, (engine, &self.records), &mut plan, now);
+        self.project_names.decide(node, engine, &mut plan, now);
         self.readiness.decide(node, engine, &self.records, &mut self.lookups, &mut plan, now);
         self.aliases.decide(node, inputs, &self.records, &mut self.lookups, &mut plan, now);
         plan.steps.extend(self.lookups.end_round().into_iter().map(Step::Resolve));

@@ -5,13 +5,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use weft_collections::{SortedMap, SortedSet};
-use weft_names::{Project, ProjectNames};
+use weft_names::{NameKind, Project, ProjectNames};
 use weft_node::Node;
-use weft_node::access::swarm_services::SwarmServices;
 use weft_node::projects::STACK;
 use weft_node::projects::names::{self, Source};
 
-use crate::engine::{ProjectContainer, ProjectContainers, Service, Snapshot};
+use crate::engine::{Network, ProjectContainers, Service, Snapshot};
 use crate::plan::Plan;
 
 /// How long a project keeps a name after the removal of the last container or service with it.
@@ -19,113 +18,128 @@ use crate::plan::Plan;
 const LINGER: Duration = Duration::from_secs(60);
 /// The interval for comparing the records although the engine has not changed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// The room for the names in one record, with three bytes of JSON for each.
-const RECORD_BYTES_MAX: usize = 15 << 10;
+/// The most that JSON adds to a name.
+const JSON_BYTES: usize = 15;
+/// The room for the names in one record.
+const RECORD_BYTES_MAX: usize = 14 << 10;
 
-type Wanted = SortedMap<Project, ProjectNames>;
+type Records = SortedMap<(Source, Project), ProjectNames>;
 type Services = SortedMap<String, Arc<Service>>;
 
-/// Keeps this node's records of project names up to date.
+/// Keeps the records of this host's projects, and on a manager of the Swarm's, up to date.
 #[derive(Debug, Default)]
 pub(crate) struct ProjectNamesWriter {
     /// Since when each published name has had no container or service.
     missing: SortedMap<(Source, Project, String), Instant>,
-    seen: Option<Seen>,
+    /// The inputs of the last round, and when to repeat it with the same inputs.
+    last: Option<(Inputs, Option<Instant>)>,
 }
 
-/// The inputs of the last round.
+/// The engine's objects and the numbers whose change starts a round.
 #[derive(Debug)]
-struct Seen {
+struct Inputs {
     containers: Arc<ProjectContainers>,
     services: Option<Arc<Services>>,
-    /// The numbers of Swarm services in Weft networks, and of the engine's Weft networks.
-    counts: (usize, usize),
-    is_enabled: bool,
-    due: Option<Instant>,
+    networks: Option<Arc<Vec<Network>>>,
+    /// The numbers of the cluster's networks and projects, and of the engine's Weft networks.
+    counts: [usize; 3],
+}
+
+impl Inputs {
+    fn of(node: &Node, engine: &Snapshot) -> Self {
+        let projects = node.catalog().project_names().count();
+        Self {
+            containers: engine.project_containers.clone(),
+            services: engine.services.get().cloned(),
+            networks: engine.networks.get().cloned(),
+            counts: [node.db().definitions().count(), projects, node.endpoints().holds().count()],
+        }
+    }
+
+    fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.containers, &other.containers)
+            && self.services.as_ref().map(Arc::as_ptr) == other.services.as_ref().map(Arc::as_ptr)
+            && self.networks.as_ref().map(Arc::as_ptr) == other.networks.as_ref().map(Arc::as_ptr)
+            && self.counts == other.counts
+    }
 }
 
 impl ProjectNamesWriter {
     pub(crate) fn decide(
         &mut self,
         node: &mut Node,
-        (engine, records): (&Snapshot, &SwarmServices),
+        engine: &Snapshot,
         plan: &mut Plan,
         now: Instant,
     ) {
-        let mut seen = Seen {
-            containers: engine.project_containers.clone(),
-            services: engine.services.get().cloned(),
-            counts: (records.len(), node.endpoints().holds().count()),
-            is_enabled: node.catalog().uses_project_names(),
-            due: None,
-        };
-        let is_current = self.seen.as_ref().is_some_and(|last| {
-            last.has_inputs_of(&seen) && last.due.is_none_or(|due| !plan.is_due(due, now))
+        let inputs = Inputs::of(node, engine);
+        let is_current = self.last.as_ref().is_some_and(|(last, due)| {
+            last.is_same(&inputs) && due.is_none_or(|due| !plan.is_due(due, now))
         });
         if is_current || !node.db().is_ready() {
             return;
         }
-        let mut sources = vec![(
-            Source::Engine(node.id()),
-            of_containers(node, engine),
-            seen.containers.is_complete(),
-        )];
-        sources.extend(
-            seen.services.as_ref().map(|all| (Source::Swarm, of_swarm(all, records), true)),
-        );
-        let (stored, before) = (names::all(node), std::mem::take(&mut self.missing));
-        let mut is_busy = false;
-        for (source, mut wanted, is_complete) in sources {
-            wanted.retain(|_, _| seen.is_enabled);
-            for ((_, project), old) in stored.iter().filter(|((of, _), _)| *of == source) {
-                let new = wanted.entry(project.clone()).or_default();
-                for name in old.all.difference(&new.all).cloned().collect::<Vec<_>>() {
-                    let key = (source, project.clone(), name.clone());
-                    let since = before.get(&key).copied().filter(|_| is_complete).unwrap_or(now);
-                    if now < since + LINGER {
-                        self.missing.extend(is_complete.then_some((key, since)));
-                        new.unique.extend(old.unique.get(&name).cloned());
-                        new.all.insert(name);
+        let stored = names::all(node);
+        let (mut wanted, mut complete) = of_swarm(node, engine);
+        wanted.extend(of_containers(node, engine, &stored));
+        complete.extend(inputs.containers.is_complete().then(|| Source::Engine(node.id())));
+        self.keep_missing(&stored, &mut wanted, &complete, now);
+        let check = (!wanted.is_empty()).then_some(now + CHECK_INTERVAL);
+        let gone = stored.keys().filter(|(source, _)| source.is_gone(node));
+        wanted.extend(gone.map(|key| (key.clone(), ProjectNames::default())));
+        for (key, new) in wanted {
+            let new = truncated(new);
+            if stored.get(&key) != Some(&new)
+                && let Err(error) = names::set(node, (key.0, &key.1), &new, now)
+            {
+                let project = key.1.as_str();
+                tracing::warn!(project, %error, "cannot store a project's names; will retry");
+            }
+        }
+        let expiries = self.missing.values().map(|since| *since + LINGER).filter(|at| *at > now);
+        let due = expiries.chain(check).min();
+        due.into_iter().for_each(|due| plan.wake_at(due));
+        self.last = Some((inputs, due));
+    }
+
+    /// Adds the stored names that must not end yet. Only the names of the `complete` sources can
+    /// end, because the others may have unknown containers or services.
+    fn keep_missing(
+        &mut self,
+        stored: &Records,
+        wanted: &mut Records,
+        complete: &SortedSet<Source>,
+        now: Instant,
+    ) {
+        let before = std::mem::take(&mut self.missing);
+        for (key @ (source, project), old) in stored {
+            let is_complete = complete.contains(source);
+            if !is_complete && !wanted.contains_key(key) {
+                continue;
+            }
+            let new = wanted.entry(key.clone()).or_default();
+            for name in Vec::from_iter(old.all.difference(&new.all).cloned()) {
+                let key = (*source, project.clone(), name.clone());
+                let since = before.get(&key).copied().unwrap_or(now);
+                if !is_complete || now < since + LINGER {
+                    self.missing.insert(key, since);
+                    for (network, unique) in &old.networks {
+                        let kind = unique.get(&name).map(|kind| (name.clone(), *kind));
+                        new.networks.entry(*network).or_default().extend(kind);
                     }
-                }
-            }
-            is_busy |= !wanted.is_empty();
-            for (project, new) in wanted {
-                let new = truncated(new);
-                if stored.get(&(source, project.clone())) != Some(&new) {
-                    write(node, (source, &project), &new, now);
+                    new.all.insert(name);
                 }
             }
         }
-        for (source, project) in stored.keys() {
-            if source.is_gone(node) {
-                write(node, (*source, project), &ProjectNames::default(), now);
-            }
-        }
-        let expiry = self.missing.values().min().map(|since| *since + LINGER);
-        seen.due = expiry.into_iter().chain(is_busy.then_some(now + CHECK_INTERVAL)).min();
-        seen.due.into_iter().for_each(|due| plan.wake_at(due));
-        self.seen = Some(seen);
     }
 }
 
-impl Seen {
-    fn has_inputs_of(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.containers, &other.containers)
-            && self.services.as_ref().map(Arc::as_ptr) == other.services.as_ref().map(Arc::as_ptr)
-            && (self.counts, self.is_enabled) == (other.counts, other.is_enabled)
-    }
-}
-
-fn write(node: &mut Node, key: (Source, &Project), names: &ProjectNames, now: Instant) {
-    if let Err(error) = names::set(node, key, names, now) {
-        tracing::warn!(project = %key.1, %error, "cannot store a project's names; will retry");
-    }
-}
-
-/// Keeps the shortest names that fit into a record. A service's name is usually among them.
+/// Keeps the valid names, and the shortest if not all fit into a record. A service's name is
+/// usually among them.
 fn truncated(mut names: ProjectNames) -> ProjectNames {
-    let size = |name: &String| (name.len() + 3) * (1 + usize::from(names.unique.contains(name)));
+    names.all.retain(|name| weft_node::is_hostname(name));
+    let copies = |name: &String| names.networks.values().filter(|it| it.contains_key(name)).count();
+    let size = |name: &String| (name.len() + JSON_BYTES) * (1 + copies(name));
     if names.all.iter().map(size).sum::<usize>() > RECORD_BYTES_MAX {
         let by_length: SortedSet<_> = names.all.iter().map(|it| (size(it), it.clone())).collect();
         let mut total = 0;
@@ -133,51 +147,92 @@ fn truncated(mut names: ProjectNames) -> ProjectNames {
             total += size;
             if total > RECORD_BYTES_MAX {
                 names.all.remove(&name);
-                names.unique.remove(&name);
             }
         }
+    }
+    for unique in names.networks.values_mut() {
+        unique.retain(|name, _| names.all.contains(name));
     }
     names
 }
 
-/// Collects the names of the projects that have a member in a Weft network. A name is unique only
-/// if its own member is in one.
-fn collect(members: &mut dyn Iterator<Item = (Project, ProjectNames, bool)>) -> Wanted {
-    let (mut all, mut in_weft) = (Wanted::new(), SortedSet::new());
-    for (project, mut names, is_in_weft) in members {
-        names.all.retain(|name| weft_node::is_hostname(name));
-        names.unique.retain(|name| is_in_weft && names.all.contains(name));
-        in_weft.extend(is_in_weft.then(|| project.clone()));
-        all.entry(project).or_default().merge(&names);
+/// Collects the names of the projects that have a container in a Weft network, on any host.
+fn of_containers(node: &Node, engine: &Snapshot, stored: &Records) -> Records {
+    let held = |id: &String| node.endpoints().hold(id).map(|hold| hold.network);
+    let listed = engine.networks.get().into_iter().flat_map(|all| all.iter());
+    let by_name: SortedMap<_, _> =
+        listed.filter_map(|it| Some((&it.name, held(&it.id)?))).collect();
+    let weft_network = |(name, id): &(String, String)| {
+        // A Swarm's worker drops a network with its last running container.
+        let named = || node.db().definition_by_name(name).map(|network| network.id);
+        held(id).or_else(|| by_name.get(name).copied()).or_else(named)
+    };
+    let (source, mut all) = (Source::Engine(node.id()), Records::new());
+    for container in engine.project_containers.iter() {
+        let networks = container.networks.iter().filter_map(weft_network);
+        let networks = networks.map(|network| (network, container.unique.clone())).collect();
+        let names = ProjectNames { all: container.names.clone(), networks };
+        all.entry((source, container.project.clone())).or_default().merge(&names);
     }
-    all.retain(|project, _| in_weft.contains(project));
+    let others = stored.iter().filter(|((of, _), it)| *of != source && !it.networks.is_empty());
+    let elsewhere: SortedSet<_> = others.map(|((_, project), _)| project).collect();
+    all.retain(|(_, project), names| !names.networks.is_empty() || elsewhere.contains(project));
     all
 }
 
-fn of_containers(node: &Node, engine: &Snapshot) -> Wanted {
+/// On a manager, returns a record for each Weft network of each stack, and the sources of this
+/// Swarm. Another Swarm can be in the same cluster.
+fn of_swarm(node: &Node, engine: &Snapshot) -> (Records, SortedSet<Source>) {
+    let Some(services) = engine.services.get() else { return Default::default() };
+    let networks = crate::swarm::networks(node, engine);
+    let source = |id: &str| networks.get(id).copied().map(Source::Swarm);
+    let (mut all, mut of_stacks) = (Records::new(), SortedMap::<Project, Vec<String>>::new());
+    for Service { spec, .. } in services.values().map(Arc::as_ref) {
+        let project = spec.labels.get(STACK).and_then(|name| name.parse::<Project>().ok());
+        let Some(project) = project else { continue };
+        let aliases = spec.networks().iter().flat_map(|network| &network.aliases);
+        let names = aliases
+            .chain([&spec.name])
+            .chain(spec.host_name())
+            .map(|name| name.to_ascii_lowercase());
+        of_stacks.entry(project.clone()).or_default().extend(names);
+        for &network in spec.networks().iter().filter_map(|it| networks.get(it.target.as_str())) {
+            let record = all.entry((Source::Swarm(network), project.clone())).or_default();
+            let unique = record.networks.entry(network).or_default();
+            unique.insert(spec.name.to_ascii_lowercase(), NameKind::Service);
+        }
+    }
+    for ((_, project), record) in &mut all {
+        record.all.extend(of_stacks[project].iter().cloned());
+    }
     let listed = engine.networks.get().into_iter().flat_map(|all| all.iter());
-    let held = listed.filter(|network| node.endpoints().hold(&network.id).is_some());
-    let held: SortedSet<&String> = held.map(|network| &network.name).collect();
-    let is_weft = |(name, id): &(String, String)| {
-        // A Swarm's worker drops a network with its last running container.
-        node.endpoints().hold(id).is_some()
-            || held.contains(name)
-            || node.db().definition_by_name(name).is_some()
-    };
-    let member = |it: &ProjectContainer| {
-        (it.project.clone(), it.names.clone(), it.networks.iter().any(is_weft))
-    };
-    collect(&mut engine.project_containers.iter().map(member))
+    let own = listed.filter_map(|it| source(&it.id)).chain(all.keys().map(|key| key.0)).collect();
+    (all, own)
 }
 
-fn of_swarm(services: &Services, records: &SwarmServices) -> Wanted {
-    let in_weft: SortedSet<&String> = records.values().map(|service| &service.id).collect();
-    let member = |service: &Arc<Service>| {
-        let project = service.spec.labels.get(STACK)?.parse().ok()?;
-        let aliases = service.spec.networks().iter().flat_map(|network| &network.aliases);
-        let all = aliases.chain([&service.spec.name]).map(|name| name.to_ascii_lowercase());
-        let unique = [service.spec.name.to_ascii_lowercase()].into();
-        Some((project, ProjectNames { all: all.collect(), unique }, in_weft.contains(&service.id)))
-    };
-    collect(&mut services.values().filter_map(member))
+#[cfg(test)]
+mod tests {
+    use weft_api::NetworkId;
+
+    use super::*;
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "the start of virtual time has no other source")]
+    fn a_name_ends_a_minute_after_its_removal_and_only_for_a_complete_source() {
+        let [own, other] = [1, 2].map(|id| Source::Swarm(NetworkId::from_bytes([id; 16])));
+        let names = ProjectNames { all: ["db".to_owned()].into(), ..ProjectNames::default() };
+        let stored: Records = [own, other]
+            .into_iter()
+            .map(|it| ((it, "shop".parse().unwrap()), names.clone()))
+            .collect();
+        let (mut writer, start) = (ProjectNamesWriter::default(), Instant::now());
+        let mut written_after = |time| {
+            let mut wanted = Records::new();
+            writer.keep_missing(&stored, &mut wanted, &[own].into(), start + time);
+            Vec::from_iter(wanted.into_iter().map(|((source, _), it)| (source, it.all.len())))
+        };
+        assert_eq!(written_after(Duration::ZERO), [(own, 1)]);
+        assert_eq!(written_after(LINGER / 2), [(own, 1)]);
+        assert_eq!(written_after(LINGER), [(own, 0)]);
+    }
 }

@@ -20,5 +20,5 @@ pub use membership::SwarmIdentity;
 pub(crate) use readiness::Readiness;
 pub use remnants::{Remnants, abandoned_networks, is_abandoned};
 pub(crate) use repair::{AllocationRetry, NetworkRemovals};
-pub(crate) use services::ServiceRecords;
+pub(crate) use services::{ServiceRecords, networks};
 pub use services::{tasks_without_network, unattached_labels};

@@ -97,7 +97,7 @@ pub struct NetworkCreateArgs {
     pub ipam_options: Vec<KeyValue>,
 }
 
-// The additional flags of `weft network create`. Clap would use a doc comment as the command's help.
+// The additional flags of `weft network create`. Clap would use a doc comment as the help.
 #[derive(Debug, Args)]
 pub(crate) struct NetworkCreateFlags {
     /// Also create the network in the Docker Engine of every host, now and later. On a Swarm

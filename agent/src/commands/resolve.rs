@@ -56,7 +56,8 @@ async fn all_named(client: &Client, name: &str) -> Called<Listing<ContainerView>
 
 async fn not_found(client: &Client, name: &str, is_complete: bool) -> Failure {
     if all_named(client, name).await.is_ok_and(|all| !all.items.is_empty()) {
-        let error = format!("`{name}` belongs to a project that has no running container with it");
+        let error =
+            format!("`{name}` belongs to a project whose container with that name does not run");
         return Failure::failed(error).with_hint(
             "start that container, or remove it and wait a minute; `weft doctor` names it",
         );

@@ -24,8 +24,6 @@ pub(crate) struct Projects {
     names: SortedMap<Project, ProjectNames>,
     /// The projects that have each of the `names`.
     by_name: SortedMap<String, SortedSet<Project>>,
-    /// The projects for which each name is unique.
-    by_unique_name: SortedMap<String, SortedSet<Project>>,
     /// The services by name and project. A project's service is also listed under its unique name.
     services: SortedMap<Key, SortedMap<Option<Project>, ProjectService>>,
 }
@@ -37,7 +35,7 @@ impl Projects {
             ProjectUpdate::Member(network, id, new) => self.set_member((network, id), new),
             ProjectUpdate::Names(project, names) => self.set_names(project, names),
             ProjectUpdate::AllNames(all) => {
-                (self.names, self.by_name, self.by_unique_name) = Default::default();
+                (self.names, self.by_name) = Default::default();
                 all.into_iter().for_each(|(project, names)| self.set_names(project, names));
             }
             ProjectUpdate::Service(service) => self.set_service(&service),
@@ -78,17 +76,11 @@ impl Projects {
 
     fn set_names(&mut self, project: Project, new: ProjectNames) {
         let old = self.names.remove(&project).unwrap_or_default();
-        let indexes = [
-            (&mut self.by_name, &old.all, &new.all),
-            (&mut self.by_unique_name, &old.unique, &new.unique),
-        ];
-        for (index, old, new) in indexes {
-            old.iter().for_each(|name| remove_from_index(index, name, project.clone()));
-            for name in new {
-                index.entry(name.clone()).or_default().insert(project.clone());
-            }
+        old.all.iter().for_each(|name| remove_from_index(&mut self.by_name, name, project.clone()));
+        for name in &new.all {
+            self.by_name.entry(name.clone()).or_default().insert(project.clone());
         }
-        if !new.all.is_empty() {
+        if new != ProjectNames::default() {
             self.names.insert(project, new);
         }
     }
@@ -152,22 +144,36 @@ impl Zone {
     }
 
     /// Whether the answer for a lower-case name in a network depends on the client's project: the
-    /// name is one project's, and another project or container has it too.
-    pub(crate) fn is_contested(&self, network: NetworkId, name: &str) -> bool {
-        let bare = name.strip_prefix(TASKS).unwrap_or(name);
-        if !self.projects.covers(network) || self.is_network_service(network, bare) {
+    /// name is one project's, and another project or container has it too. Besides the network's
+    /// projects, only that of the client counts.
+    pub(crate) fn is_contested(
+        &self,
+        network: NetworkId,
+        name: &str,
+        client: Option<&Project>,
+    ) -> bool {
+        let (bare, projects) = (name.strip_prefix(TASKS).unwrap_or(name), &self.projects);
+        if !self.has_project_names(network, bare) {
             return false;
         }
         let holders = self.networks.get(&network).and_then(|it| it.by_name.get(bare));
-        let running = holders.into_iter().flatten().map(|id| self.projects.of(network, *id));
-        let mut all =
-            running.chain(self.projects.by_name.get(bare).into_iter().flatten().map(Some));
+        let running = holders.into_iter().flatten().map(|id| projects.of(network, *id));
+        let others = projects.by_name.get(bare).into_iter().flatten();
+        let others = others.filter(|it| projects.names[*it].networks.contains_key(&network));
+        let own = client.filter(|project| self.project_has(project, bare));
+        let mut all = running.chain(others.chain(own).map(Some));
         all.next().is_some_and(|first| all.any(|other| other != first))
     }
 
-    /// Whether a name is unique to a project, also while that project's container does not run.
-    pub(crate) fn is_reserved(&self, name: &str) -> bool {
-        self.projects.by_unique_name.contains_key(name.strip_prefix(TASKS).unwrap_or(name))
+    /// Lists the projects that have a name as more than an alias, also if its container is stopped.
+    pub(crate) fn reserving(
+        &self,
+        network: NetworkId,
+        name: &str,
+    ) -> Vec<(Option<&Project>, NameKind)> {
+        let (bare, projects) = (name.strip_prefix(TASKS).unwrap_or(name), &self.projects);
+        let all = projects.by_name.get(bare).into_iter().flatten();
+        all.filter_map(|it| Some((Some(it), projects.names[it].kind_in(network, bare)?))).collect()
     }
 
     pub(super) fn is_network_service(&self, network: NetworkId, name: &str) -> bool {
@@ -190,9 +196,8 @@ impl Zone {
         });
         let services = self.projects.services_named(network, bare, None);
         let unique = services.into_iter().filter(|it| it.name != bare);
-        let mut holders = holders.chain(unique.map(|it| (it.project.as_ref(), NameKind::Service)));
-        let mut reserving = self.projects.by_unique_name.get(bare).into_iter().flatten();
-        Choice::among(bare, &mut holders, &mut reserving)
+        let holders = holders.chain(unique.map(|it| (it.project.as_ref(), NameKind::Service)));
+        Choice::among(&mut holders.chain(self.reserving(network, bare)))
     }
 
     /// Looks up a lower-case name. `own` is the client's project, if that project has the name.

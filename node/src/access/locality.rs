@@ -5,15 +5,23 @@ use std::time::Instant;
 
 use weft_api::NetworkId;
 use weft_collections::SortedMap;
-use weft_networkdb::FactError;
+use weft_networkdb::{Change, FactError, NetworkDb, TableEvent};
 
 use super::{declarations, read, records, write_limited};
-use crate::Node;
 use crate::catalog::Container;
 use crate::services::scoped::Scope;
+use crate::{HOSTNAMES_TABLE, Node};
 
 /// A record's key is the network's id, this byte, and the service's [key](Scope::key).
 const TAG: u8 = b'n';
+
+/// Whether a change to a table can change [`all`]. A container's entry names its project.
+pub(crate) fn depends_on(db: &NetworkDb, event: &TableEvent) -> bool {
+    &*event.table == declarations::TABLE
+        || (&*event.table == HOSTNAMES_TABLE
+            && event.change == Change::Create
+            && db.entry(event.network, declarations::TABLE, &event.key).is_some())
+}
 
 /// Lists the services' keys by network. One container's label suffices, and a command's setting
 /// overrides the labels.

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use weft_api::NetworkId;
-use weft_collections::SortedSet;
+use weft_collections::{SortedMap, SortedSet};
 use weft_names::Project;
 use weft_networkdb::{FactKind, MemberEvent, Output};
 
@@ -29,14 +29,11 @@ impl Default for Outdated {
 impl Outdated {
     pub(crate) fn observe(&mut self, output: &Output) {
         if let Output::Fact { kind: FactKind::ACCESS, subject, .. } = output {
-            match subject.strip_prefix(BY_NAME.as_bytes()).and_then(<[u8]>::split_first) {
-                Some((&mode::TAG, _)) => (self.modes, self.mode_records) = (true, true),
-                Some((&names::TAG, key)) => {
-                    if let Some(all) = &mut self.projects {
-                        all.extend(names::parse_key(key).map(|(_, project)| project));
-                    }
-                }
-                _ => {}
+            let key = subject.strip_prefix(BY_NAME.as_bytes()).unwrap_or_default();
+            if key.first() == Some(&mode::TAG) {
+                (self.modes, self.mode_records) = (true, true);
+            } else if let Some(all) = &mut self.projects {
+                all.extend(names::project_of(subject));
             }
         }
         let is_network = matches!(output, Output::Defined(_) | Output::Deleted(_));
@@ -46,11 +43,15 @@ impl Outdated {
                 output,
                 Output::Member(_) | Output::Fact { kind: FactKind::TUNNEL_END, .. }
             );
-        // A record can arrive before its node is known as a member.
-        if matches!(
-            output,
-            Output::Member(MemberEvent::Up(_) | MemberEvent::Left(_) | MemberEvent::Forgotten(_))
-        ) {
+        // A record can arrive before its node or its network is known.
+        if is_network
+            || matches!(
+                output,
+                Output::Member(
+                    MemberEvent::Up(_) | MemberEvent::Left(_) | MemberEvent::Forgotten(_)
+                )
+            )
+        {
             self.projects = None;
         }
     }
@@ -83,13 +84,17 @@ pub(crate) fn write_modes(node: &mut Node, records: Vec<(Vec<u8>, Vec<u8>)>, now
 
 /// Updates the catalog. Returns the networks whose mode has changed.
 pub(crate) fn update_catalog(node: &mut Node, now: Instant) -> Vec<NetworkId> {
-    let projects = node.outdated_projects.projects.replace(SortedSet::new());
-    let projects = projects.unwrap_or_else(|| {
-        let known = node.catalog().project_names().map(|(project, _)| project.clone());
-        known.chain(names::all(node).into_keys().map(|(_, project)| project)).collect()
-    });
-    for project in projects {
-        let names = names::merged(node, &project);
+    let changed: SortedMap<_, _> = match node.outdated_projects.projects.replace(SortedSet::new()) {
+        Some(some) => some.iter().map(|it| (it.clone(), names::merge(node, it))).collect(),
+        None => {
+            let mut all = names::merge_all(node);
+            for (project, _) in node.catalog().project_names() {
+                all.entry(project.clone()).or_default();
+            }
+            all
+        }
+    };
+    for (project, names) in changed {
         node.tracker.catalog.projects.set_names(project, names);
     }
     if !std::mem::take(&mut node.outdated_projects.modes) {

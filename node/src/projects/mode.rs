@@ -13,7 +13,7 @@ use weft_names::NameMode;
 use weft_networkdb::{FactError, FactKind};
 
 use crate::Node;
-use crate::access::{BY_NAME, first_version, next_version, read, write_limited};
+use crate::access::{BY_NAME, first_version, is_docker_id, next_version, read, write_limited};
 use crate::capabilities::{self, Capability};
 use crate::conflicts::named;
 
@@ -46,6 +46,11 @@ fn cluster_default(node: &Node) -> ClusterDefault {
 
 fn option(network: &Definition) -> Option<NameMode> {
     network.options.get(NameMode::OPTION)?.parse().ok()
+}
+
+/// Returns the mode that is stored under a network's name.
+pub fn of_name(node: &Node, network: &str) -> Option<NameMode> {
+    read(node, (BY_NAME, TAG, network.as_bytes())).map(|record: Record| record.mode)
 }
 
 /// Returns a network's mode.
@@ -94,6 +99,7 @@ pub(crate) fn repairs(node: &Node) -> Option<Vec<(Vec<u8>, Vec<u8>)>> {
     let (db, mut records) = (node.db(), Vec::new());
     for network in db.definitions().filter(|it| it.stamp.node == node.id()) {
         if let Some(mode) = option(network)
+            && !is_docker_id(&network.name)
             && record(node, network).is_none_or(|it| it.network != Some(network.id))
             && named(node, &network.name).is_some_and(|it| it.id == network.id)
         {
@@ -112,9 +118,7 @@ pub(crate) fn repairs(node: &Node) -> Option<Vec<(Vec<u8>, Vec<u8>)>> {
     if mode == cluster_default(node).mode {
         return Some(records);
     }
-    // A node that is about to join is its only member, but knows no address ranges.
-    let mut peers = db.members().filter(|it| it.id != node.id() && it.state.is_live());
-    if db.facts(FactKind::RANGES).next().is_none() || !peers.all(|it| db.facts_synced(it.id)) {
+    if !knows_all_networks(node, mode) {
         return None;
     }
     // All nodes write these records at about the same time. A concurrent command must win.
@@ -126,4 +130,21 @@ pub(crate) fn repairs(node: &Node) -> Option<Vec<(Vec<u8>, Vec<u8>)>> {
     let default = ClusterDefault { mode, since: since.unwrap_or_default() };
     records.extend(next_version(node, (BY_NAME, TAG, &[]), Some(default)));
     Some(records)
+}
+
+/// Whether this node may change the default to `mode`. A network that it does not know would change
+/// its mode too. Project names can wait for all members, but a failed member of an earlier release
+/// may never return.
+fn knows_all_networks(node: &Node, mode: NameMode) -> bool {
+    let (db, mut members, mut synced) = (node.db(), 0, 0);
+    for member in db.members().filter(|it| !it.state.is_gone()) {
+        let is_synced = member.id == node.id() || db.facts_synced(member.id);
+        if member.state.is_live() && !is_synced {
+            return false;
+        }
+        (members, synced) = (members + 1, synced + usize::from(member.state.is_live()));
+    }
+    // A node that is about to join is its only member, but knows no address ranges.
+    db.facts(FactKind::RANGES).next().is_some()
+        && if mode == NameMode::Project { synced == members } else { synced * 2 > members }
 }

@@ -1,73 +1,91 @@
 //! The names that each project has, also while its containers do not run.
 //!
 //! These are cluster-wide records, because a node that reboots while a peer is down cannot get that
-//! peer's tables. They belong to no network: a project's `db` on a private network must keep the
+//! peer's tables. They cover all networks: a project's `db` on a private network must keep the
 //! project's clients from another project's `db` in a shared one.
 
 use std::time::Instant;
 
-use weft_api::NodeId;
+use weft_api::{NetworkId, NodeId};
 use weft_collections::SortedMap;
 use weft_names::{Project, ProjectNames};
-use weft_networkdb::FactError;
+use weft_networkdb::{FactError, MemberState};
 
 use crate::Node;
 use crate::access::{BY_NAME, read, records, write_limited};
 
-/// A record's key is [`BY_NAME`], this byte, the id of the [`Source`], and the project's name.
-pub(crate) const TAG: u8 = b'p';
+/// A record's key is the [`Source`]'s network or else [`BY_NAME`], this byte, the source's node if
+/// it has one, and the project's name.
+const TAG: u8 = b'P';
 
 /// What has reported a project's names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Source {
     /// The engine of this node, for its containers.
     Engine(NodeId),
-    /// Any manager, for the Swarm's services.
-    Swarm,
+    /// Any manager of the Swarm that uses this network, for its stacks there. The record is dropped
+    /// with the network.
+    Swarm(NetworkId),
 }
 
 impl Source {
-    fn key(self, project: &Project) -> Vec<u8> {
-        let id = match self {
-            Self::Engine(id) => id,
-            Self::Swarm => NodeId::default(),
-        };
-        [id.as_bytes(), project.as_str().as_bytes()].concat()
+    fn key(self, project: &Project) -> (NetworkId, Vec<u8>) {
+        let project = project.as_str().as_bytes();
+        match self {
+            Self::Engine(id) => (BY_NAME, [id.as_bytes(), project].concat()),
+            Self::Swarm(network) => (network, project.to_vec()),
+        }
     }
 
-    /// Whether the source's node has left the cluster.
+    /// Whether the source's node is known to have left the cluster.
     pub fn is_gone(self, node: &Node) -> bool {
-        matches!(self, Self::Engine(id) if node.db().member(id).is_none_or(|it| it.state.is_gone()))
+        matches!(self, Self::Engine(id) if node.db().standing(id).is_some_and(MemberState::is_gone))
     }
 }
 
-/// Parses the part of a record's key after [`TAG`].
-pub(crate) fn parse_key(key: &[u8]) -> Option<(Source, Project)> {
-    let (id, project) = key.split_first_chunk()?;
-    let id = Some(NodeId::from_bytes(*id)).filter(|id| *id != NodeId::default());
-    Some((
-        id.map_or(Source::Swarm, Source::Engine),
-        std::str::from_utf8(project).ok()?.parse().ok()?,
-    ))
+fn parse_key(network: NetworkId, key: &[u8]) -> Option<(Source, Project)> {
+    let (source, project) = if network == BY_NAME {
+        let (id, project) = key.split_first_chunk()?;
+        (Source::Engine(NodeId::from_bytes(*id)), project)
+    } else {
+        (Source::Swarm(network), key)
+    };
+    Some((source, std::str::from_utf8(project).ok()?.parse().ok()?))
+}
+
+/// Returns the project of a record of this module.
+pub(super) fn project_of(subject: &[u8]) -> Option<Project> {
+    let (network, rest) = subject.split_first_chunk()?;
+    Some(parse_key(NetworkId::from_bytes(*network), rest.strip_prefix(&[TAG])?)?.1)
 }
 
 /// Lists all records.
 pub fn all(node: &Node) -> SortedMap<(Source, Project), ProjectNames> {
-    let all = records(node, TAG).filter(|(network, ..)| *network == BY_NAME);
-    all.filter_map(|(_, key, names)| Some((parse_key(key)?, names))).collect()
+    records(node, TAG).filter_map(|(of, key, names)| Some((parse_key(of, key)?, names))).collect()
 }
 
-/// Returns one source's record of a project.
-pub fn get(node: &Node, source: Source, project: &Project) -> ProjectNames {
-    read(node, (BY_NAME, TAG, &source.key(project))).unwrap_or_default()
+/// Combines the records of each project, except those of nodes that are no members.
+pub(super) fn merge_all(node: &Node) -> SortedMap<Project, ProjectNames> {
+    let mut merged = SortedMap::<_, ProjectNames>::new();
+    for ((source, project), names) in all(node) {
+        let is_member = |id| node.db().member(id).is_some_and(|it| !it.state.is_gone());
+        if !matches!(source, Source::Engine(id) if !is_member(id)) {
+            merged.entry(project).or_default().merge(&names);
+        }
+    }
+    merged
 }
 
-/// Combines the records of a project.
-pub(crate) fn merged(node: &Node, project: &Project) -> ProjectNames {
+/// Like [`merge_all`], for one project.
+pub(super) fn merge(node: &Node, project: &Project) -> ProjectNames {
     let members = node.db().members().filter(|it| !it.state.is_gone());
-    let mut names = get(node, Source::Swarm, project);
-    members.for_each(|member| names.merge(&get(node, Source::Engine(member.id), project)));
-    names
+    let swarms = node.db().definitions().map(|network| Source::Swarm(network.id));
+    let mut merged = ProjectNames::default();
+    for source in members.map(|member| Source::Engine(member.id)).chain(swarms) {
+        let (network, key) = source.key(project);
+        merged.merge(&read(node, (network, TAG, &key)).unwrap_or_default());
+    }
+    merged
 }
 
 /// Replaces one source's record of a project. Without names, the record is removed.
@@ -80,6 +98,6 @@ pub fn set(
     names: &ProjectNames,
     now: Instant,
 ) -> Result<(), FactError> {
-    let value = Some(names).filter(|names| !names.all.is_empty());
-    write_limited(node, (BY_NAME, TAG, &source.key(project)), value, now)
+    let (network, key) = source.key(project);
+    write_limited(node, (network, TAG, &key), Some(names).filter(|it| !it.all.is_empty()), now)
 }

@@ -22,6 +22,7 @@ use super::transient::concurrent_change;
 use super::{DEFINITION_TIMEOUT, Plugin, checked_id, is_swarm_network};
 use crate::control::{Answer, ErrorKind};
 use crate::drivers::ipam_driver::{GLOBAL_SPACE, LOCAL_SPACE};
+use crate::networks::name_modes::contradiction;
 use crate::runtime::errors::table_error;
 
 /// Suffixes of the address spaces of the engine's built-in IPAM driver.
@@ -295,7 +296,9 @@ impl Plugin {
             self.deletions.finish_deletions(Some(name), None).await?;
             if let Some(definition) = self.definitions.named(name).await? {
                 check_swarm_owner(&definition, swarm)?;
-                let contradictions = spec.contradictions(&definition);
+                let mut contradictions = spec.contradictions(&definition);
+                let options = &spec.settings.others;
+                contradictions.extend(contradiction(&self.core, &definition, options).await?);
                 let marked = swarm.is_none() || swarm_network_id(&definition) == swarm;
                 if contradictions.is_empty() && marked {
                     return Ok(definition);

@@ -1,12 +1,16 @@
 //! Reads and switches the mode of a network's names (ADR 93).
 
+use std::collections::BTreeMap;
+
 use weft_agent_client::error::AgentError;
 use weft_agent_client::failed_nodes::abridged;
 use weft_agent_client::names::NetworkNames;
 use weft_agent_diagnostics::doctor::projects::shared_names;
+use weft_api::Definition;
 use weft_names::NameMode;
+use weft_networkdb::Member;
 use weft_node::Node;
-use weft_node::capabilities::{Capability, members_without};
+use weft_node::capabilities::{Capability, members_lacking, members_without};
 use weft_node::projects::mode;
 
 use crate::control::{Answer, NetworkRef};
@@ -26,7 +30,7 @@ pub(crate) async fn name_mode(
         let old = mode::of(node, &definition);
         if let Some(new) = new {
             if new == NameMode::Project && old != new {
-                check_members(node)?;
+                refuse(&mut members_without(node, Capability::ProjectNames))?;
             }
             let written = mode::set(node, &definition, new, now);
             written.map_err(|error| record_error("the network's mode", &error))?;
@@ -44,8 +48,28 @@ pub(crate) async fn name_mode(
     Ok(names)
 }
 
-fn check_members(node: &Node) -> Answer<()> {
-    let older = members_without(node, Capability::ProjectNames);
+/// Refuses the option for project names while a member is known to lack them, unless the network's
+/// name has that mode already. A redeployment must not fail.
+pub(super) fn check_option(node: &Node, network: &str) -> Answer<()> {
+    if mode::of_name(node, network) == Some(NameMode::Project) {
+        return Ok(());
+    }
+    refuse(&mut members_lacking(node, Capability::ProjectNames))
+}
+
+/// Describes a network's mode, if these options select the other one.
+pub(crate) async fn contradiction(
+    core: &CoreHandle,
+    network: &Definition,
+    options: &BTreeMap<String, String>,
+) -> Answer<Option<String>> {
+    let wanted = options.get(NameMode::OPTION).and_then(|it| it.parse::<NameMode>().ok());
+    let (Some(wanted), network) = (wanted, network.clone()) else { return Ok(None) };
+    let mode = core.with_node(move |node, _| mode::of(node, &network)).await?;
+    Ok((mode != wanted).then(|| format!("it has {mode} names")))
+}
+
+fn refuse(older: &mut dyn Iterator<Item = &Member>) -> Answer<()> {
     let older = Vec::from_iter(older.map(|member| format!("`{}`", member.name)));
     if older.is_empty() {
         return Ok(());

@@ -69,6 +69,25 @@ pub fn ambiguous_names(network: NamedNetwork<'_>, older: &[String]) -> Vec<Findi
     findings
 }
 
+/// Reports the containers whose own name is another project's unique name, which takes precedence.
+pub fn overridden_names(
+    network: NamedNetwork<'_>,
+    reserving: &dyn Fn(&str) -> Option<Project>,
+) -> Vec<Finding> {
+    let containers = network.known.containers().filter(|_| network.has_project_names);
+    let findings = containers.filter_map(|(_, container)| {
+        let (name, net) = (container.names.first()?.to_ascii_lowercase(), network.name);
+        let project = reserving(&name).filter(|it| container.project() != Some(it))?;
+        let detail = format!(
+            "`{name}` is the name of a container, and in network `{net}` also the unique name of a \
+             service of project `{project}`"
+        );
+        let hint = "rename the container, because its clients get that service";
+        Some(Finding::warn(Condition::UniqueNameShared(&name, net), detail, hint))
+    });
+    findings.collect()
+}
+
 fn projects(holders: &[&Container]) -> String {
     let all: SortedSet<_> = holders.iter().filter_map(|it| it.project()).collect();
     abridged(&Vec::from_iter(all.into_iter().map(|project| format!("`{project}`"))))

@@ -175,6 +175,13 @@ pub(crate) struct ServiceSpec {
 #[serde(rename_all = "PascalCase", default)]
 struct TaskTemplate {
     networks: Vec<Attachment>,
+    container_spec: ContainerSpec,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct ContainerSpec {
+    hostname: Option<String>,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -233,6 +240,11 @@ impl ServiceSpec {
     pub(crate) fn networks(&self) -> &[Attachment] {
         let own = &self.task_template.networks;
         if own.is_empty() { &self.networks } else { own }
+    }
+
+    /// Returns the tasks' host name, which may be a template.
+    pub(crate) const fn host_name(&self) -> Option<&String> {
+        self.task_template.container_spec.hostname.as_ref()
     }
 
     pub(crate) fn is_dnsrr(&self) -> bool {

@@ -1,11 +1,11 @@
 //! The engine's Compose containers, running or not, and the names that they give their projects.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use weft_agent_client::docker_names::SHORT_ID_LENGTH;
 use weft_collections::{SortedMap, SortedSet};
-use weft_names::{Membership, Project, ProjectNames};
+use weft_names::{Membership, NameKind, Project, UniqueNames};
 use weft_node::projects::{COMPOSE_ONE_OFF, COMPOSE_PROJECT, COMPOSE_SERVICE, STACK};
 
 use super::ContainerSummary;
@@ -41,8 +41,10 @@ pub struct ProjectContainer {
     pub name: String,
     /// The Compose project.
     pub project: Project,
-    /// The names in all of the container's networks.
-    pub names: ProjectNames,
+    /// The names in all of the container's networks, in lower case.
+    pub names: BTreeSet<String>,
+    /// The container's name, and its service's unique name.
+    pub unique: UniqueNames,
     /// The engine's name and id of each network. The id is empty until the first start.
     pub networks: Vec<(String, String)>,
 }
@@ -57,15 +59,15 @@ impl ProjectContainer {
         let own = aliases.chain(&container.config.hostname).map(String::as_str);
         let short_id = container.id.get(..SHORT_ID_LENGTH);
         let own = own.filter(|it| !it.is_empty() && Some(*it) != short_id);
-        let (mut names, lasting) = (ProjectNames::default(), lasting_name(name));
-        names.unique.insert(project.qualify(&service));
-        if is_default_name(lasting, project.as_str(), &service) {
-            names.unique.insert(lasting.to_ascii_lowercase());
-        }
-        names.all.extend(own.chain([lasting, &service]).map(str::to_ascii_lowercase));
-        names.all.extend(names.unique.iter().cloned());
+        let unique = [
+            (lasting_name(name).to_ascii_lowercase(), NameKind::Container),
+            (project.qualify(&service), NameKind::Service),
+        ];
+        let all = own.chain([&*service]).chain(unique.iter().map(|(name, _)| name.as_str()));
+        let (names, unique) =
+            (all.map(str::to_ascii_lowercase).collect(), unique.into_iter().collect());
         let networks = networks().map(|(name, it)| (name.clone(), it.network_id.clone()));
-        Some(Self { name: name.to_owned(), project, names, networks: networks.collect() })
+        Some(Self { name: name.to_owned(), project, names, unique, networks: networks.collect() })
     }
 }
 
@@ -75,20 +77,14 @@ fn lasting_name(name: &str) -> &str {
     name.split_once('_').filter(|(prefix, _)| is_id(prefix)).map_or(name, |(_, rest)| rest)
 }
 
-/// Recognises `PROJECT-SERVICE-NUMBER`, with `_` in Compose 1.
-fn is_default_name(name: &str, project: &str, service: &str) -> bool {
-    ['-', '_'].into_iter().any(|separator| {
-        let number = name.strip_prefix(&format!("{project}{separator}{service}{separator}"));
-        number.is_some_and(|number| number.parse::<u32>().is_ok())
-    })
-}
-
 /// The containers of all Compose services.
 #[derive(Debug, Clone, Default)]
 pub struct ProjectContainers {
     by_id: SortedMap<String, Arc<ProjectContainer>>,
     /// The containers of the last list that are not inspected yet. `None` until the first list.
     pending: Option<SortedSet<String>>,
+    /// The listed containers whose trusted labels name no project.
+    ignored: SortedSet<String>,
 }
 
 impl ProjectContainers {
@@ -106,7 +102,10 @@ impl ProjectContainers {
     pub(super) fn put(this: &mut Arc<Self>, id: &str, container: Option<ProjectContainer>) {
         let is_pending = this.pending.as_ref().is_some_and(|all| all.contains(id));
         if is_pending || this.by_id.get(id).map(Arc::as_ref) != container.as_ref() {
-            let Self { by_id, pending } = Arc::make_mut(this);
+            let Self { by_id, pending, ignored } = Arc::make_mut(this);
+            if is_pending && container.is_none() {
+                ignored.insert(id.to_owned());
+            }
             if let Some(pending) = pending {
                 pending.remove(id);
             }
@@ -119,20 +118,26 @@ impl ProjectContainers {
     /// container, because it may be older than an event.
     pub(super) fn compare(this: &mut Arc<Self>, listed: &[ContainerSummary]) -> SortedSet<String> {
         let mut differing: SortedSet<String> = this.by_id.keys().cloned().collect();
+        let mut ignored = SortedSet::new();
         for ContainerSummary { id, .. } in listed {
-            if !differing.remove(id) {
+            if this.ignored.contains(id) {
+                ignored.insert(id.clone());
+            }
+            if !differing.remove(id) && !ignored.contains(id) {
                 differing.insert(id.clone());
             }
         }
-        if this.pending.as_ref() != Some(&differing) {
-            Arc::make_mut(this).pending = Some(differing.clone());
+        if this.pending.as_ref() != Some(&differing) || this.ignored != ignored {
+            let new = Arc::make_mut(this);
+            (new.pending, new.ignored) = (Some(differing.clone()), ignored);
         }
         differing
     }
 
     /// Containers may be created and removed unnoticed from now on.
     pub(super) fn mark_incomplete(this: &mut Arc<Self>) {
-        Arc::make_mut(this).pending = None;
+        let new = Arc::make_mut(this);
+        (new.pending, new.ignored) = (None, SortedSet::new());
     }
 }
 
@@ -159,6 +164,15 @@ mod tests {
     }
 
     #[test]
+    fn a_listed_container_without_a_project_is_inspected_once() {
+        let listed = [ContainerSummary { id: "a".to_owned(), ..ContainerSummary::default() }];
+        let mut all = Arc::<ProjectContainers>::default();
+        assert_eq!(ProjectContainers::compare(&mut all, &listed).len(), 1);
+        ProjectContainers::put(&mut all, "a", None);
+        assert!(ProjectContainers::compare(&mut all, &listed).is_empty() && all.is_complete());
+    }
+
+    #[test]
     fn a_container_that_has_never_run_has_its_names() {
         let labels =
             json!({COMPOSE_PROJECT: "blog", COMPOSE_SERVICE: "db", COMPOSE_ONE_OFF: "False"});
@@ -168,8 +182,7 @@ mod tests {
             "NetworkSettings": {"Networks": {"shared": {"Aliases": ["Postgres", "0123456789ab"]}}},
         });
         let container = ProjectContainer::of(&serde_json::from_value(inspection).unwrap()).unwrap();
-        let ProjectNames { all, unique } = container.names;
-        assert_eq!(Vec::from_iter(all), ["blog-db-1", "blog_db", "db", "postgres"]);
-        assert_eq!(Vec::from_iter(unique), ["blog-db-1", "blog_db"]);
+        assert_eq!(Vec::from_iter(container.names), ["blog-db-1", "blog_db", "db", "postgres"]);
+        assert_eq!(Vec::from_iter(container.unique.into_keys()), ["blog-db-1", "blog_db"]);
     }
 }

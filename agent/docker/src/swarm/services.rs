@@ -157,7 +157,8 @@ fn digest(node: &Node) -> u64 {
     hasher.finish()
 }
 
-fn networks<'a>(node: &'a Node, engine: &'a Snapshot) -> Networks<'a> {
+/// Maps the Swarms' ids of their networks to Weft's.
+pub(crate) fn networks<'a>(node: &'a Node, engine: &'a Snapshot) -> Networks<'a> {
     let own = node.db().definitions().filter_map(|one| Some((swarm_network_id(one)?, one.id)));
     // With the option `network`, a Swarm network can share a network that was created otherwise.
     let listed = engine.networks.get().into_iter().flat_map(|all| all.iter());

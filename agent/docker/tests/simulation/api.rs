@@ -153,8 +153,7 @@ impl World {
         Some(match request {
             Request::Events => Response::Events,
             Request::Containers => Response::Containers(decode(engine.list())),
-            // The model has no Compose projects.
-            Request::ProjectContainers => Response::Containers(Vec::new()),
+            Request::ProjectContainers => Response::Containers(decode(engine.list_projects())),
             Request::Container(id) | Request::ProjectContainer(id) => {
                 Response::Container(engine.find(id).map(|container| {
                     let networks: Vec<_> =

@@ -237,6 +237,7 @@ impl World {
 fn names(container: &Container, place: &Attachment) -> BTreeSet<String> {
     let mut names = BTreeSet::from_iter(container.aliases_in(&place.network));
     names.insert(container.name.clone());
+    names.extend(container.labels.get("com.docker.compose.project").map(|it| format!("{it}_app")));
     for service in container.task.iter().map(|task| &task.service) {
         for name in service.aliases.iter().map(String::as_str).chain([service.name]) {
             names.extend([name.to_owned(), format!("tasks.{name}")]);

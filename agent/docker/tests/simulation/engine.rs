@@ -127,6 +127,14 @@ impl Engine {
     pub(crate) fn list(&self) -> Value {
         self.running().map(Container::summary).collect()
     }
+
+    /// `GET /containers/json?all=1`, with the filter for Compose's containers.
+    pub(crate) fn list_projects(&self) -> Value {
+        let all = self.containers.values();
+        all.filter(|it| it.labels.contains_key("com.docker.compose.oneoff"))
+            .map(Container::summary)
+            .collect()
+    }
 }
 
 impl Network {

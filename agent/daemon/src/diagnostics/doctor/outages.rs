@@ -207,7 +207,7 @@ impl Doctor {
         let of_projects = engine.project_containers.clone();
         let services = self.core.with_node(move |node, _| {
             let names: SortedMap<_, _> =
-                of_projects.iter().map(|it| (&it.name, &it.names.all)).collect();
+                of_projects.iter().map(|it| (&it.name, &it.names)).collect();
             let host = Some(node.member_name(node.id()));
             let in_weft = found.into_iter().filter_map(|(id, service)| {
                 // A Swarm's worker drops a network with its last running container.

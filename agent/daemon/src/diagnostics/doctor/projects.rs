@@ -3,6 +3,8 @@
 use weft_agent_client::views::{ExpectedService, Finding};
 use weft_agent_diagnostics::doctor::projects::{self, NamedNetwork};
 use weft_api::NetworkId;
+use weft_collections::SortedMap;
+use weft_names::NameKind;
 use weft_node::Node;
 use weft_node::capabilities::{Capability, members_lacking};
 
@@ -22,7 +24,19 @@ pub(super) fn ambiguous_names(node: &Node) -> Vec<Finding> {
         let (attached, older) =
             (node.db().attached(id), members_lacking(node, Capability::ProjectNames));
         let older = older.filter(|member| attached.contains(&member.id));
-        projects::ambiguous_names(network, &Vec::from_iter(older.map(|it| it.name.clone())))
+        let older = Vec::from_iter(older.map(|it| it.name.clone()));
+        let mut unique = SortedMap::new();
+        for (project, names) in node.catalog().project_names() {
+            let all = names.networks.get(&id).into_iter().flatten();
+            let of_services = all.filter(|(_, kind)| **kind == NameKind::Service);
+            unique.extend(of_services.map(|(name, _)| (name.as_str(), project)));
+        }
+        let reserving = |name: &str| unique.get(name).copied().cloned();
+        [
+            projects::ambiguous_names(network, &older),
+            projects::overridden_names(network, &reserving),
+        ]
+        .concat()
     })
 }
 

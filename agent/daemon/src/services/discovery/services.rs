@@ -154,8 +154,8 @@ impl Services {
         deleted.or_else(|it| if was_single && it.kind() == NotFound { Ok(()) } else { Err(it) })
     }
 
-    /// Deletes one scope's service, or with `None` all services with this name. A project's ports close
-    /// once its labels no longer request them.
+    /// Deletes one scope's service, or with `None` all services with this name. A project's
+    /// ports close once its labels no longer request them.
     async fn delete(&self, network: &Definition, name: &str, only: Option<Scope>) -> Answer<()> {
         let (id, own, scope) = (network.id, name.to_owned(), only.clone());
         let removed = self.core.with_node(move |node, now| {
