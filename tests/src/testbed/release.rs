@@ -20,6 +20,8 @@ pub enum Release {
     V0_3_0,
     /// For tests of what only this version lacks or does.
     V0_4_0,
+    /// For tests of what only this version lacks or does.
+    V0_5_0,
 }
 
 impl Release {
@@ -53,6 +55,7 @@ impl Release {
             Self::V0_2_0 => "0.2.0".to_owned(),
             Self::V0_3_0 => "0.3.0".to_owned(),
             Self::V0_4_0 => "0.4.0".to_owned(),
+            Self::V0_5_0 => "0.5.0".to_owned(),
         };
         let mut script =
             Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/released"));
@@ -82,7 +85,7 @@ impl Testbed {
         let running = (0..self.hosts.len()).filter(|host| self.hosts[*host].runs());
         let running: Vec<usize> = running.collect();
         let group_size = match release {
-            Release::Last | Release::V0_4_0 => 1,
+            Release::Last | Release::V0_5_0 | Release::V0_4_0 => 1,
             Release::V0_2_0 | Release::V0_3_0 => running.len(),
         };
         for group in running.chunks(group_size) {

@@ -15,6 +15,7 @@ mod parity;
 mod podman;
 mod policies;
 mod port_upgrade;
+mod projects;
 mod provisioning;
 mod published_service;
 mod recovery;
