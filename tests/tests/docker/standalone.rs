@@ -20,5 +20,6 @@ mod ports;
 mod redeployment;
 mod restarts;
 mod services;
+mod single;
 mod tenants;
 mod trace;

@@ -5,7 +5,7 @@ use weft_tests::testbed::{Docker, IMAGE, eventually};
 use super::{cli, id, weft};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_name_with_separate_volumes_on_two_hosts_is_reported_until_it_is_a_service() {
+async fn a_name_with_separate_volumes_on_two_hosts_is_reported_until_they_are_replicas() {
     let docker = Docker::cluster(2).await;
     let (hosts, engines) = (&docker.testbed.hosts, &docker.engines);
     weft(&hosts[0], "network create shop --docker").done();
@@ -31,7 +31,15 @@ async fn a_name_with_separate_volumes_on_two_hosts_is_reported_until_it_is_a_ser
     let shown = weft(&hosts[0], "doctor --cluster").stdout;
     assert!(shown.contains("stateful name") && shown.contains("weft.service=db"), "{shown}");
     weft(&hosts[0], "service create db --network shop").done();
+    hosts[0].finds("stateful name", warning).await;
+    for engine in engines {
+        cli(engine, "rm --force shop-db-1").done();
+        let flags = "--network=shop --network-alias=db -v data:/data --label=weft.replica=true";
+        engine.run(&Vec::from_iter(flags.split(' ')));
+    }
     for host in hosts {
+        let is_balanced = async || weft(host, "service ls").stdout.contains("2/2").then_some(());
+        eventually("both replicas are backends", is_balanced).await;
         host.finds_well("stateful name").await;
     }
 }
