@@ -14,6 +14,7 @@ mod ranking;
 mod reachability;
 mod restores;
 mod simulator;
+mod single;
 mod swarm;
 mod tables;
 mod targets;
