@@ -40,7 +40,7 @@ pub fn names_of(node: &Node, endpoint: &Endpoint) -> Vec<String> {
     let has_project_names = |it: &Definition| mode::of(node, it) == NameMode::Project;
     if let Some(unique) = membership_of(endpoint).unique_name()
         && is_hostname(&unique)
-        && (1..NAMES_MAX).contains(&names.len())
+        && (1..=NAMES_MAX).contains(&names.len())
         && !names.iter().any(|name| name.eq_ignore_ascii_case(&unique))
         && node.db().definition(endpoint.network).is_some_and(has_project_names)
     {

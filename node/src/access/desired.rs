@@ -13,7 +13,7 @@ use weft_planner::access::{Access, NetworkAccess, PublishedService};
 
 use super::declarations::{self, Declarer};
 use super::port_conflicts::remove_losers;
-use super::requesters::Requesters;
+use super::requesters::{Origin, Requesters};
 use super::{Published, Revision, exposures, lost_ports, published, revision, service_of};
 use crate::catalog::{Catalog, Container, select_backends};
 use crate::{Node, conflicts};
@@ -114,12 +114,12 @@ fn add_backends(
         virtual_ips.entry(service.name.name.clone()).or_default().extend(&service.addresses);
     }
     let names = access.published.keys().map(|key| (service_of(key).to_owned(), Vec::new()));
-    let mut named: SortedMap<String, Vec<(EndpointId, &Container)>> = names.collect();
+    let mut named: SortedMap<String, Vec<(EndpointId, &Container, Origin)>> = names.collect();
     for (endpoint, container @ Container { names, .. }) in network.records() {
         let mut is_forwarded = access.is_exposed;
         for name in names {
             let Some(all) = named.get_mut(&name.to_ascii_lowercase()) else { continue };
-            all.push((endpoint, container));
+            all.push((endpoint, container, Origin::of(container, name)));
             is_forwarded = true;
         }
         if is_forwarded && container.keeps_udp_flows() {
@@ -136,12 +136,13 @@ fn add_backends(
         let (name, record) = (service_of(key), &records[&(id, key.clone())]);
         let requesters = Requesters::of(node, (id, name), record, &declarers);
         let mut allowed = Vec::new();
-        for &(endpoint, container) in named[name].iter().filter(|(_, it)| !it.is_standby()) {
-            let is_allowed = requesters.as_ref().is_none_or(|it| it.contains(endpoint, container));
+        for &(endpoint, container, origin) in named[name].iter().filter(|it| !it.1.is_standby()) {
+            let is_allowed =
+                requesters.as_ref().is_none_or(|it| it.contains(endpoint, container, &origin));
             if is_allowed {
                 allowed.push(container);
             }
-            if is_allowed || requesters.as_ref().is_some_and(|it| it.may_be_replaced(container)) {
+            if is_allowed || requesters.as_ref().is_some_and(|it| it.may_be_replaced(&origin)) {
                 service.containers.extend(&container.addresses);
             }
         }
@@ -153,7 +154,7 @@ fn add_backends(
         let ports = record.checked_ports(requested.flat_map(|it| &it.ports));
         for port in ports.iter().filter(|port| !port.is_udp) {
             let at = |ip| SocketAddr::new(port.address.unwrap_or(unspecified(ip)), port.port);
-            let ips = named[name].iter().flat_map(|(_, container)| &container.addresses);
+            let ips = named[name].iter().flat_map(|(_, container, _)| &container.addresses);
             service.checked_ports.extend(ips.map(|&ip| (at(ip), (ip, port.target).into())));
         }
         let labels = match_targets(node, id, &own, service);

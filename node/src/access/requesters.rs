@@ -72,9 +72,9 @@ pub fn requests(declarer: &Declarer, published: &Publication) -> bool {
 pub struct Requesters<'a> {
     node: &'a Node,
     network: NetworkId,
-    service: &'a str,
     /// The container whose labels the record has.
     holder: Option<&'a Container>,
+    holders_origin: Option<Origin>,
     endpoints: SortedSet<EndpointId>,
     origins: SortedSet<Origin>,
 }
@@ -83,7 +83,7 @@ impl<'a> Requesters<'a> {
     /// Returns `None` for the ports of a command, which reach all containers with the name.
     pub fn of(
         node: &'a Node,
-        (network, service): (NetworkId, &'a str),
+        (network, service): (NetworkId, &str),
         record: &Published,
         declarers: &[Declarer],
     ) -> Option<Self> {
@@ -98,25 +98,24 @@ impl<'a> Requesters<'a> {
                 || one.declaration.publication.as_ref() == Some(&record.publication)
         });
         let all = requesting.map(|one| (one.endpoint, one.origin));
-        let all = all.chain(holder.map(|one| (holder_id, Origin::of(one, service))));
+        let all = all.chain(origin.map(|origin| (holder_id, origin)));
         let (endpoints, mut origins): (SortedSet<_>, SortedSet<_>) = all.unzip();
         origins.remove(&Origin::Other);
-        Some(Self { node, network, service, holder, endpoints, origins })
+        Some(Self { node, network, holder, holders_origin: origin, endpoints, origins })
     }
 
-    /// Whether the ports may reach a container that has the service's name.
-    pub fn contains(&self, id: EndpointId, container: &Container) -> bool {
-        let origin = Origin::of(container, self.service);
+    /// Whether the ports may reach a container that has the service's name. The caller derives the
+    /// origin, which costs several hashes, once for all of the service's records.
+    pub fn contains(&self, id: EndpointId, container: &Container, origin: &Origin) -> bool {
         self.endpoints.contains(&id)
-            || self.origins.iter().any(|it| it.matches(&origin))
+            || self.origins.iter().any(|it| it.matches(origin))
             || container.is_partial
             || (self.lacks_declaration(container) && self.has_holders_labels(container))
     }
 
     /// Whether a container may have connections from before the record's last change.
-    pub(super) fn may_be_replaced(&self, container: &Container) -> bool {
-        let origin = |one| Origin::of(one, self.service);
-        self.holder.is_some_and(|holder| origin(holder).matches(&origin(container)))
+    pub(super) fn may_be_replaced(&self, origin: &Origin) -> bool {
+        self.holders_origin.is_some_and(|it| it.matches(origin))
     }
 
     /// The stored catalog has no declarations.

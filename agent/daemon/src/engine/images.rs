@@ -1,4 +1,4 @@
-//! Finds the image that tells a container's own labels from the inherited ones (ADR 72).
+//! Finds the image that distinguishes a container's own labels from the inherited ones (ADR 72).
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};

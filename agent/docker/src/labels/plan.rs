@@ -12,7 +12,7 @@ use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::MemberState;
 use weft_node::access::declarations::{self, Declarer};
 use weft_node::access::lost_ports::Deployment;
-use weft_node::access::requesters::{self, Requesters};
+use weft_node::access::requesters::{self, Origin, Requesters};
 use weft_node::access::{self, Published, service_of, swarm_services};
 use weft_node::services::scoped::{Scope, ScopedService};
 use weft_node::{Node, projects};
@@ -378,7 +378,10 @@ impl Group<'_> {
         let (network, name) = (self.node.catalog().network(self.key.0), service_of(&self.key.1));
         let requesters = Requesters::of(self.node, (self.key.0, name), record, self.declarers);
         let mut others = network.records().filter(|(id, one)| {
-            one.has_name(name) && requesters.as_ref().is_some_and(|it| it.contains(*id, one))
+            one.has_name(name)
+                && requesters
+                    .as_ref()
+                    .is_some_and(|it| it.contains(*id, one, &Origin::of(one, name)))
         });
         others.clone().next().is_some() && others.all(|(_, one)| !one.host.has_live_agent())
     }

@@ -40,9 +40,12 @@ pub(super) fn assign(
         all.insert(service.clone(), declarers.to_vec());
         return all;
     }
-    let holder = |record: &Published| {
-        Some(Origin::of(node.catalog().container(*network, record.labels_of?)?, name))
-    };
+    let origins = records.iter().filter_map(|(_, record)| {
+        let holder = record.labels_of?;
+        Some((holder, Origin::of(node.catalog().container(*network, holder)?, name)))
+    });
+    let origins: SortedMap<_, _> = origins.collect();
+    let holder = |record: &Published| origins.get(&record.labels_of?).copied();
     let overlaps = |one: &Publication, other: &Publication| {
         one.ports.iter().any(|port| other.ports.iter().any(|it| it.overlaps(port)))
     };

@@ -34,11 +34,12 @@ fn switch(nodes: &mut Nodes, network: &Definition, new: NameMode) {
     nodes.quiet(SETTLE);
 }
 
-/// Removes the announcement from a node's tunnel record, as a rollback to 0.5.0 does, and stops the
-/// node. Its next start announces the capabilities again.
+/// Stops a node, and removes the announcement from its tunnel record, as a rollback to 0.5.0 does.
+/// Its next start announces the capabilities again.
 fn roll_back(nodes: &mut Nodes, host: usize) {
-    nodes.with_node(host, |node, now| {
-        let id = node.id();
+    let id = nodes.node(host).id();
+    nodes.crash(host, Crash::Now);
+    nodes.with_node(0, |node, now| {
         let mut record =
             node.db().fact(FactKind::TUNNEL_END, id.as_bytes()).expect("a record").to_vec();
         let start = record.windows(15).position(|it| it == br#"{"capabilities""#);
@@ -49,8 +50,6 @@ fn roll_back(nodes: &mut Nodes, host: usize) {
             node.with_db(now, |db| db.put_fact(FactKind::TUNNEL_END, id.as_bytes(), &record, now));
         written.expect("a small record");
     });
-    nodes.run(Duration::from_secs(2));
-    nodes.crash(host, Crash::Now);
     nodes.run(SETTLE);
 }
 
