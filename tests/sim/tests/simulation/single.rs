@@ -69,15 +69,19 @@ impl Cluster {
         nodes.quiet(SETTLE);
         let network = nodes.node(0).db().definition_by_name("shop").expect("a network").clone();
         let names = [NameMode::Project, NameMode::Shared][usize::from(seed % 2 == 1)];
-        nodes.with_node(0, |node, now| mode::set(node, &network, names, now)).unwrap();
+        nodes
+            .with_node(0, |node, now| mode::set(node, &network, names, now))
+            .expect("a small record");
         let space = Space::Subnet { network: network.id, pool: network.subnets[0].pool };
         let purpose = ServiceName { name: "db".to_owned(), port: None }.purpose();
         nodes.reserve(0, Request { space, want: Want::First, within: None, purpose });
         let mut publication = Publication::default();
-        publication.ports.push("5432:5432".parse().unwrap());
+        publication.ports.push("5432:5432".parse().expect("a port mapping"));
         let published = Some(Published { publication, labels_of: None });
         let key = (network.id, "db");
-        nodes.with_node(0, |node, now| access::set_published(node, key, published, now)).unwrap();
+        nodes
+            .with_node(0, |node, now| access::set_published(node, key, published, now))
+            .expect("a small record");
         // These are the clients. They also give each host addresses for a partition.
         (0..2 * HOSTS).for_each(|request| nodes.attach(request % HOSTS, network.id));
         nodes.run(SETTLE);
@@ -116,11 +120,12 @@ impl Cluster {
         let taken = self.single(host).filter(|_| self.bug == Some(Bug::TakesOver));
         self.nodes.with_node(host, |node, now| {
             if let Some(service) = &taken {
-                single::move_to(node, (&self.network, service), node.id(), now).unwrap();
+                single::move_to(node, (&self.network, service), node.id(), now)
+                    .expect("a small record");
             }
             if has_label {
                 single::declare_by_label(node, (id, "db"), (None, &names), Start::New, now)
-                    .unwrap();
+                    .expect("a small record");
             }
             node.order(endpoint, EndpointCommand::Rename(names.to_vec()), None, now);
             node.order(endpoint, EndpointCommand::Serve(serves), None, now);
@@ -135,7 +140,9 @@ impl Cluster {
         }
         let (service, owner) = (self.single(host).expect("a record"), self.nodes.node(target).id());
         let service = (&self.network, &service);
-        self.nodes.with_node(host, |node, now| single::move_to(node, service, owner, now)).unwrap();
+        self.nodes
+            .with_node(host, |node, now| single::move_to(node, service, owner, now))
+            .expect("a small record");
         self.hosts[host].earliest = self.owners.len();
         self.owners.push(owner);
     }
@@ -183,7 +190,8 @@ impl Cluster {
         let running = Vec::from_iter(self.nodes.members());
         for &host in &running {
             let side = running.iter().filter(|it| **it == host || self.nodes.reaches(host, **it));
-            self.hosts[host].earliest = side.map(|it| self.hosts[*it].earliest).max().unwrap();
+            self.hosts[host].earliest =
+                side.map(|it| self.hosts[*it].earliest).max().expect("the host itself");
         }
         self.run(TICK)
     }
