@@ -19,6 +19,9 @@ case $tree in
   *) mount -t cgroup2 cgroup2 /sys/fs/cgroup ;;
 esac
 mount -t tmpfs -o mode=755 tmpfs /run
+# The agent recognises a reboot by this ID.
+cat /proc/sys/kernel/random/uuid >/run/boot_id
+mount --bind /run/boot_id /proc/sys/kernel/random/boot_id
 if [[ $program ]]; then
   mount -t tmpfs -o mode=755 tmpfs /var/lib
   mkdir /run/bin

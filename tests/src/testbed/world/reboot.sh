@@ -28,3 +28,7 @@ for _ in {1..100}; do
 done
 rm -rf --one-file-system /run/*
 mkdir -p /run/{docker/plugins,containerd,lock,weft}
+# The agent recognises a reboot by this ID.
+umount /proc/sys/kernel/random/boot_id 2>/dev/null
+cat /proc/sys/kernel/random/uuid >/run/boot_id
+mount --bind /run/boot_id /proc/sys/kernel/random/boot_id || exit
