@@ -44,3 +44,13 @@ fn a_configuration_for_nomad_replaces_another_only_with_force() {
     assert_eq!(plugin["dns"]["nameservers"], json!(["127.0.0.11"]));
     assert_eq!([&plugin["publishPorts"], &plugin["capabilities"]["portMappings"]], [true, true]);
 }
+
+#[test]
+fn every_plugin_directory_gets_the_portmap_of_the_configuration() {
+    let [ctr, debian] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    symlink("/bin/true", debian.path().join("portmap")).unwrap();
+    symlink(WEFT, debian.path().join("weft-cni")).unwrap();
+    install(ctr.path(), &["--bin-dir", debian.path().to_str().unwrap()]);
+    assert!(fs::read_to_string(ctr.path().join("10-weft.conflist")).unwrap().contains("portmap"));
+    assert!(ctr.path().join("portmap").is_file());
+}

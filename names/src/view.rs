@@ -26,6 +26,10 @@ pub struct View {
     /// Whether the container has `--dns` servers, which the engine queries from its namespace.
     #[doc(hidden)]
     pub has_own_servers: bool,
+    /// The container's ID, if podman has attached it.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub podman_id: Option<String>,
     /// Whether `networks` begins with networks from the container engine's previous report, which
     /// are kept until the engine reports again.
     is_inherited: bool,

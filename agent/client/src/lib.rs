@@ -27,6 +27,7 @@ pub mod progress;
 pub mod quorum;
 pub mod reference;
 pub mod runtime_info;
+pub mod runtimes;
 pub mod seed;
 pub mod spool;
 pub mod text;

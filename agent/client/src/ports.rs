@@ -18,12 +18,16 @@ pub struct PublishedAttachmentAdd {
     /// the container's default route in that family. A runtime may therefore pass the same ports to
     /// each of the container's networks without causing a conflict.
     pub ports: Vec<PortMapping>,
+    /// Leaves a podman container's default routes, and with them its ports, to its other networks.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_default_route: bool,
 }
 
 impl PublishedAttachmentAdd {
     /// Adds ports to a request for `POST /attachments/named`.
     pub fn new(named: NamedAttachmentAdd, ports: Vec<PortMapping>) -> Self {
-        Self { attachment: named.attachment, names: named.names, ports }
+        Self { attachment: named.attachment, names: named.names, ports, no_default_route: false }
     }
 }
 

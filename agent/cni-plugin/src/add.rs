@@ -8,7 +8,7 @@ use cni::types::{Code, PluginError, v100};
 use ipnetwork::IpNetwork;
 use serde::Deserialize;
 use serde_json::{Map, Value};
-use weft_agent_client::ports::PortMapping;
+use weft_agent_client::ports::{PortMapping, PublishedAttachmentAdd};
 use weft_api::control::{AttachmentAddresses, NetworkCreate, SubnetRequest};
 
 use super::configuration::Configuration;
@@ -58,7 +58,8 @@ fn attach(
     ports: &[PortMapping],
 ) -> Result<Reply, PluginError> {
     let agent = configuration.agent()?;
-    let attached = agent.add_published(request, ports).map_err(errors::of)?;
+    let published = PublishedAttachmentAdd::new(request.clone(), ports.to_vec());
+    let attached = agent.add_published(&published).map_err(errors::of)?;
     if attached.key != request.attachment.key {
         let error = "the agent returned another container's attachment";
         return Err(PluginError::new(Code::INTERNAL, error));

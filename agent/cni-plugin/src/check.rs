@@ -3,6 +3,7 @@
 use cni::invoke::blocking::{Exec, delegate_check};
 use cni::skel::CmdArgs;
 use cni::types::{Code, PluginError, v100};
+use weft_agent_client::runtimes::is_allocation;
 use weft_api::control::{AttachmentResource, ErrorKind};
 
 use super::configuration::Configuration;
@@ -19,7 +20,14 @@ pub(super) fn exec(exec: &dyn Exec, args: &CmdArgs) -> Result<(), PluginError> {
         Err(CallError::Refused(error)) if error.kind() == ErrorKind::NotFound => {
             return Err(mismatch("the container is not attached", error.message));
         }
-        Err(error) => return Err(errors::of(error)),
+        Err(error) => {
+            let error = errors::of(error);
+            // After any error, Nomad destroys the namespace of the allocation's running tasks. If
+            // the allocation has lost its network, the agent restores it when it starts.
+            let is_excused =
+                error.code == Code::TRY_AGAIN_LATER && is_allocation(&args.container_id);
+            return if is_excused { Ok(()) } else { Err(error) };
+        }
     };
     if !attached.faults.is_empty() {
         let details = attached.faults.join("; ");
@@ -48,10 +56,12 @@ fn compare(
     attached: &AttachmentResource,
     prev_result: &v100::Result,
 ) -> Result<(), PluginError> {
+    // The agent moves an allocation's interface when Docker replaces its namespace.
+    let may_have_moved = is_allocation(&args.container_id);
     let place = prev_result
         .interfaces
         .iter()
-        .position(|one| one.name == args.if_name && one.sandbox == args.netns)
+        .position(|one| one.name == args.if_name && (one.sandbox == args.netns || may_have_moved))
         .ok_or_else(|| {
             let details = format!("`{}` in `{}`", args.if_name, args.netns);
             mismatch("`prevResult` has no such interface", details)

@@ -5,25 +5,27 @@
 //! become attachments, as with CNI.
 
 mod network;
+mod startup;
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Read, Write};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::process::ExitCode;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
 use weft_agent_client::error::{AgentError, ErrorCode};
-use weft_agent_client::ports::PortMapping;
+use weft_agent_client::ports::{PortMapping, PublishedAttachmentAdd};
+use weft_agent_client::runtimes::{PODMAN_PREFIX, PODMAN_RESOLVERS};
 use weft_api::control::{
     AttachmentAdd, AttachmentAddresses, AttachmentKey, AttachmentRef, EndpointResource,
     NamedAttachmentAdd,
 };
 use weft_api::id::Mac;
 
-use crate::socket::CallError;
+use crate::socket::{Agent, CallError};
 use crate::{RESOLVER, del};
 use network::Network;
 
@@ -155,8 +157,11 @@ fn setup(container: &Container, netns: &str) -> Result<Value, AgentError> {
     };
     let names = [container_name].into_iter().chain(interface.aliases.iter().flatten());
     let request = NamedAttachmentAdd { attachment, names: names.cloned().collect() };
-    let servers = Vec::from_iter(network.has_dns()?.then_some(RESOLVER));
-    let attached = network.agent()?.add_published(&request, &container.ports()?);
+    let mut request = PublishedAttachmentAdd::new(request, container.ports()?);
+    request.no_default_route = network.has_no_default_route()?;
+    let agent = network.started_agent()?;
+    let servers = if network.has_dns()? { vec![container.resolver(&agent)?] } else { Vec::new() };
+    let attached = agent.add_published(&request);
     let attached = attached.map_err(call_error).map_err(with_reservation_hint)?;
     Ok(json!({
         "dns_server_ips": servers,
@@ -175,14 +180,28 @@ impl Container {
     fn reference(&self) -> AttachmentRef {
         AttachmentRef {
             network: self.network.cluster_name().to_owned(),
-            // A CNI configuration's name cannot contain a colon, so CNI garbage collection never
-            // deletes an attachment with this configuration name.
-            configuration: format!("podman:{}", self.network.name),
+            configuration: format!("{PODMAN_PREFIX}{}", self.network.name),
             key: AttachmentKey {
                 container_id: self.container_id.clone(),
                 ifname: self.network_options.interface_name.clone(),
             },
         }
+    }
+
+    /// Returns the resolver's address for this network. See [`PODMAN_RESOLVERS`].
+    fn resolver(&self, agent: &Agent) -> Result<String, AgentError> {
+        let ifname = &self.network_options.interface_name;
+        let is_further = agent.attachments().map_err(call_error)?.iter().any(|other| {
+            other.key.container_id == self.container_id
+                && other.key.ifname != *ifname
+                && other.endpoint.sandbox.is_some()
+        });
+        if !is_further {
+            return Ok(RESOLVER.to_owned());
+        }
+        // Names that differ in one character, such as `eth1` and `eth2`, get different numbers.
+        let number = ifname.bytes().fold(0_u8, |sum, it| sum.wrapping_mul(31).wrapping_add(it));
+        Ok(Ipv4Addr::from_bits(PODMAN_RESOLVERS.to_bits() | u32::from(number)).to_string())
     }
 
     fn ports(&self) -> Result<Vec<PortMapping>, AgentError> {

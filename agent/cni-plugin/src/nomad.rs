@@ -1,7 +1,6 @@
 //! The DNS names of a Nomad allocation, from the CNI_ARGS that Nomad passes.
 
-/// The namespace of jobs that do not name one.
-const DEFAULT_NAMESPACE: &str = "default";
+use weft_agent_client::runtimes::{DEFAULT_NAMESPACE, NOMAD_DOMAIN};
 
 /// The job and task group that an allocation belongs to.
 #[derive(Debug, Default)]
@@ -26,16 +25,25 @@ impl Allocation {
 
     /// Returns `GROUP.JOB` and `JOB`. Outside the default namespace both end in `.NAMESPACE`, so
     /// that jobs of the same name in two namespaces do not receive each other's connections.
+    ///
+    /// `api.prod` can be a job in a namespace or a group in a job, so the unambiguous forms
+    /// `GROUP.JOB.NAMESPACE.nomad` and `JOB.NAMESPACE.nomad` follow.
     pub(super) fn names(&self) -> Vec<String> {
         // A periodic or dispatched job has the id `PARENT/SUFFIX`.
         let Some(job) = self.job.as_deref().and_then(|id| id.split('/').next()) else {
             return Vec::new();
         };
-        let job = match self.namespace.as_deref() {
-            None | Some(DEFAULT_NAMESPACE) => job.to_owned(),
-            Some(namespace) => format!("{job}.{namespace}"),
+        let namespace = self.namespace.as_deref().unwrap_or(DEFAULT_NAMESPACE);
+        let short = if namespace == DEFAULT_NAMESPACE {
+            job.to_owned()
+        } else {
+            format!("{job}.{namespace}")
         };
-        let group = self.group.as_ref().map(|group| format!("{group}.{job}"));
-        group.into_iter().chain([job]).collect()
+        let mut names = Vec::new();
+        for job in [short, format!("{job}.{namespace}.{NOMAD_DOMAIN}")] {
+            names.extend(self.group.as_ref().map(|group| format!("{group}.{job}")));
+            names.push(job);
+        }
+        names
     }
 }

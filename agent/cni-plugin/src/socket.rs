@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use socket2::{Domain, SockAddr, Socket, Type};
 use weft_agent_client::client::{attachment_target, segment};
 use weft_agent_client::error::AgentError;
-use weft_agent_client::ports::{PortMapping, PublishedAttachmentAdd};
+use weft_agent_client::ports::PublishedAttachmentAdd;
 use weft_agent_client::runtime_info::{EXPECTED_FOR, is_expected};
 use weft_api::control::{
     AttachmentGc, AttachmentRef, AttachmentResource, AttachmentStatus, AttachmentsGone, ErrorKind,
@@ -76,14 +76,18 @@ impl Agent {
     /// Creates an attachment, and publishes its ports if it has any.
     pub(super) fn add_published(
         &self,
-        request: &NamedAttachmentAdd,
-        ports: &[PortMapping],
+        request: &PublishedAttachmentAdd,
     ) -> CallResult<AttachmentResource> {
-        if ports.is_empty() {
-            return self.add(request);
+        if request.ports.is_empty() && !request.no_default_route {
+            let (attachment, names) = (request.attachment.clone(), request.names.clone());
+            return self.add(&NamedAttachmentAdd { attachment, names });
         }
-        let request = PublishedAttachmentAdd::new(request.clone(), ports.to_vec());
-        self.across_restart(|| self.post("/attachments/published", &request))
+        self.across_restart(|| self.post("/attachments/published", request))
+    }
+
+    /// Lists the attachments of all networks.
+    pub(super) fn attachments(&self) -> CallResult<Vec<AttachmentResource>> {
+        self.across_restart(|| decode(&self.call("GET", "/attachments", &[], READ_TIMEOUT)?))
     }
 
     /// Finds or creates the network that an attachment with this request would join.

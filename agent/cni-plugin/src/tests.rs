@@ -90,7 +90,8 @@ fn nomad_allocations_get_the_names_of_their_group_and_job() {
              NOMAD_NAMESPACE={namespace}"
         );
         call.succeeds();
-        assert_eq!(agent.only_request().1["names"], json!(names));
+        let full = ["web.shop", "shop"].map(|name| format!("{name}.{namespace}.nomad"));
+        assert_eq!(agent.only_request().1["names"], json!([names[0], names[1], full[0], full[1]]));
     }
 }
 

@@ -329,6 +329,11 @@ impl App {
         }
         start_discovery(&controller, self.catalog, self.observes, &mut tasks.background);
         tasks.background.supervise("health checks", &Arc::new(self.health), |this, _| this.run());
+        let engine = self.docker.as_ref().map(|(_, plugin)| plugin.engine.clone());
+        let parts = (controller.attachments.clone(), engine, controller.access_changes.clone());
+        tasks.background.supervise("Nomad allocations", &parts, |(this, engine, changes), _| {
+            this.follow_allocations(engine, changes.subscribe())
+        });
         let discovered = start_docker(self.docker, &config.start_up, &controller, &mut tasks).await;
         let found = Bootstrap { configured: config.start_up, port: config.port, discovered };
         if matches!(found.configured, StartUp::Join { .. }) {

@@ -34,7 +34,7 @@ use crate::policies::enforcer::Enforcer;
 use crate::runtime::boot::host_boot;
 use crate::runtime::errors::is_shortage;
 use crate::runtime::locks::{LockGuard, LockKey, ResourceLocks};
-use default_routes::DefaultRoutes;
+use default_routes::{DefaultRoutes, podman_routes};
 use dns_state::DnsState;
 
 pub(crate) mod attachments;
@@ -181,7 +181,10 @@ impl Endpoints {
             Some(join) => Some(self.prepare_join(join, container.is_some()).await?),
             None => None,
         };
-        let (place, lock) = entrance.unzip();
+        let (mut place, lock) = entrance.unzip();
+        if let Some(place) = &mut place {
+            place.default_route &= !podman_routes::is_candidate(definition, container.as_ref());
+        }
         let make = CreateEndpoint {
             id: random_endpoint_id()?,
             network: definition.id,

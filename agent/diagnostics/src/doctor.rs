@@ -14,6 +14,8 @@ pub mod host_paths;
 pub mod limits;
 pub mod membership;
 pub mod merge;
+pub mod nomad;
+pub mod podman;
 pub mod policy;
 pub mod programs;
 pub mod quorum;

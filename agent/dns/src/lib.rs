@@ -8,6 +8,7 @@
 //!
 //! This crate is internal. `weft-agent` re-exports the items that are released.
 
+mod aardvark;
 mod egress;
 mod engine_lookup;
 mod handover;
@@ -15,6 +16,7 @@ mod host;
 mod lookups;
 pub mod name_servers;
 mod namespaces;
+mod podman_aliases;
 mod queries;
 mod resolv_conf;
 mod sandbox_server;

@@ -1,6 +1,8 @@
 //! Decides who answers a container's DNS query: this resolver, Docker's embedded DNS server, or the
 //! host's name servers.
 
+mod bridges;
+
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -87,6 +89,9 @@ impl Queries {
             && self.is_engine_endpoint
             && !self.engine_knows(query, Directory::alias_probe).await;
         if !self.has_engine {
+            if let Some(response) = self.ask_bridges(query, transport).await {
+                return Some(response);
+            }
             let Ok(servers) = self.shared.servers() else { return weft_names::fail(query) };
             self.forward(&servers, query, transport).await
         } else if is_denied {

@@ -8,6 +8,7 @@ use tokio::sync::mpsc::Sender;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
+use weft_datapath::firewall::dns_aliases::Listener;
 use weft_datapath::firewall::dns_redirect::{DnsRedirect, RENEW_EVERY, Resolver};
 use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::link;
@@ -15,6 +16,7 @@ use weft_datapath::kernel::namespace::Namespace;
 use weft_names::{Sandbox, Upstream};
 
 use super::namespaces::{is_at, is_host_namespace, open_namespace};
+use super::podman_aliases::PodmanAliases;
 use super::queries::Queries;
 use super::resolv_conf::ResolvConf;
 use super::server::{self, Clients};
@@ -136,9 +138,13 @@ async fn serve(
     };
     // Write the load balancing rules before returning any DNS setup error, so that service
     // addresses work even if the kernel refuses to redirect DNS queries.
-    let services_fault = balancer.follow(Trigger::BackendsChanged).await.flatten();
+    let mut services_fault = balancer.follow(Trigger::BackendsChanged).await.flatten();
     let mut answering = answering.transpose()?;
-    report(events, &place.path, None, services_fault).await;
+    let mut dns_fault = None;
+    if let Some(answering) = &mut answering {
+        dns_fault = answering.follow_podman(&shared, &namespace).await.flatten();
+    }
+    report(events, &place.path, dns_fault.clone(), services_fault.clone()).await;
     // Check periodically whether the container was deleted, because the open sockets would
     // otherwise keep its namespace alive.
     let must_renew = answering.as_ref().is_some_and(|listener| listener.lookups.expires());
@@ -156,10 +162,12 @@ async fn serve(
                     answering.lookups.renew().await?;
                 }
             }
+            () = DnsListener::bridges_changed(&mut answering), if !has_ended => {}
             // Stop updating the load balancing rules once a new resolver process has taken over.
             trigger = balancer.next_trigger(), if !has_ended => {
                 if let Some(fault) = balancer.follow(trigger).await {
-                    report(events, &place.path, None, fault).await;
+                    services_fault = fault;
+                    report(events, &place.path, dns_fault.clone(), services_fault.clone()).await;
                 }
             }
             () = ends.cancelled(), if !has_ended => {
@@ -168,6 +176,13 @@ async fn serve(
                 }
                 has_ended = true;
             }
+        }
+        if let Some(answering) = answering.as_mut().filter(|_| !has_ended)
+            && let Some(fault) = answering.follow_podman(&shared, &namespace).await
+            && fault != dns_fault
+        {
+            dns_fault = fault;
+            report(events, &place.path, dns_fault.clone(), services_fault.clone()).await;
         }
     }
 }
@@ -187,6 +202,9 @@ fn next_check(interval: Duration) -> Instant {
 struct DnsListener {
     lookups: DnsRedirect,
     file: Option<ResolvConf>,
+    listener: Listener,
+    queries: Arc<Queries>,
+    podman: Option<PodmanAliases>,
     _tasks: JoinSet<()>,
 }
 
@@ -200,19 +218,54 @@ impl DnsListener {
             // In a manually created namespace, the loopback interface may be down.
             link::set_up(&mut Connection::open(&namespace).await?, LOOPBACK).await?;
         }
-        let (udp, tcp) = sockets::listen(&namespace).await?;
+        let (udp, tcp) = sockets::listen(&namespace, SERVER.into()).await?;
         let (udp_port, tcp_port) = (udp.local_addr()?.port(), tcp.local_addr()?.port());
         let redirect = Resolver { server: SERVER, udp: udp_port, tcp: tcp_port };
         let lookups = DnsRedirect::lead(&namespace, redirect).await?;
         let file = place.netns.as_deref().and_then(|name| ResolvConf::write(name, &place.socket));
         let queries = Queries::new(shared, namespace, place.behind == Upstream::Engine).await;
-        let tasks = server::serve(Clients::Sandbox(queries), udp, tcp);
-        Ok(Self { lookups, file, _tasks: tasks })
+        let queries = Arc::new(queries);
+        let tasks = server::serve(Clients::Sandbox(queries.clone()), udp, tcp);
+        let listener = Listener { address: SERVER.into(), udp: udp_port, tcp: tcp_port };
+        Ok(Self { lookups, file, listener, queries, podman: None, _tasks: tasks })
+    }
+
+    /// Redirects the other name servers of a podman container. After an attempt, returns its error.
+    ///
+    /// A view from release 0.5.0 lacks the container's ID, which then arrives with a later view.
+    async fn follow_podman(
+        &mut self,
+        shared: &Shared,
+        namespace: &Arc<Namespace>,
+    ) -> Option<Option<String>> {
+        let describe = |error: anyhow::Error| {
+            format!("cannot redirect queries for podman's DNS server (needs Linux 5.12): {error:#}")
+        };
+        if self.podman.is_none() {
+            let id = shared.view(namespace.inode(), |_, view| view.podman_id.clone())??;
+            let queries = self.queries.clone();
+            match PodmanAliases::open(id, namespace.clone(), queries, self.listener).await {
+                Ok(podman) => self.podman = Some(podman),
+                Err(error) => return Some(Some(describe(error))),
+            }
+        }
+        Some(self.podman.as_mut()?.follow().await?.err().map(describe))
+    }
+
+    /// Waits until a podman container's bridge networks may have changed.
+    async fn bridges_changed(listener: &mut Option<Self>) {
+        match listener.as_mut().and_then(|it| it.podman.as_mut()) {
+            Some(podman) => podman.changed().await,
+            None => std::future::pending().await,
+        }
     }
 
     /// Stops accepting queries. Outstanding ones are still answered.
     async fn end_queries(&mut self) -> anyhow::Result<()> {
         self.lookups.end_queries().await?;
+        if let Some(podman) = &mut self.podman {
+            podman.end_queries().await;
+        }
         if let Some(file) = self.file.take() {
             file.leave();
         }

@@ -30,7 +30,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The source of a server's queries.
 pub(super) enum Clients {
-    Sandbox(Queries),
+    Sandbox(Arc<Queries>),
     /// The host's programs. Their queries are never forwarded.
     Host(Arc<Shared>),
 }

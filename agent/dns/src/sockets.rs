@@ -48,10 +48,13 @@ fn bind(at: SocketAddr, configure: fn(&Socket) -> io::Result<()>) -> io::Result<
     tcp.listen(BACKLOG).map(|()| (udp, tcp))
 }
 
-/// Opens the resolver's listening sockets on free ports of 127.0.0.11. Uses `IP_FREEBIND`, because
-/// the loopback interface may not be up yet.
-pub(super) async fn listen(namespace: &Arc<Namespace>) -> io::Result<(UdpSocket, TcpListener)> {
-    let open = || bind((SERVER, 0).into(), |socket| socket.set_freebind_v4(true));
+/// Opens the resolver's listening sockets on free ports of a loopback address. Uses
+/// `IP_FREEBIND`, because the loopback interface may not be up yet.
+pub(super) async fn listen(
+    namespace: &Arc<Namespace>,
+    address: IpAddr,
+) -> io::Result<(UdpSocket, TcpListener)> {
+    let open = move || bind((address, 0).into(), |socket| socket.set_freebind_v4(true));
     let (udp, tcp) = inside(namespace, open).await?;
     Ok((UdpSocket::from_std(udp.into())?, TcpListener::from_std(tcp.into())?))
 }

@@ -1,5 +1,7 @@
 //! `weft doctor`.
 
+mod podman;
+
 use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
@@ -95,7 +97,11 @@ pub(super) async fn local(client: &Client) -> Result<NodeReport, ClientError> {
             }
             Ok(report)
         }
-        Ok(result) => result,
+        Ok(Ok(mut report)) => {
+            report.checks.extend(podman::checks(client).await);
+            Ok(report)
+        }
+        Ok(Err(error)) => Err(error),
         Err(_) => Ok(without_agent(unresponsive(client.socket())).await),
     }
 }

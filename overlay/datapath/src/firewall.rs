@@ -7,6 +7,8 @@ pub(crate) mod access;
 mod balancing;
 pub(crate) mod claims;
 mod connections;
+#[doc(hidden)]
+pub mod dns_aliases;
 pub mod dns_redirect;
 #[doc(hidden)]
 pub mod drop_rules;

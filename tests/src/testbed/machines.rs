@@ -1,5 +1,7 @@
 //! Complete Debian hosts with systemd, apt and a Docker Engine, on which a guide's commands work.
 
+mod runtimes;
+
 use std::path::PathBuf;
 
 use super::caller::Caller;
@@ -43,7 +45,7 @@ impl Machines {
     /// # Panics
     /// Without root, or without the result of `scripts/engines`.
     pub async fn boot_with_agents(count: usize, engine: &str) -> Self {
-        let machines = Self::boot_release(count, root_of(engine), Vec::new()).await;
+        let machines = Self::boot_release(count, root_of(engine), vec![CACHE.into()]).await;
         let dist = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../dist"));
         for system in machines.systems.iter().flatten() {
             std::fs::create_dir(system.path("etc/weft")).expect("a directory");

@@ -55,45 +55,8 @@ impl Nomad {
         let place = docker.testbed.hosts[host].directory();
         let directory = place.join("nomad");
         let place = place.display();
-        // Nothing may contact HashiCorp, a cloud's metadata service, Consul or Vault.
-        let settings = format!(
-            r#"data_dir = "{place}/nomad/data"
-bind_addr = "127.0.0.1"
-disable_update_check = true
-advertise {{
-  http = "127.0.0.1"
-  rpc = "127.0.0.1"
-  serf = "127.0.0.1"
-}}
-consul {{
-  auto_advertise = false
-  server_auto_join = false
-  client_auto_join = false
-}}
-server {{
-  enabled = true
-  bootstrap_expect = 1
-}}
-client {{
-  enabled = true
-  network_interface = "eth0"
-  cpu_total_compute = 2000
-  options = {{
-    "fingerprint.denylist" = "env_aws,env_gce,env_azure,env_digitalocean,consul,vault"
-    "driver.allowlist" = "docker"
-  }}
-}}
-plugin "docker" {{
-  config {{
-    endpoint = "unix://{place}/docker/docker.sock"
-    infra_image = "{IMAGE}"
-    gc {{
-      image = false
-    }}
-  }}
-}}
-"#
-        );
+        let socket = format!("{place}/docker/docker.sock");
+        let settings = settings(&format!("{place}/nomad/data"), &socket, IMAGE);
         fs::create_dir_all(&directory).expect("a directory");
         fs::write(directory.join("agent.hcl"), settings).expect("a file");
         let cgroups = CGROUPS.iter().map(|name| Path::new("/sys/fs/cgroup").join(name));
@@ -107,7 +70,9 @@ plugin "docker" {{
     /// Nomad exits, or the wait times out.
     pub async fn start(&mut self) {
         let mut command = Command::new(binary());
-        command.args(["agent", "-config"]).arg(self.directory.join("agent.hcl"));
+        command
+            .args(["agent", "-log-level=trace", "-config"])
+            .arg(self.directory.join("agent.hcl"));
         let log = File::options().create(true).append(true).open(self.directory.join("log"));
         let mut process = Process::spawn_in(self.entrance, &command, log.expect("a log file"));
         eventually_within(Self::TIMEOUT, "Nomad's node is ready", async || {
@@ -124,6 +89,12 @@ plugin "docker" {{
     /// Nomad is not running.
     pub fn stop(&mut self) {
         self.process.take().expect("a running Nomad").end_by(Signal::SIGTERM);
+    }
+
+    /// Counts the results of CNI CHECK in Nomad's log.
+    pub fn checks(&self) -> usize {
+        let log = fs::read_to_string(self.directory.join("log")).unwrap_or_default();
+        log.matches("passed check").count() + log.matches("configuration check failed").count()
     }
 
     /// Submits a job without waiting for it.
@@ -156,12 +127,57 @@ impl Drop for Nomad {
         }
         if std::thread::panicking() {
             let log = fs::read_to_string(self.directory.join("log")).unwrap_or_default();
-            let lines: Vec<&str> = log.lines().rev().take(LOG_LINES).collect();
+            let is_shown = |line: &&str| !line.contains("[TRACE]") && !line.contains("[DEBUG]");
+            let lines: Vec<&str> = log.lines().rev().filter(is_shown).take(LOG_LINES).collect();
             lines.iter().rev().for_each(|line| eprintln!("nomad | {line}"));
         }
     }
 }
 
-fn binary() -> PathBuf {
+pub(super) fn binary() -> PathBuf {
     program::runtime_prefix("nomad").join("bin/nomad")
+}
+
+/// Returns the agent's configuration. Nothing may contact HashiCorp, a cloud's metadata service,
+/// Consul or Vault.
+pub(super) fn settings(data: &str, socket: &str, pause_image: &str) -> String {
+    format!(
+        r#"data_dir = "{data}"
+bind_addr = "127.0.0.1"
+disable_update_check = true
+advertise {{
+  http = "127.0.0.1"
+  rpc = "127.0.0.1"
+  serf = "127.0.0.1"
+}}
+consul {{
+  auto_advertise = false
+  server_auto_join = false
+  client_auto_join = false
+}}
+server {{
+  enabled = true
+  bootstrap_expect = 1
+  heartbeat_grace = "5m"
+}}
+client {{
+  enabled = true
+  network_interface = "eth0"
+  cpu_total_compute = 2000
+  options = {{
+    "fingerprint.denylist" = "env_aws,env_gce,env_azure,env_digitalocean,consul,vault"
+    "driver.allowlist" = "docker"
+  }}
+}}
+plugin "docker" {{
+  config {{
+    endpoint = "unix://{socket}"
+    infra_image = "{pause_image}"
+    gc {{
+      image = false
+    }}
+  }}
+}}
+"#
+    )
 }

@@ -1,9 +1,10 @@
 //! A real podman with netavark on a test host.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use super::Host;
 use super::docker::Docker;
 use super::program::{self, Ran};
 use super::world::{self, Entrance};
@@ -58,28 +59,21 @@ impl Podman {
     /// # Panics
     /// The file cannot be written.
     pub fn configure(&self, engine: &str) {
-        let prefix = self.prefix.display();
-        let text = format!(
-            r#"[containers]
-default_ulimits = []
-[network]
-network_backend = "netavark"
-network_config_dir = "/run/podman/networks"
-[engine]
-cgroup_manager = "cgroupfs"
-events_logger = "none"
-runtime = "{prefix}/bin/runc"
-conmon_path = ["{prefix}/bin/conmon"]
-helper_binaries_dir = ["{prefix}/lib/podman"]
-{engine}
-"#
-        );
+        let text = settings(&self.prefix, "/run/podman/networks") + engine;
         fs::write(self.run_dir.join("containers.conf"), text).expect("a file");
     }
 
     /// Runs `podman` as root. `line` has the arguments, separated by spaces.
     pub fn podman(&self, line: &str) -> Ran {
         self.command(&[], line)
+    }
+
+    /// Runs `weft doctor` on the host, where it finds this podman.
+    pub fn doctor(&self, host: &Host) -> Ran {
+        let mut command = host.command(&["doctor"]);
+        command.env("PATH", format!("{}/bin:/usr/sbin:/usr/bin", self.prefix.display()));
+        command.env("CONTAINERS_CONF", "/run/containers.conf").env("STORAGE_DRIVER", "vfs");
+        host.run_there(command)
     }
 
     /// Runs `podman` as an unprivileged user.
@@ -95,11 +89,14 @@ helper_binaries_dir = ["{prefix}/lib/podman"]
     /// Starts a container whose web server on port 80 serves `/etc`. Its host name is `name`.
     /// `options` go to `podman run`.
     pub fn serve(&self, name: &str, options: &str) -> Ran {
+        let own = format!("--detach --name {name} --hostname {name} --stop-signal KILL");
+        self.run(&format!("{own} {options}"), "/bin/httpd -f -h /etc")
+    }
+
+    /// Runs a command line in a new container. `options` go to `podman run`.
+    pub fn run(&self, options: &str, line: &str) -> Ran {
         let (root, cgroup) = (self.root.display(), &self.cgroup);
-        self.podman(&format!(
-            "run --detach --name {name} --hostname {name} --stop-signal KILL \
-             --cgroup-parent /{cgroup} {options} --rootfs {root} /bin/httpd -f -h /etc"
-        ))
+        self.podman(&format!("run --cgroup-parent /{cgroup} {options} --rootfs {root} {line}"))
     }
 
     fn command(&self, wrapper: &[&str], line: &str) -> Ran {
@@ -111,4 +108,25 @@ helper_binaries_dir = ["{prefix}/lib/podman"]
         command.env_remove("CONTAINER_HOST").env_remove("CONTAINER_CONNECTION");
         Ran::of(&self.entrance.enter(&command).output().expect("nsenter starts"))
     }
+}
+
+/// Returns a `containers.conf` that ends in the section `[engine]`. aardvark-dns is Debian's.
+pub(super) fn settings(prefix: &Path, networks: &str) -> String {
+    let prefix = prefix.display();
+    format!(
+        r#"[containers]
+default_ulimits = []
+pids_limit = 0
+log_driver = "k8s-file"
+[network]
+network_backend = "netavark"
+network_config_dir = "{networks}"
+[engine]
+cgroup_manager = "cgroupfs"
+events_logger = "none"
+runtime = "{prefix}/bin/runc"
+conmon_path = ["{prefix}/bin/conmon"]
+helper_binaries_dir = ["{prefix}/lib/podman", "/usr/lib/podman"]
+"#
+    )
 }

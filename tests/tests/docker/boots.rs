@@ -4,6 +4,7 @@
 //! host must forward as it does without Weft. `WEFT_SEEDS=A..B` selects the boots.
 
 mod plan;
+mod runtimes;
 mod site;
 
 use std::collections::BTreeMap;

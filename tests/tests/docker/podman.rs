@@ -1,5 +1,9 @@
 //! A real podman with Weft's netavark plugin, in one cluster with a Docker Engine.
 
+mod comparison;
+mod mixed;
+mod site;
+
 use std::net::SocketAddr;
 
 use serde_json::Value;
@@ -76,10 +80,6 @@ async fn podman_and_docker_containers_on_different_hosts_reach_each_other_by_nam
     podman.podman("network disconnect red web").done();
     attachments_become(&docker.testbed.hosts[0], 2).await;
     fetches(in_db, "web", "web").await;
-    // On a disconnect, podman removes Weft's resolver from `resolv.conf` until the container
-    // restarts. The podman guide documents this.
-    assert_eq!(inside(&podman, "web")("/bin/grep 127.0.0.11 /etc/resolv.conf").code, 1);
-    podman.podman("restart web").done();
     fetches(inside(&podman, "web"), "db", "db").await;
 
     db.remove();

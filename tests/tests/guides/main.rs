@@ -8,6 +8,7 @@ mod getting_started;
 mod page;
 mod policy;
 mod purge;
+mod runtimes;
 mod shell;
 mod swarm;
 mod upgrades;

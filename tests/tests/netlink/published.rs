@@ -366,7 +366,7 @@ async fn lost_rules_of_published_ports_are_detected_and_restored() {
     for (disturbance, left) in [
         ("flush chain inet weft published", None),
         ("add element inet weft ports { 9 : accept }", Some(BTreeSet::new())),
-        ("flush chain inet weft prerouting", Some(BTreeSet::new())),
+        ("flush chain inet weft incoming", Some(BTreeSet::new())),
         ("flush chain inet weft ports-8080", Some(BTreeSet::new())),
         ("flush map inet weft ports", Some(BTreeSet::new())),
         ("flush chain inet weft turning", Some(BTreeSet::new())),

@@ -318,6 +318,16 @@ codes! {
     PoolNearlyFull(name): Network, "pool" + name;
     /// An endpoint's container is gone, but its addresses are reserved.
     EndpointStale(name): Container, "endpoint" + name;
+    /// The agent cannot find the pause containers of Nomad's allocations in its Docker Engine.
+    NomadEngineUnknown: Node, "nomad";
+    /// A DNS name belongs to a Nomad job and to a group of another job.
+    NomadNameAmbiguous(name, network): Service, "nomad name" + name;
+    /// A podman container has `weft.` labels, which have no effect.
+    PodmanLabelsIgnored(name): Container, "podman labels" + name;
+    /// A podman container has `--dns` servers, which have no effect.
+    PodmanDnsIgnored(name): Container, "podman dns" + name;
+    /// `weft doctor` cannot read the settings of podman's containers.
+    PodmanUnreadable: Node, "podman";
     /// An address that was added inside a container is reachable from all hosts.
     AddedAddressOk(name): Container, "endpoint" + name;
     /// An address that was added inside a container is reachable only from its host.

@@ -12,7 +12,7 @@ use weft_agent_client::error::AgentError;
 use weft_agent_client::network_options::{self, EncryptionRequest, invalid_value};
 use weft_api::control::{NetworkCreate, SubnetRequest};
 
-use super::{call_error, decode};
+use super::{call_error, decode, startup};
 use crate::socket::Agent;
 
 /// The podman network option that gives the network's name in the Weft cluster. The default is the
@@ -23,6 +23,9 @@ const SOCKET: &str = "socket";
 /// Option that, if `false`, keeps Weft's resolver out of the containers' `resolv.conf`. The field
 /// `dns_enabled` cannot do this, because podman's Docker API sets it only for bridge networks.
 const DNS: &str = "dns";
+/// Option that, if `true`, leaves the default routes to the containers' other networks. podman's
+/// bridge networks have the same option.
+const NO_DEFAULT_ROUTE: &str = "no_default_route";
 /// podman's name for the MTU option.
 const MTU: &str = "mtu";
 /// The name of the IPAM driver that makes podman leave address allocation to this plugin.
@@ -63,7 +66,9 @@ pub(super) fn create(mut definition: Value) -> Result<Value, AgentError> {
     network.refuse_unsupported()?;
     network.ranges()?;
     network.has_dns()?;
-    let found = network.agent()?.ensure_network(&network.request()?).map_err(call_error)?;
+    network.has_no_default_route()?;
+    let request = network.request()?;
+    let found = network.started_agent()?.ensure_network(&request).map_err(call_error)?;
     // Set each subnet's gateway. podman would otherwise assume the subnet's first address, which
     // may be wrong.
     for (index, own) in network.subnets.iter().flatten().enumerate() {
@@ -91,6 +96,20 @@ impl Network {
         Ok(Agent { socket: PathBuf::from(socket) })
     }
 
+    /// Like [`Self::agent`], but first waits for an agent that is starting.
+    pub(super) fn started_agent(&self) -> Result<Agent, AgentError> {
+        self.agent().inspect(|agent| startup::await_agent(&agent.socket))
+    }
+
+    /// Returns whether the network leaves the default routes to other networks.
+    pub(super) fn has_no_default_route(&self) -> Result<bool, AgentError> {
+        match self.option(NO_DEFAULT_ROUTE) {
+            Some("true" | "1") => Ok(true),
+            Some("false" | "0") | None => Ok(false),
+            Some(value) => Err(invalid_value(NO_DEFAULT_ROUTE, value, "`true` or `false`")),
+        }
+    }
+
     /// Returns whether containers use Weft's resolver.
     pub(super) fn has_dns(&self) -> Result<bool, AgentError> {
         let value = self.option(DNS).unwrap_or("true");
@@ -110,7 +129,7 @@ impl Network {
         };
         for (key, value) in self.options.iter().flatten() {
             match key.as_str() {
-                NETWORK | SOCKET | DNS => {}
+                NETWORK | SOCKET | DNS | NO_DEFAULT_ROUTE => {}
                 MTU | network_options::MTU => {
                     let mtu = value.parse();
                     request.mtu = Some(mtu.map_err(|_| invalid_value(key, value, "a number"))?);
@@ -125,7 +144,10 @@ impl Network {
         });
         if let Some((key, _)) = unknown {
             return Err(AgentError::invalid(format!("Weft networks have no option `{key}`"))
-                .with_hint("use network, mtu, encrypted, multicast, floating, dns or socket"));
+                .with_hint(
+                    "use network, mtu, encrypted, multicast, floating, dns, no_default_route or \
+                     socket",
+                ));
         }
         network_options::settle_encryption(&mut request)?;
         Ok(request)

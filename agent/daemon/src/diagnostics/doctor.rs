@@ -1,5 +1,6 @@
 //! Collects the observations that [`weft_agent_diagnostics::doctor`] evaluates.
 
+mod allocations;
 mod containers;
 mod engine;
 mod gossip;
@@ -231,6 +232,7 @@ impl Doctor {
         let endpoints =
             self.core.with_endpoints(|all| all.all().map(Endpoint::resource).collect::<Vec<_>>());
         checks.extend(doctor::endpoints(&endpoints.await?));
+        checks.extend(self.allocation_check().await?);
         let (sandboxes, ended) = self.dns.state();
         checks.push(doctor::lookups(&sandboxes, ended.as_deref()));
         checks.extend(self.dns.recently_stuck().map(doctor::stuck_resolver));
@@ -259,6 +261,7 @@ impl Doctor {
             let on_down_nodes = Vec::from_iter(on_down_nodes.cloned());
             [
                 evictions.collect(),
+                doctor::nomad::ambiguous_names(&local.containers),
                 doctor::endpoints::swarm_nodes_down(&on_down_nodes),
                 doctor::backends::checks(&services.collect::<Vec<_>>()),
                 doctor::pools(&pools.collect::<Vec<_>>()),

@@ -13,6 +13,7 @@ use weft_agent_client::error::{AgentError, ErrorCode};
 use weft_agent_client::network_options::{self, EncryptionRequest};
 use weft_agent_client::ports::PublishedAttachmentAdd;
 use weft_agent_client::quorum::PAUSED;
+use weft_agent_client::runtimes::is_allocation;
 use weft_api::control::{
     AttachmentAdd, AttachmentAddresses, AttachmentGc, AttachmentKey, AttachmentRef,
     AttachmentResource, AttachmentStatus, AttachmentsGone, Bandwidth, ClusterState, EndpointCreate,
@@ -27,6 +28,7 @@ use weft_datapath::kernel::{address, link, route};
 use weft_ipam::{Holding, Space};
 use weft_node::endpoints::{Container, End, Endpoint, EndpointCommand, FamilyPolicy, Sandbox};
 
+use super::default_routes::podman_routes;
 use super::{EndpointSpec, Endpoints, checked_ifname, find, interfaces, open};
 use crate::cluster::state_of;
 use crate::control::{Answer, ErrorKind};
@@ -41,6 +43,7 @@ use crate::networks::{Networks, requests};
 use crate::runtime::locks::{LockGuard, LockKey, ResourceLocks};
 use crate::runtime::settings::Settings;
 
+pub(crate) mod allocations;
 mod directory_watch;
 pub(crate) mod ports;
 mod spooled_deletes;
@@ -78,7 +81,8 @@ impl Attachments {
     }
 
     pub(crate) async fn add(&self, request: PublishedAttachmentAdd) -> Answer<AttachmentResource> {
-        let PublishedAttachmentAdd { attachment: request, names, ports, .. } = request;
+        let PublishedAttachmentAdd { attachment: request, names, ports, no_default_route, .. } =
+            request;
         check_key(&request.key)?;
         let _lock = self.lock(&request.key).await;
         let own = reference_for(&request);
@@ -89,6 +93,7 @@ impl Attachments {
         self.remove_stale(&own, &namespace).await?;
         // Create no network if the container has gone meanwhile, or its interface name is taken.
         checked_ifname(&open(&netns).map_err(as_invalid_request)?, key.ifname.clone()).await?;
+        let origin = allocations::origin(&key, &netns);
         let join = EndpointJoin { netns, ifname: Some(key.ifname.clone()) };
         let definition = self.network_for(network).await?;
         let (asked, ranges, unasked) = match addresses {
@@ -107,18 +112,30 @@ impl Attachments {
         let container = Container { key, configuration, named, names };
         let mut options = ports::options(&definition, &ports)?;
         options.extend(bandwidth.map(limits).unwrap_or_default());
+        // Third-party drivers would receive these options.
+        if Definition::is_built_in(&definition.driver) {
+            options.extend(origin.into_iter().chain(spooled_deletes::boot_option()));
+            options.extend(no_default_route.then(podman_routes::opt_out));
+        }
         let request = EndpointCreate { name: None, addresses: asked, mac, options };
         let spec = EndpointSpec { request, ranges, unasked, container: Some(container) };
-        let joined = self.endpoints.create_from_spec(&definition, spec, Some(join)).await?;
+        let mut joined = self.endpoints.create_from_spec(&definition, spec, Some(join)).await?;
+        if podman_routes::is_candidate(&definition, joined.container.as_ref()) {
+            match self.endpoints.default_routes.admit(&joined).await {
+                Ok(routed) => joined = routed,
+                Err(error) => return self.delete_locked(&own).await.and(Err(error)),
+            }
+        }
         attachment_of(&joined)
             .ok_or_else(|| AgentError::internal("the new attachment has no CNI container id"))
     }
 
     /// Deletes stale attachments with this key. A live attachment is a conflict, because CNI
-    /// forbids a second ADD without a DEL in between.
+    /// forbids a second ADD without a DEL in between. An allocation's is replaced, because the
+    /// agent may have just restored it in the namespace that Nomad has created for this ADD.
     async fn remove_stale(&self, own: &AttachmentRef, namespace: &Namespace) -> Answer<()> {
         for there in self.attached(own).await? {
-            if is_present_in(&there, namespace).await? {
+            if !is_allocation(&own.key.container_id) && is_present_in(&there, namespace).await? {
                 return Err(AgentError::conflict(format!(
                     "container `{}` is already attached to network `{}` as `{}`",
                     own.key.container_id, there.network_name, own.key.ifname

@@ -2,7 +2,10 @@
 //!
 //! A sandbox's first endpoint provides a default route for each of its address families. A later
 //! endpoint provides the default routes that are still missing, which happens if the first network
-//! is internal, has only one address family, or is disconnected.
+//! is internal, has only one address family, or is disconnected. podman's endpoints join in a
+//! random order, so [`podman_routes`] chooses among them.
+
+pub(crate) mod podman_routes;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -28,6 +31,9 @@ use crate::policies::enforcer::Enforcer;
 use crate::runtime::errors::driver_error;
 use crate::runtime::journal::Journal;
 use crate::runtime::locks::{LockKey, ResourceLocks};
+
+/// An endpoint in a sandbox, with its network.
+type Member = (Definition, Endpoint, Sandbox);
 
 /// Moves a sandbox's default routes when a user disconnects the network that provides them.
 ///
@@ -61,15 +67,12 @@ impl DefaultRoutes {
     async fn replace(&self, key: String) -> Answer<()> {
         let _lock = self.locks.lock(LockKey::Namespace(key.clone())).await;
         let Ok(namespace) = find(&key)? else { return Ok(()) };
-        let others = self.core.with_node(move |node, _| {
-            Vec::from_iter(node.endpoints().in_sandbox(&key).filter_map(|(endpoint, sandbox)| {
-                let definition = node.db().definition(endpoint.network)?;
-                (sandbox.placed_by == PlacedBy::Driver
-                    && Definition::is_built_in(&definition.driver))
-                .then(|| (definition.clone(), endpoint.clone(), sandbox.clone()))
-            }))
+        self.elect(&key).await?;
+        let mut others = self.members(key).await?;
+        others.retain(|(definition, endpoint, _)| {
+            Definition::is_built_in(&definition.driver)
+                && !podman_routes::is_candidate(definition, endpoint.container.as_ref())
         });
-        let mut others = others.await?;
         others.shared_sort_by_key(|(.., sandbox)| sandbox.since_s);
         for (definition, endpoint, mut sandbox) in others {
             let before = of(&sandbox);
@@ -85,6 +88,18 @@ impl DefaultRoutes {
             }
         }
         Ok(())
+    }
+
+    /// Lists the endpoints that a driver has placed in a sandbox.
+    async fn members(&self, key: String) -> Answer<Vec<Member>> {
+        let members = self.core.with_node(move |node, _| {
+            Vec::from_iter(node.endpoints().in_sandbox(&key).filter_map(|(endpoint, sandbox)| {
+                let definition = node.db().definition(endpoint.network)?;
+                (sandbox.placed_by == PlacedBy::Driver)
+                    .then(|| (definition.clone(), endpoint.clone(), sandbox.clone()))
+            }))
+        });
+        members.await
     }
 
     /// Stores the gateways first, so that a restart completes an interrupted or failed change.
@@ -105,18 +120,25 @@ pub(crate) async fn choose(
     endpoint: &Endpoint,
     sandbox: &mut Sandbox,
 ) -> Answer<()> {
-    if definition.internal {
+    if definition.internal || podman_routes::is_candidate(definition, endpoint.container.as_ref()) {
         return Ok(());
     }
     for address in endpoint.addresses().map(|address| address.ip()) {
         if !sandbox.default_route && has_default(&sandbox.key, address).await? {
             continue;
         }
-        let subnet = definition.subnets.iter().find(|subnet| subnet.pool.contains(address));
-        let slot = if address.is_ipv4() { &mut sandbox.gateway } else { &mut sandbox.gateway_ipv6 };
-        *slot = subnet.and_then(|subnet| subnet.gateway);
+        *slot(sandbox, address.is_ipv4()) = gateway_of(definition, address);
     }
     Ok(())
+}
+
+fn gateway_of(definition: &Definition, address: IpAddr) -> Option<IpAddr> {
+    definition.subnets.iter().find(|subnet| subnet.pool.contains(address))?.gateway
+}
+
+/// Returns the sandbox's gateway of one address family.
+const fn slot(sandbox: &mut Sandbox, is_ipv4: bool) -> &mut Option<IpAddr> {
+    if is_ipv4 { &mut sandbox.gateway } else { &mut sandbox.gateway_ipv6 }
 }
 
 /// Returns a default route for each gateway that is stored in `sandbox`.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use weft_agent_client::failed_nodes::abridged;
+use weft_agent_client::runtimes::is_allocation;
 use weft_agent_client::views::{Condition, ContainerView, Finding};
 use weft_api::control::{AddedAddress, EndpointResource, EndpointState, Reach, ServiceResource};
 use weft_api::ranking::BackendState;
@@ -17,14 +18,21 @@ pub fn endpoints(endpoints: &[EndpointResource]) -> Vec<Finding> {
     let stale = endpoints.iter().filter(|endpoint| endpoint.state == EndpointState::Stale);
     stale
         .map(|endpoint| {
+            let id = endpoint.container.as_ref().map(|key| &key.container_id);
+            let hint = match id.filter(|id| is_allocation(id)) {
+                Some(id) => {
+                    format!("start Docker, or replace the allocation with `nomad alloc stop {id}`")
+                }
+                None => format!(
+                    "run `weft detach {}` to release them, or restart the container",
+                    endpoint.id
+                ),
+            };
             Finding::warn(
                 Condition::EndpointStale(endpoint.called()),
                 "the container no longer exists or has lost its interface, but its addresses are \
                  still reserved",
-                format!(
-                    "run `weft detach {}` to release them, or restart the container",
-                    endpoint.id
-                ),
+                hint,
             )
         })
         .collect()

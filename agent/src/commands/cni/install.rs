@@ -95,6 +95,7 @@ pub(super) fn exec(args: &CniInstallArgs, runtime: Runtime<'_>) -> Result<(), Fa
                 .with_hint("run as root, or choose other directories with --bin-dir and --conf-dir")
         })?;
     }
+    link_portmap(&args.conf_dir.join(CONFLIST), &bin_dirs)?;
     let kept = plan.last().filter(|installed| installed.done == FileAction::Kept);
     if let Some(other) = kept.and_then(|kept| other_network(&kept.path, &args.network)) {
         output::say(&format!(
@@ -120,6 +121,12 @@ pub(super) fn exec(args: &CniInstallArgs, runtime: Runtime<'_>) -> Result<(), Fa
             Some(kept) if !publishes_ports(&kept.path) => format!(
                 "the existing `{CONFLIST}` was not written for Nomad; add --force to replace it"
             ),
+            Some(kept) if read_list(&kept.path).is_some_and(|it| it.cni_version == NEWEST) => {
+                format!(
+                    "the existing `{CONFLIST}` lists CNI {NEWEST}, so Nomad skips DEL while the agent is \
+                 down or the subnet is full; add --force to replace it"
+                )
+            }
             Some(_) | None => format!(
                 "restart Nomad, then set `mode = \"cni/{}\"` in a group's `network` block",
                 args.network
@@ -244,9 +251,7 @@ fn publishes_ports(path: &Path) -> bool {
 
 /// Returns whether an existing configuration lets runtimes run GC.
 fn allows_gc(path: &Path) -> bool {
-    let list = text::read(path).ok();
-    list.and_then(|read| cni::libcni::conf_list_from_bytes(read.text.as_bytes()).ok())
-        .is_some_and(|list| !list.disable_gc)
+    read_list(path).is_some_and(|list| !list.disable_gc)
 }
 
 /// Builds the network configuration, including `portmap` if that is installed. An older `portmap`
@@ -276,6 +281,8 @@ fn configuration(
         plugin["publishPorts"] = true.into();
         plugin["capabilities"]["portMappings"] = true.into();
         plugin["dns"] = json!({"nameservers": [RESOLVER], "options": ["ndots:0"]});
+        // With this version Nomad calls STATUS before DEL, and skips DEL if STATUS fails.
+        omit_newest(&mut list);
         return list;
     }
     let portmap = cni::invoke::find_in_path(PORTMAP, bin_dirs).ok();
@@ -285,12 +292,41 @@ fn configuration(
         }));
         if !supports_newest(&portmap) {
             list["disableCheck"] = true.into();
-            if let Some(versions) = list["cniVersions"].as_array_mut() {
-                versions.retain(|version| version != NEWEST);
-            }
+            omit_newest(&mut list);
         }
     }
     list
+}
+
+fn omit_newest(list: &mut Value) {
+    if let Some(versions) = list["cniVersions"].as_array_mut() {
+        versions.retain(|version| version != NEWEST);
+    }
+}
+
+/// Links `portmap` into the plugin directories that lack it, if the configuration uses it. Each
+/// runtime searches only one of them.
+fn link_portmap(conflist: &Path, bin_dirs: &[PathBuf]) -> Result<(), Failure> {
+    let is_used = read_list(conflist)
+        .is_some_and(|list| list.plugins.iter().any(|it| it.network.plugin_type == PORTMAP));
+    let found = cni::invoke::find_in_path(PORTMAP, bin_dirs).ok().filter(|_| is_used);
+    let Some(portmap) = found.and_then(|path| std::path::absolute(path).ok()) else {
+        return Ok(());
+    };
+    let links = bin_dirs.iter().map(|directory| directory.join(PORTMAP));
+    for link in links.filter(|link| fs::symlink_metadata(link).is_err()) {
+        std::os::unix::fs::symlink(&portmap, &link).map_err(|error| {
+            Failure::failed(format!("cannot write `{}`: {error}", link.display())).with_hint(
+                format!("install `{PORTMAP}` there, or choose directories with --bin-dir"),
+            )
+        })?;
+        output::say(&format!("linked `{}` to `{}`", link.display(), portmap.display()));
+    }
+    Ok(())
+}
+
+fn read_list(path: &Path) -> Option<cni::libcni::NetworkConfigList> {
+    cni::libcni::conf_list_from_bytes(text::read(path).ok()?.text.as_bytes()).ok()
 }
 
 fn supports_newest(plugin: &Path) -> bool {

@@ -70,11 +70,11 @@ const REWRITE_QUERIES: i32 = -350;
 const REWRITE_ANSWERS: i32 = 350;
 /// The priority of the chain that applies DNAT to queries. It runs before the container engine's
 /// DNAT, which has priority -100.
-const DNAT_QUERIES: i32 = -120;
+pub(super) const DNAT_QUERIES: i32 = -120;
 const QUERIES: &str = "queries";
 const ANSWERS: &str = "answers";
 /// The DNS port (RFC 1035).
-const DNS: u16 = 53;
+pub(super) const DNS: u16 = 53;
 
 /// Where a resolver listens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,13 +2,13 @@
 //!
 //! ```text
 //! table inet weft {
-//!   chain prerouting {                    # from elsewhere
-//!     type nat hook prerouting priority dstnat; policy accept;
+//!   chain incoming {                      # from elsewhere
+//!     type nat hook prerouting priority dstnat - 1; policy accept;
 //!     ip daddr 127.0.0.0/8 accept         # a neighbour can route it here
 //!     th dport vmap @ports
 //!   }
-//!   chain output {                        # from this host
-//!     type nat hook output priority dstnat; policy accept;
+//!   chain outgoing {                      # from this host
+//!     type nat hook output priority dstnat - 1; policy accept;
 //!     ip6 daddr ::1 accept                # the kernel cannot route packets from ::1 elsewhere
 //!     th dport vmap @ports
 //!   }
@@ -44,8 +44,9 @@ use super::table::{Hook, Key, Table};
 use super::{INPUT_HOOK, OUTPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK};
 use crate::kernel::identifiers::{CONNECTION_MARK, EGRESS_GROUP, MARK};
 
-/// The priority that iptables uses for DNAT.
-const DSTNAT: i32 = -100;
+/// A chain priority that runs just before other programs' DNAT (priority -100). podman also forwards
+/// a container's ports to its bridge networks, and of two equal priorities the newer chain wins.
+const BEFORE_DSTNAT: i32 = -101;
 /// A chain priority that runs just before egress masquerading (priority 100).
 const BEFORE_SRCNAT: i32 = 99;
 const PREFIX: &str = "weft port ";
@@ -60,7 +61,7 @@ type Ports = SortedSet<(EndpointId, PublishedPort)>;
 /// Whether [`add`] declares the chain or set with this name.
 pub(super) fn declares(name: &str) -> bool {
     name.starts_with(PORT_MAP)
-        || [LIST, TCP_PORTS, OUT_OF_WINDOW, "prerouting", "output", "turning"].contains(&name)
+        || [LIST, TCP_PORTS, OUT_OF_WINDOW, "incoming", "outgoing", "turning"].contains(&name)
 }
 
 /// Reads the ports from the comments of their rules.
@@ -86,10 +87,10 @@ pub(super) fn add(table: &mut Table, ports: &Ports) {
     let address =
         |side, network: &str| new().address(side, Is::Equal, network.parse().expect("a network"));
     for (chain, number, comment, loopback) in [
-        ("prerouting", PREROUTING_HOOK, "weft loopback destination", "127.0.0.0/8"),
-        ("output", OUTPUT_HOOK, "weft v6 loopback", "::1/128"),
+        ("incoming", PREROUTING_HOOK, "weft loopback destination", "127.0.0.0/8"),
+        ("outgoing", OUTPUT_HOOK, "weft v6 loopback", "::1/128"),
     ] {
-        table.base_chain(chain, Hook::nat(number, DSTNAT));
+        table.base_chain(chain, Hook::nat(number, BEFORE_DSTNAT));
         table.rule(chain, comment, address(Side::Destination, loopback).verdict(Verdict::Accept));
         table.rule(chain, "weft ports", new().load_destination_port().vmap(PORT_MAP));
     }

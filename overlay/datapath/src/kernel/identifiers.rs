@@ -44,3 +44,8 @@ pub(crate) const POOL_METRIC: u32 = u32::MAX - 1;
 pub const TRANSIT_GROUP: u32 = 0x7773;
 /// The bridge through which Docker provides egress and published ports.
 pub const GATEWAY_BRIDGE: &str = "docker_gwbridge";
+
+/// Returns the routing table in a sandbox that has the reply routes of one link.
+pub(crate) const fn reply_table(link: u32) -> u32 {
+    7_950_000_u32.saturating_add(link)
+}

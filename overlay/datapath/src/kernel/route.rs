@@ -113,6 +113,25 @@ pub async fn replace(connection: &mut Connection, entry: &Entry) -> Result<(), N
     connection.change(doing, (request, NLM_F_CREATE | NLM_F_REPLACE)).await
 }
 
+/// Sets a default route with a metric: `ip route replace default via VIA dev LINK metric METRIC`.
+///
+/// # Errors
+/// When the next hop is not reachable by the link.
+#[doc(hidden)]
+pub async fn replace_default(
+    connection: &mut Connection,
+    link: u32,
+    via: IpAddr,
+    metric: u32,
+) -> Result<(), NetlinkError> {
+    let route = Route { to: default_prefix(via), via: Some(via) };
+    let entry = Entry { route, link, table: MAIN, onlink: Onlink::No };
+    let mut message = message(&entry);
+    message.attributes.push(RouteAttribute::Priority(metric));
+    let request = (RouteNetlinkMessage::NewRoute(message), NLM_F_CREATE | NLM_F_REPLACE);
+    connection.change(|| format!("set {}", describe(&entry)), request).await
+}
+
 /// Removes a route if it exists: `ip route delete TO dev NAME table TABLE`.
 ///
 /// # Errors

@@ -10,6 +10,7 @@ use weft_planner::op::Route;
 
 use super::connection::Connection;
 use super::error::NetlinkError;
+use super::identifiers::reply_table;
 use super::namespace::Namespace;
 use super::route::{self, Entry, MAIN, Onlink};
 use super::{address, link, neigh, sysctl};
@@ -69,7 +70,8 @@ pub async fn configure(
     }
     let there = route::list(connection).await?;
     let is_there = |wanted: &Route| {
-        let own = there.iter().filter(|entry| entry.link == found.index);
+        let own =
+            there.iter().filter(|it| it.link == found.index && it.table != reply_table(it.link));
         own.into_iter().any(|entry| entry.route.to == wanted.to && entry.route.via == wanted.via)
     };
     let missing = wanted.routes.iter().filter(|route| !is_there(route));

@@ -24,6 +24,7 @@ use weft_planner::op::Route;
 use crate::kernel::address::family;
 use crate::kernel::connection::Connection;
 use crate::kernel::error::{NetlinkError, Tolerate};
+use crate::kernel::identifiers::reply_table;
 use crate::kernel::link;
 use crate::kernel::namespace::Namespace;
 use crate::kernel::route::{self, Entry, MAIN, Onlink, everything};
@@ -31,8 +32,6 @@ use crate::kernel::rule::{self, Lookup};
 
 const MAIN_FIRST_PRIORITY: u32 = 32760;
 const PRIORITY: u32 = 32761;
-/// The base of the routing table numbers. An interface's table is this number plus its link index.
-const TABLES: u32 = 7_950_000;
 
 /// Selects the replies that must leave through one interface of a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -71,7 +70,7 @@ pub async fn ensure(
     }
     // No link has the index 0.
     let link = found.map_or(0, |link| link.index);
-    let table = TABLES.saturating_add(link);
+    let table = reply_table(link);
     let (of_others, present): (Vec<_>, Vec<_>) =
         present(connection).await?.into_iter().partition(|rule| {
             links.iter().any(|other| other.index != link && link_of(rule) == Some(other.index))
@@ -178,7 +177,7 @@ fn is_same(present: &RuleMessage, wanted: &RuleMessage) -> bool {
 fn link_of(rule: &RuleMessage) -> Option<u32> {
     let link = rule.attributes.iter().find_map(|attribute| {
         let RuleAttribute::Table(table) = attribute else { return None };
-        table.checked_sub(TABLES)
+        table.checked_sub(reply_table(0))
     });
     link.filter(|_| rule.attributes.contains(&RuleAttribute::Priority(PRIORITY)))
 }

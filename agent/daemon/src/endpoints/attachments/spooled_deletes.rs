@@ -12,13 +12,20 @@ use weft_agent_client::spool::{Listed, Spool};
 use weft_api::control::AttachmentRef;
 use weft_node::endpoints::Endpoint;
 
-use super::Attachments;
 use super::directory_watch::DirectoryWatch;
+use super::{Attachments, allocations};
 use crate::control::Answer;
 use crate::runtime::boot::host_boot;
 
 /// The delays after a deletion or the directory watch has failed.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(2));
+/// The endpoint option with the boot ID at its creation. A stale endpoint has no sandbox to hold it.
+const BOOT: &str = "weft.endpoint.boot";
+
+/// Returns the option that records the current boot in a new attachment.
+pub(super) fn boot_option() -> Option<(String, String)> {
+    Some((BOOT.to_owned(), host_boot()?))
+}
 
 impl Attachments {
     /// Processes existing and newly spooled DELs, until `stop`.
@@ -102,12 +109,17 @@ impl Attachments {
     }
 }
 
-/// Returns the attachments among `endpoints` whose sandboxes belong to an earlier boot.
+/// Returns the attachments among `endpoints` that belong to an earlier boot, except those of
+/// allocations that may return.
 fn of_earlier_boot(endpoints: &[Endpoint], boot: Option<&str>) -> Vec<AttachmentRef> {
     let ended = endpoints.iter().filter_map(|endpoint| {
-        let (container, sandbox) = (endpoint.container.as_ref()?, endpoint.sandbox.as_ref()?);
-        let boots = sandbox.boot.as_deref().zip(boot);
-        boots.filter(|(then, now)| then != now)?;
+        let container = endpoint.container.as_ref()?;
+        let then = match &endpoint.sandbox {
+            Some(sandbox) => sandbox.boot.as_ref(),
+            None => endpoint.options.get(BOOT),
+        };
+        then.zip(boot)
+            .filter(|(then, now)| then != now && allocations::in_docker(endpoint).is_none())?;
         Some(AttachmentRef {
             network: endpoint.network_name.clone(),
             configuration: container.configuration.clone(),
@@ -140,6 +152,11 @@ mod tests {
         let ended = of_earlier_boot(&all, Some("now"));
         assert_eq!(ended.len(), 1);
         assert_eq!((&ended[0].network[..], &ended[0].key.container_id[..]), ("blue", "web"));
+        let mut stale = Endpoint { sandbox: None, stale: true, ..of_boot(None) };
+        stale.options.insert(BOOT.to_owned(), "before".to_owned());
+        let stale = [stale];
+        assert_eq!(of_earlier_boot(&stale, Some("now")), ended);
+        assert!(of_earlier_boot(&stale, Some("before")).is_empty());
         assert!(of_earlier_boot(&all, None).is_empty(), "the current boot id is unknown");
     }
 }

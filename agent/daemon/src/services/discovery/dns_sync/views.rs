@@ -6,6 +6,7 @@ use std::path::Path;
 
 use weft_agent_client::docker_names::is_swarm_network;
 use weft_agent_client::network_options::has_resolver;
+use weft_agent_client::runtimes::PODMAN_PREFIX;
 use weft_agent_docker::engine::{ContainerNetwork, Containers};
 use weft_api::{Definition, EndpointId, NetworkId, Stamp};
 use weft_collections::{SharedSort, SortedMap, SortedSet};
@@ -32,6 +33,7 @@ pub(super) struct Joined {
     stamp: Stamp,
     engine_endpoint: Option<String>,
     netns: Option<String>,
+    podman_id: Option<String>,
 }
 
 impl Joined {
@@ -60,6 +62,8 @@ impl Joined {
         if behind == Upstream::Host {
             network.rank = sandbox.since_s.unwrap_or(1);
         }
+        let podman =
+            endpoint.container.as_ref().filter(|it| it.configuration.starts_with(PODMAN_PREFIX));
         Some(Self {
             path: sandbox.key.clone(),
             id,
@@ -70,6 +74,7 @@ impl Joined {
             stamp: endpoint.stamp,
             engine_endpoint: endpoint.engine.as_ref().map(|engine| engine.engine_endpoint.clone()),
             netns: netns.map(ToOwned::to_owned),
+            podman_id: podman.map(|container| container.key.container_id.clone()),
         })
     }
 
@@ -191,6 +196,7 @@ fn sandbox(endpoints: &[Joined], view: &View) -> Sandbox {
 
 fn view(endpoints: &[Joined], containers: &Containers) -> View {
     let mut view = View::new(endpoints.iter().map(|one| one.network.clone()).collect());
+    view.podman_id = endpoints.iter().find_map(|one| one.podman_id.clone());
     let (by_engine, by_hand): (Vec<&Joined>, Vec<&Joined>) =
         endpoints.iter().partition(|one| one.behind == Upstream::Engine);
     let reports = by_engine.iter().map(|one| containers.report(one.engine_endpoint.as_ref()?));
@@ -260,6 +266,7 @@ mod tests {
             stamp: Stamp { lamport: id.into(), node: NodeId::from_bytes([1; 16]) },
             engine_endpoint: None,
             netns: None,
+            podman_id: None,
         }
     }
 

@@ -1,0 +1,146 @@
+//! Restores or deletes the attachments of Nomad allocations that have lost their namespace (ADR 98).
+//!
+//! With the Docker driver, an allocation's namespace belongs to a pause container. Docker starts
+//! that container again with an empty namespace after a reboot or an engine restart, and Nomad sends
+//! no new ADD. Nomad also sends no DEL for an allocation that ended while its client was down.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::Deserialize;
+use tokio::sync::watch;
+use weft_agent_client::backoff::Backoff;
+use weft_agent_client::engine::EngineError;
+use weft_agent_client::error::AgentError;
+use weft_agent_client::runtimes::{is_allocation, pause_container};
+use weft_api::control::{AttachmentKey, EndpointJoin};
+use weft_node::endpoints::Endpoint;
+
+use super::Attachments;
+use crate::control::Answer;
+use crate::engine::EngineApi;
+
+/// The option of an endpoint whose namespace Nomad itself has created, as for the `exec` driver.
+const OWN_NAMESPACE: &str = "weft.endpoint.nomad_namespace";
+/// The delays while the engine or a pause container is not running.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The engine's description of a pause container.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Pause {
+    state: State,
+    network_settings: NetworkSettings,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct State {
+    running: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct NetworkSettings {
+    /// The path of the network namespace.
+    sandbox_key: String,
+}
+
+/// Whether a namespace is a Docker container's: `EXEC_ROOT/netns/` and 12 hexadecimal digits.
+fn is_dockers(netns: &str) -> bool {
+    let name = netns.rsplit_once("/netns/").map_or("", |(_, name)| name);
+    name.len() == 12 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Returns the option that marks a new attachment in one of Nomad's own namespaces.
+pub(super) fn origin(key: &AttachmentKey, netns: &str) -> Option<(String, String)> {
+    (is_allocation(&key.container_id) && !is_dockers(netns))
+        .then(|| (OWN_NAMESPACE.to_owned(), true.to_string()))
+}
+
+/// Returns the allocation's ID, if the endpoint's namespace may belong to a pause container.
+pub(crate) fn in_docker(endpoint: &Endpoint) -> Option<&str> {
+    let id = &endpoint.container.as_ref()?.key.container_id;
+    let is_own = endpoint.options.contains_key(OWN_NAMESPACE)
+        || endpoint.sandbox.as_ref().is_some_and(|sandbox| !is_dockers(&sandbox.key));
+    (is_allocation(id) && !is_own).then_some(id)
+}
+
+/// Returns the attachment's key, if the endpoint is an allocation's and has lost its namespace.
+fn lost(endpoint: &Endpoint) -> Option<&AttachmentKey> {
+    let key = &endpoint.container.as_ref()?.key;
+    (endpoint.stale && endpoint.sandbox.is_none() && is_allocation(&key.container_id))
+        .then_some(key)
+}
+
+impl Attachments {
+    /// Runs until the agent stops. `changes` signals each change of an endpoint.
+    pub(crate) async fn follow_allocations(
+        self: Arc<Self>,
+        engine: Option<Arc<EngineApi>>,
+        mut changes: watch::Receiver<()>,
+    ) {
+        let (mut backoff, mut last_error) = (BACKOFF, None);
+        loop {
+            changes.mark_unchanged();
+            let all = self.core.with_endpoints(|all| {
+                Vec::from_iter(all.all().filter(|it| lost(it).is_some()).cloned())
+            });
+            // A node outside a cluster has no endpoints.
+            let all = all.await.unwrap_or_default();
+            for endpoint in &all {
+                if let Err(error) = self.recover(endpoint, engine.as_deref()).await
+                    && last_error.replace(error.clone()).as_ref() != Some(&error)
+                {
+                    tracing::warn!(%error, "cannot restore an allocation's network; will retry");
+                }
+            }
+            if !all.is_empty() {
+                backoff.wait().await;
+            } else if changes.changed().await.is_ok() {
+                (backoff, last_error) = (BACKOFF, None);
+            } else {
+                return;
+            }
+        }
+    }
+
+    /// Joins the endpoint to its pause container's new namespace, or deletes it if there is no such
+    /// container. Does nothing while the engine or the container is not running.
+    async fn recover(&self, endpoint: &Endpoint, engine: Option<&EngineApi>) -> Answer<()> {
+        let Some(key) = lost(endpoint) else { return Ok(()) };
+        let pause = match in_docker(endpoint).zip(engine) {
+            None => None,
+            Some((id, engine)) => {
+                match tokio::time::timeout(ENGINE_TIMEOUT, find(engine, id)).await {
+                    Ok(Ok(pause)) => pause,
+                    Err(_) | Ok(Err(EngineError::Socket { .. })) => return Ok(()),
+                    Ok(Err(error @ (EngineError::Absent { .. } | EngineError::Answer { .. }))) => {
+                        return Err(AgentError::unavailable(error.to_string()));
+                    }
+                }
+            }
+        };
+        let (id, _lock) = (endpoint.id, self.lock(key).await);
+        // Nomad may have sent ADD or DEL meanwhile.
+        let current = self.core.with_endpoints(move |all| all.get(id).cloned()).await?;
+        let Some(current) = current.filter(|it| lost(it).is_some()) else { return Ok(()) };
+        match pause {
+            None => {
+                tracing::info!(allocation = key.container_id, "deleting an ended allocation");
+                self.delete_endpoint(id).await
+            }
+            Some(Pause { state: State { running: false }, .. }) => Ok(()),
+            Some(Pause { network_settings: NetworkSettings { sandbox_key: netns }, .. }) => {
+                let join = EndpointJoin { netns, ifname: Some(key.ifname.clone()) };
+                self.endpoints.join(current, join).await.map(drop)
+            }
+        }
+    }
+}
+
+async fn find(engine: &EngineApi, allocation: &str) -> Result<Option<Pause>, EngineError> {
+    let path = format!("/containers/{}/json", pause_container(allocation));
+    engine.client().await?.find(&path).await
+}
