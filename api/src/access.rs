@@ -1,15 +1,21 @@
 //! Access to a network from outside its containers: exposed networks and published services.
 
+mod ranges;
+
 use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
 use ipnetwork::IpNetwork;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use self::ranges::Encoded;
+#[doc(hidden)]
+pub use self::ranges::{PortRange, RANGE_PORTS_MAX};
 use crate::control::ControlError;
 
-/// The maximum number of ports that one service publishes.
+/// The maximum number of ports that one service publishes. A range of consecutive ports counts as
+/// one, up to a total of 1,024 ports.
 pub const PORTS_MAX: usize = 64;
 /// The maximum number of source prefixes of one service.
 pub const SOURCES_MAX: usize = 64;
@@ -43,6 +49,16 @@ impl PortMapping {
             a == b || a.is_ipv4() == b.is_ipv4() && (a.is_unspecified() || b.is_unspecified())
         });
         (self.port, self.is_udp) == (other.port, other.is_udp) && share_an_address
+    }
+
+    /// Writes the address, then `ports`, then the protocol.
+    fn write(&self, f: &mut fmt::Formatter<'_>, ports: fmt::Arguments<'_>) -> fmt::Result {
+        match self.address {
+            Some(IpAddr::V4(address)) => write!(f, "{address}:")?,
+            Some(IpAddr::V6(address)) => write!(f, "[{address}]:")?,
+            None => {}
+        }
+        write!(f, "{ports}/{}", if self.is_udp { "udp" } else { "tcp" })
     }
 }
 
@@ -78,12 +94,7 @@ impl FromStr for PortMapping {
 
 impl fmt::Display for PortMapping {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.address {
-            Some(IpAddr::V4(address)) => write!(f, "{address}:")?,
-            Some(IpAddr::V6(address)) => write!(f, "[{address}]:")?,
-            None => {}
-        }
-        write!(f, "{}:{}/{}", self.port, self.target, if self.is_udp { "udp" } else { "tcp" })
+        self.write(f, format_args!("{}:{}", self.port, self.target))
     }
 }
 
@@ -103,8 +114,7 @@ impl From<PortMapping> for String {
 
 /// The ports that every node opens for a service, and how a node selects the backend container for
 /// a connection to one of these ports.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Publication {
     /// The published ports.
@@ -117,15 +127,37 @@ pub struct Publication {
     pub prefer_local: bool,
 }
 
+impl Serialize for Publication {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        Encoded::from(self.clone()).serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Publication
+where
+    Self: Default,
+{
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Encoded::deserialize(deserializer).map(Self::from)
+    }
+}
+
 impl Publication {
     /// Checks the limits on the number of ports and source prefixes, and that no two ports overlap.
     ///
     /// # Errors
     /// An invalid-parameter error that names the cause.
     pub fn check(&self) -> Result<(), ControlError> {
-        if !(1..=PORTS_MAX).contains(&self.ports.len()) {
+        if !(1..=RANGE_PORTS_MAX).contains(&self.ports.len()) {
             let count = self.ports.len();
-            let error = format!("a service can publish 1 to {PORTS_MAX} ports, not {count}");
+            let error = format!("a service can publish 1 to {RANGE_PORTS_MAX} ports, not {count}");
+            return Err(ControlError::invalid(error));
+        }
+        let ranges = PortRange::merge(&self.ports);
+        if ranges.len() > PORTS_MAX {
+            let count = ranges.len();
+            let error =
+                format!("a service can publish 1 to {PORTS_MAX} ports or ranges, not {count}");
             return Err(ControlError::invalid(error));
         }
         if self.from.len() > SOURCES_MAX {
@@ -133,8 +165,8 @@ impl Publication {
             let error = format!("at most {SOURCES_MAX} source prefixes are allowed, not {count}");
             return Err(ControlError::invalid(error));
         }
-        for (index, port) in self.ports.iter().enumerate() {
-            if let Some(other) = self.ports[..index].iter().find(|other| other.overlaps(port)) {
+        for (index, range) in ranges.iter().enumerate() {
+            if let Some((other, port)) = ranges[..index].iter().find_map(|it| it.overlap(range)) {
                 let error = format!("`{other}` and `{port}` use the same host port");
                 return Err(ControlError::invalid(error));
             }

@@ -22,6 +22,8 @@ pub enum Capability {
     EngineStatus,
     /// Answers the probes of unencrypted tunnels in the kernel, also while its agent is down.
     KernelProbeReplies,
+    /// Opens the ports of a service that publishes more than 64 (ADR 97).
+    PortRanges,
     /// Evaluates policies with `same` or a name prefix (ADR 83).
     ProjectPolicies,
     /// Selects the voters by rank (ADR 76).
@@ -30,12 +32,13 @@ pub enum Capability {
 
 impl Capability {
     /// The capabilities of this release.
-    const ALL: [Self; 7] = [
+    const ALL: [Self; 8] = [
         Self::Archive,
         Self::AddedDockerFlag,
         Self::EncryptionDefault,
         Self::EngineStatus,
         Self::KernelProbeReplies,
+        Self::PortRanges,
         Self::ProjectPolicies,
         Self::VoteRanks,
     ];
@@ -48,6 +51,7 @@ impl Capability {
             Self::EncryptionDefault => "encryption_default",
             Self::EngineStatus => "engine_status",
             Self::KernelProbeReplies => "kernel_probe_replies",
+            Self::PortRanges => "port_ranges",
             Self::ProjectPolicies => "project_policies",
             Self::VoteRanks => "vote_ranks",
         }

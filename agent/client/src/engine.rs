@@ -1,5 +1,6 @@
 //! An HTTP client of the Docker Engine's API.
 
+pub mod settings;
 pub mod start_error;
 pub mod swarm;
 

@@ -17,6 +17,7 @@ pub mod exit_reason;
 pub mod failed_nodes;
 pub mod failure;
 pub mod firewall;
+pub mod host_ports;
 pub mod invitations;
 pub mod logging;
 pub mod mute;

@@ -23,6 +23,8 @@ pub const INTERNAL: &str = "com.docker.network.internal";
 /// The option that selects whether containers get Weft's DNS resolver. The resolver process also
 /// writes their load balancing rules for services.
 pub const RESOLVER: &str = "weft.resolver";
+/// The start of the names of a network's interfaces in Docker's containers.
+pub const INTERFACE_PREFIX: &str = "com.docker.network.container_iface_prefix";
 /// The prefix of libnetwork's labels.
 pub(super) const LABELS: &str = "com.docker.network.";
 /// Option names that users may type, each paired with the correct name of the driver option.
@@ -198,6 +200,7 @@ pub fn misspelt(key: &str) -> Option<&'static str> {
 pub fn is_read(key: &str) -> bool {
     NAMES.iter().any(|(_, right)| *right == key)
         || key.starts_with(WEFT_PREFIX)
+        || key == INTERFACE_PREFIX
         || bridge::is_icc(key)
 }
 

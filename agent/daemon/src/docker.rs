@@ -14,8 +14,11 @@ mod address_purpose;
 mod deletions;
 mod endpoints;
 mod first_connections;
+mod hosts_file;
+mod interface_name;
 mod ipam;
 mod leader_addresses;
+mod multicast;
 mod names;
 mod network_match;
 mod networks;
@@ -68,6 +71,7 @@ use deletions::Deletions;
 use endpoints::EndpointDriver;
 use ipam::IpamDriver;
 use leader_addresses::LeaderAddresses;
+use multicast::MulticastRoutes;
 use names::NamePublisher;
 use pool_retries::PoolRetries;
 use pools::Pools;
@@ -76,6 +80,7 @@ use records::Records;
 use recovery::Recovery;
 use refusals::Refusals;
 
+pub(crate) use interface_name::INTERFACE_NAME;
 pub(crate) use provisioner::{Provisioner, admit};
 pub use server::PluginServer;
 pub(crate) use tasks::DockerTasks;
@@ -216,7 +221,9 @@ impl Plugin {
             core, definitions, addresses, routing, networks, holds, deletions, state;
             unused_s_max
         }));
+        let multicast = Arc::new(MulticastRoutes::new(core.clone()));
         let endpoints = Arc::new(cloned!(EndpointDriver {
+            multicast,
             tasks,
             dns,
             definitions,
@@ -247,7 +254,7 @@ impl Plugin {
         });
         let background = Arc::new(cloned!(DockerTasks {
             core, state, engine, addresses, pools, deletions, provisioner;
-            names, reconciler
+            names, reconciler, multicast
         }));
         let ipam = cloned!(IpamDriver {
             name, core, definitions, addresses, holds, pools, deletions, endpoints, state;

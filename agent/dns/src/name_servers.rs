@@ -6,14 +6,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 use nix::net::if_::if_nametoindex;
-use serde_json::Value;
+use weft_agent_client::engine::settings::EngineSettings;
 
 /// The host's resolver configuration.
 const RESOLV: &str = "etc/resolv.conf";
 /// The file in which systemd-resolved lists its upstream servers.
 const RESOLVED: &str = "run/systemd/resolve/resolv.conf";
-/// The Docker Engine's configuration.
-const ENGINE: &str = "etc/docker/daemon.json";
 /// The systemd-resolved stub. If it is the only name server, an engine reads `RESOLVED` instead.
 const STUB: &str = "127.0.0.53";
 /// The host's root directory, as seen from the host and from the managed plugin.
@@ -33,9 +31,8 @@ pub(crate) fn asked() -> io::Result<Vec<SocketAddr>> {
 /// Returns the name servers that a Docker Engine may query from the host's namespace. It queries
 /// those of its own configuration from each container's namespace.
 pub(crate) fn of_engine() -> io::Result<Vec<SocketAddr>> {
-    let files = ROOTS.iter().filter_map(|root| std::fs::read(Path::new(root).join(ENGINE)).ok());
-    let mut settings = files.filter_map(|json| serde_json::from_slice::<Value>(&json).ok());
-    if settings.any(|one| one["dns"][0].is_string()) { Ok(Vec::new()) } else { asked() }
+    let has_own = EngineSettings::of_default_file().is_ok_and(|it| it.has_name_servers());
+    if has_own { Ok(Vec::new()) } else { asked() }
 }
 
 fn asked_below(roots: &[&Path]) -> io::Result<Vec<SocketAddr>> {

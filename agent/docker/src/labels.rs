@@ -256,8 +256,11 @@ fn image_labels((container, _): &reader::Inspected) -> Option<Subject> {
             "is ignored because"
         };
         let error = format!("the label {effect} the image has it too, or cannot be read");
-        let hint = "set the label on the container and not in its image, or set \
-                    `trust_image_labels = true`";
+        let hint = format!(
+            "set the label on the container and not in its image, or set \
+             `trust_image_labels = true`; `docker commit` copies labels into the image, unless you \
+             clear each with `--change 'LABEL {key}='`"
+        );
         Problem::of_error(key, Cause::Syntax, AgentError::invalid(error).with_hint(hint))
     });
     let (name, problems) = (container.name.clone(), problems.collect());

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use clap::{Args, Subcommand, ValueEnum};
 use ipnetwork::IpNetwork;
-use weft_api::access::PortMapping;
+use weft_api::access::PortRange;
 
 use crate::cli::value::name;
 use crate::cli::{Connection, Extended, Output};
@@ -68,7 +68,7 @@ pub(crate) struct ServiceOptions {
     pub(crate) ip: Vec<IpAddr>,
     /// Publish the service on a port of every node; can be repeated
     #[arg(long, short, value_name = "[ADDRESS:]PORT:TARGET[/udp]")]
-    pub(crate) publish: Vec<PortMapping>,
+    pub(crate) publish: Vec<PortRange>,
     /// Accept only these clients on the published ports; can be repeated
     #[arg(long, value_name = "CIDR", requires = "publish", value_delimiter = ',')]
     pub(crate) from: Vec<IpNetwork>,

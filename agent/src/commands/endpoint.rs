@@ -4,6 +4,7 @@ use std::path::{Component, Path};
 
 use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
+use weft_agent_client::host_ports::{self, WithPorts};
 use weft_agent_diagnostics::doctor;
 use weft_api::control::{EndpointCreate, EndpointJoin, EndpointResource, ListFilter};
 
@@ -39,8 +40,15 @@ async fn list(args: EndpointLsArgs) -> Result<(), Failure> {
 }
 
 async fn inspect(args: EndpointInspectArgs) -> Result<(), Failure> {
-    let endpoint = args.connection.client().endpoint(None, &args.endpoint).await?;
-    if args.output.json { output::json(&endpoint) } else { output::fields(&summary(&endpoint)) }
+    let client = args.connection.client();
+    let endpoint = client.endpoint(None, &args.endpoint).await?;
+    let ports = host_ports::list(&client).await?.remove(&endpoint.id).unwrap_or_default();
+    if args.output.json {
+        return output::json(&WithPorts { item: endpoint, ports });
+    }
+    let mut rows = summary(&endpoint);
+    rows.extend(ports.iter().map(|port| ("port", port.to_string())));
+    output::fields(&rows)
 }
 
 async fn create(args: EndpointCreateArgs) -> Result<(), Failure> {

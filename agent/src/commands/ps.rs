@@ -1,6 +1,7 @@
 //! `weft ps`.
 
 use weft_agent_client::failure::Failure;
+use weft_agent_client::host_ports::{self, WithPorts};
 use weft_agent_client::text::listed;
 use weft_agent_client::views::{ContainerView, Views};
 use weft_api::NodeId;
@@ -21,17 +22,22 @@ pub(crate) async fn exec(args: PsArgs) -> Result<(), Failure> {
     }
     let containers = listing.items;
     let now_s = output::now_s();
-    let header = ["NAME", "NETWORK", "HOST", "ADDRESS", "SINCE", "ALSO"];
     let hosts = host_labels(containers.iter().map(|one| &one.container));
-    output::list(
-        &args.output,
-        &containers,
-        &header,
-        |ContainerView { container, reachable, .. }| {
-            let mark = if *reachable { "" } else { " (unreachable)" };
-            row(container, &format!("{}{mark}", hosts[&container.node]), now_s)
-        },
-    )
+    let mut ports = host_ports::list(&client).await?;
+    let containers = Vec::from_iter(containers.into_iter().map(|view| WithPorts {
+        ports: ports.remove(&view.container.endpoint).unwrap_or_default(),
+        item: view,
+    }));
+    let has_ports = containers.iter().any(|one| !one.ports.is_empty());
+    let mut header = vec!["NAME", "NETWORK", "HOST", "ADDRESS", "SINCE", "ALSO"];
+    header.extend(has_ports.then_some("LOCAL PORTS"));
+    output::list(&args.output, &containers, &header, |WithPorts { item, ports }| {
+        let ContainerView { container, reachable, .. } = item;
+        let mark = if *reachable { "" } else { " (unreachable)" };
+        let mut cells = row(container, &format!("{}{mark}", hosts[&container.node]), now_s);
+        cells.extend(has_ports.then(|| output::list_or_dash(ports)));
+        cells
+    })
 }
 
 /// Returns each node's name, followed by its short id if another listed node has the same name.

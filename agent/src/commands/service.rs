@@ -10,7 +10,7 @@ use weft_agent_client::failure::Failure;
 use weft_agent_client::progress::with_progress;
 use weft_agent_client::text::listed;
 use weft_agent_client::views::{ServiceView, Views};
-use weft_api::access::Publication;
+use weft_api::access::{PortRange, Publication};
 use weft_api::control::{ContainerResource, ServiceCreate, ServiceQuery, ServiceResource};
 use weft_api::ranking::BackendState;
 use weft_collections::{SortedMap, SortedSet};
@@ -49,7 +49,7 @@ async fn create(args: ServiceCreateArgs, options: ServiceOptions) -> Result<(), 
     let service = ServiceCreate { name: args.name, network: args.network, port: args.port };
     let client = args.connection.client();
     let mut publication = Publication::default();
-    (publication.ports, publication.from) = (options.publish, options.from);
+    (publication.ports, publication.from) = (PortRange::expand(&options.publish), options.from);
     let implied = if publication.ports.is_empty() { LocalScope::Vip } else { LocalScope::Ports };
     let scope = options.prefer_local.map(|scope| scope.unwrap_or(implied));
     publication.sticky = options.sticky;
@@ -123,7 +123,9 @@ fn row(view: &ServiceView) -> Vec<String> {
         view.health(),
         list_or_dash(hosts),
         list_or_dash(view.down()),
-        or_dash(view.published.as_ref().map(|published| listed(&published.ports))),
+        or_dash(
+            view.published.as_ref().map(|published| listed(PortRange::for_text(&published.ports))),
+        ),
     ]
 }
 
@@ -185,7 +187,7 @@ async fn inspect(args: ServiceInspectArgs) -> Result<(), Failure> {
 fn describe(published: &Publication) -> String {
     let from = (!published.from.is_empty()).then(|| format!("from {}", listed(&published.from)));
     let parts = [
-        Some(listed(&published.ports)),
+        Some(listed(PortRange::for_text(&published.ports))),
         from,
         published.sticky.then(|| "sticky".to_owned()),
         published.prefer_local.then(|| "prefers local backends".to_owned()),

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
-use weft_api::access::PortMapping;
+use weft_api::access::{PortMapping, PortRange};
 use weft_api::control::ControlError;
 use weft_api::{EndpointId, NetworkId};
 use weft_networkdb::FactError;
@@ -32,7 +32,7 @@ struct Refusal {
 #[derive(Default, Serialize, Deserialize)]
 struct Closed {
     labels_of: Option<EndpointId>,
-    ports: Vec<PortMapping>,
+    ports: Vec<PortRange>,
 }
 
 /// The containers of one origin that request ports for a service.
@@ -97,6 +97,7 @@ fn own_key(node: &Node, key: &str) -> Vec<u8> {
 pub fn closed(node: &Node, key: &(NetworkId, String), record: &Published) -> Vec<PortMapping> {
     let stored = read::<Closed>(node, (key.0, CLOSED, &own_key(node, &key.1)));
     let lost = stored.filter(|it| it.labels_of == record.labels_of).unwrap_or_default().ports;
+    let lost = PortRange::expand(&lost);
     let ports = record.publication.ports.iter().copied();
     ports.filter(|port| lost.iter().any(|one| one.overlaps(port))).collect()
 }
@@ -114,6 +115,7 @@ pub fn close(node: &mut Node, busy: &BTreeSet<PortMapping>, now: Instant) -> Res
         let (own, labels_of) = (own_key(node, &key.1), record.labels_of);
         let stored = read::<Closed>(node, (key.0, CLOSED, &own));
         if ports != before || stored.is_some_and(|it| it.labels_of != labels_of) {
+            let ports = PortRange::for_peers(&ports);
             let closed = (!ports.is_empty()).then_some(Closed { labels_of, ports });
             write(node, (key.0, CLOSED, &own), closed, now)?;
         }

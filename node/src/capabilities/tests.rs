@@ -60,7 +60,7 @@ fn published_record() -> Vec<u8> {
 fn the_announcement_follows_the_fields_that_release_0_5_reads() {
     let announcement = concat!(
         r#"{"capabilities":["archive","added_docker_flag","encryption_default","engine_status","#,
-        r#""kernel_probe_replies","project_policies","vote_ranks"]}"#,
+        r#""kernel_probe_replies","port_ranges","project_policies","vote_ranks"]}"#,
     );
     assert_eq!(published_record(), [&record_of_0_5(), announcement.as_bytes()].concat());
     assert_eq!(capabilities(Some(&published_record()), BOOT), Capability::ALL);

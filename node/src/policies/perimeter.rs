@@ -139,11 +139,12 @@ impl PerimeterSource {
         for ((_, key), it) in access::published(node).iter().filter(|it| it.0.0 == network) {
             let name = access::service_of(key).to_owned();
             let ports = it.checked_ports(labels.get(&name).into_iter().flatten());
-            source.services.extend(ports.into_iter().filter_map(|mapping| {
+            let bindings = Binding::merged(ports.into_iter().filter_map(|mapping| {
                 let protocol = if mapping.is_udp { Protocol::UDP } else { Protocol::TCP };
                 let (port, at) = (Port { protocol, number: mapping.port }, mapping.address.or(any));
-                Some((name.clone(), Binding::new(Publisher::Weft, at, port, mapping.target)?))
+                Binding::new(Publisher::Weft, at, port, mapping.target)
             }));
+            source.services.extend(bindings.into_iter().map(|binding| (name.clone(), binding)));
         }
         for service in swarm_services::of_network(node, network) {
             let name = format!("{TASKS}{}", service.name.to_ascii_lowercase());

@@ -21,6 +21,8 @@ pub(crate) mod identifiers;
 pub mod link;
 pub mod listeners;
 pub(crate) mod message;
+#[doc(hidden)]
+pub mod multicast_routes;
 pub mod namespace;
 pub mod neigh;
 pub mod neighbour_tables;

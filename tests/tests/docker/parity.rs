@@ -10,6 +10,7 @@ mod comparison;
 mod deployment;
 mod differences;
 mod doctor;
+mod habits;
 mod hosts;
 mod observer;
 mod options;

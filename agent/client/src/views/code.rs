@@ -510,6 +510,20 @@ codes! {
     DockerNetworkUnconnected(name): Network, "unconnected network";
     /// A stopped container cannot start, because its network was re-created.
     ContainerStranded(name, network): Container, "stopped container";
+    /// The engine's `daemon.json` is unreadable or invalid.
+    DockerSettingsUnreadable: Node, "docker settings";
+    /// A setting of the engine applies to its bridges, but not to containers in Weft networks.
+    DockerSettingIgnored(name): Component, "docker setting" + name;
+    /// A network has IPv6, but its egress uses a `docker_gwbridge` without IPv6.
+    DockerNetworkWithoutIpv6Egress(name): Network, "docker ipv6";
+    /// A container's `interface_name` or `gw_priority` has no effect.
+    ContainerOptionIgnored(name, network): Container, "container option";
+    /// A `-p` port is open more widely than the engine's settings would open it on a bridge.
+    ContainerPortTooOpen(name, network): Container, "container port address";
+    /// The server of a `-p` port does not listen at the address to which the port is forwarded.
+    ContainerPortMisbound(name, network): Container, "container port listener";
+    /// Nothing listens on a `-p` port, at any address.
+    ContainerPortUnused(name, network): Container, "unused container port";
     /// A Compose container runs on several hosts.
     ComposeContainerRepeated(name, network): Container, "compose container";
     /// A name resolves to containers of several Compose projects.

@@ -31,7 +31,7 @@ const INTERNAL_PATHS: &str = "/cluster/quorum /cluster/invitations /cluster/invi
     /cluster/docker-networks /cluster/trace /cluster/events /cluster/events/follow /status/ebpf \
     /cluster/init-encrypted /cluster/encryption /cluster/services/{service} \
     /cluster/stopped-containers/{network} /cluster/expected-services /status/docker \
-    /exposures /services/configured /policies /flows /networks/{network}/exposure \
+    /status/ports /exposures /services/configured /policies /flows /networks/{network}/exposure \
     /networks/{network}/services/{service}/locality /networks/{network}/policies/{name} \
     /networks/{network}/policy-check /networks/{network}/policy-audit \
     /networks/{network}/policies/{name}/removal /networks/{network}/policy-learn";

@@ -3,6 +3,7 @@
 mod allocations;
 mod containers;
 mod engine;
+mod engine_settings;
 mod gossip;
 mod host_faults;
 mod host_paths;
@@ -275,6 +276,7 @@ impl Doctor {
         checks.extend(doctor::programs::checks(&self.overlay.programs().await));
         checks.extend(self.added_address_checks().await?);
         checks.extend(self.swarm_checks().await?);
+        checks.extend(Box::pin(engine_settings::checks(self)).await?);
         checks.extend(self.compose_checks(&members, &networks).await?);
         let routes: Vec<(String, IpNetwork)> =
             self.core.with_node(|node, _| crate::host::host_routes::by_host(node)).await?;

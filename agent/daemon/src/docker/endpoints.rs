@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
 use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
+use weft_agent_client::engine::settings::EngineSettings;
 use weft_agent_client::error::AgentError;
 use weft_agent_dns::open_namespace;
 use weft_agent_docker::orphans::Orphans;
@@ -24,7 +26,9 @@ use weft_node::endpoints::{EgressProvider, Endpoint, EngineEndpoint, Hold};
 use weft_node::swarm::has_swarm_ipam;
 use weft_policy::{Binding, Port, Protocol, Publisher};
 
-use super::{State, checked_id, first_connections};
+use super::interface_name::{self, INTERFACE_NAME};
+use super::multicast::MulticastRoutes;
+use super::{State, checked_id, first_connections, hosts_file};
 use crate::control::Answer;
 use crate::core::definitions::Definitions;
 use crate::drivers::overlay_driver::portmap;
@@ -36,6 +40,8 @@ use crate::runtime::supervisor::RequestTasks;
 /// Prefix of libnetwork's labels. All other keys are the user's endpoint options.
 const LABELS: &str = "com.docker.network.";
 
+type HostsEdit = Box<dyn FnOnce(&[PathBuf], Ipv4Addr) -> std::io::Result<()> + Send>;
+
 /// Serves the calls for the endpoints of both drivers.
 #[derive(Debug)]
 pub(super) struct EndpointDriver {
@@ -46,6 +52,7 @@ pub(super) struct EndpointDriver {
     pub(super) engine_endpoints: Arc<EngineEndpoints>,
     pub(super) engine: Arc<EngineApi>,
     pub(super) engine_state: EngineState,
+    pub(super) multicast: Arc<MulticastRoutes>,
     pub(super) state: Arc<State>,
 }
 
@@ -118,6 +125,10 @@ impl EndpointDriver {
         // Engine 28 makes this call after it adds the container to `docker_gwbridge`, and before it
         // starts the container's process.
         self.engine_endpoints.filter_other_interfaces().await;
+        if let Some(sandbox) = &endpoint.sandbox {
+            self.multicast.update(&sandbox.key).await;
+        }
+        self.edit_hosts_file(&endpoint, Box::new(hosts_file::correct)).await;
         let mut value = Options::new();
         if let Some(mac) = endpoint.mac {
             value.insert(format!("{LABELS}endpoint.macaddress"), Value::String(mac.to_string()));
@@ -137,7 +148,15 @@ impl EndpointDriver {
         self.endpoint_called(&request.endpoint_id).await;
         let (id, key) = (endpoint.id, &request.sandbox_key);
         let gateway = (hold.way_out, fixed_ports(&request.options));
-        let response = self.engine_endpoints.join(id, &definition, key, gateway).await?;
+        let mut response = self.engine_endpoints.join(id, &definition, key, gateway).await?;
+        if let Some(prefix) = interface_name::prefix(&endpoint, &hold, &definition) {
+            response.interface_name.get_or_insert_default().dst_prefix = prefix;
+        }
+        if !definition.internal {
+            response
+                .static_routes
+                .extend(self.multicast.handle_join(key, &request.endpoint_id).await);
+        }
         self.state.orphans().handle_join(endpoint.id);
         self.engine.note_activity();
         if self.engine_endpoints.policies(definition.id).is_some() {
@@ -158,9 +177,25 @@ impl EndpointDriver {
     pub(super) async fn leave(&self, request: EndpointRequest) -> Answer<()> {
         let id = checked_id("EndpointID", &request.endpoint_id)?;
         self.endpoint_called(id).await;
-        match self.engine_endpoints.find(id).await? {
-            Some(endpoint) => self.engine_endpoints.leave(endpoint.id).await,
-            None => Ok(()),
+        let Some(endpoint) = self.engine_endpoints.find(id).await? else { return Ok(()) };
+        self.engine_endpoints.leave(endpoint.id).await?;
+        if let Some(container) = self.engine_state.containers().id_of(id).map(str::to_owned) {
+            let restore = move |all: &[_], address| hosts_file::restore(all, &container, address);
+            self.edit_hosts_file(&endpoint, Box::new(restore)).await;
+        }
+        Ok(())
+    }
+
+    /// Edits the line of an endpoint's IPv4 address. A failure does not stop the container.
+    async fn edit_hosts_file(&self, endpoint: &Endpoint, edit: HostsEdit) {
+        let Some(IpAddr::V4(address)) = endpoint.address.map(|it| it.ip()) else { return };
+        let socket = self.engine.socket().to_owned();
+        let edited = tokio::task::spawn_blocking(move || {
+            let settings = EngineSettings::read(&socket).map_err(|error| error.message)?;
+            edit(&settings.container_directories(), address).map_err(|error| error.to_string())
+        });
+        if let Ok(Err(error)) = edited.await {
+            tracing::warn!(%address, error, "cannot correct a container's /etc/hosts");
         }
     }
 
@@ -173,7 +208,9 @@ impl EndpointDriver {
         if is_empty || hold.way_out == EgressProvider::Engine || definition.internal {
             return Ok(());
         }
+        let ports = with_default_address(ports, self.engine.socket())?;
         let ports = own_ports(&endpoint, &definition, ports).await?;
+        check_families(&endpoint, &ports)?;
         self.engine_endpoints.publish_ports(endpoint.id, ports).await
     }
 
@@ -281,8 +318,41 @@ fn fixed_ports(options: &Options) -> Vec<Binding> {
 
 /// Returns the options that the user set with `--driver-opt`.
 fn user_options(options: &Options) -> BTreeMap<String, String> {
-    let own = options.iter().filter(|(key, _)| !key.starts_with(LABELS));
+    let own = options.iter().filter(|(key, _)| !key.starts_with(LABELS) || *key == INTERFACE_NAME);
     own.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect()
+}
+
+/// Gives the ports that name no host address the one that the engine's settings give to a bridge's.
+/// Fails if those settings are unknown, because the ports might then open too widely.
+fn with_default_address(ports: Value, engine_socket: &Path) -> Answer<Value> {
+    // The overlay driver reports malformed bindings.
+    let Ok(mut bindings) = portmap::bindings_of(&ports) else { return Ok(ports) };
+    if bindings.iter().all(|binding| !binding.host_ip.is_empty()) {
+        return Ok(ports);
+    }
+    let Some(address) = EngineSettings::read(engine_socket)?.binding_address()? else {
+        return Ok(ports);
+    };
+    for binding in bindings.iter_mut().filter(|binding| binding.host_ip.is_empty()) {
+        binding.host_ip = address.to_string();
+    }
+    Ok(json!(bindings))
+}
+
+/// Refuses a host address of a family that the endpoint lacks. A bridge would proxy such a port.
+fn check_families(endpoint: &Endpoint, ports: &Value) -> Answer<()> {
+    let bindings = portmap::bindings_of(ports).unwrap_or_default();
+    let mut hosts = bindings.iter().filter_map(|binding| binding.host_ip.parse::<IpAddr>().ok());
+    let is_lacking = |host: &IpAddr| endpoint.addresses().all(|it| it.is_ipv4() != host.is_ipv4());
+    let Some(host) = hosts.find(is_lacking) else { return Ok(()) };
+    let family = if host.is_ipv4() { "IPv4" } else { "IPv6" };
+    Err(AgentError::invalid(format!(
+        "cannot publish a port at {host}: the container has no {family} address in network `{}`",
+        endpoint.network_name
+    ))
+    .with_hint(format!(
+        "remove that port, or create the network with {family} or without `-o gateway=weft`"
+    )))
 }
 
 /// Returns the part of the engine's port bindings that this endpoint must publish.

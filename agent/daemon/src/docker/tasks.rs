@@ -9,6 +9,7 @@ use weft_agent_docker::engine::Follower;
 
 use super::State;
 use super::deletions::{Attempts, Deletions};
+use super::multicast::MulticastRoutes;
 use super::names::NamePublisher;
 use super::pools::Pools;
 use super::provisioner::Provisioner;
@@ -31,6 +32,7 @@ pub(crate) struct DockerTasks {
     pub(super) deletions: Arc<Deletions>,
     pub(crate) provisioner: Arc<Provisioner>,
     pub(super) names: NamePublisher,
+    pub(super) multicast: Arc<MulticastRoutes>,
     pub(crate) reconciler: Arc<Reconciler>,
 }
 
@@ -62,7 +64,8 @@ impl DockerTasks {
         tokio::join!(
             start,
             self.engine.follow(&serves_dns),
-            self.names.run(self.engine.subscribe())
+            self.names.run(self.engine.subscribe()),
+            self.multicast.run(self.engine.subscribe())
         );
     }
 

@@ -12,21 +12,22 @@ use std::sync::Arc;
 use ipnetwork::IpNetwork;
 use serde_json::Value;
 use weft_agent_client::error::AgentError;
+use weft_agent_client::host_ports::{HostPort, HostPorts};
 use weft_agent_docker::coordinator::deleted_swarm_networks;
 use weft_api::plugin::network::{InterfaceName, JoinResponse, StaticRoute};
 use weft_api::{Definition, EndpointId, Mac, NetworkId, Subnet};
 use weft_collections::SortedSet;
 use weft_node::endpoints::{
-    AddressPlan, CreateEndpoint, EgressProvider, End, Endpoint, EndpointCommand, EngineEndpoint,
-    FamilyPolicy, Hold, Leave, Place, PlacedBy,
+    AddressPlan, CreateEndpoint, EgressProvider, End, Endpoint, EndpointCommand, Endpoints,
+    EngineEndpoint, FamilyPolicy, Hold, Leave, Place, PlacedBy,
 };
-use weft_policy::Binding;
+use weft_policy::{Binding, Port, Protocol};
 
 use crate::control::{Answer, NetworkRef};
 use crate::core::CoreHandle;
 use crate::core::definitions::Definitions;
 use crate::core::identity::random_endpoint_id;
-use crate::drivers::overlay_driver::OverlayDriver;
+use crate::drivers::overlay_driver::{OverlayDriver, portmap};
 use crate::engine::EngineState;
 use crate::networks::requests;
 use crate::policies::enforcer::{Enforced, Enforcer};
@@ -224,6 +225,29 @@ impl EngineEndpoints {
         });
         paths.await.unwrap_or_default()
     }
+}
+
+/// Returns the ports that Weft publishes for an endpoint of the engine.
+pub(crate) fn host_ports(endpoint: &Endpoint) -> Vec<HostPort> {
+    let published = endpoint.engine.as_ref().and_then(|engine| engine.published.as_ref());
+    let bindings = published.and_then(|ports| portmap::bindings_of(ports).ok());
+    let ports = bindings.into_iter().flatten().filter_map(|binding| {
+        Some(HostPort {
+            host_ip: binding.host_ip.parse().ok()?,
+            host_port: binding.host_port,
+            container_port: Port { protocol: Protocol(binding.proto), number: binding.port },
+        })
+    });
+    ports.collect()
+}
+
+/// Lists the ports that Weft publishes for the engine's containers.
+pub(crate) async fn all_host_ports(core: &CoreHandle) -> Answer<HostPorts> {
+    let list = |all: &Endpoints| {
+        let ports = all.all().map(|endpoint| (endpoint.id, host_ports(endpoint)));
+        ports.filter(|(_, ports)| !ports.is_empty()).collect()
+    };
+    core.with_endpoints(list).await
 }
 
 /// Tells the engine which interface to move. The interface gets the default routes if Weft provides

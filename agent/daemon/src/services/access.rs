@@ -6,6 +6,7 @@
 mod host_servers;
 mod labels;
 mod own_ports;
+mod port_ranges;
 mod sync;
 
 use std::sync::Arc;
@@ -13,10 +14,11 @@ use std::sync::Arc;
 use tokio::sync::Mutex;
 use weft_agent_client::access::{ExposeRequest, ExposureResource, Locality, ServiceSpec};
 use weft_agent_client::error::AgentError;
+use weft_agent_client::text::listed;
 use weft_agent_diagnostics::doctor::access::missing_family;
 use weft_agent_diagnostics::peer_messages::Call;
 use weft_agent_docker::labels::check_gateway;
-use weft_api::access::{PortMapping, Publication};
+use weft_api::access::{PORTS_MAX, PortMapping, PortRange, Publication};
 use weft_api::control::ServiceResource;
 use weft_api::{Definition, EndpointId, NetworkId};
 use weft_collections::SharedSort;
@@ -218,7 +220,8 @@ impl HostAccess {
     }
 
     /// Checks that this node can open these ports.
-    pub(crate) async fn check_own(&self, ports: Vec<PortMapping>) -> Answer<()> {
+    pub(crate) async fn check_own(&self, ranges: Vec<PortRange>) -> Answer<()> {
+        let ports = PortRange::expand(&ranges);
         ports.iter().try_for_each(|port| self.sync.own_ports.check(port))?;
         self.sync.overlay.check_access(ports).await
     }
@@ -226,7 +229,11 @@ impl HostAccess {
     /// Checks that every live node can load the eBPF programs that route replies, and can open
     /// these ports.
     async fn check_members(&self, ports: Vec<PortMapping>) -> Answer<()> {
-        let errors = self.peers.call_all::<()>(Call::CheckAccess(ports)).await?.errors;
+        if ports.len() > PORTS_MAX {
+            port_ranges::check_support(&self.core).await?;
+        }
+        let call = Call::CheckAccess(PortRange::for_peers(&ports));
+        let errors = self.peers.call_all::<()>(call).await?.errors;
         combine(&errors).map_err(|mut error| {
             let more = errors.len().saturating_sub(NODES_LISTED_MAX);
             if more > 0 {
@@ -243,11 +250,11 @@ impl HostAccess {
         publication: Publication,
         labels_of: Option<EndpointId>,
     ) -> Answer<()> {
-        let ports: Vec<String> = publication.ports.iter().map(ToString::to_string).collect();
+        let ports = listed(PortRange::for_text(&publication.ports));
         let published = Published { publication, labels_of };
         if self.services.set_published(network.id, name, Some(published)).await? {
             let name = access::service_of(name);
-            let text = format!("publishes service `{name}` on {}", ports.join(", "));
+            let text = format!("publishes service `{name}` on {ports}");
             self.journal.note_network(&network.name, &text);
         }
         self.sync.apply_to(network.id).await

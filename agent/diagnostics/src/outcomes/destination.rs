@@ -24,6 +24,8 @@ pub enum Owner {
     OtherNetwork,
     /// A container's interface on `docker_gwbridge`.
     GatewayBridge,
+    /// The gateway of one of the client's networks.
+    Gateway,
     /// The host of the node with this name.
     Host(String),
     /// Something outside the cluster.
@@ -82,7 +84,11 @@ impl Destination {
         match &self.owner {
             Owner::Server(server) => Some(&server.workload),
             Owner::Nobody => self.former.as_ref().map(|it| it.workload.as_str()),
-            Owner::OtherNetwork | Owner::GatewayBridge | Owner::Host(_) | Owner::Outside => None,
+            Owner::OtherNetwork
+            | Owner::GatewayBridge
+            | Owner::Gateway
+            | Owner::Host(_)
+            | Owner::Outside => None,
         }
     }
 
@@ -110,6 +116,8 @@ pub struct Layout {
     pub swarm_services: SortedMap<(NetworkId, IpAddr), String>,
     /// The addresses of this host's `docker_gwbridge`, with their prefixes.
     pub gateway_bridge: Vec<IpNetwork>,
+    /// The networks' gateway addresses.
+    pub gateways: Vec<(NetworkId, IpAddr)>,
 }
 
 type Members<'a> = Vec<(EndpointId, &'a Container)>;
@@ -164,7 +172,9 @@ impl<'a> Directory<'a> {
         };
         let named = |id: NetworkId| Some((id, networks.get(&id)?.0.clone()));
         if let Some(network) = client.networks().find(contains) {
-            let owner = self.server(network, address).map_or(Owner::Nobody, Owner::Server);
+            let is_gateway = self.layout.gateways.contains(&(network, address));
+            let unused = if is_gateway { Owner::Gateway } else { Owner::Nobody };
+            let owner = self.server(network, address).map_or(unused, Owner::Server);
             let former = self.owners.former_owner(network, address);
             return Destination { owner, network: named(network), former };
         }

@@ -131,7 +131,11 @@ fn connection(group: &[&FailingConnection]) -> Finding {
     let nodes = group.iter().flat_map(|it| match &it.destination.owner {
         Owner::Server(server) => server.nodes.as_slice(),
         Owner::Host(name) => std::slice::from_ref(name),
-        Owner::Nobody | Owner::OtherNetwork | Owner::GatewayBridge | Owner::Outside => &[],
+        Owner::Nobody
+        | Owner::OtherNetwork
+        | Owner::GatewayBridge
+        | Owner::Gateway
+        | Owner::Outside => &[],
     });
     // No other finding explains a denial, or a client without free ports.
     let is_explained = first.is_denied || counts.reason() == Some(FailureReason::NoLocalPort);
@@ -171,6 +175,10 @@ fn facts(destination: &Destination, to: SocketAddr) -> Option<String> {
         (Owner::GatewayBridge, _) => {
             "this is a `docker_gwbridge` address, which other containers cannot reach".to_owned()
         }
+        (Owner::Gateway, _) => format!(
+            "this is the gateway of network `{network}` and not the host, which Docker's \
+             `--add-host NAME:host-gateway` reaches"
+        ),
         (Owner::Host(name), _) => format!("this is the address of node `{name}`"),
         (Owner::Outside, _) => return None,
     })

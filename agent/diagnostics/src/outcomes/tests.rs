@@ -329,6 +329,7 @@ fn a_finding_says_what_is_known_about_the_address() {
         (Owner::Nobody, Some(former(None)), "shop/db had this address, and has stopped"),
         (Owner::Nobody, Some(former("10.64.0.8".parse().ok())), "and now has 10.64.0.8"),
         (Owner::Nobody, None, "but no container has it"),
+        (Owner::Gateway, None, "`--add-host NAME:host-gateway` reaches"),
         (Owner::GatewayBridge, None, "which other containers cannot reach"),
     ] {
         let destination = Destination { owner, former, network: None };

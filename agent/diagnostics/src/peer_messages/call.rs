@@ -57,7 +57,7 @@ pub enum Call {
     /// Checks that the receiver can publish these ports for a service: it can open the ports, and
     /// supports the eBPF programs that route replies back through the host that forwarded a
     /// request. The response is empty.
-    CheckAccess(Vec<weft_api::access::PortMapping>),
+    CheckAccess(Vec<weft_api::access::PortRange>),
     /// Reports the receiver's containers in a network, for a policy request. The response is a
     /// [`Survey`](super::Survey).
     Survey(NetworkId, SurveyDepth),

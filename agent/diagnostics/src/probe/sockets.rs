@@ -48,6 +48,11 @@ pub(super) fn list(namespace: &Namespace, protocol: Protocol) -> Vec<Entry> {
     read(namespace, files).iter().flat_map(|table| table.lines().filter_map(parse)).collect()
 }
 
+/// Lists the addresses at which sockets wait for TCP connections or for UDP datagrams.
+pub fn listeners(namespace: &Namespace, protocol: Protocol) -> Vec<SocketAddr> {
+    list(namespace, protocol).iter().filter(|it| it.is_listener()).map(|it| it.local).collect()
+}
+
 /// Lists the established TCP connections, each as its client and its server.
 pub fn tcp_connections(namespace: &Namespace) -> Vec<(SocketAddr, SocketAddr)> {
     let all = list(namespace, Protocol::Tcp);

@@ -98,6 +98,15 @@ impl UnusedAddress {
     }
 }
 
+/// Reports that an address is a network's gateway, which on Docker's bridge would be the host.
+pub fn on_gateway(host: &str, address: IpAddr, network: &str) -> TraceFinding {
+    let detail = format!("{address} is the gateway of network `{network}`, and not the host");
+    let hint = "to reach the host, connect to one of its own addresses; in Docker, use \
+                `--add-host host.docker.internal:host-gateway`";
+    let hops = Hops::on(host).named(SubjectKind::Address, &address.to_string());
+    hops.fault(TraceCode::AddressIsGateway, detail, hint)
+}
+
 /// Reports that an address belongs to these containers, each with its host, on `docker_gwbridge`.
 /// Every host has a bridge of its own, so several containers can have the address.
 pub fn on_gateway_bridge(
@@ -112,7 +121,8 @@ pub fn on_gateway_bridge(
         abridged(&all)
     );
     let hint = "connect to the server's name; if the server advertises this address, configure it \
-                to advertise its address in the Weft network";
+                to advertise its address in the Weft network, or create the network with \
+                `-o gateway=weft`";
     let hops = Hops::on(host).named(SubjectKind::Address, &address.to_string());
     (!all.is_empty()).then(|| hops.fault(TraceCode::AddressOnGatewayBridge, detail, hint))
 }

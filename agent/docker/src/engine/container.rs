@@ -48,7 +48,7 @@ pub struct Inspection {
     #[serde(default)]
     pub(super) config: ContainerConfig,
     #[serde(default)]
-    host_config: HostConfig,
+    pub(super) host_config: HostConfig,
     #[serde(default)]
     pub(super) state: State,
     pub(super) network_settings: NetworkSettings,
@@ -89,9 +89,11 @@ impl Mount {
 
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "PascalCase", default)]
-struct HostConfig {
+pub(super) struct HostConfig {
     dns: Option<Vec<String>>,
-    network_mode: String,
+    pub(super) network_mode: String,
+    /// The bindings as the user has requested them.
+    pub(super) port_bindings: Option<SortedMap<String, Option<Vec<PortBinding>>>>,
 }
 
 #[derive(Deserialize, Default)]

@@ -197,6 +197,21 @@ impl Containers {
         })
     }
 
+    /// Lists the endpoints of the containers that have joined or left a network since `earlier`.
+    pub fn reconnected_since(&self, earlier: &Self) -> Vec<String> {
+        let endpoints =
+            |it: &Container| Vec::from_iter(it.places.iter().map(|it| it.endpoint.clone()));
+        let changed = self.changed_since(earlier).filter_map(|(new, old)| {
+            Some(endpoints(new)).filter(|new| old.is_some_and(|old| endpoints(old) != *new))
+        });
+        changed.flatten().collect()
+    }
+
+    /// Returns the id of an endpoint's container.
+    pub fn id_of(&self, endpoint: &str) -> Option<&str> {
+        self.by_endpoint.get(endpoint).map(AsRef::as_ref)
+    }
+
     pub(super) fn get(&self, id: &str) -> Option<&Container> {
         self.all.get(id).map(Arc::as_ref)
     }

@@ -1,14 +1,16 @@
 //! The properties of a running container that do not depend on a network.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use weft_agent_client::docker_names::SHORT_ID_LENGTH;
+use weft_agent_client::host_ports::HostPort;
 use weft_collections::SortedMap;
 use weft_policy::{Binding, Port, Publisher};
 
-use super::container::{Inspection, Mount, SERVICE, SERVICE_ID};
+use super::container::{Inspection, Mount, PortBinding, SERVICE, SERVICE_ID};
 
 pub(super) const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 /// Marks a container of `docker compose run`, which has its service's labels but is no backend.
@@ -42,6 +44,12 @@ pub struct Details {
     pub volumes: Vec<String>,
     /// The published ports, except those of Swarm's routing mesh.
     pub(super) ports: Vec<Binding>,
+    /// The same ports, one by one.
+    pub host_ports: Vec<HostPort>,
+    /// The container's ports for which the user has named `0.0.0.0` or `::` as the host address.
+    pub public_ports: Vec<Port>,
+    /// Whether the container uses another container's network namespace.
+    pub shares_namespace: bool,
     /// The engine's timestamp, which identifies one run of the container.
     pub(super) started_at: String,
     stop_signal: Option<i32>,
@@ -76,6 +84,9 @@ impl Details {
             network_labels: SortedMap::new(),
             volumes: container.mounts.iter().flatten().filter_map(Mount::named_volume).collect(),
             ports: ports_of(container),
+            host_ports: host_ports_of(container),
+            public_ports: public_ports_of(container),
+            shares_namespace: container.host_config.network_mode.starts_with("container:"),
             started_at: container.state.started_at.clone(),
             stop_signal: signal_number(container.config.stop_signal.as_deref().unwrap_or("TERM")),
             stop_timeout: container.config.stop_timeout.map_or(DEFAULT_STOP_TIMEOUT, |seconds| {
@@ -100,6 +111,28 @@ fn ports_of(container: &Inspection) -> Vec<Binding> {
             Binding::new(Publisher::Engine, host.host_ip.parse().ok(), port, target.number)
         })
     }))
+}
+
+fn host_ports_of(container: &Inspection) -> Vec<HostPort> {
+    let all = container.network_settings.ports.iter().flatten();
+    let ports = all.flat_map(|(target, hosts)| {
+        hosts.iter().flatten().filter_map(|host| {
+            Some(HostPort {
+                host_ip: host.host_ip.parse().ok()?,
+                host_port: host.host_port.parse().ok()?,
+                container_port: target.parse().ok()?,
+            })
+        })
+    });
+    ports.collect()
+}
+
+fn public_ports_of(container: &Inspection) -> Vec<Port> {
+    let is_public =
+        |it: &PortBinding| it.host_ip.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
+    let requested = container.host_config.port_bindings.iter().flatten();
+    let public = requested.filter(|(_, hosts)| hosts.iter().flatten().any(is_public));
+    public.filter_map(|(target, _)| target.parse().ok()).collect()
 }
 
 /// Keeps the labels that are meant for Weft, including those with wrong capitalisation.

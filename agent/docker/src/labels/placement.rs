@@ -29,13 +29,13 @@ pub(super) fn place(
     let is_task = container.swarm_service.is_some();
     if request.service.is_some() || (is_task && request.prefer_local) {
         let label = if is_task { LOCAL_VIP } else { SERVICE };
-        match suitable(places, |place| declaration(container, request, place)) {
+        match suitable(container, places, |place| declaration(container, request, place)) {
             Ok(found) => all.extend(found),
             Err(error) => problems.push(Problem::of_error(label, Cause::Placement, error)),
         }
     }
     if request.publication.is_some() {
-        let published = suitable(places, |place| {
+        let published = suitable(container, places, |place| {
             check_gateway(place.1)?;
             let publication = request.publication.clone();
             Ok(Declaration { publication, ..declaration(container, request, place)? })
@@ -55,11 +55,18 @@ pub(super) fn place(
 
 /// Fails with the first network's error if no network is suitable.
 fn suitable(
+    container: &Details,
     places: &[Place<'_>],
     declare: impl Fn(Place<'_>) -> Answer<Declaration>,
 ) -> Answer<Vec<(EndpointId, Declaration)>> {
     let all = places.iter().map(|place| declare(*place).map(|declared| (place.0.id, declared)));
     let (found, errors): (Vec<_>, Vec<_>) = all.partition(Result::is_ok);
+    if container.shares_namespace {
+        return Err(AgentError::invalid("it uses the network namespace of another container")
+            .with_hint(
+                "move the label to the container or service that its `network_mode` names",
+            ));
+    }
     if places.is_empty() {
         return Err(no_network());
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weft_agent_client::mute::{MUTE_LABEL, Mute};
-use weft_api::access::Publication;
+use weft_api::access::{PortRange, Publication};
 use weft_node::services::ServiceName;
 
 use super::reports::{Cause, Problem};
@@ -61,7 +61,9 @@ pub(super) fn parse(labels: &Labels, kind: Kind) -> (Request, Vec<Problem>) {
             ADDRESS => list(value, |item| item.parse().or(Err(is_not(item, "an IP address"))))
                 .map(|addresses| request.addresses = addresses),
             LOCAL_VIP => flag(value).map(|prefers| request.prefer_local = prefers),
-            PUBLISH => list(value, str::parse).map(|ports| publication.ports = ports),
+            PUBLISH => {
+                list(value, str::parse).map(|all| publication.ports = PortRange::expand(&all))
+            }
             FROM | STICKY | PREFER_LOCAL if !labels.contains_key(PUBLISH) => {
                 Err(format!("it needs the label `{PUBLISH}`"))
             }

@@ -200,10 +200,10 @@ pub(crate) struct Destination {
     pub(crate) table: u32,
     pub(crate) kind: RouteType,
     protocol: RouteProtocol,
-    metric: u32,
+    pub(super) metric: u32,
     /// `None` if the route has no next hop, or several.
-    link: Option<u32>,
-    via: Option<IpAddr>,
+    pub(super) link: Option<u32>,
+    pub(super) via: Option<IpAddr>,
     source: Option<IpAddr>,
     onlink: Onlink,
 }
@@ -213,7 +213,7 @@ impl Destination {
         BLOCKING.contains(&self.kind)
     }
 
-    fn is_default(&self) -> bool {
+    pub(super) fn is_default(&self) -> bool {
         self.table == MAIN && self.to.prefix() == 0
     }
 

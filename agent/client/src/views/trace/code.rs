@@ -98,6 +98,8 @@ codes! {
         AddressUnused,
         /// The destination is a container's address on `docker_gwbridge`.
         AddressOnGatewayBridge,
+        /// The destination is a network's gateway, which runs no servers.
+        AddressIsGateway,
         /// The client's host routes the destination into a local container bridge.
         AddressOnContainerBridge,
     }

@@ -11,6 +11,7 @@ use crate::control::extract::{Body, PathParams as Path, QueryParams as Query};
 use crate::control::routes::routes;
 use crate::control::{Answer, Context};
 use crate::core::failed_nodes;
+use crate::endpoints::docker::all_host_ports;
 
 /// Returns the routes that need no background tasks.
 pub(super) fn cluster(api: &Arc<Handlers>) -> Router<Context> {
@@ -42,6 +43,7 @@ pub(super) fn cluster(api: &Arc<Handlers>) -> Router<Context> {
         GET "/cluster/events/follow" (Query(query))
             => streamed(api.events.clone().watch_events::<Event>(query));
         GET "/status/docker" () => found(async { Answer::Ok(api.engines.serves_docker()) });
+        GET "/status/ports" () => found(all_host_ports(&api.core));
         GET "/status/ebpf" () => found(async { Answer::Ok(api.overlay.ebpf_maps().await) });
     }
 }

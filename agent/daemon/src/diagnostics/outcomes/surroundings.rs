@@ -29,7 +29,9 @@ impl Surroundings for Known<'_> {
         let (servers, network) = match &destination.owner {
             Owner::Server(server) => (&server.addresses[..], destination.network.as_ref()),
             Owner::Outside | Owner::Host(_) => (&own[..], None),
-            Owner::Nobody | Owner::OtherNetwork | Owner::GatewayBridge => return false,
+            Owner::Nobody | Owner::OtherNetwork | Owner::GatewayBridge | Owner::Gateway => {
+                return false;
+            }
         };
         let networks = client.endpoints.iter().map(|(id, _)| id);
         let networks = networks.filter(|id| network.is_none_or(|(own, _)| own == *id));
@@ -60,10 +62,14 @@ fn of_node(node: &Node) -> Layout {
     let services = swarm_services::all(node).into_iter().flat_map(|((network, _), service)| {
         service.addresses.into_iter().map(move |ip| ((network, ip), service.name.clone()))
     });
+    let gateways = node.db().definitions().flat_map(|network| {
+        network.subnets.iter().filter_map(|subnet| Some((network.id, subnet.gateway?)))
+    });
     Layout {
         networks: networks.collect(),
         nodes: members.map(|it| (it.id, (node.member_name(it.id), it.addr.ip()))).collect(),
         swarm_services: services.collect(),
         gateway_bridge: Vec::new(),
+        gateways: gateways.collect(),
     }
 }

@@ -233,6 +233,12 @@ pub(super) fn unused_in(node: &Node, ip: IpAddr) -> Option<(NetworkId, String)> 
     found.filter(|one| !floats(one)).map(|one| (one.id, one.name.clone()))
 }
 
+/// Returns the name of the network whose gateway has the address `ip`.
+pub(super) fn gateway_of(node: &Node, ip: IpAddr) -> Option<String> {
+    let has_gateway = |one: &&Definition| one.subnets.iter().any(|it| it.gateway == Some(ip));
+    node.db().definitions().find(has_gateway).map(|one| one.name.clone())
+}
+
 /// The hint for an unknown source or destination.
 const NOT_FOUND_HINT: &str = "\
     `weft ps` lists the containers, and `weft events` shows removed ones; specify an external \

@@ -20,7 +20,7 @@ use weft_datapath::routing::host_paths::gateway_bridge_addresses;
 use weft_node::peers::Transport;
 
 use super::connection::Round;
-use super::ends::{dns_name, unused_in};
+use super::ends::{dns_name, gateway_of, unused_in};
 use super::targets::{Host, Server};
 use super::{Tracer, walk};
 use crate::control::Answer;
@@ -30,6 +30,9 @@ use crate::peer_calls::Timeouts;
 const TIMEOUTS: Timeouts = Timeouts::from_millis(600, 3000);
 /// The maximum number of different failures that one trace explains.
 const FAILURES_MAX: usize = 4;
+/// The failures that the client's own host can cause.
+const EGRESS_FAILURES: [TraceCode; 3] =
+    [TraceCode::RequestLost, TraceCode::ReplyLost, TraceCode::ForwardingDropped];
 
 impl Tracer {
     /// Replaces the findings of failed connections with their causes, where the agents know them.
@@ -78,9 +81,7 @@ impl Tracer {
         let (own, port) = (round.client.host(), round.port);
         let egress = async || {
             let is_here = failure.finding.host == own && !round.client.endpoints.is_empty();
-            let codes =
-                [TraceCode::RequestLost, TraceCode::ReplyLost, TraceCode::ForwardingDropped];
-            if !is_here || !codes.contains(&code) {
+            if !is_here || !EGRESS_FAILURES.contains(&code) {
                 return None;
             }
             let from = Vec::from_iter(walk::addresses(round.namespace).await);
@@ -124,10 +125,19 @@ impl Tracer {
                 if let Some(unused) = self.explain_address(address).await {
                     return Some(unused.finding(own));
                 }
+                let network = self.core.with_node(move |node, _| gateway_of(node, address)).await;
+                if let Ok(Some(network)) = network
+                    && !round.client.endpoints.is_empty()
+                {
+                    return Some(known::on_gateway(own, address, &network));
+                }
+                // Docker's own rules block the connections between containers on one bridge.
+                let local = if EGRESS_FAILURES.contains(&code) { &hosts[..1] } else { &[] };
+                let local = if round.client.endpoints.is_empty() { &[] } else { local };
                 // A host reaches the containers on its own bridge.
                 let hosts = &hosts[usize::from(round.client.endpoints.is_empty())..];
                 let is_bridged = code == TraceCode::AddressOnContainerBridge;
-                let hosts = if is_open || is_bridged { hosts } else { &[] };
+                let hosts = if is_open || is_bridged { hosts } else { local };
                 let owners = self.ask::<Option<String>>(hosts, Call::BridgeOwner(address)).await;
                 let owners = owners.into_iter().filter_map(|(host, name)| Some((name?, host)));
                 if let Some(cause) = known::on_gateway_bridge(own, address, &Vec::from_iter(owners))

@@ -1,0 +1,119 @@
+//! Corrects a container's `/etc/hosts` (ADR 97).
+//!
+//! Engines 28.0 to 29.0 write the IPv4 addresses of a plugin's IPAM driver as `::ffff:ADDRESS`,
+//! which `hostname -i` then prints. The correction overwrites that text with one of the same
+//! length, so a reader never sees a truncated file.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::net::Ipv4Addr;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use weft_collections::SharedSort;
+
+const MAPPED: &str = "::ffff:";
+/// A container can write to its file, so the file can have any size.
+const BYTES_MAX: u64 = 1 << 20;
+/// How many of the most recently written files are searched.
+const FILES_MAX: usize = 256;
+
+/// The ways in which a line can start with an address.
+struct Forms {
+    plain: String,
+    mapped: String,
+    corrected: String,
+}
+
+impl Forms {
+    fn of(address: Ipv4Addr) -> Self {
+        Self {
+            plain: format!("\n{address}\t"),
+            mapped: format!("\n{MAPPED}{address}\t"),
+            corrected: format!("\n{address}{}\t", " ".repeat(MAPPED.len())),
+        }
+    }
+}
+
+/// Corrects the line that the engine has just written for an address. The engine does not name the
+/// container, so this searches the files in `directories`, newest first.
+pub(super) fn correct(directories: &[PathBuf], address: Ipv4Addr) -> io::Result<()> {
+    let Forms { plain, mapped, corrected } = Forms::of(address);
+    let containers = directories.iter().flat_map(fs::read_dir).flatten().flatten();
+    let files = containers.filter_map(|container| {
+        let file = container.path().join("hosts");
+        Some((file.metadata().ok()?.modified().ok()?, file))
+    });
+    let mut files: Vec<_> = files.collect();
+    files.shared_sort_by(|one, other| other.0.cmp(&one.0));
+    for (_, file) in files.iter().take(FILES_MAX) {
+        let text = read(file)?;
+        if let Some(offset) = find(&text, &mapped) {
+            return overwrite(file, offset, &corrected);
+        }
+        // The engine lacks the fault. An `--add-host` line of another container has the same form,
+        // but precedes that container's own line.
+        let last_line = text.trim_ascii_end().iter().rposition(|byte| *byte == b'\n');
+        if last_line.is_some() && find(&text, &plain) == last_line {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Undoes [`correct`] before a disconnect, because the engine removes only the line that it wrote.
+pub(super) fn restore(
+    directories: &[PathBuf],
+    container: &str,
+    address: Ipv4Addr,
+) -> io::Result<()> {
+    let Forms { mapped, corrected, .. } = Forms::of(address);
+    for file in directories.iter().map(|directory| directory.join(container).join("hosts")) {
+        if let Some(offset) = find(&read(&file)?, &corrected) {
+            overwrite(&file, offset, &mapped)?;
+        }
+    }
+    Ok(())
+}
+
+/// A file is missing if its container was removed, or if the agent cannot see the engine's files.
+fn read(file: &Path) -> io::Result<Vec<u8>> {
+    let mut text = Vec::new();
+    match File::open(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        opened => _ = opened?.take(BYTES_MAX).read_to_end(&mut text)?,
+    }
+    Ok(text)
+}
+
+fn find(text: &[u8], part: &str) -> Option<usize> {
+    text.windows(part.len()).position(|window| window == part.as_bytes())
+}
+
+fn overwrite(file: &Path, offset: usize, text: &str) -> io::Result<()> {
+    File::options().write(true).open(file)?.write_all_at(text.as_bytes(), offset as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_line_of_the_address_changes_and_a_disconnect_restores_it() {
+        let containers = tempfile::tempdir().unwrap();
+        let written = "127.0.0.1\tlocalhost\n::ffff:10.64.0.20\tweb\n::ffff:10.64.0.2\tweb\n";
+        let other = "127.0.0.1\tlocalhost\n10.64.0.2\textra\n172.18.0.2\tdb\n";
+        let [web, db] = [("web", written), ("db", other)].map(|(id, text)| {
+            let file = containers.path().join(id).join("hosts");
+            fs::create_dir(file.parent().unwrap()).unwrap();
+            fs::write(&file, text).unwrap();
+            move || fs::read_to_string(&file).unwrap()
+        });
+        let (directories, address) = ([containers.path().to_owned()], Ipv4Addr::new(10, 64, 0, 2));
+        correct(&directories, address).unwrap();
+        assert_eq!(web(), "127.0.0.1\tlocalhost\n::ffff:10.64.0.20\tweb\n10.64.0.2       \tweb\n");
+        assert_eq!(db(), other);
+        restore(&directories, "web", address).unwrap();
+        assert_eq!(web(), written);
+    }
+}
