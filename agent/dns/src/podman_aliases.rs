@@ -1,7 +1,7 @@
 //! Makes every name server in a podman container's `resolv.conf` reach this resolver (ADR 98).
 //!
-//! podman lists the servers of the container's networks in a random order, and a client believes the
-//! first server that does not know a name.
+//! podman lists the servers of the container's networks in a random order, and a client believes
+//! the first server that does not know a name.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;

@@ -10,8 +10,8 @@ pub fn engine_unknown(allocations: &[String]) -> Option<Finding> {
     allocations.first()?;
     let summary = "the agent does not use Nomad's Docker Engine, so these allocations lose their \
                    network at a reboot or an engine restart";
-    let hint = "set `docker_socket` in the agent's configuration, and `docker_engine` to the socket \
-                that Nomad uses";
+    let hint = "set `docker_socket` in the agent's configuration, and `docker_engine` to the \
+                socket that Nomad uses";
     let finding = Finding::warn(Condition::NomadEngineUnknown, summary, hint);
     Some(finding.with_specifics(&abridged(allocations)))
 }

@@ -44,8 +44,8 @@ use super::table::{Hook, Key, Table};
 use super::{INPUT_HOOK, OUTPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK};
 use crate::kernel::identifiers::{CONNECTION_MARK, EGRESS_GROUP, MARK};
 
-/// A chain priority that runs just before other programs' DNAT (priority -100). podman also forwards
-/// a container's ports to its bridge networks, and of two equal priorities the newer chain wins.
+/// A chain priority that runs just before other programs' DNAT (priority -100). podman also
+/// forwards a container's ports to its bridges, and of two equal priorities the newer chain wins.
 const BEFORE_DSTNAT: i32 = -101;
 /// A chain priority that runs just before egress masquerading (priority 100).
 const BEFORE_SRCNAT: i32 = 99;

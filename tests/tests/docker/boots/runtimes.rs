@@ -69,8 +69,8 @@ WantedBy=multi-user.target
         eventually_within(TIMEOUT, script, has_succeeded).await;
     }
 
-    /// Waits until `web` and `db` reach each other by name, and the LAN reaches `web`. `exec` runs a
-    /// command in `web`.
+    /// Waits until `web` and `db` reach each other by name, and the LAN reaches `web`. `exec` runs
+    /// a command in `web`.
     async fn works(machines: &Machines, exec: &str) {
         for (machine, exec, name) in [(PEER, "docker exec db", "web"), (HOST, exec, "db")] {
             let fetch =

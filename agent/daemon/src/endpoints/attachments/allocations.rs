@@ -1,8 +1,8 @@
-//! Restores or deletes the attachments of Nomad allocations that have lost their namespace (ADR 98).
+//! Restores or deletes the attachments of Nomad allocations that lost their namespace (ADR 98).
 //!
 //! With the Docker driver, an allocation's namespace belongs to a pause container. Docker starts
-//! that container again with an empty namespace after a reboot or an engine restart, and Nomad sends
-//! no new ADD. Nomad also sends no DEL for an allocation that ended while its client was down.
+//! that container again with an empty namespace after a reboot or an engine restart, and Nomad
+//! sends no new ADD. It also sends no DEL for an allocation that ended while its client was down.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -19,7 +19,7 @@ use crate::runtime::boot::host_boot;
 
 /// The delays after a deletion or the directory watch has failed.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(2));
-/// The endpoint option with the boot ID at its creation. A stale endpoint has no sandbox to hold it.
+/// The endpoint option with the boot ID at creation. A stale endpoint has no sandbox to hold it.
 const BOOT: &str = "weft.endpoint.boot";
 
 /// Returns the option that records the current boot in a new attachment.
