@@ -232,7 +232,8 @@ impl Engine {
         body["SandboxKey"] = json!(self.sandbox.as_ref().unwrap_or(&sandbox));
         body["Options"] = endpoint.options.clone();
         endpoint.joined = self.call("NetworkDriver.Join", &body);
-        assert_eq!(endpoint.joined["InterfaceName"]["DstPrefix"], "eth");
+        let name = more["com.docker.network.endpoint.ifname"].as_str().unwrap_or("eth0");
+        assert_eq!(endpoint.joined["InterfaceName"]["DstPrefix"], name.trim_end_matches('0'));
         if self.version == Version::V28 {
             self.info(&endpoint);
         }
