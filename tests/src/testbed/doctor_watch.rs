@@ -63,6 +63,8 @@ fn sample(doctor: &mut Command) -> Option<Sample> {
     problems.retain(|it| it.status != CheckStatus::Ok && !LOAD_CHECKS.contains(&&*it.check));
     // Where the tests run in a sandbox, an agent cannot inspect the mount namespace of PID 1.
     problems.retain(|it| !it.is_any(&[Code::MountsUnknown]));
+    // The command runs outside the host's namespaces, where it cannot run the host's podman.
+    problems.retain(|it| !it.is_any(&[Code::PodmanUnreadable]));
     Some(Sample { at, problems, notes, is_observing })
 }
 
