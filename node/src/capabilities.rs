@@ -22,6 +22,8 @@ pub enum Capability {
     EngineStatus,
     /// Answers the probes of unencrypted tunnels in the kernel, also while its agent is down.
     KernelProbeReplies,
+    /// Opens the ports of a service that publishes more than 64 (ADR 97).
+    PortRanges,
     /// Resolves names within projects (ADR 93).
     ProjectNames,
     /// Evaluates policies with `same` or a name prefix (ADR 83).
@@ -34,12 +36,13 @@ pub enum Capability {
 
 impl Capability {
     /// The capabilities of this release.
-    const ALL: [Self; 9] = [
+    const ALL: [Self; 10] = [
         Self::Archive,
         Self::AddedDockerFlag,
         Self::EncryptionDefault,
         Self::EngineStatus,
         Self::KernelProbeReplies,
+        Self::PortRanges,
         Self::ProjectNames,
         Self::ProjectPolicies,
         Self::SingleServices,
@@ -54,6 +57,7 @@ impl Capability {
             Self::EncryptionDefault => "encryption_default",
             Self::EngineStatus => "engine_status",
             Self::KernelProbeReplies => "kernel_probe_replies",
+            Self::PortRanges => "port_ranges",
             Self::ProjectNames => "project_names",
             Self::ProjectPolicies => "project_policies",
             Self::SingleServices => "single_services",

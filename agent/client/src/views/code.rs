@@ -318,6 +318,16 @@ codes! {
     PoolNearlyFull(name): Network, "pool" + name;
     /// An endpoint's container is gone, but its addresses are reserved.
     EndpointStale(name): Container, "endpoint" + name;
+    /// The agent cannot find the pause containers of Nomad's allocations in its Docker Engine.
+    NomadEngineUnknown: Node, "nomad";
+    /// A DNS name belongs to a Nomad job and to a group of another job.
+    NomadNameAmbiguous(name, network): Service, "nomad name" + name;
+    /// A podman container has `weft.` labels, which have no effect.
+    PodmanLabelsIgnored(name): Container, "podman labels" + name;
+    /// A podman container has `--dns` servers, which have no effect.
+    PodmanDnsIgnored(name): Container, "podman dns" + name;
+    /// `weft doctor` cannot read the settings of podman's containers.
+    PodmanUnreadable: Node, "podman";
     /// An address that was added inside a container is reachable from all hosts.
     AddedAddressOk(name): Container, "endpoint" + name;
     /// An address that was added inside a container is reachable only from its host.
@@ -512,6 +522,20 @@ codes! {
     DockerNetworkUnconnected(name): Network, "unconnected network";
     /// A stopped container cannot start, because its network was re-created.
     ContainerStranded(name, network): Container, "stopped container";
+    /// The engine's `daemon.json` is unreadable or invalid.
+    DockerSettingsUnreadable: Node, "docker settings";
+    /// A setting of the engine applies to its bridges, but not to containers in Weft networks.
+    DockerSettingIgnored(name): Component, "docker setting" + name;
+    /// A network has IPv6, but its egress uses a `docker_gwbridge` without IPv6.
+    DockerNetworkWithoutIpv6Egress(name): Network, "docker ipv6";
+    /// A container's `interface_name` or `gw_priority` has no effect.
+    ContainerOptionIgnored(name, network): Container, "container option";
+    /// A `-p` port is open more widely than the engine's settings would open it on a bridge.
+    ContainerPortTooOpen(name, network): Container, "container port address";
+    /// The server of a `-p` port does not listen at the address to which the port is forwarded.
+    ContainerPortMisbound(name, network): Container, "container port listener";
+    /// Nothing listens on a `-p` port, at any address.
+    ContainerPortUnused(name, network): Container, "unused container port";
     /// A Compose container runs on several hosts.
     ComposeContainerRepeated(name, network): Container, "compose container";
     /// A name resolves to containers of several projects.

@@ -1,7 +1,9 @@
 //! Collects the observations that [`weft_agent_diagnostics::doctor`] evaluates.
 
+mod allocations;
 mod containers;
 mod engine;
+mod engine_settings;
 mod gossip;
 mod host_faults;
 mod host_paths;
@@ -232,6 +234,7 @@ impl Doctor {
         let endpoints =
             self.core.with_endpoints(|all| all.all().map(Endpoint::resource).collect::<Vec<_>>());
         checks.extend(doctor::endpoints(&endpoints.await?));
+        checks.extend(self.allocation_check().await?);
         let (sandboxes, ended) = self.dns.state();
         checks.push(doctor::lookups(&sandboxes, ended.as_deref()));
         checks.extend(self.dns.recently_stuck().map(doctor::stuck_resolver));
@@ -260,6 +263,7 @@ impl Doctor {
             let on_down_nodes = Vec::from_iter(on_down_nodes.cloned());
             [
                 evictions.collect(),
+                doctor::nomad::ambiguous_names(&local.containers),
                 doctor::endpoints::swarm_nodes_down(&on_down_nodes),
                 doctor::backends::checks(&services.collect::<Vec<_>>()),
                 doctor::pools(&pools.collect::<Vec<_>>()),
@@ -273,6 +277,7 @@ impl Doctor {
         checks.extend(doctor::programs::checks(&self.overlay.programs().await));
         checks.extend(self.added_address_checks().await?);
         checks.extend(self.swarm_checks().await?);
+        checks.extend(Box::pin(engine_settings::checks(self)).await?);
         checks.extend(self.compose_checks(&members, &networks).await?);
         let routes: Vec<(String, IpNetwork)> =
             self.core.with_node(|node, _| crate::host::host_routes::by_host(node)).await?;

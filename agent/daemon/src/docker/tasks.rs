@@ -11,6 +11,7 @@ use weft_node::policies::unhashed_labels;
 
 use super::State;
 use super::deletions::{Attempts, Deletions};
+use super::multicast::MulticastRoutes;
 use super::names::NamePublisher;
 use super::pools::Pools;
 use super::provisioner::Provisioner;
@@ -34,6 +35,7 @@ pub(crate) struct DockerTasks {
     pub(super) deletions: Arc<Deletions>,
     pub(crate) provisioner: Arc<Provisioner>,
     pub(super) names: NamePublisher,
+    pub(super) multicast: Arc<MulticastRoutes>,
     pub(crate) reconciler: Arc<Reconciler>,
 }
 
@@ -68,7 +70,8 @@ impl DockerTasks {
         tokio::join!(
             start,
             self.engine.follow(images, &serves_dns),
-            self.names.run(self.engine.subscribe())
+            self.names.run(self.engine.subscribe()),
+            self.multicast.run(self.engine.subscribe())
         );
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weft_agent_client::mute::{MUTE_LABEL, Mute};
-use weft_api::access::Publication;
+use weft_api::access::{PortRange, Publication};
 use weft_node::services::ServiceName;
 
 use super::reports::{Cause, Problem};
@@ -84,7 +84,9 @@ pub(super) fn parse(labels: &Labels, kind: Kind) -> (Request, Vec<Problem>) {
                 flag(value).map(|_| ()).map_err(|reason| reason + "; the service counts as single")
             }
             REPLICA => flag(value).map(|_| ()),
-            PUBLISH => list(value, str::parse).map(|ports| publication.ports = ports),
+            PUBLISH => {
+                list(value, str::parse).map(|all| publication.ports = PortRange::expand(&all))
+            }
             FROM | STICKY | PREFER_LOCAL if !labels.contains_key(PUBLISH) => {
                 Err(format!("it needs the label `{PUBLISH}`"))
             }
