@@ -11,6 +11,11 @@ pub const PLUGIN_SOCKET: &str = "/run/docker/plugins/weft.sock";
 pub const LOCAL_PREFIX: &str = "docker-";
 /// Hexadecimal digits in a short Docker id.
 pub const SHORT_ID_LENGTH: usize = 12;
+/// The name of the Swarm config that records an unfinished `weft swarm adopt`, and of the label
+/// with that record.
+pub const ADOPTION: &str = "weft-adoption";
+/// The label of an overlay that `weft swarm adopt --undo` has created.
+pub const ADOPTION_UNDONE: &str = "weft-adoption-undone";
 
 /// Returns whether a network's name shows that it is local to one engine.
 pub fn is_engine_local(name: &str) -> bool {

@@ -3,6 +3,7 @@
 //! This module does no I/O, so every check can be tested without privileges.
 
 pub mod access;
+pub mod adoption;
 pub mod backends;
 pub mod causes;
 pub mod compose;

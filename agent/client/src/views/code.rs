@@ -449,6 +449,10 @@ codes! {
     PolicyConflict(name, network): Policy, "policy";
     /// A policy was lost with its network.
     PolicyLost(name, network): Policy, "policy";
+    /// A policy waits, and a Docker network with another driver has its network's name.
+    PolicyNetworkReplaced(name, network): Policy, "policy";
+    /// A policy waits, because `weft swarm adopt --undo` has returned its network to Docker.
+    PolicyAdoptionUndone(name, network): Policy, "policy";
     /// A node's release cannot read a policy, and denies all of the network's traffic.
     PolicyNeedsUpgrade(name): Network, "policy";
     /// The names and labels of some containers are unknown.
@@ -509,6 +513,10 @@ codes! {
 
     // Swarm
 
+    /// `weft swarm adopt` has not finished moving a network.
+    SwarmAdoptionUnfinished(name): Network, "swarm adoption";
+    /// A manager cannot read whether a network's move is unfinished.
+    SwarmAdoptionUnknown: Node, "swarm adoption";
     /// Weft has refused an allocation of the Swarm's leader.
     SwarmAllocationRefused: Node, "swarm allocation";
     /// The Swarm has not allocated a network.

@@ -1,5 +1,6 @@
 //! Collects the observations that [`weft_agent_diagnostics::doctor`] evaluates.
 
+mod adoption;
 mod containers;
 mod engine;
 mod gossip;
@@ -271,7 +272,9 @@ impl Doctor {
         checks.extend(self.surveys.checks().await?);
         checks.extend(doctor::programs::checks(&self.overlay.programs().await));
         checks.extend(self.added_address_checks().await?);
-        checks.extend(self.swarm_checks().await?);
+        // Both wait for the engine, and their timeouts must not add up.
+        let (swarm, replaced) = tokio::join!(self.swarm_checks(), self.replaced_network_checks());
+        checks.extend([swarm?, replaced?].concat());
         checks.extend(self.compose_checks(&members, &networks).await?);
         let routes: Vec<(String, IpNetwork)> =
             self.core.with_node(|node, _| crate::host::host_routes::by_host(node)).await?;

@@ -116,6 +116,22 @@ struct Pool {
 }
 
 impl Network {
+    /// Returns the network's name.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the network's driver, if that is known and is not one of Weft's.
+    pub fn other_driver(&self) -> Option<&str> {
+        let is_wefts = self.target().is_some() || self.driver.split(':').next() == Some("weft");
+        Some(self.driver.as_str()).filter(|driver| !driver.is_empty() && !is_wefts)
+    }
+
+    /// Returns a label.
+    pub fn label(&self, key: &str) -> Option<&str> {
+        self.labels.get(key).map(String::as_str)
+    }
+
     /// Returns a driver option.
     pub fn option(&self, key: &str) -> Option<&str> {
         self.options.get(key).map(String::as_str)

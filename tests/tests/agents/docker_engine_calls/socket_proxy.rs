@@ -27,12 +27,13 @@ impl Proxy {
         let (status, body) = match request.split([' ', '?']).nth(1)? {
             "/events" => return self.send_events(stream).await,
             "/info" => (200, json!({"Swarm": {"NodeID": "m1", "ControlAvailable": true}})),
-            "/services" | "/services/s1" | "/containers/c1/json"
+            "/services" | "/services/s1" | "/containers/c1/json" | "/configs/weft-adoption"
                 if self.denies_objects.load(Ordering::SeqCst) =>
             {
                 (403, json!({"message": "denied by the proxy"}))
             }
             "/containers/c1/json" => (404, json!({"message": "No such container: c1"})),
+            "/configs/weft-adoption" => (404, json!({"message": "config not found"})),
             "/services" => {
                 self.has_listed_services.store(true, Ordering::SeqCst);
                 (200, json!([]))
@@ -84,9 +85,11 @@ async fn services_are_read_after_closed_connections_and_doctor_reports_a_denial(
     proxy.denies_objects.store(true, Ordering::SeqCst);
     proxy.events.send_replace(());
     testbed.hosts[0].finds("swarm service", "denied by the proxy").await;
+    testbed.hosts[0].finds("swarm adoption", "denied by the proxy").await;
     testbed.hosts[0].finds("docker names", "container `c1` failed").await;
 
     proxy.denies_objects.store(false, Ordering::SeqCst);
     proxy.events.send_replace(());
     testbed.hosts[0].finds_well("docker names").await;
+    testbed.hosts[0].finds_well("swarm adoption").await;
 }

@@ -27,6 +27,7 @@ use weft_api::control::{
 use weft_node::endpoints::Endpoints;
 
 use super::Doctor;
+use super::adoption::unfinished_move;
 use crate::control::Answer;
 use crate::core::containers::list_containers;
 use crate::engine::describe;
@@ -140,6 +141,7 @@ impl Doctor {
                 return Ok(None);
             }
             let objects = (engine.swarm_nodes().await?, engine.swarm_networks().await?);
+            checks.extend(unfinished_move(&engine, &objects.0).await);
             if !refusals.is_empty() && matches!(has_unallocated(&engine).await, Ok(false)) {
                 refusals.clear();
             }
