@@ -90,6 +90,9 @@ pub(crate) struct SwarmAdoptArgs {
     /// Return to Docker's overlay, also from an unfinished move
     #[arg(long)]
     pub(crate) undo: bool,
+    /// With --undo, override the refusals about services, and list what they lose
+    #[arg(long, requires = "undo")]
+    pub(crate) force: bool,
     /// Do not ask for confirmation
     #[arg(short, long)]
     pub(crate) yes: bool,

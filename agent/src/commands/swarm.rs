@@ -3,7 +3,7 @@
 use serde_json::json;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::token::{TokenSource, read_credential};
-use weft_agent_swarm::adoption::{Adoption, Driver};
+use weft_agent_swarm::adoption::{Adoption, Driver, Request};
 use weft_agent_swarm::setup::Entry;
 use weft_agent_swarm::{LocalNode, deployment, installer, migration, relay, setup};
 
@@ -68,11 +68,10 @@ pub(crate) async fn exec(command: SwarmCommand) -> Result<(), Failure> {
 
 async fn adopt(node: &mut LocalNode, args: &SwarmAdoptArgs) -> Result<(), Failure> {
     let target = if args.undo { Driver::Overlay } else { Driver::Weft };
-    let Some(planned) = Adoption::read(node, &args.network, target).await? else { return Ok(()) };
-    output::say(&planned.plan(node).await?);
-    if args.undo {
-        output::say("warning: Docker's overlay ignores Weft's policies and labels");
-    }
+    let request = Request { network: args.network.clone(), target, is_forced: args.force };
+    let Some(adoption) = Adoption::check(node, request).await? else { return Ok(()) };
+    output::say(adoption.summary());
+    adoption.warnings().iter().for_each(output::warn);
     if !args.yes {
         output::say("continue? [y/N]");
         let answer = std::io::stdin().lines().next().and_then(Result::ok).unwrap_or_default();
@@ -81,9 +80,10 @@ async fn adopt(node: &mut LocalNode, args: &SwarmAdoptArgs) -> Result<(), Failur
                 .with_hint("answer `y`, or add --yes"));
         }
     }
-    // Services and containers may have changed during the checks and the question.
-    let Some(adoption) = Adoption::read(node, &args.network, target).await? else { return Ok(()) };
-    adoption.run(node).await
+    if let Some(advice) = adoption.run(node).await? {
+        output::say(&advice);
+    }
+    Ok(())
 }
 
 fn entry(args: &SwarmSetupArgs) -> Result<Entry, Failure> {

@@ -101,6 +101,24 @@ pub struct SwarmNode {
     pub has_plugin: bool,
 }
 
+impl SwarmNode {
+    /// Reads an item of the engine's list of nodes.
+    pub fn read(node: &Value) -> Self {
+        Self {
+            id: text(&node["ID"]),
+            name: text(&node["Description"]["Hostname"]),
+            address: text(&node["Status"]["Addr"]).parse().ok(),
+            is_ready: node["Status"]["State"] == "ready",
+            is_down: node["Status"]["State"] == "down",
+            is_active: node["Spec"]["Availability"] == "active",
+            is_manager: node["Spec"]["Role"] == "manager",
+            is_leader: node["ManagerStatus"]["Leader"] == true,
+            has_plugin: items(&node["Description"]["Engine"]["Plugins"])
+                .any(|plugin| plugin["Name"] == SWARM_PLUGIN),
+        }
+    }
+}
+
 /// A network of the Swarm.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SwarmNetwork {
@@ -123,19 +141,7 @@ impl Engine {
     /// Lists the Swarm's nodes.
     pub async fn swarm_nodes(&self) -> Result<Vec<SwarmNode>, EngineError> {
         let nodes: Vec<Value> = self.read("/nodes").await?;
-        let nodes = nodes.iter().map(|node| SwarmNode {
-            id: text(&node["ID"]),
-            name: text(&node["Description"]["Hostname"]),
-            address: text(&node["Status"]["Addr"]).parse().ok(),
-            is_ready: node["Status"]["State"] == "ready",
-            is_down: node["Status"]["State"] == "down",
-            is_active: node["Spec"]["Availability"] == "active",
-            is_manager: node["Spec"]["Role"] == "manager",
-            is_leader: node["ManagerStatus"]["Leader"] == true,
-            has_plugin: items(&node["Description"]["Engine"]["Plugins"])
-                .any(|plugin| plugin["Name"] == SWARM_PLUGIN),
-        });
-        Ok(nodes.collect())
+        Ok(nodes.iter().map(SwarmNode::read).collect())
     }
 
     /// Lists the Swarm's networks.

@@ -1,128 +1,214 @@
-//! The checks that run before any service stops.
+//! The checks of Weft's agents that run before any service stops.
 
-use serde_json::Value;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
 use weft_agent_client::client::HeldByEngine;
-use weft_agent_client::engine::swarm::{items, text};
+use weft_agent_client::docker_names::ADOPTION;
+use weft_agent_client::engine::swarm::SwarmNode;
 use weft_agent_client::failure::Failure;
-use weft_agent_client::network_options::MTU;
-use weft_agent_client::views::{Code, DoctorQuery, SharedFinding, Views};
-use weft_api::control::{CheckStatus, ListFilter, NetworkCreate, SubnetRequest};
+use weft_agent_client::views::{Code, DoctorQuery, Finding, Findings, SubjectKind, Views};
+use weft_api::control::{CheckStatus, ListFilter, MemberState, NetworkCreate, SubnetRequest};
+use weft_networkdb::SWARM_NETWORK_OPTION;
 
-use super::{Adoption, Driver, NAME, Outcome, containers, fields, network, services};
-use crate::node::LocalNode;
+use super::engine::Pending;
+use super::plan::{Plan, list};
+use super::swarm::{Driver, NetworkSpec};
+use crate::Outcome;
+use crate::node::{LocalNode, POLL_INTERVAL};
 
-/// The failures that do not prevent a move, because they can be deliberate or affect one port.
+/// The failures of hosts that do not prevent a move, because they can be deliberate or affect one
+/// port.
 const TOLERATED: &[Code] = &[
     Code::FirewallBlocks,
     Code::FirewallLegacyBlocks,
     Code::RoutingRuleDiverts,
     Code::PublishedPortWrongFamily,
 ];
-const DISCONNECT_HINT: &str =
-    "run `docker network disconnect` for each on its node, and connect them afterwards";
+/// The failures that a move repairs.
+const REPAIRED: &[Code] = &[Code::SwarmAdoptionUnfinished, Code::PolicyNetworkReplaced];
+/// The agents notice within 30 s that the Swarm has removed a network.
+const DELETION_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Fails if an unfinished move concerns another network, or the containers of another live manager.
-pub(super) async fn resumption(node: &LocalNode, name: &str, record: &Value) -> Outcome {
-    let (moving, host) = (text(&record["Overlay"]["Name"]), text(&record["Host"]));
-    let mut managers = node.engine.swarm_nodes().await?.into_iter().filter(|it| it.is_manager);
-    let is_elsewhere = host != node.host.name && managers.any(|it| it.is_ready && it.name == host);
-    let hint = format!("run `weft swarm adopt {moving}` on `{host}`, with or without --undo");
-    refuse("a move is unfinished", (moving != name || is_elsewhere).then_some(moving), &hint)
+/// Fails unless the agents can carry out the plan. Returns further warnings.
+pub(super) fn agents<'a>(
+    node: &'a LocalNode,
+    plan: &'a Plan,
+    nodes: &'a [SwarmNode],
+) -> Pending<'a, Vec<String>> {
+    Box::pin(async move {
+        let (mut warnings, Some(old)) = (Vec::new(), &plan.old) else { return Ok(Vec::new()) };
+        node.show_progress("checking all nodes");
+        if old.driver() == Driver::Weft && old.is_allocated() {
+            leader(node, nodes).await?;
+        } else if plan.target == Driver::Weft {
+            let findings = trial(node, &plan.new, nodes).await?;
+            judge(&findings, nodes.len(), &mut warnings)?;
+        }
+        if plan.target == Driver::Overlay {
+            warnings.push("Docker's overlay ignores Weft's policies and labels".to_owned());
+        }
+        if !plan.is_resumed() {
+            stopped_containers(node, plan, &mut warnings).await?;
+        }
+        Ok(warnings)
+    })
 }
 
-/// Fails if the network has users that this host cannot stop and start again.
-pub(super) async fn users(node: &LocalNode, adoption: &Adoption, tasks: &[Value]) -> Outcome {
-    let (nodes, mut foreign, mut paused) = (node.engine.swarm_nodes().await?, vec![], vec![]);
-    for task in tasks.iter().filter(|task| services::uses(&task["Spec"], &adoption.old["Id"])) {
-        let host = nodes.iter().find(|one| task["NodeID"] == one.id).cloned().unwrap_or_default();
-        match task["Spec"]["NetworkAttachmentSpec"]["ContainerID"].as_str() {
-            Some(id) if adoption.record["Containers"][id].is_object() => {}
-            Some(id) => foreign.push(format!("{id:.12} on {}", host.name)),
-            None if host.is_ready && !host.is_active => paused.push(host.name),
-            None => {}
-        }
-    }
-    refuse("standalone containers on other nodes use the network", foreign, DISCONNECT_HINT)?;
-    let hint = "run `docker node update --availability active NODE`";
-    refuse("tasks could not start again on paused nodes", paused, hint)?;
-    let jobs = adoption.services.iter().filter(|service| service["JobStatus"].is_object());
-    let jobs = jobs.map(|job| text(&job["Spec"]["Name"]));
-    refuse("the move would run jobs again", jobs, "remove them with `docker service rm`")
-}
-
-/// Fails if a container's connection to the old network has failed. The engine cannot disconnect
-/// such a container, and keeps the network in use until the container stops.
-pub(super) async fn connections(node: &LocalNode, adoption: &Adoption) -> Outcome {
-    let (network, mut failed) = (text(&adoption.old["Name"]), Vec::new());
-    for (id, saved) in fields(&adoption.record["Containers"]) {
-        let container = node.engine.find(&format!("/containers/{id}/json")).await?;
-        if container.is_some_and(|it| containers::has_failed_connection(&it, &network)) {
-            failed.push(text(&saved["Name"]));
-        }
-    }
-    let hint = "run `docker stop` for each, repeat this command, and start them again";
-    refuse("Docker cannot disconnect containers whose connection has failed", failed, hint)
+/// Fails unless the leader's agent responds. If the Swarm removes a Weft network without that
+/// agent, the subnet stays allocated until the leader's engine restarts.
+pub(super) fn leader<'a>(node: &'a LocalNode, nodes: &'a [SwarmNode]) -> Pending<'a> {
+    Box::pin(async move {
+        let Some(leader) = nodes.iter().find(|one| one.is_leader) else {
+            return Err(Failure::failed("the Swarm has no leader")
+                .with_hint("start a majority of the managers"));
+        };
+        let (name, is_local) = (&leader.name, leader.id == node.host.swarm.node_id);
+        let start = format!("run `systemctl start weft` on `{name}`");
+        let members = node.agent.members().await;
+        let (error, hint) = match members {
+            _ if !leader.has_plugin => {
+                ("lacks Weft's plugin", format!("run `weft swarm setup` on `{name}`"))
+            }
+            _ if is_local && node.agent.status().await.is_ok() => return Ok(()),
+            _ if is_local => ("has no running agent", start),
+            Err(_) => (
+                "cannot be checked without this host's agent",
+                format!(
+                    "run `systemctl start weft` on `{}`, or repeat this command on `{name}`",
+                    node.host.name
+                ),
+            ),
+            Ok(mut members) => {
+                members.retain(|it| !it.state.is_gone());
+                // A node's name and address can differ in Weft and in the Swarm. Without a match,
+                // all agents must respond.
+                let found = members
+                    .iter()
+                    .position(|it| it.name == *name || Some(it.address.ip()) == leader.address);
+                let mut responds = true;
+                for member in found.map_or(&members[..], |index| &members[index..=index]) {
+                    let query = DoctorQuery { node: Some(member.id.to_string()) };
+                    responds = responds
+                        && member.state == MemberState::Alive
+                        && Views(&node.agent).doctor(&query).await.is_ok_and(|it| count(&it) > 0);
+                }
+                if responds {
+                    return Ok(());
+                }
+                ("has no running agent", start)
+            }
+        };
+        let error =
+            format!("the Swarm cannot free the subnet, because its leader `{name}` {error}");
+        Err(Failure::failed(error).with_hint(hint))
+    })
 }
 
 /// Fails if other nodes have stopped containers in the network, which would not start again. The
 /// Swarm does not know them, so their agents are asked. `--undo` also works without the agents.
-pub(super) async fn stopped_users(node: &LocalNode, request: &Value) -> Outcome {
-    let found = match Views(&node.agent).stopped_containers(&text(&request["Name"])).await {
-        Err(_) if Driver::of(request) == Driver::Overlay => Vec::new(),
+async fn stopped_containers(node: &LocalNode, plan: &Plan, warnings: &mut Vec<String>) -> Outcome {
+    let name = &plan.new.name;
+    let found = match Views(&node.agent).stopped_containers(name).await {
+        Err(_) if plan.target == Driver::Overlay => {
+            warnings.push(
+                "some agents do not respond; the tasks of their nodes can take a minute longer to \
+                 stop, and their stopped containers must be reconnected by hand"
+                    .to_owned(),
+            );
+            return Ok(());
+        }
         found => found?,
     };
-    let found = found.into_iter().map(|(container, host)| format!("{container} on {host}"));
-    refuse("stopped containers on other nodes use the network", found, DISCONNECT_HINT)
+    let (mut subjects, mut commands) = (Vec::new(), Vec::new());
+    for (container, host) in found {
+        subjects.push(format!("{container} on {host}"));
+        commands.push(format!("`docker network disconnect {name} {container}` on `{host}`"));
+    }
+    let hint = format!("run {}, and connect them after the move", list(commands));
+    refuse("stopped containers on other nodes use the network", subjects, &hint)
 }
 
-/// Fails unless every node can run the Weft network that `request` would create.
-pub(super) async fn nodes(node: &LocalNode, request: &Value) -> Outcome {
-    let (agent, name) = (&node.agent, text(&request["Name"]));
-    let nodes = node.engine.swarm_nodes().await?;
+/// Runs the doctor's checks while a Weft network like `new` exists. The Swarm reports no error if
+/// Weft refuses a network, and the doctor checks WireGuard only for an encrypted network.
+async fn trial(node: &LocalNode, new: &NetworkSpec, nodes: &[SwarmNode]) -> Outcome<Findings> {
+    let (agent, name) = (&node.agent, &new.name);
     let unfit = nodes.iter().filter(|one| !one.is_ready || !one.has_plugin);
     let hint = "start them and run `weft swarm setup` there; the Swarm notices that within 20 s";
-    refuse("nodes are down or lack Weft's plugin", unfit.map(|one| one.name.clone()), hint)?;
-    let existing = agent.networks(&ListFilter::default()).await?;
-    let taken = existing.iter().map(|one| one.name.clone()).filter(|one| *one == name);
-    refuse("Weft already has the network", taken, "remove it with `weft network rm`")?;
-    // The Swarm reports no error if Weft refuses a network, so try its settings beforehand. The
-    // doctor also checks WireGuard only while an encrypted network exists.
-    if existing.iter().any(|one| one.name == NAME) {
-        agent.delete_network(NAME, HeldByEngine::Refuse).await?;
+    let unfit = unfit.map(|one| one.name.clone()).collect();
+    refuse("nodes are down or lack Weft's plugin", unfit, hint)?;
+    let start = Instant::now();
+    let existing = loop {
+        let existing = agent.networks(&ListFilter::default()).await?;
+        let Some(namesake) = existing.iter().find(|one| one.name == *name) else { break existing };
+        // After `--undo` or `docker stack rm`, the agents may still be deleting the last network.
+        if !namesake.options.contains_key(SWARM_NETWORK_OPTION)
+            || start.elapsed() > DELETION_TIMEOUT
+        {
+            return Err(Failure::failed(format!("Weft already has the network: {name}"))
+                .with_hint(format!("run `weft network rm {name}`")));
+        }
+        sleep(POLL_INTERVAL).await;
+    };
+    if existing.iter().any(|one| one.name == ADOPTION) {
+        agent.delete_network(ADOPTION, HeldByEngine::Refuse).await?;
     }
-    let mut trial = NetworkCreate::named(NAME);
-    let pools = items(&request["IPAM"]["Config"]).flat_map(|one| text(&one["Subnet"]).parse());
-    trial.subnets = pools.map(SubnetRequest::of).collect();
-    let has_ipv6 = trial.subnets.iter().any(|subnet| subnet.pool.is_ipv6());
-    let lacking = (request["EnableIPv6"] == true && !has_ipv6).then(|| name.clone());
-    refuse("the network has no IPv6 subnet", lacking, "Weft needs one with --ipv6")?;
-    trial.mtu = text(&request["Options"][MTU]).parse().ok();
-    trial.options.insert("encrypted".to_owned(), network::is_encrypted(request).to_string());
+    let mut trial = NetworkCreate::named(ADOPTION);
+    trial.subnets = new.subnets.iter().copied().map(SubnetRequest::of).collect();
+    trial.mtu = new.mtu();
+    trial.options.insert("encrypted".to_owned(), new.is_encrypted().to_string());
     agent.create_network(&trial).await.map_err(|error| {
         Failure::failed(format!("Weft cannot create a network like `{name}`: {error}"))
             .with_hint("remove the cause, or move the services to a network with another name")
     })?;
     let findings = Views(agent).doctor(&DoctorQuery::default()).await;
-    agent.delete_network(NAME, HeldByEngine::Refuse).await?;
-    let findings = findings?.checks;
-    let failed = findings.iter().filter(|one| one.finding.status == CheckStatus::Fail);
-    let (tolerated, failed): (Vec<_>, Vec<_>) =
-        failed.partition(|one| one.finding.is_any(TOLERATED));
-    let describe =
-        |one: &SharedFinding| format!("{} ({})", one.finding.detail, one.nodes.join(", "));
-    for one in tolerated {
-        node.show_progress(&format!("warning: {}", describe(one)));
-    }
-    refuse("checks fail", failed.into_iter().map(describe), "run `weft doctor --cluster`")?;
-    // Compare numbers, because a node's name and address can differ in Weft and in the Swarm.
-    let passed = findings.iter().filter(|one| one.finding.status == CheckStatus::Ok);
-    let agents = passed.map(|one| one.nodes.len()).max().unwrap_or_default();
-    let count = (agents < nodes.len()).then(|| format!("{agents} of {}", nodes.len()));
-    refuse("too few agents respond", count, "compare `docker node ls` with `weft members`")
+    agent.delete_network(ADOPTION, HeldByEngine::Refuse).await?;
+    Ok(findings?)
 }
 
-fn refuse(problem: &str, subjects: impl IntoIterator<Item = String>, hint: &str) -> Outcome {
-    let subjects = Vec::from_iter(subjects.into_iter().map(Value::from));
-    let failure = Failure::failed(format!("{problem}: {}", super::list(&subjects))).with_hint(hint);
-    if subjects.is_empty() { Ok(()) } else { Err(failure) }
+/// Fails unless the agents of all `nodes` have passed the checks that matter to a new network.
+fn judge(findings: &Findings, nodes: usize, warnings: &mut Vec<String>) -> Outcome {
+    let mut failed = Vec::new();
+    for one in &findings.checks {
+        if one.finding.status == CheckStatus::Fail && !one.finding.is_any(REPAIRED) {
+            let description = format!("{} ({})", one.finding.detail, one.nodes.join(", "));
+            if prevents_move(&one.finding) { &mut failed } else { &mut *warnings }
+                .push(description);
+        }
+    }
+    refuse("checks fail", failed, "run `weft doctor --cluster`")?;
+    // Compare numbers, because a node's name and address can differ in Weft and in the Swarm.
+    let agents = count(findings);
+    let missing = Vec::from_iter((agents < nodes).then(|| format!("{agents} of {nodes}")));
+    refuse("too few agents respond", missing, "compare `docker node ls` with `weft members`")
+}
+
+/// Whether a failure concerns the hosts or the trial network, and not another application.
+fn prevents_move(finding: &Finding) -> bool {
+    let Some(subject) = &finding.subject else { return true };
+    match subject.kind {
+        SubjectKind::Cluster
+        | SubjectKind::Node
+        | SubjectKind::Component
+        | SubjectKind::Unknown => !finding.is_any(TOLERATED),
+        SubjectKind::Network => finding.subject_name() == Some(ADOPTION),
+        SubjectKind::Service
+        | SubjectKind::Container
+        | SubjectKind::Policy
+        | SubjectKind::Address
+        | SubjectKind::Name => false,
+    }
+}
+
+/// Counts the agents that have responded.
+fn count(findings: &Findings) -> usize {
+    let passed = findings.checks.iter().filter(|one| one.finding.status == CheckStatus::Ok);
+    passed.map(|one| one.nodes.len()).max().unwrap_or_default()
+}
+
+fn refuse(problem: &str, subjects: Vec<String>, hint: &str) -> Outcome {
+    if subjects.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::failed(format!("{problem}: {}", list(subjects))).with_hint(hint))
 }

@@ -25,7 +25,7 @@ const STEPS_MAX: usize = 50;
 
 /// Runs the command through a proxy. `serve` gets each connection, which has one request, and the
 /// start of that request.
-fn adopt_through(
+pub(super) fn adopt_through(
     docker: &Docker,
     line: &str,
     serve: impl Fn(&UnixStream, &[u8]) -> io::Result<()> + Sync,
@@ -66,7 +66,7 @@ pub(super) fn is_killed_after(docker: &Docker, line: &str, changes: usize) -> bo
 }
 
 /// Forwards a request. After a successful change, kills the client if `kills` returns `true`.
-fn forward(
+pub(super) fn forward(
     mut client: &UnixStream,
     start: &[u8],
     engine: &Path,
@@ -125,8 +125,9 @@ async fn a_move_resumes_when_it_is_killed_at_each_step() {
     await_tasks(&docker, 4).await;
     let before = settings(&docker);
 
-    // Two changes of the config and of the network, four of each service, and two of a container.
-    assert_eq!(kill_at_each_step(&docker, "shop"), 2 + 2 + 3 * 4 + 3 * 2);
+    // Two changes of the config and of the network, four of each service, two of a container, and
+    // three of the service that skips the fixed address.
+    assert_eq!(kill_at_each_step(&docker, "shop"), 2 + 2 + 3 * 4 + 3 * 2 + 3);
     assert_moved(&docker, "shop", "weft:latest", &before);
     await_tasks(&docker, 4).await;
     run("start stopped");

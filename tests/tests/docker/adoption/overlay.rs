@@ -92,6 +92,7 @@ pub(super) fn settings(docker: &Docker) -> Value {
     for network in networks.iter().filter(|one| one["Scope"] == "swarm") {
         let mut labels = network["Labels"].as_object().cloned().unwrap_or_default();
         labels.remove("weft-adopted");
+        labels.remove("weft-adoption-undone");
         all[format!("network {}", network["Name"])] =
             json!([labels, network["IPAM"], network["Attachable"], network["Internal"]]);
     }
@@ -180,7 +181,7 @@ mod tier_long {
 
         let id = network(&docker, "shop")["Id"].as_str().expect("an id").to_owned();
         cli(&docker, 0, &format!("create --name by-id --network {id} {IMAGE}"));
-        refuses("shop --yes", "`by-id` depends on the network's ID");
+        refuses("shop --yes", "depend on the network's ID: by-id");
         cli(&docker, 0, "rm by-id");
         let job = "--name migrate --mode replicated-job --replicas 0 --network shop";
         cli(&docker, 0, &format!("{CREATE} {job} {IMAGE} true"));
@@ -216,7 +217,9 @@ mod tier_long {
         cli(&docker, 0, &deploy);
         await_tasks(&docker, 1).await;
         let before = settings(&docker);
-        adopt(&docker, "shop_default --yes").done();
+        let adopted = adopt(&docker, "shop_default --yes");
+        adopted.done();
+        assert!(adopted.stderr.contains("networks:\n  default:\n    driver: weft:latest\n"));
         assert_eq!(adopt(&docker, "shop_default --json").json::<Value>(), json!({"steps": []}));
         cli(&docker, 0, &deploy);
         assert_moved(&docker, "shop_default", "weft:latest", &before);

@@ -1,0 +1,140 @@
+//! Starts the stopped services on their former nodes, and decides whether they stay up.
+
+use std::time::Duration;
+
+use weft_collections::SortedMap;
+
+use crate::adoption::swarm::{
+    Mode, MountKind, Record, Restart, Service, ServiceSpec, Swarm, Task, TaskState, excluding,
+};
+
+/// How long a task must run to count as up, unless its service's updates watch tasks for longer.
+const UPTIME: Duration = Duration::from_secs(10);
+const UPTIME_MAX: Duration = Duration::from_secs(60);
+/// How long a service without volumes waits for room on its former nodes.
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Tasks can take minutes to pull their images, or to pass their health checks.
+const START_TIMEOUT: Duration = Duration::from_secs(300);
+/// The wait ends this early if each missing service has failed [`FAILURES_MAX`] times. No service
+/// is then starting that the others could be waiting for.
+const CRASH_TIMEOUT: Duration = Duration::from_secs(60);
+const FAILURES_MAX: usize = 3;
+
+/// The start of the services. Times count from its beginning.
+#[derive(Debug, Default)]
+pub(crate) struct Start {
+    /// When each task, by id, was first seen running.
+    running_since: SortedMap<String, Duration>,
+}
+
+/// The state of the services that must run again.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Status {
+    /// The names of the services that are not up yet, each with the cause.
+    pub missing: Vec<(String, String)>,
+    /// The names of the services whose tasks have exited with status 0, and are not restarted.
+    pub finished: Vec<String>,
+    /// Whether further waiting is useless.
+    pub is_overdue: bool,
+}
+
+impl Start {
+    /// Returns the next update of a service, or `None` if it must wait or needs no update.
+    ///
+    /// A replicated service first starts under constraints that allow only its former nodes, which
+    /// have its volumes and its image. Removing those constraints restarts no task.
+    pub(crate) fn next_spec(
+        swarm: &Swarm,
+        record: &Record,
+        service: &Service,
+        elapsed: Duration,
+    ) -> Option<ServiceSpec> {
+        let (spec, tasks) = (&service.spec, swarm.tasks_of(service));
+        let own_mode = spec.saved.as_ref()?.mode;
+        let has_volumes = spec.has_mount(MountKind::Persistent);
+        // A new task must not share a volume with its predecessor.
+        let occupies = |it: &&Task| it.may_have_container() && swarm.is_ready(&it.node_id);
+        if spec.is_stopped()
+            && has_volumes
+            && tasks.iter().filter(|it| !it.is_desired).any(occupies)
+        {
+            return None;
+        }
+        let (Mode::Replicated(replicas), Mode::Replicated(started)) = (own_mode, spec.mode) else {
+            return Some(spec.released());
+        };
+        let former = record.services.get(&service.id).map(|it| &it.nodes[..]).unwrap_or_default();
+        let usable = former.iter().filter(|id| swarm.accepts_tasks(id));
+        let nodes = Vec::from_iter(usable.take(replicas as usize));
+        let stays_pinned = has_volumes && !nodes.is_empty() && nodes.len() == former.len();
+        // The Swarm would replace a task that has no node yet when the constraints change.
+        let placed = tasks.iter().filter(|it| it.is_live() && it.may_have_container()).count();
+        if (placed as u64) < started {
+            let gives_up = !stays_pinned && elapsed >= PLACEMENT_TIMEOUT;
+            return gives_up.then(|| spec.released());
+        }
+        if started >= nodes.len() as u64 {
+            return (!stays_pinned).then(|| spec.released());
+        }
+        // If the slots differ, add one at a time, together with its node.
+        let count = if spec.depends_on_slot { started as usize + 1 } else { nodes.len() };
+        let others = swarm.nodes.iter().filter(|node| !nodes[..count].contains(&&node.id));
+        let pins = Vec::from_iter(others.map(|node| excluding(&node.id)));
+        let is_unconstrained = pins.is_empty() && count == nodes.len();
+        Some(if is_unconstrained { spec.released() } else { spec.pinned(count as u64, pins) })
+    }
+
+    /// Records which tasks run, and returns the services that are not up.
+    pub(crate) fn observe(&mut self, swarm: &Swarm, record: &Record, elapsed: Duration) -> Status {
+        let (mut status, mut timeout) = (Status::default(), Duration::ZERO);
+        for service in &swarm.services {
+            let Some(before) = record.services.get(&service.id) else { continue };
+            let (spec, tasks) = (&service.spec, swarm.tasks_of(service));
+            // The operator can scale a service down, and a global service needs its nodes.
+            let limit = match spec.own_mode() {
+                Mode::Replicated(replicas) => replicas,
+                Mode::Global if before.nodes.is_empty() => before.running,
+                Mode::Global => {
+                    before.nodes.iter().filter(|id| swarm.accepts_tasks(id)).count() as _
+                }
+                Mode::Job => 0,
+            };
+            let (needed, uptime) =
+                (before.running.min(limit), spec.monitor.clamp(UPTIME, UPTIME_MAX));
+            let (mut up, mut complete) = (0, 0);
+            for task in &tasks {
+                if task.runs() && swarm.is_ready(&task.node_id) {
+                    let since = self.running_since.entry(task.id.clone()).or_insert(elapsed);
+                    up += u64::from(elapsed - *since >= uptime);
+                } else if task.state == TaskState::Complete {
+                    complete +=
+                        u64::from(matches!(spec.restart, Restart::OnFailure | Restart::Never));
+                }
+            }
+            let is_starting = Self::next_spec(swarm, record, service, Duration::MAX).is_some();
+            if up + complete < needed || is_starting || spec.is_stopped() {
+                let failures = tasks.iter().filter(|task| task.has_exited()).count();
+                let limit = if failures >= FAILURES_MAX { CRASH_TIMEOUT } else { START_TIMEOUT };
+                timeout = timeout.max(limit + spec.start_period + uptime);
+                status.missing.push((spec.name.clone(), cause(swarm, &tasks, needed)));
+            } else if up < needed {
+                status.finished.push(spec.name.clone());
+            }
+        }
+        status.is_overdue = !status.missing.is_empty() && elapsed >= timeout;
+        status
+    }
+}
+
+fn cause(swarm: &Swarm, tasks: &[&Task], needed: u64) -> String {
+    let explains = |task: &&&Task| task.has_exited() || !task.error.is_empty();
+    match tasks.iter().filter(explains).max_by_key(|task| task.updated) {
+        Some(task) if task.error.is_empty() => "its tasks exit".to_owned(),
+        Some(task) if task.node_id.is_empty() => task.error.clone(),
+        Some(task) => format!("on {}: {}", swarm.node_name(&task.node_id), task.error),
+        None if tasks.iter().any(|task| task.is_live() && task.state == TaskState::New) => {
+            "the Swarm assigns no addresses to its tasks".to_owned()
+        }
+        None => format!("{} of {needed} tasks run", tasks.iter().filter(|it| it.runs()).count()),
+    }
+}

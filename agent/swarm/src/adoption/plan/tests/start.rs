@@ -1,0 +1,144 @@
+//! Starting the services on their former nodes, and deciding whether they stay up.
+
+use std::time::Duration;
+
+use super::*;
+use crate::adoption::plan::{Start, Status};
+use crate::adoption::swarm::{Mode, ServiceSpec, TaskState};
+
+/// A service that a move has stopped, and the record of that move.
+struct Stopped {
+    swarm: Swarm,
+    record: Record,
+    start: Start,
+}
+
+impl Stopped {
+    fn new(volume: Option<&str>, nodes: &[&str]) -> Self {
+        let mounts = Vec::from_iter(volume.map(|name| json!({"Type": "volume", "Source": name})));
+        let service = service(&[
+            ("Spec/Mode/Replicated/Replicas", json!(nodes.len())),
+            ("Spec/TaskTemplate/ContainerSpec/Mounts", json!(mounts)),
+        ]);
+        let mut swarm = swarm_with(service, nodes);
+        let plan = plan(&swarm, Driver::Weft);
+        swarm.services[0].spec = plan.stops[0].stopped.detached(NETWORK_ID);
+        swarm.tasks.clear();
+        Self { swarm, record: stored(&plan.record).expect("a record"), start: Start::default() }
+    }
+
+    fn next(&self, seconds: u64) -> Option<ServiceSpec> {
+        let elapsed = Duration::from_secs(seconds);
+        Start::next_spec(&self.swarm, &self.record, &self.swarm.services[0], elapsed)
+    }
+
+    /// Makes the next update, and describes it.
+    fn advance(&mut self, seconds: u64) -> String {
+        let Some(spec) = self.next(seconds) else { return "no update".to_owned() };
+        let state = if spec.saved.is_some() { "pinned" } else { "released" };
+        let description = format!("{state} {:?} {}", spec.mode, spec.constraints.join(" "));
+        self.swarm.services[0].spec = spec;
+        description.trim().to_owned()
+    }
+
+    fn add_task(&mut self, slot: u64, node: &str, state: &str) {
+        self.swarm.tasks.push(task(&self.swarm.services[0], slot, node, state));
+    }
+
+    fn status(&mut self, seconds: u64) -> Status {
+        self.start.observe(&self.swarm, &self.record, Duration::from_secs(seconds))
+    }
+}
+
+#[test]
+fn a_service_without_volumes_is_released_once_its_tasks_have_their_nodes() {
+    let mut web = Stopped::new(None, &["h2", "h1"]);
+    assert_eq!(web.advance(0), "pinned Replicated(2) node.id!=h3");
+    web.add_task(1, "h1", "preparing");
+    assert_eq!(web.advance(0), "no update");
+    assert!(web.next(10).is_some_and(|spec| spec.saved.is_none()), "other nodes may have room");
+    web.add_task(2, "h2", "preparing");
+    assert_eq!(web.advance(0), "released Replicated(2)");
+    assert_eq!(web.advance(0), "no update");
+}
+
+#[test]
+fn a_service_with_a_volume_stays_pinned_until_its_node_is_lost() {
+    let mut db = Stopped::new(Some("data"), &["h2"]);
+    assert_eq!(db.advance(0), "pinned Replicated(1) node.id!=h1 node.id!=h3");
+    assert_eq!(db.advance(200), "no update");
+    db.add_task(1, "h2", "running");
+    assert_eq!(db.advance(200), "no update");
+    db.swarm.nodes[1].is_down = true;
+    assert_eq!(db.advance(200), "released Replicated(1)");
+}
+
+#[test]
+fn slots_with_their_own_volumes_start_one_at_a_time() {
+    let mut db = Stopped::new(Some("data{{.Task.Slot}}"), &["h3", "h1", "h2"]);
+    assert_eq!(db.advance(0), "pinned Replicated(1) node.id!=h1 node.id!=h2");
+    assert_eq!(db.advance(0), "no update");
+    db.add_task(1, "h3", "preparing");
+    assert_eq!(db.advance(0), "pinned Replicated(2) node.id!=h2");
+    db.add_task(2, "h1", "preparing");
+    assert_eq!(db.advance(0), "released Replicated(3)");
+}
+
+#[test]
+fn a_task_does_not_start_while_its_predecessor_has_the_volume() {
+    let mut db = Stopped::new(Some("data"), &["h2"]);
+    db.add_task(1, "h2", "running");
+    db.swarm.tasks[0].is_desired = false;
+    assert_eq!(db.advance(0), "no update");
+    assert_eq!(db.status(0).missing.len(), 1);
+}
+
+#[test]
+fn a_record_without_nodes_starts_the_service_anywhere() {
+    let mut db = Stopped::new(Some("data"), &["h2"]);
+    db.record.services.values_mut().for_each(|service| service.nodes.clear());
+    assert_eq!(db.advance(0), "released Replicated(1)");
+}
+
+/// Returns a released service whose task runs.
+fn started() -> Stopped {
+    let mut web = Stopped::new(None, &["h1"]);
+    web.advance(0);
+    web.add_task(1, "h1", "running");
+    web.advance(0);
+    web
+}
+
+#[test]
+fn a_task_is_up_after_ten_seconds_without_a_restart() {
+    let mut web = started();
+    assert_eq!(web.status(1).missing.len(), 1);
+    web.swarm.tasks[0].id = "successor".to_owned();
+    assert_eq!(web.status(11).missing.len(), 1);
+    assert_eq!(web.status(20).missing.len(), 1);
+    assert_eq!(web.status(21), Status::default());
+}
+
+#[test]
+fn a_crashing_service_is_given_up_earlier_than_a_slow_one() {
+    let mut web = started();
+    web.swarm.tasks[0].state = TaskState::Starting;
+    assert!(!web.status(300).is_overdue && web.status(310).is_overdue);
+    for _ in 0..3 {
+        web.add_task(1, "h1", "failed");
+    }
+    web.swarm.tasks[3].error = "task: non-zero exit (1)".to_owned();
+    assert!(!web.status(60).is_overdue);
+    let status = web.status(70);
+    assert!(status.is_overdue);
+    assert_eq!(status.missing, [("web".to_owned(), "on h1: task: non-zero exit (1)".to_owned())]);
+}
+
+#[test]
+fn scaling_a_failed_service_to_zero_ends_the_wait() {
+    let mut web = started();
+    web.swarm.tasks.clear();
+    web.swarm.services[0].spec = web.swarm.services[0].spec.scaled(0);
+    assert_eq!(web.swarm.services[0].spec.mode, Mode::Replicated(0));
+    assert_eq!(web.status(0), Status::default());
+}
