@@ -234,6 +234,7 @@ async fn packages_upgrade_and_downgrade_host_by_host_and_purge_cleanly() {
     last.systemd.run(&["grep", "--quiet", "^# ours", "/etc/weft/weft.toml"]).done();
     last.systemd.run(&["grep", "--quiet", "^log = \"debug\"", "/etc/weft/weft.toml"]).done();
     last.systemd.run(&["test", "-x", "/opt/cni/bin/weft-cni"]).done();
+    last.systemd.run(&["/usr/share/weft/removal-notice"]).done();
     last.systemd.run(&["/usr/libexec/netavark/weft", "info"]).done();
 
     last.remove();
