@@ -8,4 +8,7 @@ mod platforms;
 mod pools;
 mod recorded;
 mod redeployment;
+mod removal;
+mod safeguards;
 mod stack;
+mod untidy;
