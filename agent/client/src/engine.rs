@@ -2,6 +2,7 @@
 
 pub mod start_error;
 pub mod swarm;
+pub mod tasks;
 
 use std::io;
 use std::path::{Path, PathBuf};

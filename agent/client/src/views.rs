@@ -23,6 +23,7 @@ use weft_collections::SortedMap;
 use weft_policy::{Binding, Selector};
 
 use crate::client::{Called, Client, ClientError, Target, WatchStream, events_target, segment};
+use crate::engine::tasks::TaskContainer;
 use crate::failed_nodes::FailedNodes;
 
 pub use code::{BROKEN_EGRESS, Code, Condition, Row, TUNNEL_FAULT};
@@ -75,6 +76,11 @@ impl Views<'_> {
     /// Lists the other nodes' stopped standalone containers in a Docker network, with their nodes.
     pub async fn stopped_containers(self, network: &str) -> Called<Vec<(String, String)>> {
         self.0.get(Target::new(format!("/cluster/stopped-containers/{}", segment(network)))).await
+    }
+
+    /// Lists the containers of the Swarm's running tasks on the nodes that respond.
+    pub async fn task_containers(self) -> Called<Vec<TaskContainer>> {
+        self.0.get(Target::new("/cluster/task-containers")).await
     }
 
     /// Collects the containers' Compose projects and published ports from their nodes.

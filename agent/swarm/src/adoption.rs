@@ -79,8 +79,11 @@ impl Adoption {
 /// Reads the Swarm and plans the move. Fails if the plan has refusals.
 async fn plan(node: &LocalNode, request: &Request) -> Outcome<Option<(Swarm, Plan)>> {
     let (start, mut is_shown) = (Instant::now(), false);
+    // This can take seconds, so it precedes the reading on which the steps rely.
+    let task_containers = Box::pin(engine::task_containers(node)).await;
     loop {
-        let swarm = engine::swarm(node, &request.network, request.target).await?;
+        let mut swarm = engine::swarm(node, &request.network, request.target).await?;
+        swarm.task_containers.clone_from(&task_containers);
         let Some(plan) = Plan::new(&swarm, request)? else { return Ok(None) };
         let Some(refusal) = plan.concerns.refusal(request.target == Driver::Overlay) else {
             return Ok(Some((swarm, plan)));

@@ -34,7 +34,8 @@ const INTERNAL_PATHS: &str = "/cluster/quorum /cluster/invitations /cluster/invi
     /exposures /services/configured /policies /flows /networks/{network}/exposure \
     /networks/{network}/services/{service}/locality /networks/{network}/policies/{name} \
     /networks/{network}/policy-check /networks/{network}/policy-audit \
-    /networks/{network}/policies/{name}/removal /networks/{network}/policy-learn";
+    /networks/{network}/policies/{name}/removal /networks/{network}/policy-learn \
+    /cluster/task-containers";
 
 /// The query parameters of `/attachments` and `/attachments/status`.
 #[derive(Debug, Deserialize)]

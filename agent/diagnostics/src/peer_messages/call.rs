@@ -79,6 +79,9 @@ pub enum Call {
     /// Lists the stopped standalone containers of the receiver's Docker Engine in the network with
     /// this name. The response is a `Vec<String>` of their names.
     StoppedContainers(String),
+    /// Lists the containers of the receiver's running Swarm tasks. The response is a
+    /// `Vec<TaskContainer>`.
+    TaskContainers,
     /// Asks whether the receiver's Docker Engine has enabled the Swarm's plugin. The response is a
     /// `bool`.
     HasSwarmPlugin,

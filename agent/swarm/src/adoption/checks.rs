@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use weft_agent_client::client::HeldByEngine;
 use weft_agent_client::docker_names::ADOPTION;
 use weft_agent_client::engine::swarm::SwarmNode;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::views::{Code, DoctorQuery, Finding, Findings, SubjectKind, Views};
-use weft_api::control::{CheckStatus, ListFilter, MemberState, NetworkCreate, SubnetRequest};
+use weft_api::control::{CheckStatus, ListFilter, NetworkCreate, SubnetRequest};
 use weft_networkdb::SWARM_NETWORK_OPTION;
 
-use super::engine::Pending;
+use super::engine::{AGENT_TIMEOUT, Pending};
 use super::plan::{Plan, list};
 use super::swarm::{Driver, NetworkSpec};
 use crate::Outcome;
@@ -63,46 +63,49 @@ pub(super) fn leader<'a>(node: &'a LocalNode, nodes: &'a [SwarmNode]) -> Pending
             return Err(Failure::failed("the Swarm has no leader")
                 .with_hint("start a majority of the managers"));
         };
-        let (name, is_local) = (&leader.name, leader.id == node.host.swarm.node_id);
-        let start = format!("run `systemctl start weft` on `{name}`");
-        let members = node.agent.members().await;
-        let (error, hint) = match members {
+        let (name, own) = (&leader.name, &node.host.name);
+        let (error, hint) = match timeout(AGENT_TIMEOUT, agent_responds(node, leader)).await {
             _ if !leader.has_plugin => {
                 ("lacks Weft's plugin", format!("run `weft swarm setup` on `{name}`"))
             }
-            _ if is_local && node.agent.status().await.is_ok() => return Ok(()),
-            _ if is_local => ("has no running agent", start),
-            Err(_) => (
+            Ok(Ok(true)) => return Ok(()),
+            Ok(Err(_)) | Err(_) if leader.id != node.host.swarm.node_id => (
                 "cannot be checked without this host's agent",
                 format!(
-                    "run `systemctl start weft` on `{}`, or repeat this command on `{name}`",
-                    node.host.name
+                    "run `systemctl restart weft` on `{own}`, or repeat this command on `{name}`"
                 ),
             ),
-            Ok(mut members) => {
-                members.retain(|it| !it.state.is_gone());
-                // A node's name and address can differ in Weft and in the Swarm. Without a match,
-                // all agents must respond.
-                let found = members
-                    .iter()
-                    .position(|it| it.name == *name || Some(it.address.ip()) == leader.address);
-                let mut responds = true;
-                for member in found.map_or(&members[..], |index| &members[index..=index]) {
-                    let query = DoctorQuery { node: Some(member.id.to_string()) };
-                    responds = responds
-                        && member.state == MemberState::Alive
-                        && Views(&node.agent).doctor(&query).await.is_ok_and(|it| count(&it) > 0);
-                }
-                if responds {
-                    return Ok(());
-                }
-                ("has no running agent", start)
+            Ok(_) | Err(_) => {
+                ("has no running agent", format!("run `systemctl restart weft` on `{name}`"))
             }
         };
         let error =
             format!("the Swarm cannot free the subnet, because its leader `{name}` {error}");
         Err(Failure::failed(error).with_hint(hint))
     })
+}
+
+/// Fails if this host's agent does not respond.
+async fn agent_responds(node: &LocalNode, other: &SwarmNode) -> Outcome<bool> {
+    if other.id == node.host.swarm.node_id {
+        return Ok(node.agent.status().await.is_ok());
+    }
+    let mut members = node.agent.members().await?;
+    members.retain(|it| !it.state.is_gone());
+    // A node's name and address can differ in Weft and in the Swarm. Without a match, all agents
+    // must respond.
+    let found = members
+        .iter()
+        .position(|it| it.name == other.name || Some(it.address.ip()) == other.address);
+    for member in found.map_or(&members[..], |index| &members[index..=index]) {
+        let query = DoctorQuery { node: Some(member.id.to_string()) };
+        let has_checks = |findings| count(&findings) > 0;
+        if !member.state.is_live() || !Views(&node.agent).doctor(&query).await.is_ok_and(has_checks)
+        {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// Fails if other nodes have stopped containers in the network, which would not start again. The

@@ -11,8 +11,10 @@ use weft_agent_client::client::segment;
 use weft_agent_client::docker_names::ADOPTION;
 use weft_agent_client::encryption::Encryption;
 use weft_agent_client::engine::swarm::SwarmNode;
+use weft_agent_client::engine::tasks::TaskContainer;
 use weft_agent_client::engine::{Engine, EngineError};
 use weft_agent_client::failure::Failure;
+use weft_agent_client::views::Views;
 
 use super::swarm::{
     Attachment, Container, ContainerState, Document, Driver, Listed, Network, Record, Service,
@@ -23,6 +25,8 @@ use crate::node::{LocalNode, POLL_INTERVAL};
 
 /// A request can wait for a minute while the relay plugin waits for its agent.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+/// An agent can wait for 14 s for its peers. A hanging agent must not block `--undo` for longer.
+pub(super) const AGENT_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a failed read is repeated. Managers reject requests while they elect a leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -147,23 +151,28 @@ pub(super) fn swarm<'a>(node: &'a LocalNode, name: &'a str, target: Driver) -> P
     })
 }
 
+/// Reads the containers of the running tasks, which only the examination of a service needs. The
+/// plan warns of a task that is missing here.
+pub(super) async fn task_containers(node: &LocalNode) -> Vec<TaskContainer> {
+    let mut all = Vec::new();
+    if let Ok(Ok(local)) = timeout(AGENT_TIMEOUT, node.engine.task_containers()).await {
+        all.extend(local);
+    }
+    if let Ok(Ok(reported)) = timeout(AGENT_TIMEOUT, Views(&node.agent).task_containers()).await {
+        all.extend(reported);
+    }
+    all
+}
+
 async fn read_containers(node: &LocalNode, network: &str, swarm: &mut Swarm) -> Outcome {
     for container in list(node, "/containers/json?all=1").await? {
-        let Listed { id, key, depends_on_id, is_dead, task, is_running } =
+        let Listed { id, key, depends_on_id, is_dead, is_task } =
             Listed::read(&container, swarm.network.as_ref());
         let is_recorded = swarm.record.as_ref().is_some_and(|it| it.containers.contains_key(&id));
-        if is_dead || (key.is_none() && !is_recorded) {
+        if is_dead || is_task || (key.is_none() && !is_recorded) {
             continue;
         }
-        if let Some(mut task) = task {
-            let service = swarm.services.iter().find(|service| service.id == task.service_id);
-            if let Some(service) = service.filter(|_| is_running) {
-                let path = format!("/images/{}/json", segment(&service.spec.image));
-                let image = request(node, Method::Get, &path).await?;
-                task.named_image_id = image.map(|image| image.text("Id"));
-                swarm.local_tasks.push(task);
-            }
-        } else if let Some(state) = self::container(node, &id, network).await? {
+        if let Some(state) = self::container(node, &id, network).await? {
             let attachment = key.map(|key| stored_attachment(node, &id, &key)).transpose()?;
             swarm.containers.push(Container { id, depends_on_id, state, attachment });
         }

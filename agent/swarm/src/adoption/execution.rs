@@ -28,10 +28,11 @@ pub(super) async fn run(node: &mut LocalNode, plan: &Plan) -> Outcome {
     if step.follows_replacement() || origin == plan.target || !can_return {
         return Err(unfinished(&failure, plan));
     }
-    node.show_progress(&format!("{failure}; restoring the services"));
+    // The restoration can depend on the same remedy.
+    let hint = failure.hint().unwrap_or("remove the cause");
+    node.show_progress(&format!("restoring the services, because {failure}; {hint}"));
     match recover(node, &plan.new.name, origin).await {
         Ok(()) => {
-            let hint = failure.hint().unwrap_or("remove the cause");
             Err(Failure::failed(format!("{failure}; the services run in their old network again"))
                 .with_hint(hint))
         }

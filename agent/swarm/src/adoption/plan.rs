@@ -13,7 +13,7 @@ use weft_agent_client::docker_names::ADOPTION;
 use weft_agent_client::failure::Failure;
 
 pub(crate) use self::concern::{Concerns, Kind, list};
-pub(crate) use self::start::{Start, Status};
+pub(crate) use self::start::{Missing, Start, Status};
 use super::swarm::{Driver, Network, NetworkSpec, Record, ServiceSpec, Swarm};
 
 /// What the operator has asked for.

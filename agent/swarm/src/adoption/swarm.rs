@@ -10,8 +10,9 @@ mod task;
 use std::net::Ipv4Addr;
 
 use weft_agent_client::engine::swarm::SwarmNode;
+use weft_agent_client::engine::tasks::TaskContainer;
 
-pub(crate) use self::container::{Attachment, Container, ContainerState, Listed, LocalTask};
+pub(crate) use self::container::{Attachment, Container, ContainerState, Listed};
 pub(crate) use self::document::Document;
 pub use self::network::Driver;
 pub(crate) use self::network::{Network, NetworkSpec, balancer_address};
@@ -39,8 +40,8 @@ pub(crate) struct Swarm {
     pub tasks: Vec<Task>,
     /// This host's standalone containers that the network or the record has.
     pub containers: Vec<Container>,
-    /// This host's running tasks in the network.
-    pub local_tasks: Vec<LocalTask>,
+    /// The containers of the running tasks, except on other nodes whose agent does not report them.
+    pub task_containers: Vec<TaskContainer>,
     /// The address of the overlay's load balancer on this host.
     pub balancer: Option<Ipv4Addr>,
     /// Whether the Weft cluster encrypts new networks. Not read for a move to Docker's overlay.

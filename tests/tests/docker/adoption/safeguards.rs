@@ -53,7 +53,9 @@ mod tier_long {
         let state = "service inspect --format {{.UpdateStatus.State}} web";
         for flags in ["--yes", "--yes --undo"] {
             await_tasks(&docker, 2).await;
-            cli(&docker, 0, "service update --detach --no-resolve-image --args false web");
+            // Without the delay, the Swarm can replace both tasks before it notices a failure.
+            let update = "service update --detach --no-resolve-image --update-delay 1h";
+            cli(&docker, 0, &format!("{update} --args false web"));
             await_text(&docker, state, "paused").await;
             let refused = adopt(&docker, &format!("shop {flags}"));
             refused.refuses(&["paused update: web", "`docker service rollback --detach web`"]);
@@ -127,6 +129,25 @@ mod tier_long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn an_image_that_a_worker_no_longer_has_is_refused() {
+        let docker = swarm(2).await;
+        cli(&docker, 0, SHOP);
+        cli(&docker, 1, &format!("tag {IMAGE} built:1"));
+        let options = "--name web --network shop --endpoint-mode dnsrr";
+        cli(&docker, 0, &format!("{CREATE} {options} --constraint node.role==worker built:1"));
+        await_tasks(&docker, 1).await;
+        cli(&docker, 1, "rmi --force built:1");
+        let refused = adopt(&docker, "shop --yes");
+        refused.fails(1, "no longer have the images of services: web on h2");
+        let hint = refused.stderr.split_once("hint: run `docker ").expect("a command").1;
+        cli(&docker, 1, hint.split_once("` on `h2`").expect("the node").0);
+        let adopted = adopt(&docker, "shop --yes");
+        adopted.done();
+        assert!(!adopted.stderr.contains("warning"), "{adopted:?}");
+        assert_eq!(docker.engines[1].tasks("web").len(), 1);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn fixed_addresses_stay_with_running_and_stopped_containers() {
         let docker = swarm(1).await;
         cli(&docker, 0, SHOP);
@@ -156,7 +177,7 @@ mod tier_long {
         for host in &mut docker.testbed.hosts {
             host.stop();
         }
-        adopt(&docker, "shop --yes --undo --force").fails(1, "`systemctl start weft` on `h1`");
+        adopt(&docker, "shop --yes --undo --force").fails(1, "`systemctl restart weft` on `h1`");
         assert_eq!(task_ids(&docker, "web"), tasks);
         docker.start_packaged_agent(0).await;
         adopt(&docker, "shop --yes --undo").done();

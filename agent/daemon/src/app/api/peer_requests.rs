@@ -37,6 +37,7 @@ impl Handler for Handlers {
             Call::EngineNetworks => json(self.doctor.networks_by_name().await),
             Call::Volumes => json(self.doctor.volumes().await),
             Call::StoppedContainers(network) => json(self.doctor.stopped_in(&network).await),
+            Call::TaskContainers => json(self.doctor.task_containers().await),
             Call::HasSwarmPlugin => json(Ok(self.doctor.has_swarm_plugin().await)),
             Call::StoppedServices => json(self.doctor.stopped_services().await),
             Call::Containers(network) => json(self.listings.attached_containers(network).await),

@@ -29,6 +29,7 @@ pub(super) fn cluster(api: &Arc<Handlers>) -> Router<Context> {
             => found(api.listings.services(query, Some(name)));
         GET "/cluster/stopped-containers/{network}" (Path(network))
             => found(api.doctor.stopped_elsewhere(network));
+        GET "/cluster/task-containers" () => found(api.doctor.all_task_containers());
         GET "/cluster/expected-services" () => found(api.doctor.expected_services());
         GET "/cluster/connections" () => found(api.doctor.outcomes.cluster_connections());
         GET "/cluster/inventory" () => found(api.listings.inventory());

@@ -7,6 +7,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::timeout;
 use weft_agent_client::engine::swarm::items;
+use weft_agent_client::engine::tasks::TaskContainer;
 use weft_agent_client::error::AgentError;
 use weft_agent_client::views::Finding;
 use weft_agent_diagnostics::doctor::compose::{self, Volumes};
@@ -106,6 +107,23 @@ impl Doctor {
             self.engine.snapshot().membership.get().is_some_and(|it| it.node_id.is_empty());
         let all = if is_outside { Vec::new() } else { self.all_containers().await? };
         Ok(all.iter().filter_map(|one| one.stopped_in(network)).map(str::to_owned).collect())
+    }
+
+    /// Lists the containers of the Swarm's running tasks on all nodes that respond.
+    pub(crate) async fn all_task_containers(&self) -> Answer<Vec<TaskContainer>> {
+        let responses = self.peers.call_all::<Vec<TaskContainer>>(Call::TaskContainers).await?;
+        Ok(responses.received.into_iter().flat_map(|(_, all)| all).collect())
+    }
+
+    /// Lists the containers of this host's running Swarm tasks.
+    pub(crate) async fn task_containers(&self) -> Answer<Vec<TaskContainer>> {
+        let Some(docker) = self.docker.as_ref().filter(|it| it.engine.socket().exists()) else {
+            return Ok(Vec::new());
+        };
+        let read = async { docker.engine.client().await?.task_containers().await };
+        read.await.map_err(|error| {
+            AgentError::unavailable(format!("cannot read Docker's containers: {error}"))
+        })
     }
 
     /// Lists the engine's containers, including stopped ones. A host without an engine has none.

@@ -18,8 +18,8 @@ use crate::node::{LocalNode, POLL_INTERVAL};
 /// How often a connection is retried if the engine does not find the network. The engine deletes
 /// its copy of a Swarm network with the last local task, even while it connects a container.
 const CONNECT_RETRIES: usize = 5;
-/// A restarted container that has run for this many seconds is not expected to crash soon. The value
-/// avoids common timeouts. It is below 10 s, after which the engine stops doubling the restart delay.
+/// A restarted container that has run for this many seconds is not expected to crash soon. The
+/// value avoids common timeouts. After 10 s, the engine would stop doubling the restart delay.
 const STABLE_UPTIME_S: u64 = 7;
 /// The limit of the wait for a container that restarts faster than it can be stopped.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -8,7 +8,7 @@ use weft_agent_client::failure::Failure;
 use super::wait::Wait;
 use crate::Outcome;
 use crate::adoption::engine::{self, Method, Pending};
-use crate::adoption::plan::{Plan, Start, Status, list};
+use crate::adoption::plan::{Missing, Plan, Start, Status, list};
 use crate::adoption::swarm::{Service, ServiceSpec, Swarm};
 use crate::node::{LocalNode, POLL_INTERVAL};
 
@@ -120,17 +120,23 @@ pub(super) async fn await_up(node: &mut LocalNode, plan: &Plan) -> Outcome {
         if updates.is_ok() {
             updates = advance(node, plan, &swarm, wait.elapsed()).await;
         }
-        let names = list(missing.into_iter().map(|(name, _)| name).collect());
+        let names = list(missing.into_iter().map(|service| service.name).collect());
         wait.pause(node, format!("{names} to start and stay up")).await;
     }
 }
 
-fn not_up(missing: Vec<(String, String)>) -> Failure {
-    let names = Vec::from_iter(missing.iter().map(|(name, _)| name.as_str())).join(" ");
-    let causes = list(missing.iter().map(|(name, cause)| format!("{name} ({cause})")).collect());
-    Failure::failed(format!("services that ran before do not stay up: {causes}")).with_hint(
-        format!("see `docker service ps --no-trunc {names}`, and repair them or scale them to 0"),
-    )
+fn not_up(missing: Vec<Missing>) -> Failure {
+    let (mut names, mut causes, mut commands) = (Vec::new(), Vec::new(), Vec::new());
+    for Missing { name, cause, stop_command } in missing {
+        causes.push(format!("{name} ({cause})"));
+        commands.push(format!("`{stop_command}`"));
+        names.push(name);
+    }
+    let (names, commands) = (names.join(" "), list(commands));
+    let error = format!("services that ran before do not stay up: {}", list(causes));
+    Failure::failed(error).with_hint(format!(
+        "see `docker service ps --no-trunc {names}`; if they cannot be repaired, run {commands}"
+    ))
 }
 
 /// Restores the specification of each service that the move still controls.

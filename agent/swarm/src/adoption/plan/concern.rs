@@ -24,7 +24,7 @@ pub(crate) enum Kind {
     AnonymousVolume,
     ImageNeedsPull,
     ImageChanged,
-    ImageUnchecked,
+    Unexamined,
     Crashing,
     RandomPort,
     SlowStop,
@@ -65,7 +65,7 @@ impl Kind {
             ),
             Self::UpdatePaused => overridable(
                 "services have a paused update",
-                "run {}, or keep the new version with `docker service update --force`",
+                "run {}, or deploy a version that works",
                 old_version,
             ),
             Self::RollbackUnfinished => overridable(
@@ -99,9 +99,9 @@ impl Kind {
                 "these services may start on other nodes, without their volumes",
             ),
             Self::ImageMissing => overridable(
-                "this node no longer has the images of services",
+                "nodes no longer have the images of services",
                 "run {}",
-                "these services may not start, because this node no longer has their images",
+                "these services may not start, because their nodes no longer have their images",
             ),
             Self::ForeignContainer => refusal(
                 "standalone containers on other nodes use the network",
@@ -134,15 +134,14 @@ impl Kind {
                 warning("the Swarm deletes the anonymous volumes of these services")
             }
             Self::ImageNeedsPull => {
-                warning("this node must pull the images of these services again")
+                warning("the nodes must pull the images of these services again")
             }
-            Self::ImageChanged => warning(
-                "these services restart with another image, because their tag has changed here",
-            ),
-            Self::ImageUnchecked => warning(
-                "these services have no image digest, and need their tag on their nodes or in a \
-                 registry",
-            ),
+            Self::ImageChanged => {
+                warning("these services restart with another image, because their tag has changed")
+            }
+            Self::Unexamined => {
+                warning("no agent has reported the images and volumes of these tasks")
+            }
             Self::Crashing => {
                 warning("these services are already failing, and may not run after the move")
             }

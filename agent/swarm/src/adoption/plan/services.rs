@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use weft_agent_client::engine::tasks::TaskContainer;
 use weft_collections::SharedSort;
 
 use super::concern::{Concerns, Kind};
@@ -171,29 +172,36 @@ impl<'a> Review<'a> {
                 concerns.add(Kind::VolumeUnreachable, &format!("{name} on {}", node.name), "");
             }
         }
-        self.examine_image(concerns);
+        self.examine_images(concerns);
     }
 
-    /// Only this node's images can be examined. An image that has a digest is in a registry.
-    fn examine_image(&self, concerns: &mut Concerns) {
+    fn container_of(&self, task: &Task) -> Option<&'a TaskContainer> {
+        self.swarm.task_containers.iter().find(|container| container.task_id == task.id)
+    }
+
+    /// An image that has a digest is in a registry. Any other may have been built on its node.
+    fn examine_images(&self, concerns: &mut Concerns) {
         let ServiceSpec { name, image, .. } = &self.service.spec;
         let has_digest = image.contains('@') || image.starts_with("sha256:");
-        if self.has_two_versions() {
-            return;
-        }
-        for task in self.swarm.local_tasks.iter().filter(|it| it.service_id == self.service.id) {
-            match &task.named_image_id {
-                Some(id) if *id == task.image_id => {}
-                Some(_) => concerns.add(Kind::ImageChanged, &format!("{name} ({image})"), ""),
-                None if has_digest => concerns.add(Kind::ImageNeedsPull, name, ""),
+        for task in self.slots.iter().filter(|task| task.runs() && !self.is_outdated(task)) {
+            let host = self.swarm.node_name(&task.node_id);
+            let subject = format!("{name} on {host}");
+            let Some(TaskContainer { image_id, named_image_id, .. }) = self.container_of(task)
+            else {
+                if !self.is_crashing(task) {
+                    concerns.add(Kind::Unexamined, &subject, "");
+                }
+                continue;
+            };
+            match named_image_id {
+                Some(id) if id == image_id => {}
+                Some(_) => concerns.add(Kind::ImageChanged, &subject, ""),
+                None if has_digest => concerns.add(Kind::ImageNeedsPull, &subject, ""),
                 None => {
-                    let command = format!("`docker tag {} {image}`", task.image_id);
-                    concerns.add(Kind::ImageMissing, name, &command);
+                    let command = format!("`docker tag {image_id} {image}` on `{host}`");
+                    concerns.add(Kind::ImageMissing, &subject, &command);
                 }
             }
-        }
-        if !has_digest && self.nodes().iter().any(|id| *id != self.swarm.node_id) {
-            concerns.add(Kind::ImageUnchecked, name, "");
         }
     }
 
@@ -242,15 +250,15 @@ impl<'a> Review<'a> {
         spec.depends_on_slot && is_uncertain || spec.has_placement_preferences && is_spread
     }
 
-    /// An image can declare volumes too, which only this node's containers reveal.
+    /// An image can declare volumes too, which only its containers reveal.
     fn has_anonymous_volume(&self) -> bool {
         let spec = &self.service.spec;
         let is_declared = |path: &String| {
             spec.mounts.iter().any(|mount| mount.target.trim_end_matches('/') == path)
         };
-        let mut local = self.swarm.local_tasks.iter().filter(|it| it.service_id == self.service.id);
+        let mut containers = self.slots.iter().filter_map(|task| self.container_of(task));
         spec.has_mount(MountKind::Anonymous)
-            || local.any(|task| !task.volumes.iter().all(is_declared))
+            || containers.any(|container| !container.volumes.iter().all(is_declared))
     }
 
     /// Returns the specification under which nothing that has finished runs again.

@@ -19,6 +19,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(300);
 /// is then starting that the others could be waiting for.
 const CRASH_TIMEOUT: Duration = Duration::from_secs(60);
 const FAILURES_MAX: usize = 3;
+/// The constraint with which the operator stops a global service that does not stay up.
+const GIVEN_UP: &str = "node.id==none";
 
 /// The start of the services. Times count from its beginning.
 #[derive(Debug, Default)]
@@ -30,12 +32,20 @@ pub(crate) struct Start {
 /// The state of the services that must run again.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Status {
-    /// The names of the services that are not up yet, each with the cause.
-    pub missing: Vec<(String, String)>,
+    pub missing: Vec<Missing>,
     /// The names of the services whose tasks have exited with status 0, and are not restarted.
     pub finished: Vec<String>,
     /// Whether further waiting is useless.
     pub is_overdue: bool,
+}
+
+/// A service that is not up yet.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Missing {
+    pub name: String,
+    pub cause: String,
+    /// The command after which the move no longer waits for the service.
+    pub stop_command: String,
 }
 
 impl Start {
@@ -67,9 +77,7 @@ impl Start {
         let usable = former.iter().filter(|id| swarm.accepts_tasks(id));
         let nodes = Vec::from_iter(usable.take(replicas as usize));
         let stays_pinned = has_volumes && !nodes.is_empty() && nodes.len() == former.len();
-        // The Swarm would replace a task that has no node yet when the constraints change.
-        let placed = tasks.iter().filter(|it| it.is_live() && it.may_have_container()).count();
-        if (placed as u64) < started {
+        if lacks_nodes(spec, &tasks) {
             let gives_up = !stays_pinned && elapsed >= PLACEMENT_TIMEOUT;
             return gives_up.then(|| spec.released());
         }
@@ -93,6 +101,7 @@ impl Start {
             // The operator can scale a service down, and a global service needs its nodes.
             let limit = match spec.own_mode() {
                 Mode::Replicated(replicas) => replicas,
+                Mode::Global if spec.constraints.iter().any(|it| it == GIVEN_UP) => 0,
                 Mode::Global if before.nodes.is_empty() => before.running,
                 Mode::Global => {
                     before.nodes.iter().filter(|id| swarm.accepts_tasks(id)).count() as _
@@ -111,18 +120,36 @@ impl Start {
                         u64::from(matches!(spec.restart, Restart::OnFailure | Restart::Never));
                 }
             }
-            let is_starting = Self::next_spec(swarm, record, service, Duration::MAX).is_some();
+            let is_starting = Self::next_spec(swarm, record, service, Duration::MAX).is_some()
+                || lacks_nodes(spec, &tasks) && elapsed < PLACEMENT_TIMEOUT;
             if up + complete < needed || is_starting || spec.is_stopped() {
                 let failures = tasks.iter().filter(|task| task.has_exited()).count();
                 let limit = if failures >= FAILURES_MAX { CRASH_TIMEOUT } else { START_TIMEOUT };
                 timeout = timeout.max(limit + spec.start_period + uptime);
-                status.missing.push((spec.name.clone(), cause(swarm, &tasks, needed)));
+                let (name, cause) = (spec.name.clone(), cause(swarm, &tasks, needed));
+                status.missing.push(Missing { name, cause, stop_command: stop_command(spec) });
             } else if up < needed {
                 status.finished.push(spec.name.clone());
             }
         }
         status.is_overdue = !status.missing.is_empty() && elapsed >= timeout;
         status
+    }
+}
+
+/// Whether a pinned service has tasks without a node. The Swarm would replace those if the
+/// constraints changed.
+fn lacks_nodes(spec: &ServiceSpec, tasks: &[&Task]) -> bool {
+    let placed = tasks.iter().filter(|it| it.is_live() && it.may_have_container()).count() as u64;
+    spec.saved.is_some() && matches!(spec.mode, Mode::Replicated(started) if placed < started)
+}
+
+fn stop_command(spec: &ServiceSpec) -> String {
+    match spec.mode {
+        Mode::Replicated(_) => format!("docker service scale --detach {}=0", spec.name),
+        Mode::Global | Mode::Job => {
+            format!("docker service update --detach --constraint-add {GIVEN_UP} {}", spec.name)
+        }
     }
 }
 

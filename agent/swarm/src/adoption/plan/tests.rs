@@ -9,11 +9,11 @@ mod tasks;
 
 use serde_json::{Value, json};
 use weft_agent_client::engine::swarm::SwarmNode;
+use weft_agent_client::engine::tasks::TaskContainer;
 
 use super::{Kind, Plan, Request};
 use crate::adoption::swarm::{
-    Attachment, Container, ContainerState, Document, Driver, LocalTask, Network, Record, Service,
-    Swarm, Task,
+    Attachment, Container, ContainerState, Document, Driver, Network, Record, Service, Swarm, Task,
 };
 
 const NETWORK_ID: &str = "oldnetworkid0123456789abc";
@@ -75,11 +75,11 @@ fn container(name: &str, fields: &[(&str, Value)]) -> Container {
     }
 }
 
-fn local_task(named_image_id: Option<&str>) -> LocalTask {
-    LocalTask {
-        service_id: "web-id".to_owned(),
+fn task_container(task: &Task) -> TaskContainer {
+    TaskContainer {
+        task_id: task.id.clone(),
         image_id: "sha256:a".to_owned(),
-        named_image_id: named_image_id.map(str::to_owned),
+        named_image_id: Some("sha256:a".to_owned()),
         volumes: Vec::new(),
     }
 }
@@ -95,13 +95,15 @@ fn swarm_with(service: Service, nodes: &[&str]) -> Swarm {
         ..SwarmNode::default()
     };
     let tasks = (1..).zip(nodes).map(|(slot, node)| task(&service, slot, node, "running"));
+    let tasks = Vec::from_iter(tasks);
     Swarm {
         node_id: "h1".to_owned(),
         host: "h1".to_owned(),
         now: STARTED + 3600,
         nodes: ["h1", "h2", "h3"].map(node).into(),
         network: Some(overlay(&[])),
-        tasks: tasks.collect(),
+        task_containers: tasks.iter().map(task_container).collect(),
+        tasks,
         services: vec![service],
         ..Swarm::default()
     }

@@ -34,21 +34,8 @@ pub(crate) struct Listed {
     pub depends_on_id: bool,
     /// Whether the engine is removing the container, or has failed to.
     pub is_dead: bool,
-    /// Present for a task of a Swarm service.
-    pub task: Option<LocalTask>,
-    pub is_running: bool,
-}
-
-/// The container of a service's task.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct LocalTask {
-    pub service_id: String,
-    /// The id of the image that the container runs.
-    pub image_id: String,
-    /// The id of the image that now has the name in the service's specification.
-    pub named_image_id: Option<String>,
-    /// The mount points of the container's volumes.
-    pub volumes: Vec<String>,
+    /// Whether the container belongs to a task of a Swarm service.
+    pub is_task: bool,
 }
 
 /// A standalone container.
@@ -102,22 +89,13 @@ impl Listed {
         };
         let is_name = |key: &str| network.is_some_and(|it| it.spec.name == key);
         let mut keys = container.entries("NetworkSettings/Networks").into_iter().map(|it| it.0);
-        let mut volumes = container.items("Mounts");
-        volumes.retain(|mount| mount.text("Type") == "volume");
-        let task = LocalTask {
-            service_id: container.text("Labels/com.docker.swarm.service.id"),
-            image_id: container.text("ImageID"),
-            named_image_id: None,
-            volumes: volumes.iter().map(|mount| mount.text("Destination")).collect(),
-        };
         let state = container.text("State");
         Self {
             id: container.text("Id"),
             key: keys.find(|key| is_name(key) || is_id(key)),
             depends_on_id: is_id(&container.text("HostConfig/NetworkMode")),
             is_dead: matches!(state.as_str(), "dead" | "removing"),
-            task: container.has("Labels/com.docker.swarm.task.id").then_some(task),
-            is_running: state == "running",
+            is_task: container.has("Labels/com.docker.swarm.task.id"),
         }
     }
 }

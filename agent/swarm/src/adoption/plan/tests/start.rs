@@ -94,6 +94,16 @@ fn a_task_does_not_start_while_its_predecessor_has_the_volume() {
 }
 
 #[test]
+fn a_task_that_need_not_stay_up_still_gets_its_node_before_the_release() {
+    let mut db = Stopped::new(Some("data"), &["h2"]);
+    db.record.services.values_mut().for_each(|service| service.running = 0);
+    db.advance(0);
+    assert_eq!(db.status(0).missing.len(), 1);
+    db.add_task(1, "h2", "preparing");
+    assert_eq!(db.status(0), Status::default());
+}
+
+#[test]
 fn a_record_without_nodes_starts_the_service_anywhere() {
     let mut db = Stopped::new(Some("data"), &["h2"]);
     db.record.services.values_mut().for_each(|service| service.nodes.clear());
@@ -131,7 +141,7 @@ fn a_crashing_service_is_given_up_earlier_than_a_slow_one() {
     assert!(!web.status(60).is_overdue);
     let status = web.status(70);
     assert!(status.is_overdue);
-    assert_eq!(status.missing, [("web".to_owned(), "on h1: task: non-zero exit (1)".to_owned())]);
+    assert_eq!(status.missing[0].cause, "on h1: task: non-zero exit (1)");
 }
 
 #[test]
@@ -141,4 +151,15 @@ fn scaling_a_failed_service_to_zero_ends_the_wait() {
     web.swarm.services[0].spec = web.swarm.services[0].spec.scaled(0);
     assert_eq!(web.swarm.services[0].spec.mode, Mode::Replicated(0));
     assert_eq!(web.status(0), Status::default());
+}
+
+#[test]
+fn the_suggested_constraint_ends_the_wait_for_a_global_service() {
+    let mut swarm = swarm_with(service(&[("Spec/Mode", json!({"Global": {}}))]), &["h1"]);
+    let record = plan(&swarm, Driver::Weft).record;
+    swarm.tasks.clear();
+    let mut logs = Stopped { swarm, record, start: Start::default() };
+    assert!(logs.status(0).missing[0].stop_command.ends_with("-add node.id==none web"));
+    logs.swarm.services[0].spec = logs.swarm.services[0].spec.constrained("node.id==none");
+    assert_eq!(logs.status(0), Status::default());
 }

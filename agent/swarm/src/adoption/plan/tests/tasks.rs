@@ -9,8 +9,10 @@ const MOUNTS: &str = "Spec/TaskTemplate/ContainerSpec/Mounts";
 const REPLICAS: &str = "Spec/Mode/Replicated/Replicas";
 
 fn with_states(service: Service, states: &[&str]) -> Swarm {
-    let tasks = (1..).zip(states).map(|(slot, state)| task(&service, slot, "h1", state)).collect();
-    Swarm { tasks, ..swarm_with(service, &[]) }
+    let tasks = (1..).zip(states).map(|(slot, state)| task(&service, slot, "h1", state));
+    let tasks = Vec::from_iter(tasks);
+    let task_containers = tasks.iter().map(task_container).collect();
+    Swarm { tasks, task_containers, ..swarm_with(service, &[]) }
 }
 
 fn volume(source: &str) -> (&'static str, Value) {
@@ -58,7 +60,7 @@ fn force_keeps_jobs_and_finished_global_tasks_from_running_again() {
     let constraints = |swarm: &Swarm| {
         let plan = forced(swarm);
         assert!(plan.concerns.refusal(true).is_none());
-        assert_eq!(plan.concerns.warnings().len(), 1);
+        assert!(plan.concerns.warnings()[0].contains("constraint"));
         plan.stops[0].stopped.released().constraints
     };
     let job = service(&[("Spec/Mode", json!({"GlobalJob": {}}))]);
@@ -132,10 +134,10 @@ fn the_plan_warns_if_a_slot_may_not_return_to_its_volume() {
 
 #[test]
 fn a_volume_that_only_the_image_declares_causes_a_warning() {
-    let local = LocalTask { volumes: vec!["/data".to_owned()], ..local_task(Some("sha256:a")) };
-    let swarm = |fields: &[_]| Swarm {
-        local_tasks: vec![local.clone()],
-        ..swarm_with(service(fields), &["h1"])
+    let swarm = |fields: &[_]| {
+        let mut swarm = swarm_with(service(fields), &["h2"]);
+        swarm.task_containers[0].volumes.push("/data".to_owned());
+        swarm
     };
     assert_eq!(judge(&swarm(&[])), [Warn(Kind::AnonymousVolume)]);
     assert_eq!(judge(&swarm(&[volume("data")])), []);
@@ -143,19 +145,17 @@ fn a_volume_that_only_the_image_declares_causes_a_warning() {
 
 #[test]
 fn the_plan_names_missing_and_changed_images() {
-    let swarm = |image: &str, node: &str, local_tasks| {
+    let swarm = |image: &str, named_image_id: Option<&str>| {
         let service = service(&[("Spec/TaskTemplate/ContainerSpec/Image", json!(image))]);
-        Swarm { local_tasks, ..swarm_with(service, &[node]) }
+        let mut swarm = swarm_with(service, &["h2"]);
+        swarm.task_containers[0].named_image_id = named_image_id.map(str::to_owned);
+        swarm
     };
-    assert_eq!(judge(&swarm("web:1", "h1", vec![local_task(Some("sha256:a"))])), []);
-    let changed = swarm("web:1", "h1", vec![local_task(Some("sha256:b"))]);
-    assert_eq!(judge(&changed), [Warn(Kind::ImageChanged)]);
-    let missing = swarm("web:1", "h1", vec![local_task(None)]);
-    assert_eq!(judge(&missing), [Refuse(Kind::ImageMissing)]);
-    assert_eq!(hint(&missing), "run `docker tag sha256:a web:1`");
-    assert_eq!(judge(&swarm(IMAGE, "h1", vec![local_task(None)])), [Warn(Kind::ImageNeedsPull)]);
-    assert_eq!(judge(&swarm("web:1", "h2", vec![])), [Warn(Kind::ImageUnchecked)]);
-    assert_eq!(judge(&swarm(IMAGE, "h2", vec![])), []);
+    assert_eq!(judge(&swarm("web:1", Some("sha256:b"))), [Warn(Kind::ImageChanged)]);
+    assert_eq!(judge(&swarm("web:1", None)), [Refuse(Kind::ImageMissing)]);
+    assert_eq!(hint(&swarm("web:1", None)), "run `docker tag sha256:a web:1` on `h2`");
+    assert_eq!(judge(&swarm(IMAGE, None)), [Warn(Kind::ImageNeedsPull)]);
+    assert_eq!(judge(&Swarm { task_containers: Vec::new(), ..shop() }), [Warn(Kind::Unexamined)]);
 }
 
 #[test]
