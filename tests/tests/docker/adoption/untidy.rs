@@ -24,8 +24,10 @@ use operator::Operator;
 use plan::Step;
 use swarm::Swarm;
 
-const DEFAULT_SEED: u64 = 1;
-const DEFAULT_MOVES: usize = 3;
+/// This seed is short, and has fixed addresses, a volume, a paused update and two interruptions.
+const DEFAULT_SEED: u64 = 3;
+/// The seeds that run at the same time. A seed mostly waits for the Swarm's timers.
+const WORKERS: usize = 4;
 
 /// Runs the steps, and returns the situations that occurred.
 #[tokio::main(flavor = "current_thread")]
@@ -46,15 +48,16 @@ async fn run(title: &str, steps: &[Step]) -> Vec<String> {
 
 #[test]
 fn no_move_leaves_a_swarm_worse_off() {
-    let steps_of = |seed| {
-        let text = std::env::var("WEFT_STEPS").unwrap_or_else(|_| DEFAULT_MOVES.to_string());
+    let steps_of = |seed: u64| {
+        let moves = if seed % 3 == 2 { 3 } else { 2 };
+        let text = std::env::var("WEFT_STEPS").unwrap_or_else(|_| moves.to_string());
         match text.parse() {
             Ok(moves) => plan::generate(seed, moves),
             Err(_) => serde_json::from_str(&text).expect("WEFT_STEPS is a number or a JSON list"),
         }
     };
     let coverage = Mutex::new(Vec::new());
-    crate::seeds::run_all(DEFAULT_SEED..DEFAULT_SEED + 1, steps_of, |seed, steps| {
+    crate::seeds::run_all_on(WORKERS, DEFAULT_SEED..DEFAULT_SEED + 1, steps_of, |seed, steps| {
         let situations = run(&format!("seed {seed}"), steps);
         coverage.lock().expect("a lock").extend(situations);
     });

@@ -139,7 +139,7 @@ impl Swarm {
                 if is_in_place {
                     places.push(place(task));
                 } else if is_active || !has_ended {
-                    return Err(format!("a task of {name} is {state}, and not {desired}"));
+                    return Err(format!("a task of {name} is {state}, with the goal {desired}"));
                 }
             }
             places.sort();

@@ -103,7 +103,11 @@ impl Operator {
     }
 
     async fn perform(&mut self, planned: Move) {
-        self.swarm.begin(planned.outage);
+        if let Some(outage) = planned.outage {
+            // A task cannot start in a Weft network without its node's agent.
+            self.swarm.settled();
+            self.swarm.begin(outage);
+        }
         let (before, outcome) = self.attempt(planned).await;
         let Outcome { code, output, interruption } = outcome;
         let mut forfeited = Vec::new();

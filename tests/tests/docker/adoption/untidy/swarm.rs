@@ -102,14 +102,11 @@ impl Swarm {
         self.docker.testbed.hosts.iter().any(|host| !host.runs())
     }
 
-    pub(super) fn begin(&mut self, outage: Option<Outage>) {
+    pub(super) fn begin(&mut self, outage: Outage) {
         match outage {
-            None => {}
-            Some(Outage::Agent(host)) => self.docker.testbed.hosts[host].stop(),
-            Some(Outage::AllAgents) => {
-                self.docker.testbed.hosts.iter_mut().for_each(|it| it.stop())
-            }
-            Some(Outage::Node(host)) => {
+            Outage::Agent(host) => self.docker.testbed.hosts[host].stop(),
+            Outage::AllAgents => self.docker.testbed.hosts.iter_mut().for_each(|it| it.stop()),
+            Outage::Node(host) => {
                 self.docker.power_off(host);
                 self.await_node_states();
             }
