@@ -26,8 +26,6 @@ use swarm::Swarm;
 
 /// This seed is short, and has fixed addresses, a volume, a paused update and two interruptions.
 const DEFAULT_SEED: u64 = 3;
-/// The seeds that run at the same time. A seed mostly waits for the Swarm's timers.
-const WORKERS: usize = 4;
 
 /// Runs the steps, and returns the situations that occurred.
 #[tokio::main(flavor = "current_thread")]
@@ -57,7 +55,7 @@ fn no_move_leaves_a_swarm_worse_off() {
         }
     };
     let coverage = Mutex::new(Vec::new());
-    crate::seeds::run_all_on(WORKERS, DEFAULT_SEED..DEFAULT_SEED + 1, steps_of, |seed, steps| {
+    crate::seeds::run_all(DEFAULT_SEED..DEFAULT_SEED + 1, steps_of, |seed, steps| {
         let situations = run(&format!("seed {seed}"), steps);
         coverage.lock().expect("a lock").extend(situations);
     });

@@ -132,9 +132,11 @@ impl Swarm {
                 let is_active = desired == "running" || desired == "ready";
                 let has_ended = ["complete", "shutdown", "failed", "rejected"].contains(&&*state);
                 let serves = script.contains("httpd");
+                // `--force` can keep a job from running again with a constraint that no node meets.
+                let has_no_node = state == "pending" && task["Status"]["Err"].is_string();
                 let is_in_place = match serves {
                     true => state == "running" && desired == "running",
-                    false => script.contains(CRASH) || state == "complete",
+                    false => script.contains(CRASH) || state == "complete" || has_no_node,
                 };
                 if is_in_place {
                     places.push(place(task));

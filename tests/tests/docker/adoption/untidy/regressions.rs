@@ -57,8 +57,8 @@ mod tier_long {
 
     #[test]
     fn a_finished_service_does_not_run_again_even_with_force() {
-        let finished = Add(Workload::Finished);
-        run(0, &[Deploy, finished, plain(Adopt), finished, plain(ForcedUndo)]);
+        let [finished, job] = [Workload::Finished, Workload::Job].map(Add);
+        run(0, &[Deploy, finished, plain(Adopt), finished, job, plain(ForcedUndo)]);
     }
 
     #[test]
