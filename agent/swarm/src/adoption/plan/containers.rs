@@ -2,21 +2,25 @@
 
 use super::Plan;
 use super::concern::Kind;
-use crate::adoption::swarm::{Driver, Swarm};
+use crate::adoption::swarm::{Attachment, Driver, Swarm};
 
 /// Adds this host's containers to the plan, and refuses those of other nodes.
 pub(super) fn examine(swarm: &Swarm, plan: &mut Plan) {
     let Some(old) = plan.old.clone() else { return };
     for container in &swarm.containers {
+        // The engine keeps the network in use until such a container stops. Its list of containers
+        // can lack the failed attachment, so the name may be only in the record.
+        let known = container.attachment.as_ref().or(plan.record.containers.get(&container.id));
+        if let Some(Attachment { name, .. }) = known
+            && container.state.has_failed_connection
+        {
+            plan.concerns.add(Kind::FailedConnection, name, &format!("`docker stop {name}`"));
+        }
         let Some(mut attachment) = container.attachment.clone() else { continue };
         let name = attachment.name.clone();
         plan.disconnects.push((container.id.clone(), attachment.key.clone()));
         if container.depends_on_id {
             plan.concerns.add(Kind::NetworkId, &name, "");
-        }
-        // The engine keeps the network in use until such a container stops.
-        if container.state.has_failed_connection {
-            plan.concerns.add(Kind::FailedConnection, &name, &format!("`docker stop {name}`"));
         }
         if plan.target == Driver::Weft {
             warn_of_options(&attachment.driver_options, &name, plan);

@@ -216,7 +216,7 @@ impl<'a> Review<'a> {
             let subject = if has_other_image { format!("{name} ({image})") } else { name.clone() };
             concerns.add(Kind::RollbackTarget, &subject, "");
         }
-        if self.count(&|task| self.is_crashing(task)) > 0 {
+        if spec.mode != Mode::Job && self.count(&|task| self.is_crashing(task)) > 0 {
             concerns.add(Kind::Crashing, name, "");
         }
         if self.nodes().is_empty() {
