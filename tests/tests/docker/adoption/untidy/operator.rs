@@ -180,6 +180,10 @@ impl Operator {
             self.swarm.end_outage().await;
             return ("start what is down".to_owned(), String::new());
         }
+        // A rollback starts tasks, which cannot join a Weft network without their node's agent.
+        if hint.commands.iter().any(|(command, _)| command.starts_with("docker service rollback")) {
+            self.swarm.end_outage().await;
+        }
         let Some((first, _)) = hint.commands.first() else {
             sleep(RETRY_INTERVAL);
             return ("wait".to_owned(), String::new());
