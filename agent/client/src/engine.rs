@@ -3,6 +3,7 @@
 pub mod settings;
 pub mod start_error;
 pub mod swarm;
+pub mod tasks;
 
 use std::io;
 use std::path::{Path, PathBuf};
