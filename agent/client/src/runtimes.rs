@@ -17,6 +17,17 @@ pub const NOMAD_DOMAIN: &str = "nomad";
 /// The namespace of Nomad jobs that do not name one.
 pub const DEFAULT_NAMESPACE: &str = "default";
 
+/// Whether the kernel has the owned nftables tables that redirect [`PODMAN_RESOLVERS`].
+pub fn has_owned_tables() -> bool {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease");
+    release.is_ok_and(|release| release_has_owned_tables(&release))
+}
+
+fn release_has_owned_tables(release: &str) -> bool {
+    let mut numbers = release.trim().split(['.', '-']).map_while(|it| it.parse::<u32>().ok());
+    numbers.next().zip(numbers.next()).is_some_and(|version| version >= (5, 12))
+}
+
 /// Whether a CNI container ID is a Nomad allocation's. Nomad passes a UUID with hyphens, and the
 /// other runtimes pass plain hexadecimal IDs or names.
 pub fn is_allocation(container_id: &str) -> bool {
@@ -39,6 +50,16 @@ mod tests {
         let long = "6b".repeat(32);
         for other in ["", "default-web", &long, "6b235529-8111-4bbe-520b-d639b1d2/../"] {
             assert!(!is_allocation(other), "{other}");
+        }
+    }
+
+    #[test]
+    fn owned_tables_need_linux_5_12() {
+        for release in ["5.12.0", "5.15.0-91-generic\n", "6.1.0-41-amd64"] {
+            assert!(release_has_owned_tables(release), "{release}");
+        }
+        for release in ["5.10.0-28-amd64", "5.11.22", "4.19.0", ""] {
+            assert!(!release_has_owned_tables(release), "{release}");
         }
     }
 }

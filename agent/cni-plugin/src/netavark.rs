@@ -4,13 +4,14 @@
 //! Input and output are JSON, as `plugin-API.md` in netavark's repository specifies. Containers
 //! become attachments, as with CNI.
 
+mod name_server;
 mod network;
 mod startup;
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Read, Write};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -18,15 +19,16 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use weft_agent_client::error::{AgentError, ErrorCode};
 use weft_agent_client::ports::{PortMapping, PublishedAttachmentAdd};
-use weft_agent_client::runtimes::{PODMAN_PREFIX, PODMAN_RESOLVERS};
+use weft_agent_client::runtimes::{PODMAN_PREFIX, has_owned_tables};
 use weft_api::control::{
     AttachmentAdd, AttachmentAddresses, AttachmentKey, AttachmentRef, EndpointResource,
     NamedAttachmentAdd,
 };
 use weft_api::id::Mac;
 
-use crate::socket::{Agent, CallError};
-use crate::{RESOLVER, del};
+use crate::del;
+use crate::socket::CallError;
+use name_server::NameServers;
 use network::Network;
 
 /// The directory name that all of podman's default plugin directories end in.
@@ -160,8 +162,14 @@ fn setup(container: &Container, netns: &str) -> Result<Value, AgentError> {
     let mut request = PublishedAttachmentAdd::new(request, container.ports()?);
     request.no_default_route = network.has_no_default_route()?;
     let agent = network.started_agent()?;
-    let servers = if network.has_dns()? { vec![container.resolver(&agent)?] } else { Vec::new() };
-    let attached = agent.add_published(&request);
+    let (has_dns, key) = (network.has_dns()?, &request.attachment.key);
+    let all = agent.attachments().map_err(call_error)?;
+    let joined = all.iter().filter(|it| it.endpoint.sandbox.is_some()).map(|it| &it.key);
+    let name_servers = NameServers::beside(&agent.socket);
+    let server = has_dns.then(|| name_servers.choose(key, joined, has_owned_tables()));
+    let servers = Vec::from_iter(server);
+    if has_dns { name_servers.forget(key) } else { name_servers.record_opt_out(key) }?;
+    let attached = agent.add_published(&request).inspect_err(|_| drop(name_servers.forget(key)));
     let attached = attached.map_err(call_error).map_err(with_reservation_hint)?;
     Ok(json!({
         "dns_server_ips": servers,
@@ -172,8 +180,9 @@ fn setup(container: &Container, netns: &str) -> Result<Value, AgentError> {
 
 /// Detaches the container. If the agent is down, queues the deletion.
 fn teardown(container: &Container) -> Result<(), AgentError> {
-    del::detach(&container.network.agent()?, &container.reference())
-        .map_err(|error| AgentError::internal(error.to_string()))
+    let (agent, reference) = (container.network.agent()?, container.reference());
+    del::detach(&agent, &reference).map_err(|error| AgentError::internal(error.to_string()))?;
+    NameServers::beside(&agent.socket).forget(&reference.key)
 }
 
 impl Container {
@@ -186,22 +195,6 @@ impl Container {
                 ifname: self.network_options.interface_name.clone(),
             },
         }
-    }
-
-    /// Returns the resolver's address for this network. See [`PODMAN_RESOLVERS`].
-    fn resolver(&self, agent: &Agent) -> Result<String, AgentError> {
-        let ifname = &self.network_options.interface_name;
-        let is_further = agent.attachments().map_err(call_error)?.iter().any(|other| {
-            other.key.container_id == self.container_id
-                && other.key.ifname != *ifname
-                && other.endpoint.sandbox.is_some()
-        });
-        if !is_further {
-            return Ok(RESOLVER.to_owned());
-        }
-        // Names that differ in one character, such as `eth1` and `eth2`, get different numbers.
-        let number = ifname.bytes().fold(0_u8, |sum, it| sum.wrapping_mul(31).wrapping_add(it));
-        Ok(Ipv4Addr::from_bits(PODMAN_RESOLVERS.to_bits() | u32::from(number)).to_string())
     }
 
     fn ports(&self) -> Result<Vec<PortMapping>, AgentError> {

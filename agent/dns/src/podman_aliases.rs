@@ -9,7 +9,7 @@ use std::sync::Arc;
 use ipnetwork::{IpNetwork, Ipv4Network};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use weft_agent_client::runtimes::PODMAN_RESOLVERS;
+use weft_agent_client::runtimes::{PODMAN_RESOLVERS, has_owned_tables};
 use weft_datapath::firewall::dns_aliases::{DnsAliases, Listener};
 use weft_datapath::kernel::namespace::Namespace;
 
@@ -26,7 +26,7 @@ pub(super) struct PodmanAliases {
     bridges: watch::Receiver<Bridges>,
     aliases: DnsAliases,
     listeners: Vec<Listener>,
-    /// The servers of the container's bridge networks at the last update.
+    /// The servers of the container's bridge networks at the last update, unless that failed.
     servers: Option<Vec<IpAddr>>,
     ipv6_tasks: Option<JoinSet<()>>,
 }
@@ -51,18 +51,22 @@ impl PodmanAliases {
         }
     }
 
-    /// Updates the redirection. Returns `None` if the container's networks have not changed.
+    /// Updates the redirection. Returns `None` if it is already up to date.
     pub(super) async fn follow(&mut self) -> Option<anyhow::Result<()>> {
         let servers: Vec<IpAddr> = {
             let bridges = self.bridges.borrow_and_update();
             bridges.of(&self.container).flat_map(|it| it.servers.iter().copied()).collect()
         };
-        if self.servers.replace(servers.clone()).as_ref() == Some(&servers) {
+        if self.servers.as_ref() == Some(&servers) {
             return None;
         }
-        let redirected = self.redirect(&servers).await;
-        // Kernels before 5.12 refuse the table. Only a bridge's server needs it from the start.
-        Some(if servers.is_empty() { Ok(()) } else { redirected })
+        let redirected = match self.redirect(&servers).await {
+            // Such a kernel refuses the table, and only a bridge's server needs it there.
+            Err(_) if servers.is_empty() && !has_owned_tables() => Ok(()),
+            redirected => redirected,
+        };
+        self.servers = redirected.is_ok().then_some(servers);
+        Some(redirected)
     }
 
     async fn redirect(&mut self, servers: &[IpAddr]) -> anyhow::Result<()> {
