@@ -20,9 +20,11 @@ pub fn endpoints(endpoints: &[EndpointResource]) -> Vec<Finding> {
         .map(|endpoint| {
             let id = endpoint.container.as_ref().map(|key| &key.container_id);
             let hint = match id.filter(|id| is_allocation(id)) {
-                Some(id) => {
-                    format!("start Docker, or replace the allocation with `nomad alloc stop {id}`")
-                }
+                Some(id) => format!(
+                    "start Docker, or replace the allocation with `nomad alloc stop {id}`; if it \
+                     has ended, run `weft detach {}`",
+                    endpoint.id
+                ),
                 None => format!(
                     "run `weft detach {}` to release them, or restart the container",
                     endpoint.id
