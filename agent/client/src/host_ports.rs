@@ -22,6 +22,42 @@ pub struct HostPort {
     pub container_port: Port,
 }
 
+/// A `-p` option that names no single host address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PortRequest {
+    /// The first and the last host port from which the engine may choose.
+    host_ports: (u16, u16),
+    container_port: Port,
+    /// Whether the user has named `0.0.0.0` or `::`.
+    is_public: bool,
+}
+
+impl PortRequest {
+    /// Parses an entry of the engine's `PortBindings`. Returns `None` if it names a single address.
+    pub fn parse(host_ip: &str, host_port: &str, container_port: Port) -> Option<Self> {
+        let is_public = host_ip.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
+        let host_ports = match host_port.split_once('-').unwrap_or((host_port, host_port)) {
+            ("" | "0", _) => (0, u16::MAX),
+            (first, last) => (first.parse().ok()?, last.parse().ok()?),
+        };
+        (is_public || host_ip.is_empty()).then_some(Self { host_ports, container_port, is_public })
+    }
+}
+
+impl HostPort {
+    /// Returns whether the user has named `0.0.0.0` or `::` for this port. The engine does not say
+    /// which request a port comes from, so the narrowest matching request decides.
+    pub fn is_requested_public(&self, requests: &[PortRequest]) -> bool {
+        let matching = requests.iter().filter(|it| {
+            it.container_port == self.container_port
+                && (it.host_ports.0..=it.host_ports.1).contains(&self.host_port)
+        });
+        let narrowest =
+            matching.min_by_key(|it| (it.host_ports.1 - it.host_ports.0, !it.is_public));
+        narrowest.is_some_and(|it| it.is_public)
+    }
+}
+
 /// The response to `GET /status/ports`: the ports that Weft publishes for each local endpoint.
 pub type HostPorts = SortedMap<EndpointId, Vec<HostPort>>;
 

@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
+use serde_json::Value;
 
 use crate::Answer;
 use crate::error::AgentError;
@@ -36,6 +37,9 @@ pub struct EngineSettings {
     /// The engine's root directory, as this process reaches it.
     #[serde(skip)]
     root: PathBuf,
+    /// Whether neither the engine's process nor its default file is visible.
+    #[serde(skip)]
+    is_hidden: bool,
 }
 
 impl EngineSettings {
@@ -43,13 +47,14 @@ impl EngineSettings {
     /// visible, reads only the default file.
     ///
     /// # Errors
-    /// The file exists, but is unreadable or invalid.
+    /// The file is unreadable or invalid, or `--config-file` names a missing file.
     pub fn read(socket: &Path) -> Answer<Self> {
         let Some((process, arguments)) = find_process(socket) else {
             return Self::of_default_file();
         };
         let root = Some(process.join("root")).filter(|root| root.is_dir());
-        Self::of_command(root.as_deref().unwrap_or(Path::new("/")), &arguments)
+        let root = root.as_deref().unwrap_or(Path::new("/"));
+        Self::of_command(root, &process.join("cwd"), &arguments)
     }
 
     /// Reads `/etc/docker/daemon.json`.
@@ -58,22 +63,34 @@ impl EngineSettings {
     /// The file exists, but is unreadable or invalid.
     pub fn of_default_file() -> Answer<Self> {
         let is_mounted = below(Path::new(HOST_ROOT), DEFAULT_FILE).exists();
-        Self::of_command(Path::new(if is_mounted { HOST_ROOT } else { "/" }), &[])
+        Self::without_process(Path::new(if is_mounted { HOST_ROOT } else { "/" }))
     }
 
-    fn of_command(root: &Path, arguments: &[String]) -> Answer<Self> {
-        let file = values(arguments, "--config-file").last().copied().unwrap_or(DEFAULT_FILE);
+    fn without_process(root: &Path) -> Answer<Self> {
+        let is_hidden = !below(root, DEFAULT_FILE).exists();
+        Ok(Self { is_hidden, ..Self::of_command(root, root, &[])? })
+    }
+
+    fn of_command(root: &Path, working_directory: &Path, arguments: &[String]) -> Answer<Self> {
+        let named = values(arguments, "--config-file").last().copied();
+        let file = named.unwrap_or(DEFAULT_FILE);
         let unreadable = |reason: String| {
             AgentError::unavailable(format!("cannot read Docker's settings in {file}: {reason}"))
                 .with_hint(format!("correct {file}"))
         };
-        let json = match fs::read(below(root, file)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        let base = if file.starts_with('/') { root } else { working_directory };
+        let json = match fs::read(below(base, file)) {
+            // An empty name makes the engine read no file.
+            _ if file.is_empty() => Vec::new(),
+            Err(error) if error.kind() == ErrorKind::NotFound && named.is_none() => Vec::new(),
             read => read.map_err(|error| unreadable(error.to_string()))?,
         };
         let mut settings = match json.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&json).trim_ascii() {
             [] => Self::default(),
-            json => serde_json::from_slice(json).map_err(|error| unreadable(error.to_string()))?,
+            // Like the engine, and unlike a derived struct, `Value` accepts a repeated key.
+            json => serde_json::from_slice::<Value>(json)
+                .and_then(serde_json::from_value)
+                .map_err(|error| unreadable(error.to_string()))?,
         };
         root.clone_into(&mut settings.root);
         settings.apply_flags(arguments);
@@ -94,6 +111,12 @@ impl EngineSettings {
             let options = drivers.entry(driver.to_owned()).or_default().get_or_insert_default();
             options.insert(key.to_owned(), value.to_owned());
         }
+    }
+
+    /// Returns whether the engine may have any settings, because neither its process nor its
+    /// default file is visible. The other methods then describe the engine's defaults.
+    pub const fn is_hidden(&self) -> bool {
+        self.is_hidden
     }
 
     /// Returns the options that the engine gives to each new bridge network.
@@ -192,7 +215,7 @@ mod tests {
             fs::write(path, text).unwrap();
         }
         let arguments: Vec<_> = command.split_whitespace().map(str::to_owned).collect();
-        EngineSettings::of_command(root.path(), &arguments)
+        EngineSettings::of_command(root.path(), &root.path().join("work"), &arguments)
     }
 
     fn binding(address: &str) -> String {
@@ -207,7 +230,9 @@ mod tests {
             (&[(DEFAULT_FILE, &*json)][..], "", loopback),
             (&[(DEFAULT_FILE, &*format!("\u{feff}{json}"))], "", loopback),
             (&[("/srv/d.json", &*json)], "--config-file=/srv/d.json", loopback),
-            (&[(DEFAULT_FILE, &*json)], "--config-file /srv/d.json", None),
+            (&[(DEFAULT_FILE, &*json), ("/srv/d.json", "{}")], "--config-file /srv/d.json", None),
+            (&[("/work/d.json", &*json)], "--config-file d.json", loopback),
+            (&[(DEFAULT_FILE, &*json)], "--config-file=", None),
             (&[], &*flag, loopback),
             (&[(DEFAULT_FILE, &*binding("0.0.0.0"))], "", None),
             (&[(DEFAULT_FILE, " \n")], "", None),
@@ -220,6 +245,7 @@ mod tests {
     #[test]
     fn invalid_settings_are_not_taken_for_absent_ones() {
         assert!(read(&[(DEFAULT_FILE, "{")], "").is_err());
+        assert!(read(&[(DEFAULT_FILE, "{}")], "--config-file /srv/d.json").is_err());
         assert!(read(&[("/etc/docker/daemon.json/inside", "")], "").is_err());
         assert!(read(&[(DEFAULT_FILE, &binding("lan"))], "").unwrap().binding_address().is_err());
     }
@@ -230,5 +256,21 @@ mod tests {
             |command| read(&[], command).unwrap().disabled_firewall(Ipv4Addr::UNSPECIFIED.into());
         assert_eq!(disabled("--iptables=false"), Some("iptables"));
         assert_eq!(disabled("--iptables false --ip6tables=0"), None);
+    }
+
+    #[test]
+    fn the_last_value_of_a_repeated_key_applies() {
+        let json = r#"{"dns": [], "dns": ["192.0.2.53"]}"#;
+        assert!(read(&[(DEFAULT_FILE, json)], "").unwrap().has_name_servers());
+    }
+
+    #[test]
+    fn settings_are_hidden_only_without_both_the_process_and_the_file() {
+        assert!(!read(&[], "").unwrap().is_hidden());
+        let root = tempfile::tempdir().unwrap();
+        assert!(EngineSettings::without_process(root.path()).unwrap().is_hidden());
+        fs::create_dir_all(root.path().join("etc/docker")).unwrap();
+        fs::write(below(root.path(), DEFAULT_FILE), "{}").unwrap();
+        assert!(!EngineSettings::without_process(root.path()).unwrap().is_hidden());
     }
 }

@@ -526,7 +526,7 @@ codes! {
     DockerNetworkUnconnected(name): Network, "unconnected network";
     /// A stopped container cannot start, because its network was re-created.
     ContainerStranded(name, network): Container, "stopped container";
-    /// The engine's `daemon.json` is unreadable or invalid.
+    /// The engine's `daemon.json` is unreadable or invalid, or its `--config-file` is missing.
     DockerSettingsUnreadable: Node, "docker settings";
     /// A setting of the engine applies to its bridges, but not to containers in Weft networks.
     DockerSettingIgnored(name): Component, "docker setting" + name;
@@ -536,6 +536,10 @@ codes! {
     ContainerOptionIgnored(name, network): Container, "container option";
     /// A `-p` port is open more widely than the engine's settings would open it on a bridge.
     ContainerPortTooOpen(name, network): Container, "container port address";
+    /// A `-p` port names no address, and the agent cannot see the engine's settings.
+    ContainerPortUnchecked(name, network): Container, "unchecked container port";
+    /// The sockets of a container with `-p` ports are unreadable.
+    ContainerListenersUnreadable(name, network): Container, "container port listener";
     /// The server of a `-p` port does not listen at the address to which the port is forwarded.
     ContainerPortMisbound(name, network): Container, "container port listener";
     /// Nothing listens on a `-p` port, at any address.

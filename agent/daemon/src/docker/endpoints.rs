@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
-use weft_agent_client::engine::settings::EngineSettings;
+use weft_agent_client::engine::settings::{EngineSettings, HOST_BINDING};
 use weft_agent_client::error::AgentError;
 use weft_agent_dns::open_namespace;
 use weft_agent_docker::orphans::Orphans;
@@ -128,7 +128,9 @@ impl EndpointDriver {
         if let Some(sandbox) = &endpoint.sandbox {
             self.multicast.update(&sandbox.key).await;
         }
-        self.edit_hosts_file(&endpoint, Box::new(hosts_file::correct)).await;
+        let joined_s = endpoint.sandbox.as_ref().and_then(|sandbox| sandbox.since_s);
+        let correct = move |all: &[_], address| hosts_file::correct(all, address, joined_s);
+        self.edit_hosts_file(&endpoint, Box::new(correct)).await;
         let mut value = Options::new();
         if let Some(mac) = endpoint.mac {
             value.insert(format!("{LABELS}endpoint.macaddress"), Value::String(mac.to_string()));
@@ -208,8 +210,11 @@ impl EndpointDriver {
         if is_empty || hold.way_out == EgressProvider::Engine || definition.internal {
             return Ok(());
         }
-        let ports = with_default_address(ports, self.engine.socket())?;
-        let ports = own_ports(&endpoint, &definition, ports).await?;
+        let family = own_family(&endpoint, &definition).await?;
+        // With one family here, another network publishes the other family.
+        let is_served = |host| family.is_some() || has_family(&endpoint, host);
+        let ports = with_default_address(ports, self.engine.socket(), &is_served)?;
+        let ports = own_ports(ports, family);
         check_families(&endpoint, &ports)?;
         self.engine_endpoints.publish_ports(endpoint.id, ports).await
     }
@@ -324,27 +329,50 @@ fn user_options(options: &Options) -> BTreeMap<String, String> {
 
 /// Gives the ports that name no host address the one that the engine's settings give to a bridge's.
 /// Fails if those settings are unknown, because the ports might then open too widely.
-fn with_default_address(ports: Value, engine_socket: &Path) -> Answer<Value> {
+fn with_default_address(
+    ports: Value,
+    engine_socket: &Path,
+    is_served: &dyn Fn(IpAddr) -> bool,
+) -> Answer<Value> {
     // The overlay driver reports malformed bindings.
     let Ok(mut bindings) = portmap::bindings_of(&ports) else { return Ok(ports) };
     if bindings.iter().all(|binding| !binding.host_ip.is_empty()) {
         return Ok(ports);
     }
-    let Some(address) = EngineSettings::read(engine_socket)?.binding_address()? else {
-        return Ok(ports);
-    };
+    let setting = EngineSettings::read(engine_socket)?.binding_address()?;
+    let Some(address) = usable_default(setting, is_served)? else { return Ok(ports) };
     for binding in bindings.iter_mut().filter(|binding| binding.host_ip.is_empty()) {
         binding.host_ip = address.to_string();
     }
     Ok(json!(bindings))
 }
 
+/// Checks the default binding address against the container's address families. In a family that
+/// the container lacks, the unspecified address stands for all addresses of the other family.
+fn usable_default(
+    setting: Option<IpAddr>,
+    is_served: &dyn Fn(IpAddr) -> bool,
+) -> Answer<Option<IpAddr>> {
+    let Some(address) = setting.filter(|address| !is_served(*address)) else { return Ok(setting) };
+    if address.is_unspecified() {
+        return Ok(None);
+    }
+    Err(AgentError::invalid(format!(
+        "cannot publish a port: Docker's `default-network-opts` set `{HOST_BINDING}` to {address}, \
+         but the container has no address of that IP family"
+    ))
+    .with_hint("name another address with `-p ADDRESS:PORT:PORT`"))
+}
+
+fn has_family(endpoint: &Endpoint, host: IpAddr) -> bool {
+    endpoint.addresses().any(|it| it.is_ipv4() == host.is_ipv4())
+}
+
 /// Refuses a host address of a family that the endpoint lacks. A bridge would proxy such a port.
 fn check_families(endpoint: &Endpoint, ports: &Value) -> Answer<()> {
     let bindings = portmap::bindings_of(ports).unwrap_or_default();
     let mut hosts = bindings.iter().filter_map(|binding| binding.host_ip.parse::<IpAddr>().ok());
-    let is_lacking = |host: &IpAddr| endpoint.addresses().all(|it| it.is_ipv4() != host.is_ipv4());
-    let Some(host) = hosts.find(is_lacking) else { return Ok(()) };
+    let Some(host) = hosts.find(|host| !has_family(endpoint, *host)) else { return Ok(()) };
     let family = if host.is_ipv4() { "IPv4" } else { "IPv6" };
     Err(AgentError::invalid(format!(
         "cannot publish a port at {host}: the container has no {family} address in network `{}`",
@@ -355,25 +383,30 @@ fn check_families(endpoint: &Endpoint, ports: &Value) -> Answer<()> {
     )))
 }
 
-/// Returns the part of the engine's port bindings that this endpoint must publish.
+/// Returns the unspecified address of the only family that this endpoint must publish, if any.
 ///
 /// If a container's IPv4 and IPv6 gateways are in different networks, the engine sends all ports to
 /// both drivers, and each must publish only its own address family. The request does not name that
 /// family, but the container's routes are already in place.
-async fn own_ports(endpoint: &Endpoint, definition: &Definition, ports: Value) -> Answer<Value> {
+async fn own_family(endpoint: &Endpoint, definition: &Definition) -> Answer<Option<IpAddr>> {
     let routes = default_routes(endpoint).await.map_err(|error| {
         AgentError::internal(format!("cannot read the container's routes: {error}"))
     })?;
-    let Some(any) = only_family(&routes, definition) else { return Ok(ports) };
+    Ok(only_family(&routes, definition))
+}
+
+/// Returns the part of the engine's port bindings that belongs to the result of [`own_family`].
+fn own_ports(ports: Value, family: Option<IpAddr>) -> Value {
+    let Some(any) = family else { return ports };
     // The overlay driver reports malformed bindings.
-    let Ok(mut bindings) = portmap::bindings_of(&ports) else { return Ok(ports) };
+    let Ok(mut bindings) = portmap::bindings_of(&ports) else { return ports };
     bindings.retain_mut(|binding| {
         if binding.host_ip.is_empty() {
             binding.host_ip = any.to_string();
         }
         binding.host_ip.parse::<IpAddr>().ok().is_none_or(|host| host.is_ipv4() == any.is_ipv4())
     });
-    Ok(json!(bindings))
+    json!(bindings)
 }
 
 /// Lists the container's default routes. Engines before version 28 create the namespace later, and
@@ -415,5 +448,15 @@ mod tests {
         }))
         .unwrap();
         assert_eq!(user_options(&options), BTreeMap::from([("color".into(), "red".into())]));
+    }
+
+    #[test]
+    fn a_default_address_of_a_missing_family_fails_only_if_it_is_specific() {
+        let in_ipv4_network = |text: &str| usable_default(text.parse().ok(), &|it| it.is_ipv4());
+        assert_eq!(in_ipv4_network("::").unwrap(), None);
+        assert_eq!(in_ipv4_network("127.0.0.1").unwrap(), Some(Ipv4Addr::LOCALHOST.into()));
+        let error = in_ipv4_network("::1").unwrap_err();
+        assert!(error.message.contains(HOST_BINDING));
+        assert!(error.hint.unwrap().contains("-p ADDRESS:PORT:PORT"));
     }
 }

@@ -7,20 +7,20 @@
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::net::Ipv4Addr;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-
-use weft_collections::SharedSort;
+use std::time::UNIX_EPOCH;
 
 const MAPPED: &str = "::ffff:";
 /// A container can write to its file, so the file can have any size.
 const BYTES_MAX: u64 = 1 << 20;
-/// How many of the most recently written files are searched.
-const FILES_MAX: usize = 256;
+/// The engine also calls the plugin long after a join, but has then just written any new line.
+const AGE_MAX_S: u64 = 60;
+/// A container's joins get distinct times, so a join's time can be a few seconds ahead.
+const JOIN_LEAD_MAX_S: u64 = 10;
 
 /// The ways in which a line can start with an address.
 struct Forms {
-    plain: String,
     mapped: String,
     corrected: String,
 }
@@ -28,7 +28,6 @@ struct Forms {
 impl Forms {
     fn of(address: Ipv4Addr) -> Self {
         Self {
-            plain: format!("\n{address}\t"),
             mapped: format!("\n{MAPPED}{address}\t"),
             corrected: format!("\n{address}{}\t", " ".repeat(MAPPED.len())),
         }
@@ -36,26 +35,25 @@ impl Forms {
 }
 
 /// Corrects the line that the engine has just written for an address. The engine does not name the
-/// container, so this searches the files in `directories`, newest first.
-pub(super) fn correct(directories: &[PathBuf], address: Ipv4Addr) -> io::Result<()> {
-    let Forms { plain, mapped, corrected } = Forms::of(address);
-    let containers = directories.iter().flat_map(fs::read_dir).flatten().flatten();
-    let files = containers.filter_map(|container| {
+/// container, so this corrects every file in `directories` that has changed since the join.
+/// Stopping at the first match would let one container absorb the correction of another.
+pub(super) fn correct(
+    directories: &[PathBuf],
+    address: Ipv4Addr,
+    joined_s: Option<u64>,
+) -> io::Result<()> {
+    let Forms { mapped, corrected } = Forms::of(address);
+    let now_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    let joined_s = joined_s.unwrap_or_default().saturating_sub(JOIN_LEAD_MAX_S);
+    let since_s = joined_s.max(now_s.saturating_sub(AGE_MAX_S));
+    for container in directories.iter().flat_map(fs::read_dir).flatten().flatten() {
         let file = container.path().join("hosts");
-        Some((file.metadata().ok()?.modified().ok()?, file))
-    });
-    let mut files: Vec<_> = files.collect();
-    files.shared_sort_by(|one, other| other.0.cmp(&one.0));
-    for (_, file) in files.iter().take(FILES_MAX) {
-        let text = read(file)?;
-        if let Some(offset) = find(&text, &mapped) {
-            return overwrite(file, offset, &corrected);
-        }
-        // The engine lacks the fault. An `--add-host` line of another container has the same form,
-        // but precedes that container's own line.
-        let last_line = text.trim_ascii_end().iter().rposition(|byte| *byte == b'\n');
-        if last_line.is_some() && find(&text, &plain) == last_line {
-            break;
+        // A container can choose its file's modification time, but not the change time.
+        let changed_s = file.metadata().ok().and_then(|it| u64::try_from(it.ctime()).ok());
+        if changed_s.is_some_and(|changed_s| changed_s >= since_s)
+            && let Some(offset) = find(&read(&file)?, &mapped)
+        {
+            overwrite(&file, offset, &corrected)?;
         }
     }
     Ok(())
@@ -67,7 +65,7 @@ pub(super) fn restore(
     container: &str,
     address: Ipv4Addr,
 ) -> io::Result<()> {
-    let Forms { mapped, corrected, .. } = Forms::of(address);
+    let Forms { mapped, corrected } = Forms::of(address);
     for file in directories.iter().map(|directory| directory.join(container).join("hosts")) {
         if let Some(offset) = find(&read(&file)?, &corrected) {
             overwrite(&file, offset, &mapped)?;
@@ -103,14 +101,18 @@ mod tests {
         let containers = tempfile::tempdir().unwrap();
         let written = "127.0.0.1\tlocalhost\n::ffff:10.64.0.20\tweb\n::ffff:10.64.0.2\tweb\n";
         let other = "127.0.0.1\tlocalhost\n10.64.0.2\textra\n172.18.0.2\tdb\n";
-        let [web, db] = [("web", written), ("db", other)].map(|(id, text)| {
-            let file = containers.path().join(id).join("hosts");
-            fs::create_dir(file.parent().unwrap()).unwrap();
-            fs::write(&file, text).unwrap();
-            move || fs::read_to_string(&file).unwrap()
-        });
+        let [web, db, copy] =
+            [("web", written), ("db", other), ("copy", written)].map(|(id, text)| {
+                let file = containers.path().join(id).join("hosts");
+                fs::create_dir(file.parent().unwrap()).unwrap();
+                fs::write(&file, text).unwrap();
+                move || fs::read_to_string(&file).unwrap()
+            });
         let (directories, address) = ([containers.path().to_owned()], Ipv4Addr::new(10, 64, 0, 2));
-        correct(&directories, address).unwrap();
+        correct(&directories, address, Some(u64::MAX)).unwrap();
+        assert_eq!(web(), written, "the file is older than the join");
+        correct(&directories, address, None).unwrap();
+        assert_eq!(copy(), web(), "no file absorbs the correction of another");
         assert_eq!(web(), "127.0.0.1\tlocalhost\n::ffff:10.64.0.20\tweb\n10.64.0.2       \tweb\n");
         assert_eq!(db(), other);
         restore(&directories, "web", address).unwrap();

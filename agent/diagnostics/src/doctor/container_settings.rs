@@ -3,10 +3,10 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use weft_agent_client::engine::settings::EngineSettings;
-use weft_agent_client::host_ports::HostPort;
+use weft_agent_client::host_ports::{HostPort, PortRequest};
 use weft_agent_client::text::listed;
 use weft_agent_client::views::{Condition, Finding};
-use weft_policy::{Port, Protocol};
+use weft_policy::Protocol;
 
 use super::engine_settings::{Gateway, recreate_bridge};
 
@@ -26,10 +26,10 @@ pub struct ContainerSetup {
     pub target: Option<IpAddr>,
     /// The ports of `-p`.
     pub ports: Vec<HostPort>,
-    /// The container's ports for which the user has named `0.0.0.0` or `::`.
-    pub public_ports: Vec<Port>,
-    /// The container's listening sockets.
-    pub listeners: Vec<(Protocol, SocketAddr)>,
+    /// The `-p` options that name no single host address.
+    pub port_requests: Vec<PortRequest>,
+    /// The container's listening sockets, or why they are unreadable.
+    pub listeners: Result<Vec<(Protocol, SocketAddr)>, String>,
     /// The interfaces that lack their requested name.
     pub misnamed: Vec<MisnamedInterface>,
     /// The network that has the highest `gw_priority`, and would use `docker_gwbridge`.
@@ -50,6 +50,7 @@ pub struct MisnamedInterface {
 /// Checks one container.
 pub fn checks(container: &ContainerSetup, settings: &EngineSettings) -> Vec<Finding> {
     let mut checks = Vec::from_iter(too_open(container, settings));
+    checks.extend(settings.is_hidden().then(|| unchecked(container)).flatten());
     checks.extend(listeners(container));
     checks.extend(options(container));
     checks
@@ -62,11 +63,28 @@ fn abridged(all: &[String]) -> String {
     }
 }
 
+/// Lists the ports that are open at all addresses, although the user has named no address.
+fn implied(container: &ContainerSetup) -> impl Iterator<Item = &HostPort> + Clone {
+    let is_named = |port: &HostPort| port.is_requested_public(&container.port_requests);
+    container.ports.iter().filter(move |port| port.host_ip.is_unspecified() && !is_named(port))
+}
+
+/// This is not a warning, because an engine with default settings looks the same to the agent.
+fn unchecked(container: &ContainerSetup) -> Option<Finding> {
+    let ContainerSetup { name, network, gateway, .. } = container;
+    let ports: Vec<_> = implied(container).map(HostPort::to_string).collect();
+    let detail = format!(
+        "`{name}` publishes {}; the agent cannot see whether Docker's settings restrict ports, so \
+         name the address in `-p ADDRESS:PORT:PORT` if they do",
+        abridged(&ports)
+    );
+    (!ports.is_empty() && *gateway != Gateway::Other)
+        .then(|| Finding::ok(Condition::ContainerPortUnchecked(name, network), detail))
+}
+
 fn too_open(container: &ContainerSetup, settings: &EngineSettings) -> Option<Finding> {
-    let ContainerSetup { name, network, gateway, ports, public_ports, .. } = container;
-    let implied = ports.iter().filter(|port| {
-        port.host_ip.is_unspecified() && !public_ports.contains(&port.container_port)
-    });
+    let ContainerSetup { name, network, gateway, .. } = container;
+    let implied = implied(container);
     let report = |ports: Vec<String>, cause: String, hint: String| {
         let detail = format!("`{name}` publishes {}, {cause}", abridged(&ports));
         let condition = Condition::ContainerPortTooOpen(name, network);
@@ -75,6 +93,9 @@ fn too_open(container: &ContainerSetup, settings: &EngineSettings) -> Option<Fin
     let wider = settings.binding_address().ok().flatten().and_then(|address| {
         let fix = match gateway {
             Gateway::Bridge => recreate_bridge(""),
+            Gateway::Weft if address.is_ipv6() => {
+                format!("use a network with IPv6, and run `docker restart {name}`")
+            }
             Gateway::Weft => format!("run `docker restart {name}`"),
             Gateway::Other => return None,
         };
@@ -108,12 +129,22 @@ fn is_applications(address: IpAddr) -> bool {
 fn listeners(container: &ContainerSetup) -> Vec<Finding> {
     let ContainerSetup { name, network, target, .. } = container;
     let Some(target) = *target else { return Vec::new() };
+    let listeners = match &container.listeners {
+        Ok(listeners) => listeners,
+        Err(error) => {
+            let condition = Condition::ContainerListenersUnreadable(name, network);
+            let detail = format!("cannot read the sockets of `{name}`");
+            let hint =
+                "run `ss -ltun` in the container to check that its servers listen on 0.0.0.0";
+            return vec![Finding::warn(condition, detail, hint).because(error)];
+        }
+    };
     let (mut misbound, mut unused, mut is_local) = (Vec::new(), Vec::new(), true);
     let mut ports: Vec<_> = container.ports.iter().map(|port| port.container_port).collect();
     ports.retain(|port| [Protocol::TCP, Protocol::UDP].contains(&port.protocol));
     ports.dedup();
     for port in ports {
-        let own = container.listeners.iter().filter(|(protocol, at)| {
+        let own = listeners.iter().filter(|(protocol, at)| {
             (*protocol, at.port()) == (port.protocol, port.number) && is_applications(at.ip())
         });
         let addresses: Vec<_> = own.map(|(_, at)| at.ip()).collect();
@@ -180,11 +211,19 @@ mod tests {
             gateway,
             target: "172.18.0.2".parse().ok(),
             ports: vec![HostPort { host_ip, host_port: 8053, container_port }],
-            public_ports: Vec::new(),
-            listeners: listeners.iter().map(|at| (Protocol::TCP, at.parse().unwrap())).collect(),
+            port_requests: Vec::new(),
+            listeners: Ok(listeners
+                .iter()
+                .map(|at| (Protocol::TCP, at.parse().unwrap()))
+                .collect()),
             misnamed: Vec::new(),
             preferred_network: None,
         }
+    }
+
+    fn requests(all: &[(&str, &str)]) -> Vec<PortRequest> {
+        let target = "53/tcp".parse().unwrap();
+        all.iter().filter_map(|(ip, port)| PortRequest::parse(ip, port, target)).collect()
     }
 
     fn codes(container: &ContainerSetup, settings: &str) -> Vec<Code> {
@@ -223,8 +262,32 @@ mod tests {
             let mut container = container(gateway, host_ip, &["0.0.0.0:53"]);
             let expected = Vec::from_iter(warns.then_some(Code::ContainerPortTooOpen));
             assert_eq!(codes(&container, settings), expected, "{settings} {gateway:?} {host_ip}");
-            container.public_ports.push(container.ports[0].container_port);
+            container.port_requests = requests(&[("0.0.0.0", "8053")]);
             assert_eq!(codes(&container, settings), []);
         }
+    }
+
+    #[test]
+    fn a_public_port_does_not_hide_another_host_port_of_the_same_server() {
+        for (all, is_implied) in [
+            (&[("0.0.0.0", "53"), ("", "8053")][..], true),
+            (&[("0.0.0.0", ""), ("", "8053")], true),
+            (&[("0.0.0.0", "8053"), ("", "")], false),
+            (&[("0.0.0.0", "8000-8100")], false),
+            (&[("0.0.0.0", "")], false),
+        ] {
+            let mut container = container(Gateway::Weft, "0.0.0.0", &["0.0.0.0:53"]);
+            container.port_requests = requests(all);
+            let expected = Vec::from_iter(is_implied.then_some(Code::ContainerPortTooOpen));
+            assert_eq!(codes(&container, r#"{"iptables": false}"#), expected, "{all:?}");
+            assert_eq!(unchecked(&container).is_some(), is_implied, "{all:?}");
+        }
+    }
+
+    #[test]
+    fn unreadable_sockets_are_not_reported_as_an_unused_port() {
+        let mut container = container(Gateway::Bridge, "0.0.0.0", &[]);
+        container.listeners = Err("permission denied".to_owned());
+        assert_eq!(codes(&container, "{}"), [Code::ContainerListenersUnreadable]);
     }
 }

@@ -1,8 +1,9 @@
 //! Reads the sockets of a namespace from `/proc` (proc_net(5)).
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::net::SocketAddr;
+use std::path::Path;
+use std::{fs, io};
 
 use weft_agent_client::views::Protocol;
 use weft_datapath::kernel::listeners::parse_socket_address;
@@ -15,6 +16,8 @@ pub(super) const SYN_RECEIVED: u8 = 3;
 const CLOSE: u8 = 7;
 pub(super) const CLOSE_WAIT: u8 = 8;
 const LISTEN: u8 = 10;
+
+const TABLES: &str = "/proc/thread-self/net";
 
 /// One socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,21 +39,39 @@ impl Entry {
 }
 
 pub(super) fn read<const N: usize>(namespace: &Namespace, files: [&str; N]) -> [String; N] {
-    let read = |file| fs::read_to_string(format!("/proc/thread-self/net/{file}"));
+    let read = |file| fs::read_to_string(format!("{TABLES}/{file}"));
     // Treat a missing file as empty, because a kernel without IPv6 lacks the IPv6 file.
     visit(namespace, || files.map(|file| read(file).unwrap_or_default()))
         .unwrap_or([const { String::new() }; N])
 }
 
-/// Lists the sockets of one protocol.
+/// Lists the sockets of one protocol, or none if they are unreadable.
 pub(super) fn list(namespace: &Namespace, protocol: Protocol) -> Vec<Entry> {
-    let files = if protocol == Protocol::Tcp { ["tcp", "tcp6"] } else { ["udp", "udp6"] };
-    read(namespace, files).iter().flat_map(|table| table.lines().filter_map(parse)).collect()
+    try_list(namespace, protocol).unwrap_or_default()
+}
+
+fn try_list(namespace: &Namespace, protocol: Protocol) -> io::Result<Vec<Entry>> {
+    visit(namespace, || read_tables(Path::new(TABLES), protocol)).map_err(io::Error::other)?
+}
+
+fn read_tables(directory: &Path, protocol: Protocol) -> io::Result<Vec<Entry>> {
+    let [ipv4, ipv6] = if protocol == Protocol::Tcp { ["tcp", "tcp6"] } else { ["udp", "udp6"] };
+    let ipv4 = fs::read_to_string(directory.join(ipv4))?;
+    let ipv6 = match fs::read_to_string(directory.join(ipv6)) {
+        // The kernel has no IPv6.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+        read => read?,
+    };
+    Ok(ipv4.lines().chain(ipv6.lines()).filter_map(parse).collect())
 }
 
 /// Lists the addresses at which sockets wait for TCP connections or for UDP datagrams.
-pub fn listeners(namespace: &Namespace, protocol: Protocol) -> Vec<SocketAddr> {
-    list(namespace, protocol).iter().filter(|it| it.is_listener()).map(|it| it.local).collect()
+///
+/// # Errors
+/// The namespace cannot be entered, or its tables are unreadable.
+pub fn listeners(namespace: &Namespace, protocol: Protocol) -> io::Result<Vec<SocketAddr>> {
+    let all = try_list(namespace, protocol)?;
+    Ok(all.iter().filter(|it| it.is_listener()).map(|it| it.local).collect())
 }
 
 /// Lists the established TCP connections, each as its client and its server.
@@ -90,5 +111,11 @@ mod tests {
         let ours: Vec<_> = table.lines().filter_map(parse).filter(|of| of.local == local).collect();
         assert!(ours.iter().any(|entry| entry.is_listener() && entry.queued == 1), "{ours:?}");
         assert!(ours.iter().any(|entry| entry.state == ESTABLISHED && entry.inode == 0));
+    }
+
+    #[test]
+    fn an_unreadable_table_is_not_an_empty_one() {
+        assert!(read_tables(Path::new("/proc/self/fdinfo"), Protocol::Tcp).is_err());
+        assert!(read_tables(Path::new(TABLES), Protocol::Tcp).is_ok());
     }
 }

@@ -1,18 +1,17 @@
 //! The properties of a running container that do not depend on a network.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use weft_agent_client::docker_names::SHORT_ID_LENGTH;
-use weft_agent_client::host_ports::HostPort;
+use weft_agent_client::host_ports::{HostPort, PortRequest};
 use weft_collections::SortedMap;
 use weft_names::Project;
 use weft_node::projects::{COMPOSE_ONE_OFF, COMPOSE_SERVICE};
 use weft_policy::{Binding, Port, Publisher};
 
-use super::container::{Inspection, Mount, PortBinding, SERVICE, SERVICE_ID};
+use super::container::{Inspection, Mount, SERVICE, SERVICE_ID};
 
 const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -47,8 +46,8 @@ pub struct Details {
     pub(super) ports: Vec<Binding>,
     /// The same ports, one by one.
     pub host_ports: Vec<HostPort>,
-    /// The container's ports for which the user has named `0.0.0.0` or `::` as the host address.
-    pub public_ports: Vec<Port>,
+    /// The `-p` options that name no single host address.
+    pub port_requests: Vec<PortRequest>,
     /// Whether the container uses another container's network namespace.
     pub shares_namespace: bool,
     /// The engine's timestamp, which identifies one run of the container.
@@ -87,7 +86,7 @@ impl Details {
             volumes: container.mounts.iter().flatten().filter_map(Mount::named_volume).collect(),
             ports: ports_of(container),
             host_ports: host_ports_of(container),
-            public_ports: public_ports_of(container),
+            port_requests: port_requests_of(container),
             shares_namespace: container.host_config.network_mode.starts_with("container:"),
             started_at: container.state.started_at.clone(),
             stop_signal: signal_number(container.config.stop_signal.as_deref().unwrap_or("TERM")),
@@ -129,12 +128,14 @@ fn host_ports_of(container: &Inspection) -> Vec<HostPort> {
     ports.collect()
 }
 
-fn public_ports_of(container: &Inspection) -> Vec<Port> {
-    let is_public =
-        |it: &PortBinding| it.host_ip.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
-    let requested = container.host_config.port_bindings.iter().flatten();
-    let public = requested.filter(|(_, hosts)| hosts.iter().flatten().any(is_public));
-    public.filter_map(|(target, _)| target.parse().ok()).collect()
+fn port_requests_of(container: &Inspection) -> Vec<PortRequest> {
+    let all = container.host_config.port_bindings.iter().flatten();
+    let requests = all.flat_map(|(target, hosts)| {
+        hosts.iter().flatten().filter_map(|host| {
+            PortRequest::parse(&host.host_ip, &host.host_port, target.parse().ok()?)
+        })
+    });
+    requests.collect()
 }
 
 /// Keeps the labels that are meant for Weft, including those with wrong capitalisation.

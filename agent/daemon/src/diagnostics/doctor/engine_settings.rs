@@ -1,6 +1,7 @@
 //! Observes the Docker Engine's settings, and their effect on its containers, for `weft doctor`.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::io;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use ipnetwork::IpNetwork;
 use weft_agent_client::engine::settings::EngineSettings;
@@ -158,26 +159,31 @@ async fn observe(
         let network = it.network.name.clone();
         (actual != requested).then_some(MisnamedInterface { network, requested, actual })
     });
-    let mut listeners = Vec::new();
-    for (protocol, table) in
-        [(Protocol::TCP, views::Protocol::Tcp), (Protocol::UDP, views::Protocol::Udp)]
-    {
-        if ports.iter().any(|port| port.container_port.protocol == protocol) {
-            listeners
-                .extend(sockets::listeners(&namespace, table).into_iter().map(|at| (protocol, at)));
-        }
-    }
+    let listeners = listeners(&namespace, &ports).map_err(|error| error.to_string());
     Ok(Some(ContainerSetup {
         name: details.name.clone(),
         network: first.network.name.clone(),
         gateway,
         target: on_bridge.or(on_route).map(|address| address.ip()),
         ports,
-        public_ports: details.public_ports.clone(),
+        port_requests: details.port_requests.clone(),
         listeners,
         misnamed: misnamed.collect(),
         preferred_network: preferred_network.map(|it| it.network.name.clone()),
     }))
+}
+
+/// Lists the listening sockets of the protocols that `ports` use.
+fn listeners(namespace: &Namespace, ports: &[HostPort]) -> io::Result<Vec<(Protocol, SocketAddr)>> {
+    let mut all = Vec::new();
+    for (protocol, table) in
+        [(Protocol::TCP, views::Protocol::Tcp), (Protocol::UDP, views::Protocol::Udp)]
+    {
+        if ports.iter().any(|port| port.container_port.protocol == protocol) {
+            all.extend(sockets::listeners(namespace, table)?.into_iter().map(|at| (protocol, at)));
+        }
+    }
+    Ok(all)
 }
 
 /// Returns the network whose `gw_priority` is above that of all other networks with a gateway.
