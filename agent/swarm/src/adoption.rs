@@ -67,7 +67,11 @@ impl Adoption {
     pub async fn run(&self, node: &mut LocalNode) -> Outcome<Option<String>> {
         let _lock = lock(node)?;
         // Services and containers may have changed since the checks.
-        let Some((_, plan)) = plan(node, &self.request).await? else { return Ok(None) };
+        let Some((swarm, plan)) = plan(node, &self.request).await? else { return Ok(None) };
+        if plan.needs_leader() {
+            let checked = checks::leader(node, &swarm.nodes).await;
+            checked.map_err(|failure| with_way_back(failure, &plan))?;
+        }
         for warning in plan.concerns.warnings().iter().filter(|it| !self.warnings.contains(it)) {
             node.show_progress(&format!("warning: {warning}"));
         }
@@ -85,7 +89,7 @@ async fn plan(node: &LocalNode, request: &Request) -> Outcome<Option<(Swarm, Pla
         let mut swarm = engine::swarm(node, &request.network, request.target).await?;
         swarm.task_containers.clone_from(&task_containers);
         let Some(plan) = Plan::new(&swarm, request)? else { return Ok(None) };
-        let Some(refusal) = plan.concerns.refusal(request.target == Driver::Overlay) else {
+        let Some(refusal) = plan.refusal() else {
             return Ok(Some((swarm, plan)));
         };
         if !plan.concerns.refuses(Kind::UpdateRunning) || start.elapsed() >= UPDATE_TIMEOUT {

@@ -37,9 +37,12 @@ pub(super) fn agents<'a>(
     nodes: &'a [SwarmNode],
 ) -> Pending<'a, Vec<String>> {
     Box::pin(async move {
-        let (mut warnings, Some(old)) = (Vec::new(), &plan.old) else { return Ok(Vec::new()) };
+        let mut warnings = Vec::new();
+        if plan.old.is_none() {
+            return Ok(warnings);
+        }
         node.show_progress("checking all nodes");
-        if old.driver() == Driver::Weft && old.is_allocated() {
+        if plan.needs_leader() {
             leader(node, nodes).await?;
         } else if plan.target == Driver::Weft {
             let findings = trial(node, &plan.new, nodes).await?;
@@ -48,9 +51,7 @@ pub(super) fn agents<'a>(
         if plan.target == Driver::Overlay {
             warnings.push("Docker's overlay ignores Weft's policies and labels".to_owned());
         }
-        if !plan.is_resumed() {
-            stopped_containers(node, plan, &mut warnings).await?;
-        }
+        stopped_containers(node, plan, &mut warnings).await?;
         Ok(warnings)
     })
 }

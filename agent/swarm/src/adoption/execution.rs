@@ -10,8 +10,8 @@ use weft_agent_client::docker_names::ADOPTION;
 use weft_agent_client::failure::Failure;
 
 use super::engine::{self, Method, Pending};
-use super::plan::{Plan, Request, Step};
-use super::swarm::{Driver, Network};
+use super::plan::{Plan, Step};
+use super::swarm::Driver;
 use crate::Outcome;
 use crate::node::LocalNode;
 
@@ -21,8 +21,7 @@ pub(super) async fn run(node: &mut LocalNode, plan: &Plan) -> Outcome {
     if step == Step::SaveRecord {
         return Err(failure);
     }
-    // Without an old network, an earlier run has removed it.
-    let origin = plan.old.as_ref().map_or(Driver::Overlay, Network::driver);
+    let origin = plan.origin();
     // A removed Weft network is not created again, because the operator wants to leave it.
     let can_return = origin == Driver::Overlay || step != Step::CreateNetwork;
     if step.follows_replacement() || origin == plan.target || !can_return {
@@ -31,7 +30,7 @@ pub(super) async fn run(node: &mut LocalNode, plan: &Plan) -> Outcome {
     // The restoration can depend on the same remedy.
     let hint = failure.hint().unwrap_or("remove the cause");
     node.show_progress(&format!("restoring the services, because {failure}; {hint}"));
-    match recover(node, &plan.new.name, origin).await {
+    match recover(node, plan).await {
         Ok(()) => {
             Err(Failure::failed(format!("{failure}; the services run in their old network again"))
                 .with_hint(hint))
@@ -44,10 +43,9 @@ pub(super) async fn run(node: &mut LocalNode, plan: &Plan) -> Outcome {
     }
 }
 
-async fn recover(node: &mut LocalNode, network: &str, origin: Driver) -> Outcome {
-    let request = Request { network: network.to_owned(), target: origin, is_forced: false };
-    let swarm = engine::swarm(node, network, origin).await?;
-    let Some(plan) = Plan::recovery(&swarm, &request)? else { return Ok(()) };
+async fn recover(node: &mut LocalNode, failed: &Plan) -> Outcome {
+    let swarm = engine::swarm(node, &failed.new.name, failed.origin()).await?;
+    let Some(plan) = Plan::recovery(&swarm, failed)? else { return Ok(()) };
     take_steps(node, &plan).await.map_err(|(_, failure)| failure)
 }
 
@@ -66,7 +64,7 @@ async fn take_steps(node: &mut LocalNode, plan: &Plan) -> Result<(), (Step, Fail
         if outcome.is_err() && step == Step::RemoveRecord {
             break;
         }
-        match take(node, plan, step).await {
+        match take(node, plan, step, outcome.is_err()).await {
             Err(failure) if !step.follows_replacement() => return Err((step, failure)),
             // The later step repeats these, so only its result counts.
             Err(failure) if is_repeated(step) => node.show_progress(&format!("warning: {failure}")),
@@ -81,7 +79,7 @@ fn is_repeated(step: Step) -> bool {
     matches!(step, Step::ConnectFixedContainers | Step::StartServices | Step::ConnectContainers)
 }
 
-fn take<'a>(node: &'a mut LocalNode, plan: &'a Plan, step: Step) -> Pending<'a> {
+fn take<'a>(node: &'a mut LocalNode, plan: &'a Plan, step: Step, has_failed: bool) -> Pending<'a> {
     match step {
         Step::SaveRecord => Box::pin(save_record(node, plan)),
         Step::StopServices => Box::pin(async {
@@ -100,7 +98,7 @@ fn take<'a>(node: &'a mut LocalNode, plan: &'a Plan, step: Step) -> Pending<'a> 
         Step::StartServices => Box::pin(services::start(node, plan)),
         Step::ConnectContainers => Box::pin(containers::connect(node, plan, |it| !it.is_fixed)),
         Step::AwaitServices => Box::pin(services::await_up(node, plan)),
-        Step::ReleaseServices => Box::pin(services::release(node)),
+        Step::ReleaseServices => Box::pin(services::release(node, plan, !has_failed)),
         Step::RestartContainers => Box::pin(containers::connect(node, plan, |_| true)),
         Step::RemoveRecord => Box::pin(remove_record(node, plan)),
     }

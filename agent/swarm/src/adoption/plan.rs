@@ -44,7 +44,7 @@ pub(crate) enum Step {
     StartServices,
     ConnectContainers,
     AwaitServices,
-    /// Removes the remaining changes from the services, even if they have not started.
+    /// Removes the remaining changes from the services. See [`Start::last_spec`].
     ReleaseServices,
     /// A container may exit until the services run, and the engine can fail to restart it.
     RestartContainers,
@@ -142,13 +142,44 @@ impl Plan {
 
     /// Plans the return to the network from which a failed run has started. Nothing is refused,
     /// because the services are already stopped.
-    pub(crate) fn recovery(swarm: &Swarm, request: &Request) -> Result<Option<Self>, Failure> {
-        let mut plan = Self::new(swarm, request)?;
-        if let Some(plan) = plan.as_mut().filter(|plan| plan.target == Driver::Overlay) {
+    pub(crate) fn recovery(swarm: &Swarm, failed: &Self) -> Result<Option<Self>, Failure> {
+        let network = failed.new.name.clone();
+        let request = Request { network, target: failed.origin(), is_forced: false };
+        let Some(mut plan) = Self::new(swarm, &request)? else { return Ok(None) };
+        // If the recovery fails too, the hints repeat the operator's command.
+        plan.record.is_undo = failed.record.is_undo;
+        plan.record.is_forced = failed.record.is_forced;
+        let was_undone = failed.old.as_ref().is_some_and(|old| old.is_undone);
+        if plan.target == Driver::Overlay && !was_undone {
             // Doctor must not take this overlay for the result of a deliberate --undo.
             plan.new = plan.record.overlay.clone();
         }
-        Ok(plan)
+        Ok(Some(plan))
+    }
+
+    /// Returns the driver from which the run starts.
+    pub(crate) fn origin(&self) -> Driver {
+        // Without an old network, an earlier run has removed it.
+        self.old.as_ref().map_or(Driver::Overlay, Network::driver)
+    }
+
+    /// Whether the Swarm needs the leader's agent to free the old network's subnet.
+    pub(crate) fn needs_leader(&self) -> bool {
+        self.old.as_ref().is_some_and(|old| old.driver() == Driver::Weft && old.is_allocated())
+    }
+
+    /// Returns all refusals as one failure.
+    pub(crate) fn refusal(&self) -> Option<Failure> {
+        let refusal = self.concerns.refusal(self.target == Driver::Overlay)?;
+        let updates = [Kind::UpdateRunning, Kind::UpdatePaused, Kind::RollbackUnfinished];
+        if self.origin() != Driver::Weft || !updates.iter().any(|it| self.concerns.refuses(*it)) {
+            return Some(refusal);
+        }
+        let hint = format!(
+            "start any Weft agent that is down, because no task starts without it; then {}",
+            refusal.hint().unwrap_or_default()
+        );
+        Some(refusal.with_hint(hint))
     }
 
     pub(crate) fn is_resumed(&self) -> bool {
@@ -183,7 +214,7 @@ impl Plan {
             ),
             Driver::Overlay => format!(
                 "if the file of the stack `{stack}` selects Weft's driver for this network, \
-                 remove that line"
+                 remove that line, and restore the network's former `driver_opts`"
             ),
         })
     }
@@ -197,7 +228,7 @@ fn record(swarm: &Swarm, request: &Request) -> Result<Option<Record>, Failure> {
         let (moving, host) = (&record.overlay.name, &record.host);
         // Only the first run's host can connect its containers.
         let is_elsewhere = *host != swarm.host
-            && swarm.nodes.iter().any(|it| it.is_manager && it.is_ready && it.name == *host);
+            && swarm.nodes.iter().any(|it| it.is_manager && !it.is_down && it.name == *host);
         if moving != name || is_elsewhere {
             return Err(Failure::failed(format!("a move is unfinished: {moving}"))
                 .with_hint(format!("run `{}` on `{host}`", record.command())));

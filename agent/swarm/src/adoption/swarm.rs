@@ -62,8 +62,18 @@ impl Swarm {
         self.node(node_id).is_some_and(|node| node.is_ready)
     }
 
-    /// Whether a node can get new tasks. A new leader does not know the nodes' states at first, so
-    /// only a node that is down counts as lost.
+    /// Whether a node is removed or down. A new leader does not know the nodes' states at first, so
+    /// a node that is not ready can still run its tasks.
+    pub(crate) fn is_lost(&self, node_id: &str) -> bool {
+        self.node(node_id).is_none_or(|node| node.is_down)
+    }
+
+    /// Whether a task may have a container on a node that is not lost.
+    pub(crate) fn is_occupied_by(&self, task: &Task) -> bool {
+        task.may_have_container() && !self.is_lost(&task.node_id)
+    }
+
+    /// Whether a node can get new tasks.
     pub(crate) fn accepts_tasks(&self, node_id: &str) -> bool {
         self.node(node_id).is_some_and(|node| node.is_active && !node.is_down)
     }

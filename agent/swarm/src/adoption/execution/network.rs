@@ -19,7 +19,7 @@ pub(super) async fn remove(node: &mut LocalNode, plan: &Plan) -> Outcome {
     let Some(old) = &plan.old else { return Ok(()) };
     let name = &old.spec.name;
     // The leader or its agent may have changed while the tasks stopped.
-    if old.driver() == Driver::Weft && old.is_allocated() {
+    if plan.needs_leader() {
         checks::leader(node, &engine::workload(node).await?.nodes).await?;
     }
     node.step(format!("removing the old network `{name}`"));

@@ -48,8 +48,7 @@ pub(super) async fn await_stopped(node: &mut LocalNode, plan: &Plan) -> Outcome 
         }
         let (mut names, mut hosts) = (Vec::new(), Vec::new());
         for task in swarm.tasks.iter().filter(|task| task.uses(&old.id)) {
-            let occupies = task.may_have_container() && swarm.is_ready(&task.node_id);
-            if occupies || task.is_live() {
+            if swarm.is_occupied_by(task) || task.is_live() {
                 let service = swarm.services.iter().find(|it| it.id == task.service_id);
                 names.push(service.map_or("containers", |it| &it.spec.name).to_owned());
                 hosts.push(format!("`{}`", swarm.node_name(&task.node_id)));
@@ -109,7 +108,10 @@ pub(super) async fn await_up(node: &mut LocalNode, plan: &Plan) -> Outcome {
         if missing.is_empty() {
             if !finished.is_empty() {
                 let names = list(finished);
-                node.show_progress(&format!("warning: tasks have exited with status 0: {names}"));
+                node.show_progress(&format!(
+                    "warning: tasks have exited with status 0, and do not restart: {names}; if a \
+                     service must keep running, run `docker service update --force SERVICE`"
+                ));
             }
             return Ok(());
         }
@@ -139,10 +141,10 @@ fn not_up(missing: Vec<Missing>) -> Failure {
     ))
 }
 
-/// Restores the specification of each service that the move still controls.
-pub(super) async fn release(node: &mut LocalNode) -> Outcome {
+/// Restores the specification of each service that the move need not control any longer.
+pub(super) async fn release(node: &mut LocalNode, plan: &Plan, are_all_up: bool) -> Outcome {
     let (swarm, mut outcome) = (engine::workload(node).await?, Ok(()));
-    let change = |it: &Service| it.spec.saved.as_ref().map(|_| it.spec.released());
+    let change = |it: &Service| Start::last_spec(&swarm, &plan.record, it, are_all_up);
     for service in &swarm.services {
         if service.spec.saved.is_some() || has_temporary_rollback(service) {
             outcome = outcome.and(update(node, "releasing", service, &change).await);

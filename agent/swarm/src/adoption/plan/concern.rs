@@ -20,7 +20,9 @@ pub(crate) enum Kind {
     FailedConnection,
     NoIpv6Subnet,
     RollbackTarget,
+    MayHaveFinished,
     VolumeMayMove,
+    Renumbered,
     AnonymousVolume,
     ImageNeedsPull,
     ImageChanged,
@@ -81,7 +83,8 @@ impl Kind {
             Self::Finished => overridable(
                 "the move would run finished services again",
                 "run {}",
-                "these services lose their finished tasks, by fewer replicas or a constraint",
+                "these services lose their finished tasks, by fewer replicas or a constraint; if the \
+                 replicas differ by their slot, they lose all later slots too",
             ),
             Self::OneShot => overridable(
                 "the move would interrupt and repeat services that must not restart",
@@ -130,6 +133,11 @@ impl Kind {
             Self::VolumeMayMove => {
                 warning("replicas of these services may change nodes, and leave a volume behind")
             }
+            Self::MayHaveFinished => warning(
+                "these services may have finished before release 0.5.0 stopped them, so they get 0 \
+                 replicas or the constraint `node.id==weft-finished`",
+            ),
+            Self::Renumbered => warning("replicas of these services get other slot numbers"),
             Self::AnonymousVolume => {
                 warning("the Swarm deletes the anonymous volumes of these services")
             }
@@ -147,10 +155,10 @@ impl Kind {
             }
             Self::RandomPort => warning("these services get new random ports on their hosts"),
             Self::SlowStop => {
-                warning("all services stay down until these have stopped, which may take")
+                warning("the long stop grace periods of these services extend the downtime of all")
             }
             Self::DriverOptions => {
-                warning("Weft applies the driver options `weft.*`, which the overlay ignored, for")
+                warning("Weft applies the `weft.*` driver options of these services and containers")
             }
             Self::AddressAtRisk => {
                 warning("the Swarm may give the fixed addresses of these containers to others")

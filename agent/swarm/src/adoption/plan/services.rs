@@ -6,14 +6,13 @@ use weft_agent_client::engine::tasks::TaskContainer;
 use weft_collections::SharedSort;
 
 use super::concern::{Concerns, Kind};
+use super::start::may_have_finished;
 use super::{Plan, Stop, is_placeholder};
 use crate::adoption::swarm::{
-    Driver, Mode, MountKind, Restart, Service, ServiceRecord, ServiceSpec, Swarm, Task, TaskState,
-    Update, excluding,
+    Driver, Mode, MountKind, Restart, Service, ServiceRecord, ServiceSpec, Swarm, Task, Update,
+    excluding,
 };
 
-/// The constraint with which `--force` keeps a job or a finished global service from running again.
-const FINISHED: &str = "node.id==weft-finished";
 /// A longer grace period causes a warning.
 const SLOW_STOP: Duration = Duration::from_secs(60);
 /// The age in seconds at which a task has recovered from any failure of its predecessor.
@@ -41,8 +40,15 @@ pub(super) fn examine(swarm: &Swarm, plan: &mut Plan) {
             if recorded.is_none_or(|recorded| recorded.running <= current.running) {
                 plan.record.services.insert(service.id.clone(), current);
             }
+        } else if old.is_some() && !spec.is_stopped() {
+            // An earlier run has started the service, and the record has its former nodes.
+            let review = Review::new(swarm, service);
+            review.refuse(&mut plan.concerns);
+            restarted = review.without_finished_tasks();
         }
-        if restarted.own_mode() != Mode::Replicated(0) {
+        if may_have_finished(&plan.record, service) {
+            plan.concerns.add(Kind::MayHaveFinished, &spec.name, "");
+        } else if restarted.own_mode() != Mode::Replicated(0) {
             plan.restarted.push(spec.name.clone());
         }
         if let Some(old) = old {
@@ -56,7 +62,7 @@ pub(super) fn examine(swarm: &Swarm, plan: &mut Plan) {
     }
 }
 
-/// A service that no move has stopped yet, with its tasks.
+/// A service that no move keeps stopped, with its tasks.
 struct Review<'a> {
     swarm: &'a Swarm,
     service: &'a Service,
@@ -89,10 +95,18 @@ impl<'a> Review<'a> {
 
     /// Whether the last task of a slot has ended, and only an update would run it again.
     fn is_finished(&self, task: &Task) -> bool {
-        match self.service.spec.restart {
-            Restart::Always => false,
-            Restart::Limited | Restart::OnFailure => task.state == TaskState::Complete,
-            Restart::Never => !task.is_live(),
+        self.service.spec.restart.has_finished(task)
+    }
+
+    /// Returns the replicas with which nothing finished runs again. The Swarm numbers the new slots
+    /// from 1, so replicas that differ by their slot must end before the first finished one.
+    fn unfinished_replicas(&self) -> u64 {
+        let live = self.count(&Task::is_live);
+        match self.slots.iter().find(|task| self.is_finished(task)) {
+            Some(first) if self.service.spec.depends_on_slot => {
+                live.min(first.slot.saturating_sub(1))
+            }
+            Some(_) | None => live,
         }
     }
 
@@ -131,7 +145,6 @@ impl<'a> Review<'a> {
     fn record(&self) -> ServiceRecord {
         let must_run = |task: &Task| {
             task.runs()
-                && self.swarm.is_ready(&task.node_id)
                 && self.swarm.accepts_tasks(&task.node_id)
                 && !self.is_outdated(task)
                 && !self.is_crashing(task)
@@ -148,7 +161,9 @@ impl<'a> Review<'a> {
         }
         if self.count(&|task| self.is_finished(task)) > 0 {
             let command = match mode {
-                Mode::Replicated(_) => format!("docker service scale --detach {name}={live}"),
+                Mode::Replicated(_) => {
+                    format!("docker service scale --detach {name}={}", self.unfinished_replicas())
+                }
                 Mode::Global | Mode::Job => format!("docker service rm {name}"),
             };
             add(Kind::Finished, &command);
@@ -224,6 +239,8 @@ impl<'a> Review<'a> {
         }
         if self.may_leave_volume() {
             concerns.add(Kind::VolumeMayMove, name, "");
+        } else if spec.depends_on_slot && self.has_slot_gaps() {
+            concerns.add(Kind::Renumbered, name, "");
         }
         if self.has_anonymous_volume() {
             concerns.add(Kind::AnonymousVolume, name, "");
@@ -234,6 +251,10 @@ impl<'a> Review<'a> {
         if spec.stop_grace > SLOW_STOP {
             concerns.add(Kind::SlowStop, &format!("{name} ({} s)", spec.stop_grace.as_secs()), "");
         }
+    }
+
+    fn has_slot_gaps(&self) -> bool {
+        self.slots.last().is_some_and(|last| last.slot > self.slots.len() as u64)
     }
 
     /// Constraints select nodes for a whole service. They return each slot to its node only if the
@@ -266,10 +287,10 @@ impl<'a> Review<'a> {
         let (spec, live) = (&self.service.spec, self.count(&Task::is_live));
         let mut finished = self.slots.iter().filter(|task| self.is_finished(task)).peekable();
         match spec.mode {
-            Mode::Job => spec.constrained(FINISHED),
+            Mode::Job => spec.finished(),
             _ if finished.peek().is_none() => spec.clone(),
-            Mode::Replicated(_) => spec.scaled(live),
-            Mode::Global if live == 0 => spec.constrained(FINISHED),
+            Mode::Replicated(_) => spec.scaled(self.unfinished_replicas()),
+            Mode::Global if live == 0 => spec.finished(),
             Mode::Global => finished
                 .fold(spec.clone(), |spec, task| spec.constrained(&excluding(&task.node_id))),
         }

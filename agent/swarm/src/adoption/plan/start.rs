@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use weft_collections::SortedMap;
 
+use super::list;
 use crate::adoption::swarm::{
     Mode, MountKind, Record, Restart, Service, ServiceSpec, Swarm, Task, TaskState, excluding,
 };
@@ -15,8 +16,8 @@ const UPTIME_MAX: Duration = Duration::from_secs(60);
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Tasks can take minutes to pull their images, or to pass their health checks.
 const START_TIMEOUT: Duration = Duration::from_secs(300);
-/// The wait ends this early if each missing service has failed [`FAILURES_MAX`] times. No service
-/// is then starting that the others could be waiting for.
+/// The wait ends early if, for this long, each missing service has failed [`FAILURES_MAX`] times.
+/// No service is then starting that the others could be waiting for.
 const CRASH_TIMEOUT: Duration = Duration::from_secs(60);
 const FAILURES_MAX: usize = 3;
 /// The constraint with which the operator stops a global service that does not stay up.
@@ -27,6 +28,8 @@ const GIVEN_UP: &str = "node.id==none";
 pub(crate) struct Start {
     /// When each task, by id, was first seen running.
     running_since: SortedMap<String, Duration>,
+    /// When a service was last missing that had not failed [`FAILURES_MAX`] times.
+    last_slow: Duration,
 }
 
 /// The state of the services that must run again.
@@ -61,9 +64,12 @@ impl Start {
     ) -> Option<ServiceSpec> {
         let (spec, tasks) = (&service.spec, swarm.tasks_of(service));
         let own_mode = spec.saved.as_ref()?.mode;
+        if may_have_finished(record, service) {
+            return Some(spec.released().finished());
+        }
         let has_volumes = spec.has_mount(MountKind::Persistent);
         // A new task must not share a volume with its predecessor.
-        let occupies = |it: &&Task| it.may_have_container() && swarm.is_ready(&it.node_id);
+        let occupies = |it: &&Task| swarm.is_occupied_by(it);
         if spec.is_stopped()
             && has_volumes
             && tasks.iter().filter(|it| !it.is_desired).any(occupies)
@@ -73,10 +79,9 @@ impl Start {
         let (Mode::Replicated(replicas), Mode::Replicated(started)) = (own_mode, spec.mode) else {
             return Some(spec.released());
         };
-        let former = record.services.get(&service.id).map(|it| &it.nodes[..]).unwrap_or_default();
-        let usable = former.iter().filter(|id| swarm.accepts_tasks(id));
+        let usable = former_nodes(record, service).iter().filter(|id| swarm.accepts_tasks(id));
         let nodes = Vec::from_iter(usable.take(replicas as usize));
-        let stays_pinned = has_volumes && !nodes.is_empty() && nodes.len() == former.len();
+        let stays_pinned = stays_pinned(swarm, record, service);
         if lacks_nodes(spec, &tasks) {
             let gives_up = !stays_pinned && elapsed >= PLACEMENT_TIMEOUT;
             return gives_up.then(|| spec.released());
@@ -92,12 +97,29 @@ impl Start {
         Some(if is_unconstrained { spec.released() } else { spec.pinned(count as u64, pins) })
     }
 
+    /// Returns the update that ends the move's control of a service. Unless all services are up,
+    /// those with volumes keep their constraints, or they could start elsewhere without their data.
+    pub(crate) fn last_spec(
+        swarm: &Swarm,
+        record: &Record,
+        service: &Service,
+        are_all_up: bool,
+    ) -> Option<ServiceSpec> {
+        let spec = &service.spec;
+        if spec.saved.is_none() || !are_all_up && stays_pinned(swarm, record, service) {
+            return None;
+        }
+        let released = spec.released();
+        Some(if may_have_finished(record, service) { released.finished() } else { released })
+    }
+
     /// Records which tasks run, and returns the services that are not up.
     pub(crate) fn observe(&mut self, swarm: &Swarm, record: &Record, elapsed: Duration) -> Status {
-        let (mut status, mut timeout) = (Status::default(), Duration::ZERO);
+        let (mut status, mut allowance) = (Status::default(), Duration::ZERO);
         for service in &swarm.services {
             let Some(before) = record.services.get(&service.id) else { continue };
-            let (spec, tasks) = (&service.spec, swarm.tasks_of(service));
+            let (spec, mut tasks) = (&service.spec, swarm.tasks_of(service));
+            tasks.retain(|task| !is_history(spec, task));
             // The operator can scale a service down, and a global service needs its nodes.
             let limit = match spec.own_mode() {
                 Mode::Replicated(replicas) => replicas,
@@ -115,32 +137,69 @@ impl Start {
                 if task.runs() && swarm.is_ready(&task.node_id) {
                     let since = self.running_since.entry(task.id.clone()).or_insert(elapsed);
                     up += u64::from(elapsed - *since >= uptime);
-                } else if task.state == TaskState::Complete {
-                    complete +=
-                        u64::from(matches!(spec.restart, Restart::OnFailure | Restart::Never));
+                } else if has_succeeded(spec, task) {
+                    complete += 1;
                 }
             }
             let is_starting = Self::next_spec(swarm, record, service, Duration::MAX).is_some()
-                || lacks_nodes(spec, &tasks) && elapsed < PLACEMENT_TIMEOUT;
+                || lacks_nodes(spec, &tasks);
             if up + complete < needed || is_starting || spec.is_stopped() {
-                let failures = tasks.iter().filter(|task| task.has_exited()).count();
-                let limit = if failures >= FAILURES_MAX { CRASH_TIMEOUT } else { START_TIMEOUT };
-                timeout = timeout.max(limit + spec.start_period + uptime);
-                let (name, cause) = (spec.name.clone(), cause(swarm, &tasks, needed));
+                if tasks.iter().filter(|task| task.has_exited()).count() < FAILURES_MAX {
+                    self.last_slow = elapsed;
+                }
+                allowance = allowance.max(spec.start_period + uptime);
+                let (name, mut cause) = (spec.name.clone(), cause(swarm, &tasks, needed));
+                if stays_pinned(swarm, record, service) {
+                    let hosts = before.nodes.iter().map(|id| swarm.node_name(id).to_owned());
+                    cause += &format!("; its volumes keep it on {}", list(hosts.collect()));
+                }
                 status.missing.push(Missing { name, cause, stop_command: stop_command(spec) });
             } else if up < needed {
                 status.finished.push(spec.name.clone());
             }
         }
+        let timeout = START_TIMEOUT.min(self.last_slow + CRASH_TIMEOUT) + allowance;
         status.is_overdue = !status.missing.is_empty() && elapsed >= timeout;
         status
     }
 }
 
+/// Whether release 0.5.0 has stopped a service that had no running task, and that need not restart.
+pub(super) fn may_have_finished(record: &Record, service: &Service) -> bool {
+    let spec = &service.spec;
+    spec.saved.as_ref().is_some_and(|it| it.is_unexamined && it.mode != Mode::Replicated(0))
+        && spec.restart != Restart::Always
+        && record.services.get(&service.id).is_some_and(|before| before.running == 0)
+}
+
+fn former_nodes<'a>(record: &'a Record, service: &Service) -> &'a [String] {
+    record.services.get(&service.id).map(|it| &it.nodes[..]).unwrap_or_default()
+}
+
+/// Whether a service must keep to its former nodes until it is up, because they have its volumes.
+fn stays_pinned(swarm: &Swarm, record: &Record, service: &Service) -> bool {
+    let (spec, former) = (&service.spec, former_nodes(record, service));
+    spec.saved.as_ref().is_some_and(|saved| matches!(saved.mode, Mode::Replicated(1..)))
+        && spec.has_mount(MountKind::Persistent)
+        && !former.is_empty()
+        && former.iter().all(|id| swarm.accepts_tasks(id))
+}
+
+/// Whether a task has exited in a network that the service has left. A global service keeps those.
+fn is_history(spec: &ServiceSpec, task: &Task) -> bool {
+    task.has_exited() && !spec.networks.iter().all(|id| task.uses(id))
+}
+
+/// Whether a task has exited with status 0 since the move, and the Swarm does not replace it.
+fn has_succeeded(spec: &ServiceSpec, task: &Task) -> bool {
+    task.state == TaskState::Complete && spec.restart.accepts_success() && !is_history(spec, task)
+}
+
 /// Whether a pinned service has tasks without a node. The Swarm would replace those if the
 /// constraints changed.
 fn lacks_nodes(spec: &ServiceSpec, tasks: &[&Task]) -> bool {
-    let placed = tasks.iter().filter(|it| it.is_live() && it.may_have_container()).count() as u64;
+    let is_placed = |it: &Task| it.is_live() && it.may_have_container() || has_succeeded(spec, it);
+    let placed = tasks.iter().filter(|task| is_placed(task)).count() as u64;
     spec.saved.is_some() && matches!(spec.mode, Mode::Replicated(started) if placed < started)
 }
 

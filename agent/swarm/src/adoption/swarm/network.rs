@@ -37,6 +37,8 @@ pub(crate) struct Network {
     pub spec: NetworkSpec,
     /// Whether the network is `ingress`, or takes its settings from another network on each node.
     pub is_special: bool,
+    /// Whether the network is the result of a deliberate `--undo`.
+    pub is_undone: bool,
     /// The overlay that this network has replaced.
     pub original: Option<NetworkSpec>,
 }
@@ -70,6 +72,7 @@ impl Network {
             id: network.text("Id"),
             spec: NetworkSpec::read(spec),
             is_special: network.flag("Ingress") || !network.text("ConfigFrom/Network").is_empty(),
+            is_undone: network.has(&format!("Labels/{ADOPTION_UNDONE}")),
             original: Document::parse(&network.text(ADOPTED)).map(NetworkSpec::read),
         }
     }
@@ -164,7 +167,9 @@ impl NetworkSpec {
         let prefix = format!("{}_", self.stack.as_ref()?);
         let mut lines = match self.name.strip_prefix(&prefix) {
             Some(key) => format!("networks:\n  {key}:\n"),
-            None => format!("networks:\n  NETWORK:\n    name: {}\n", self.name),
+            None => {
+                format!("networks:\n  NETWORK: # its key in your file\n    name: {}\n", self.name)
+            }
         };
         lines += &format!("    driver: {SWARM_PLUGIN}");
         let mut heading = "\n    driver_opts:";

@@ -11,9 +11,12 @@ use weft_agent_client::docker_names::ADOPTION;
 
 use super::document::Document;
 use super::network::address;
+use super::task::{Task, TaskState};
 
 /// A constraint that no node meets. It stops a global service, which cannot be scaled.
 pub(crate) const NO_NODE: &str = "node.id==weft-adoption";
+/// The constraint that keeps a job or a finished global service from running again.
+const FINISHED: &str = "node.id==weft-finished";
 const CONSTRAINTS: &str = "TaskTemplate/Placement/Constraints";
 const NETWORKS: &str = "TaskTemplate/Networks";
 const REPLICAS: &str = "Mode/Replicated/Replicas";
@@ -56,7 +59,30 @@ pub(crate) enum Restart {
     /// After any exit, but a limited number of times.
     Limited,
     OnFailure,
+    /// After a failure, but a limited number of times.
+    LimitedOnFailure,
     Never,
+}
+
+impl Restart {
+    /// Whether a task has ended, and only an update would run it again. The task must be the last
+    /// of its slot: if the Swarm restarts a task, it creates the successor at once.
+    pub(crate) fn has_finished(self, task: &Task) -> bool {
+        let is_complete = task.state == TaskState::Complete;
+        match self {
+            Self::Always => false,
+            Self::OnFailure => is_complete,
+            Self::Limited | Self::LimitedOnFailure => {
+                is_complete || task.has_exited() && !task.is_desired
+            }
+            Self::Never => !task.is_live(),
+        }
+    }
+
+    /// Whether the Swarm never replaces a task that has exited with status 0.
+    pub(crate) fn accepts_success(self) -> bool {
+        matches!(self, Self::OnFailure | Self::LimitedOnFailure | Self::Never)
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -111,7 +137,33 @@ pub(crate) struct Saved {
     networks: Vec<Document>,
     /// The constraints that keep the tasks on their nodes. Release 0.5.0 adds none.
     pins: Vec<String>,
+    /// Whether the move has begun to start the service again.
+    is_pinned: bool,
+    /// Whether release 0.5.0 has stopped the service. It does not refuse finished services.
+    pub is_unexamined: bool,
     document: Document,
+}
+
+impl Saved {
+    /// A pinned service runs, so the operator can change its replicas and networks. Those changes
+    /// replace the saved settings.
+    fn read(mut saved: Document, spec: &Document) -> Self {
+        let is_pinned = saved.has("Started");
+        if is_pinned {
+            saved.set_items("Networks", attachments(spec));
+            if saved.number("Started") != spec.number(REPLICAS) {
+                saved.set("Mode", spec.part("Mode").0);
+            }
+        }
+        Self {
+            mode: Mode::read(&saved),
+            networks: saved.items("Networks"),
+            pins: saved.texts("Pins", ""),
+            is_pinned,
+            is_unexamined: !saved.has("Pins"),
+            document: saved,
+        }
+    }
 }
 
 impl Service {
@@ -162,18 +214,15 @@ impl ServiceSpec {
     pub(crate) fn read(spec: Document) -> Self {
         let (task, attachments) = (spec.part("TaskTemplate"), attachments(&spec));
         let container = task.part("ContainerSpec");
+        let is_limited = task.number("RestartPolicy/MaxAttempts") > 0;
         let restart = match task.text("RestartPolicy/Condition").as_str() {
             "none" => Restart::Never,
+            "on-failure" if is_limited => Restart::LimitedOnFailure,
             "on-failure" => Restart::OnFailure,
-            _ if task.number("RestartPolicy/MaxAttempts") > 0 => Restart::Limited,
+            _ if is_limited => Restart::Limited,
             _ => Restart::Always,
         };
-        let saved = Document::parse(&spec.text(&label())).map(|saved| Saved {
-            mode: Mode::read(&saved),
-            networks: saved.items("Networks"),
-            pins: saved.texts("Pins", ""),
-            document: saved,
-        });
+        let saved = Document::parse(&spec.text(&label())).map(|saved| Saved::read(saved, &spec));
         let is_random = |port: &Document| {
             port.text("PublishMode") == "host" && port.number("PublishedPort") == 0
         };
@@ -222,7 +271,7 @@ impl ServiceSpec {
 
     /// Whether a move has stopped the service, and has not begun to start it again.
     pub(crate) fn is_stopped(&self) -> bool {
-        self.saved.is_some()
+        self.saved.as_ref().is_some_and(|saved| !saved.is_pinned)
             && (self.mode == Mode::Replicated(0) || self.constraints.iter().any(|it| it == NO_NODE))
     }
 
@@ -242,8 +291,19 @@ impl ServiceSpec {
         Self::read(spec)
     }
 
+    /// Keeps all tasks from running, also after the move.
+    pub(crate) fn finished(&self) -> Self {
+        match self.mode {
+            Mode::Replicated(_) => self.scaled(0),
+            Mode::Global | Mode::Job => self.constrained(FINISHED),
+        }
+    }
+
     /// Stops the service, and saves its settings unless an earlier run has.
     pub(crate) fn stopped(&self, network_id: &str, network_name: &str) -> Self {
+        if self.saved.as_ref().is_some_and(|saved| saved.is_pinned) {
+            return self.released().stopped(network_id, network_name);
+        }
         let mut spec = self.document.clone();
         if self.saved.is_none() {
             let (mut saved, mut networks) = (Document::object(), attachments(&spec));
@@ -254,6 +314,7 @@ impl ServiceSpec {
             }
             saved.set("Mode", spec.part("Mode").0);
             saved.set_items("Networks", networks);
+            saved.set_items("Pins", Vec::new());
             spec.set(&label(), saved.0.to_string().into());
         }
         match self.mode {
@@ -278,8 +339,10 @@ impl ServiceSpec {
         let mut spec = released.document;
         spec.set(CONSTRAINTS, [released.constraints, pins.clone()].concat().into());
         saved.set("Pins", pins.into());
+        saved.set("Started", replicas.into());
         spec.set(&label(), saved.0.to_string().into());
-        Self::read(spec).scaled(replicas)
+        spec.set(REPLICAS, replicas.into());
+        Self::read(spec)
     }
 
     /// Restores the saved settings. A running task stays if only its constraints change.

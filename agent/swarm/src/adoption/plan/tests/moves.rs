@@ -49,8 +49,22 @@ fn undo_creates_the_original_overlay_with_a_label_that_a_recovery_omits() {
     let undone = plan(&swarm, Driver::Overlay).new;
     assert_eq!(undone.json()["Labels"], json!({"team": "a", "weft-adoption-undone": "true"}));
     assert_eq!(Network::read(&Document(undone.json().clone())).spec, original.spec);
-    let recovery = Plan::recovery(&swarm, &request(Driver::Overlay, false)).unwrap().unwrap();
-    assert_eq!(recovery.new, original.spec);
+    let recovered = |old: Network| {
+        let failed = plan(&Swarm { network: Some(old), ..shop() }, Driver::Weft);
+        Plan::recovery(&swarm, &failed).unwrap().unwrap().new
+    };
+    assert_eq!(recovered(original.clone()), original.spec);
+    // The overlay of an earlier --undo keeps its label.
+    assert_eq!(recovered(Network::read(&Document(undone.json().clone()))), undone);
+}
+
+#[test]
+fn a_recovery_records_the_operators_command() {
+    let failed = forced(&shop());
+    let swarm = adopted(interrupted(shop(), &failed));
+    let recovery = Plan::recovery(&swarm, &failed).unwrap().unwrap();
+    assert_eq!(recovery.target, Driver::Weft);
+    assert!(recovery.record.is_undo && recovery.record.is_forced);
 }
 
 #[test]
@@ -103,6 +117,8 @@ fn another_manager_resumes_only_if_the_first_is_down() {
     swarm.host = "h2".to_owned();
     assert!(failure(&swarm, Driver::Weft).ends_with("run `weft swarm adopt shop --undo` on `h1`"));
     swarm.nodes[0].is_ready = false;
+    assert!(failure(&swarm, Driver::Weft).contains("a move is unfinished"));
+    swarm.nodes[0].is_down = true;
     assert_eq!(plan(&swarm, Driver::Weft).record.host, "h1");
 }
 
@@ -117,7 +133,7 @@ fn a_stacks_network_gets_the_lines_for_its_file() {
     );
     assert_eq!(
         lines(&[stack, ("Options/encrypted", json!(""))]).unwrap(),
-        "networks:\n  NETWORK:\n    name: shop\n    driver: weft:latest\n    driver_opts:\n      \
-         encrypted: \"true\""
+        "networks:\n  NETWORK: # its key in your file\n    name: shop\n    \
+         driver: weft:latest\n    driver_opts:\n      encrypted: \"true\""
     );
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::adoption::plan::{Start, Status};
-use crate::adoption::swarm::{Mode, ServiceSpec, TaskState};
+use crate::adoption::swarm::{Mode, ServiceSpec, TaskState, Update};
 
 /// A service that a move has stopped, and the record of that move.
 struct Stopped {
@@ -43,6 +43,16 @@ impl Stopped {
 
     fn add_task(&mut self, slot: u64, node: &str, state: &str) {
         self.swarm.tasks.push(task(&self.swarm.services[0], slot, node, state));
+    }
+
+    /// Changes the service's specification, as the operator would.
+    fn edit(&mut self, fields: &[(&str, Value)]) {
+        let spec = &mut self.swarm.services[0].spec;
+        *spec = ServiceSpec::read(with(spec.json().clone(), fields));
+    }
+
+    fn last(&self, are_all_up: bool) -> Option<ServiceSpec> {
+        Start::last_spec(&self.swarm, &self.record, &self.swarm.services[0], are_all_up)
     }
 
     fn status(&mut self, seconds: u64) -> Status {
@@ -89,6 +99,8 @@ fn a_task_does_not_start_while_its_predecessor_has_the_volume() {
     let mut db = Stopped::new(Some("data"), &["h2"]);
     db.add_task(1, "h2", "running");
     db.swarm.tasks[0].is_desired = false;
+    // A new leader does not know the node's state yet.
+    db.swarm.nodes[1].is_ready = false;
     assert_eq!(db.advance(0), "no update");
     assert_eq!(db.status(0).missing.len(), 1);
 }
@@ -134,6 +146,7 @@ fn a_crashing_service_is_given_up_earlier_than_a_slow_one() {
     let mut web = started();
     web.swarm.tasks[0].state = TaskState::Starting;
     assert!(!web.status(300).is_overdue && web.status(310).is_overdue);
+    web.start = Start::default();
     for _ in 0..3 {
         web.add_task(1, "h1", "failed");
     }
@@ -162,4 +175,82 @@ fn the_suggested_constraint_ends_the_wait_for_a_global_service() {
     assert!(logs.status(0).missing[0].stop_command.ends_with("-add node.id==none web"));
     logs.swarm.services[0].spec = logs.swarm.services[0].spec.constrained("node.id==none");
     assert_eq!(logs.status(0), Status::default());
+}
+
+#[test]
+fn a_service_that_cannot_start_beside_its_volume_stays_pinned_until_it_is_scaled_to_zero() {
+    let mut db = Stopped::new(Some("data"), &["h2"]);
+    db.record.services.values_mut().for_each(|service| service.running = 0);
+    assert_eq!(db.last(false), None);
+    db.advance(0);
+    db.add_task(1, "", "pending");
+    let status = db.status(310);
+    assert!(status.is_overdue && status.missing[0].cause.ends_with("keep it on h2"));
+    assert_eq!(db.last(false), None);
+    assert!(db.last(true).is_some_and(|spec| spec.constraints.is_empty()));
+    db.edit(&[("Mode/Replicated/Replicas", json!(0))]);
+    assert_eq!(db.advance(0), "released Replicated(0)");
+    assert_eq!(db.status(0), Status::default());
+    assert!(Stopped::new(None, &["h2"]).last(false).is_some());
+}
+
+#[test]
+fn the_operators_changes_to_a_pinned_service_stay() {
+    let mut db = Stopped::new(Some("data"), &["h2"]);
+    db.advance(0);
+    let networks = json!([{"Target": NETWORK_ID}, {"Target": "added"}]);
+    db.edit(&[("Mode/Replicated/Replicas", json!(3)), ("TaskTemplate/Networks", networks)]);
+    let released = db.last(true).expect("an update");
+    assert_eq!(released.mode, Mode::Replicated(3));
+    assert_eq!(released.networks, [NETWORK_ID, "added"]);
+
+    db.add_task(1, "h2", "running");
+    db.swarm.services[0].update = Update::Paused;
+    let undo = plan(&adopted(Swarm { record: Some(db.record), ..db.swarm }), Driver::Overlay);
+    assert!(undo.concerns.refuses(Kind::UpdatePaused));
+    let stopped = &undo.stops[0].stopped;
+    assert!(stopped.is_stopped() && stopped.own_mode() == Mode::Replicated(3));
+    assert_eq!(stopped.detached(NETWORK_ID).released().networks, ["shop", "added"]);
+}
+
+#[test]
+fn a_crashing_service_gets_a_minute_after_a_slow_dependency() {
+    let mut app = started();
+    let db = service(&[("ID", json!("db-id")), ("Spec/Name", json!("db"))]);
+    app.record.services.insert(db.id.clone(), app.record.services["web-id"].clone());
+    app.swarm.tasks = vec![task(&db, 1, "h1", "running")];
+    app.swarm.services.push(db);
+    for _ in 0..3 {
+        app.add_task(1, "h1", "failed");
+    }
+    assert_eq!((app.status(65).missing.len(), app.status(74).missing.len()), (2, 2));
+    let status = app.status(75);
+    assert!(status.missing.len() == 1 && !status.is_overdue);
+    assert!(app.status(144).is_overdue);
+}
+
+#[test]
+fn tasks_that_ended_in_the_old_network_do_not_count() {
+    let mut web = started();
+    web.edit(&[("TaskTemplate/RestartPolicy/Condition", json!("on-failure"))]);
+    let old = |state| task(&service(&[]), 1, "h1", state);
+    web.swarm.tasks = ["complete", "failed", "failed", "failed"].map(old).into();
+    let status = web.status(100);
+    assert!(status.missing.len() == 1 && !status.is_overdue);
+    web.add_task(1, "h1", "complete");
+    assert_eq!(web.status(101).finished, ["web"]);
+}
+
+#[test]
+fn a_finished_service_that_release_0_5_0_has_stopped_does_not_run_again() {
+    let mut job = Stopped::new(None, &["h1"]);
+    job.record.services.values_mut().for_each(|service| *service = Default::default());
+    job.edit(&[("TaskTemplate/RestartPolicy/Condition", json!("none"))]);
+    assert_eq!(job.next(0).expect("an update").mode, Mode::Replicated(1));
+    let saved = json!({"Mode": {"Replicated": {"Replicas": 1}}, "Networks": [{"Target": "shop"}]});
+    job.edit(&[("Labels/weft-adoption", json!(saved.to_string()))]);
+    let resumed = Swarm { record: Some(job.record.clone()), ..job.swarm.clone() };
+    assert_eq!(judge(&resumed), [Verdict::Warn(Kind::MayHaveFinished)]);
+    assert_eq!(job.last(false).expect("an update").mode, Mode::Replicated(0));
+    assert_eq!(job.advance(0), "released Replicated(0)");
 }

@@ -31,7 +31,9 @@ fn a_task_that_has_ended_for_good_is_refused() {
         ("none", 0, "shutdown", Refuse(Kind::Finished)),
         ("on-failure", 0, "complete", Refuse(Kind::Finished)),
         ("any", 2, "complete", Refuse(Kind::Finished)),
-        ("on-failure", 2, "failed", Warn(Kind::Crashing)),
+        ("on-failure", 2, "failed", Refuse(Kind::Finished)),
+        ("any", 2, "failed", Refuse(Kind::Finished)),
+        ("on-failure", 0, "failed", Warn(Kind::Crashing)),
         ("any", 0, "complete", Warn(Kind::Crashing)),
     ] {
         let policy = json!({"Condition": condition, "MaxAttempts": attempts});
@@ -109,7 +111,7 @@ fn a_silent_node_is_refused_only_if_it_has_a_volume() {
     {
         let mut swarm = swarm_with(service(&fields), &["h2"]);
         swarm.nodes[1].is_ready = false;
-        assert_eq!((judge(&swarm), must_run(&swarm)), (expected, 0));
+        assert_eq!((judge(&swarm), must_run(&swarm)), (expected, 1));
     }
 }
 
@@ -176,4 +178,34 @@ fn containers_that_cannot_be_reconnected_are_refused_even_with_force() {
     let refusal = forced(&swarm).concerns.refusal(true).expect("a refusal").report();
     assert!(refusal.contains("`docker network disconnect shop far` on `h2`"), "{refusal}");
     assert!(!refusal.contains("add --force"), "{refusal}");
+}
+
+#[test]
+fn a_failed_task_with_attempts_left_has_not_finished() {
+    let policy = json!({"Condition": "on-failure", "MaxAttempts": 2});
+    let limited = service(&[("Spec/TaskTemplate/RestartPolicy", policy)]);
+    let mut swarm = with_states(limited.clone(), &["failed"]);
+    swarm.tasks.push(task(&limited, 1, "h1", "ready"));
+    assert_eq!(judge(&swarm), [Warn(Kind::Crashing)]);
+}
+
+#[test]
+fn no_replica_gets_the_number_of_a_finished_slot() {
+    let shard = ("Spec/TaskTemplate/ContainerSpec/Env", json!(["SHARD={{.Task.Slot}}"]));
+    let shards = service(&[(CONDITION, json!("on-failure")), (REPLICAS, json!(3)), shard]);
+    let mut swarm = with_states(shards, &["running", "complete", "running"]);
+    assert_eq!(hint(&swarm), "run `docker service scale --detach web=1`");
+    assert_eq!(forced(&swarm).stops[0].stopped.released().mode, Mode::Replicated(1));
+    swarm.tasks.remove(1);
+    assert_eq!(judge(&swarm), [Warn(Kind::Renumbered)]);
+}
+
+#[test]
+fn undo_names_the_agents_before_the_rollback_that_needs_them() {
+    let swarm = swarm_with(service(&[("UpdateStatus/State", json!("paused"))]), &["h1"]);
+    let hint = |plan: Plan| plan.refusal().unwrap().hint().unwrap().to_owned();
+    assert!(hint(plan(&swarm, Driver::Weft)).starts_with("run `docker service rollback"));
+    let undo = hint(plan(&adopted(swarm), Driver::Overlay));
+    assert!(undo.starts_with("start any Weft agent"), "{undo}");
+    assert!(undo.contains("then run `docker service rollback"), "{undo}");
 }
