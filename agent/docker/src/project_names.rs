@@ -174,6 +174,14 @@ fn of_containers(node: &Node, engine: &Snapshot, stored: &Records) -> Records {
         let names = ProjectNames { all: container.names.clone(), networks };
         all.entry((source, container.project.clone())).or_default().merge(&names);
     }
+    for ((_, project), names) in &mut all {
+        // A single service outlasts its containers, as during a move to another host.
+        for network in names.networks.keys().map(|id| node.catalog().network(*id)) {
+            let own =
+                network.singles().iter().filter(|it| it.declared_in.project() == Some(project));
+            names.all.extend(own.map(|single| single.name.clone()));
+        }
+    }
     let others = stored.iter().filter(|((of, _), it)| *of != source && !it.networks.is_empty());
     let elsewhere: SortedSet<_> = others.map(|((_, project), _)| project).collect();
     all.retain(|(_, project), names| !names.networks.is_empty() || elsewhere.contains(project));
