@@ -178,8 +178,10 @@ impl Client<'_> {
         }
     }
 
+    /// Prefers the client's host, because the bridges of all hosts have the same subnets.
     fn container_at(&self, address: IpAddr) -> Option<&Container> {
-        self.containers.iter().find(|it| it.addresses.contains(&address))
+        let owners = self.containers.iter().filter(|it| it.addresses.contains(&address));
+        owners.min_by_key(|it| it.host != self.own.host)
     }
 
     /// Checks that each address leads to expected servers, and all of them together to all.

@@ -210,7 +210,7 @@ impl Cluster {
             show(&engine.name, line, &|words| engine.docker(words));
         }
         for host in self.docker.testbed.hosts.iter().filter(|host| host.runs()) {
-            for line in ["weft ps", "weft service ls", "weft doctor"] {
+            for line in ["weft ps", "weft service ls", "weft doctor", "weft flows --denied"] {
                 show(&host.name, line, &|words| host.weft(words));
             }
         }

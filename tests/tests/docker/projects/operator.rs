@@ -235,10 +235,9 @@ impl Trial {
             until(&self.progress, &mut || {
                 let left = engine.cli.list("/containers/json?all=true").ok_or("no engine")?;
                 let ids = Vec::from_iter(left.iter().filter_map(|it| it["Id"].as_str()));
-                if self.model.plan.mode == Mode::Compose && !ids.is_empty() {
-                    return succeeded(&engine.docker(&[&["rm", "--force"], &ids[..]].concat()));
-                }
-                ensure(ids.is_empty(), || format!("{} has containers", engine.name))
+                // A Swarm can leave behind the tasks that a power failure has ended.
+                let remove = || engine.docker(&[&["rm", "--force"], &ids[..]].concat());
+                if ids.is_empty() { Ok(()) } else { succeeded(&remove()) }
             });
             if self.model.plan.mode == Mode::Compose {
                 let filter = "--filter=label=com.docker.compose.project";

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use serde_json::Value;
+use weft_tests::testbed::Cli;
 
 use super::cluster::until;
 use super::plan::{CLIENT, Mode, PORT, Plan, Project, Publish, Service, ServiceId, Step};
@@ -39,6 +40,15 @@ fn resolved_by(trial: &Trial, arguments: &str, rule: &str) -> BTreeSet<String> {
 
 fn set(names: &[&str]) -> BTreeSet<String> {
     names.iter().map(|name| (*name).to_owned()).collect()
+}
+
+/// Resumes a container, because a host's teardown cannot end frozen processes.
+struct Paused(Cli, &'static str);
+
+impl Drop for Paused {
+    fn drop(&mut self) {
+        self.0.run(&["unpause", self.1]);
+    }
 }
 
 mod tier_long {
@@ -134,6 +144,22 @@ mod tier_long {
         assert_eq!(listed_services(&trial), listed.into());
         // As in a blue-green deployment, the port outlives the project that opened it.
         trial.run(&[Step::Down(0), Step::Up(0), Step::Stop(BLOG), Step::Start(BLOG)]);
+    }
+
+    #[test]
+    fn a_shared_port_avoids_a_project_whose_only_backend_is_paused() {
+        let web =
+            |host| [Service { publish: Some(Publish::Shared), ..Service::new("web", &[host]) }];
+        let mut trial = Trial::start(shop_and_blog(Mode::Compose, &web(0), &web(1)));
+        let (port, _) = trial.model.plan.published(SHOP).expect("a port");
+        let (to, shop) = ((trial.host().address(), port).into(), trial.model.servers(&[SHOP]));
+        trial.watch.disturb(&[BLOG]);
+        let cli = trial.cluster.docker.engines[1].cli.clone();
+        cli.run(&["pause", "blog-web-1"]).done();
+        let _paused = Paused(cli, "blog-web-1");
+        let outside = &trial.cluster.outside.namespace;
+        // Several rounds, because one can miss the paused backend by chance.
+        until("the port", &mut || (0..3).try_for_each(|_| clients::reaches(outside, to, &shop)));
     }
 
     #[test]
