@@ -43,11 +43,12 @@ use table::{Row, Table};
 /// Time limit for one part of the benchmark, including the setup of its test cluster.
 const PART_MAX: Duration = Duration::from_secs(1800);
 
-const USAGE: &str = "usage: bench --weft PROGRAM [--markdown FILE] [--only PART]...
+const USAGE: &str = "\
+usage: bench --weft PROGRAM [--baseline PROGRAM] [--markdown FILE] [--only PART]...
        bench --weft PROGRAM --path NAME,CLIENT_NETNS,SERVER_NETNS,ADDRESS:PORT...
 parts: entries attach peers addresses race paths policy idle metrics insight background trace
        networks page strangers docker names forwarding maps services cni repair failover
-       half-failures probing observation scale";
+       half-failures probing observation projects scale";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Part {
@@ -77,11 +78,12 @@ enum Part {
     HalfFailures,
     Probing,
     Observation,
+    Projects,
     Scale,
 }
 
 /// The parts of the benchmark and their names, in the order of the result table.
-const PARTS: [(&str, Part); 27] = [
+const PARTS: [(&str, Part); 28] = [
     ("entries", Part::Entries),
     ("attach", Part::Attach),
     ("peers", Part::Peers),
@@ -108,11 +110,14 @@ const PARTS: [(&str, Part); 27] = [
     ("half-failures", Part::HalfFailures),
     ("probing", Part::Probing),
     ("observation", Part::Observation),
+    ("projects", Part::Projects),
     ("scale", Part::Scale),
 ];
 
 struct Arguments {
     weft: PathBuf,
+    /// Release 0.5.0, built with the same profile as `weft`.
+    baseline: Option<PathBuf>,
     markdown: Option<PathBuf>,
     parts: Vec<(&'static str, Part)>,
     paths: Vec<race::prepared::Path>,
@@ -137,10 +142,12 @@ fn main() -> ExitCode {
 
 fn arguments(mut given: impl Iterator<Item = String>) -> anyhow::Result<Arguments> {
     let (mut weft, mut markdown, mut parts, mut paths) = (None, None, Vec::new(), Vec::new());
+    let mut baseline = None;
     while let Some(flag) = given.next() {
         let value = given.next().with_context(|| format!("`{flag}` needs a value"))?;
         match flag.as_str() {
             "--weft" => weft = Some(PathBuf::from(value)),
+            "--baseline" => baseline = Some(PathBuf::from(value)),
             "--markdown" => markdown = Some(PathBuf::from(value)),
             "--path" => paths.push(race::prepared::Path::parse(&value)?),
             "--only" => {
@@ -155,7 +162,7 @@ fn arguments(mut given: impl Iterator<Item = String>) -> anyhow::Result<Argument
     }
     let weft = weft.context("`--weft` is missing")?;
     let weft = weft.canonicalize().with_context(|| format!("program `{}`", weft.display()))?;
-    Ok(Arguments { weft, markdown, parts, paths })
+    Ok(Arguments { weft, baseline, markdown, parts, paths })
 }
 
 fn run(arguments: Arguments) -> anyhow::Result<()> {
@@ -168,7 +175,7 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
     let mut table = runtime.block_on(async {
         let beds = Fixtures::new(arguments.weft.clone());
         tokio::select! {
-            table = measure(&beds, &arguments.parts) => {
+            table = measure(&beds, &arguments) => {
                 beds.sweep().await;
                 Ok(table)
             }
@@ -189,14 +196,14 @@ fn run(arguments: Arguments) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn measure(beds: &Fixtures, parts: &[(&'static str, Part)]) -> Table {
+async fn measure(beds: &Fixtures, arguments: &Arguments) -> Table {
     let mut table = Table::default();
-    for (name, part) in parts {
+    for (name, part) in &arguments.parts {
         eprintln!("bench: {name} ...");
         table.note_load();
         let begin = Instant::now();
         // Use a separate task, so that a panic fails only this part and cleanup still runs.
-        let work = tokio::spawn(one(*part, beds.clone()));
+        let work = tokio::spawn(one(*part, beds.clone(), arguments.baseline.clone()));
         let abort = work.abort_handle();
         let rows = match tokio::time::timeout(PART_MAX, work).await {
             Ok(Ok(Ok(rows))) => rows,
@@ -214,7 +221,7 @@ async fn measure(beds: &Fixtures, parts: &[(&'static str, Part)]) -> Table {
     table
 }
 
-async fn one(part: Part, beds: Fixtures) -> anyhow::Result<Vec<Row>> {
+async fn one(part: Part, beds: Fixtures, baseline: Option<PathBuf>) -> anyhow::Result<Vec<Row>> {
     match part {
         Part::Entries => entries::measure(&beds).await,
         Part::Attach => attach::measure(&beds).await,
@@ -242,6 +249,7 @@ async fn one(part: Part, beds: Fixtures) -> anyhow::Result<Vec<Row>> {
         Part::HalfFailures => failover::half_failures::measure().await,
         Part::Probing => background::measure_probing().await,
         Part::Observation => race::observation::measure().await,
+        Part::Projects => race::projects::measure(baseline).await,
         Part::Scale => scale::measure(&beds).await,
     }
 }

@@ -12,6 +12,7 @@ pub(crate) mod paths;
 mod picture;
 pub(crate) mod policy;
 pub(crate) mod prepared;
+pub(crate) mod projects;
 mod propagation;
 mod ratios;
 mod sites;
