@@ -64,7 +64,7 @@ impl Directory {
                 (!status.state.probably_works()).then_some(Update::Avoided(network, endpoint));
             [Update::ContainerStatus(network, endpoint, status)].into_iter().chain(avoided)
         });
-        let withheld = Update::WithheldNames(self.zone.withheld.iter().cloned().collect());
+        let withheld = Update::WithheldNames(self.zone.withheld.clone().into_iter().collect());
         [balanced, services, withheld, Update::EgressFilters(self.egress_filters.clone())]
             .into_iter()
             .chain(self.zone.projects.snapshot().into_iter().map(Update::Projects))
@@ -328,7 +328,8 @@ impl Directory {
     /// precedence.
     pub fn probe(&self, query: &[u8], view: &View) -> Option<(Vec<u8>, Vec<IpNetwork>)> {
         let name = asked_name(query)?;
-        let found = self.search(view).find(&name).filter(|found| found.addresses.is_some())?;
+        let search = Some(self.search(view)).filter(|it| !it.may_lead_to_standby(&name))?;
+        let found = search.find(&name).filter(|found| found.addresses.is_some())?;
         // In a network with project names, the engine's answer may be another project's container.
         let later = view.networks.iter().enumerate().filter(|(position, network)| {
             *position >= found.position

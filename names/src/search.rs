@@ -79,7 +79,10 @@ impl Search<'_> {
                 let name = link.map_or(name, String::as_str);
                 let Some(id) = network.id else {
                     let set = self.engine_sets.get(&network.engine_set);
-                    if !network.is_opaque && set.is_some_and(|names| names.contains(name)) {
+                    if !network.is_opaque
+                        && set.is_some_and(|names| names.contains(name))
+                        && !self.is_own_standby(name)
+                    {
                         return Some(Found { position, addresses: None });
                     }
                     continue;
@@ -145,18 +148,37 @@ impl Search<'_> {
         let name = name.to_ascii_lowercase();
         self.view.networks.iter().any(|network| {
             let Some(id) = network.id else { return false };
-            let names = || network.unqualified(&name).into_iter().chain([&*name]);
-            let mut targets = names().map(|it| network.links.get(it).map_or(it, String::as_str));
-            if targets.any(|name| self.zone.withheld.contains(&(id, name.to_owned()))) {
-                return true;
-            }
-            names().any(|name| {
-                self.zone.is_contested(id, name, self.project())
-                    && (self.is_unidentified()
-                        || self.owner_of(name).is_some()
-                        || !self.zone.reserving(id, name).is_empty())
+            network.targets(&name).any(|name| {
+                self.standby_projects(id, name).is_some()
+                    || (self.zone.is_contested(id, name, self.project())
+                        && (self.is_unidentified()
+                            || self.owner_of(name).is_some()
+                            || !self.zone.reserving(id, name).is_empty()))
             })
         })
+    }
+
+    /// Returns `None` unless a standby container may have a lower-case name in a network.
+    fn standby_projects(&self, network: NetworkId, name: &str) -> Option<&Vec<Project>> {
+        let all = Some(&self.zone.withheld).filter(|all| !all.is_empty())?;
+        all.get(&(network, name.to_owned()))
+    }
+
+    /// Whether a lower-case name belongs to a single service of the client's project on another
+    /// host. In the engine's own networks, that name can only be a standby's.
+    fn is_own_standby(&self, name: &str) -> bool {
+        let mut all =
+            self.view.networks.iter().filter_map(|it| self.standby_projects(it.id?, name));
+        all.any(|projects| self.project().is_some_and(|own| projects.contains(own)))
+    }
+
+    /// Whether the engine must not answer a query from any network.
+    pub(crate) fn may_lead_to_standby(&self, name: &str) -> bool {
+        if self.zone.withheld.is_empty() {
+            return false;
+        }
+        let name = name.to_ascii_lowercase();
+        self.view.networks.iter().any(|it| it.targets(&name).any(|it| self.is_own_standby(it)))
     }
 
     fn idle_service(&self, network: NetworkId, name: &str) -> Option<BTreeSet<IpAddr>> {

@@ -111,7 +111,8 @@ pub enum Update {
     #[doc(hidden)]
     Projects(ProjectUpdate),
     /// Replaces the lower-case names that the engine must not answer from a network, because they
-    /// belong to a single service on another host.
+    /// belong to a single service on another host. For the listed projects' clients, the engine
+    /// must not answer the name from its own networks either.
     #[doc(hidden)]
-    WithheldNames(Vec<(NetworkId, String)>),
+    WithheldNames(Vec<((NetworkId, String), Vec<crate::Project>)>),
 }

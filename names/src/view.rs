@@ -102,6 +102,12 @@ impl ViewNetwork {
         let mut suffixes = self.names.iter().map(|suffix| suffix.to_ascii_lowercase());
         suffixes.find_map(|suffix| name.strip_suffix(&suffix)?.strip_suffix('.'))
     }
+
+    /// Lists the container names to which a lower-case query can refer in this network.
+    pub(crate) fn targets<'n>(&'n self, name: &'n str) -> impl Iterator<Item = &'n str> {
+        let names = self.unqualified(name).into_iter().chain([name]);
+        names.map(|it| self.links.get(it).map_or(it, String::as_str))
+    }
 }
 
 impl View {

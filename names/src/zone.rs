@@ -91,7 +91,7 @@ pub struct Zone {
     pub(crate) swarm: swarm::Swarm,
     pub(crate) projects: projects::Projects,
     /// See [`Update::WithheldNames`](crate::Update::WithheldNames).
-    pub(crate) withheld: SortedSet<(NetworkId, String)>,
+    pub(crate) withheld: SortedMap<(NetworkId, String), Vec<crate::Project>>,
 }
 
 /// A service, whose name resolves to its virtual IPs instead of its containers' addresses.

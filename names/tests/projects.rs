@@ -185,6 +185,41 @@ fn the_engine_may_answer_a_withheld_name_only_from_its_own_networks() {
 }
 
 #[test]
+fn a_link_to_a_stopped_container_does_not_lead_to_another_project() {
+    let (mut resolver, mut view) = (Resolver::new(), view(BLOG_WEB));
+    view.networks[0].links.insert("database".to_owned(), "db".to_owned());
+    assert_eq!(resolver.resolve_in(&view, "database"), Some(vec![2]));
+    resolver.stop(2, "blog", "db");
+    for name in ["database", "database.apps"] {
+        assert_eq!(resolver.resolve_in(&view, name), None);
+        assert!(resolver.0.withheld(&weft_names::ask(0, name).unwrap(), &view).is_some(), "{name}");
+    }
+}
+
+#[test]
+fn a_bridge_does_not_lead_a_project_to_its_standby() {
+    let mut resolver = Resolver::new();
+    let (set, names) = ("bridge".to_owned(), ["db".to_owned()].into());
+    resolver.0.apply(Update::EngineNames { set, names });
+    let withheld = ((SHARED, "db".to_owned()), vec!["blog".parse().unwrap()]);
+    resolver.0.apply(Update::WithheldNames(vec![withheld]));
+    let [blog, wiki] = [BLOG_WEB, WIKI_WEB].map(|client| {
+        let (mut view, mut bridge) = (view(client), ViewNetwork::engine("bridge".to_owned()));
+        bridge.names.push("default".to_owned());
+        view.networks.insert(0, bridge);
+        view
+    });
+    let query = |name| weft_names::ask(0, name).unwrap();
+    assert_eq!(resolver.resolve_in(&blog, "db"), Some(vec![2]));
+    assert!(resolver.0.probe(&query("db"), &blog).is_none());
+    assert!(resolver.0.is_for_engine(&query("db"), &wiki));
+    resolver.stop(2, "blog", "db");
+    for name in ["db", "db.default"] {
+        assert!(resolver.0.withheld(&query(name), &blog).unwrap().alternatives.is_empty());
+    }
+}
+
+#[test]
 fn an_alias_never_takes_another_projects_unique_names() {
     let mut resolver = Resolver::new();
     resolver.compose(SHARED, 5, ("wiki", "copy"), &["blog-web-1", "blog_web"], &[]);

@@ -35,12 +35,14 @@ impl Directory {
     #[doc(hidden)]
     pub fn withheld(&self, query: &[u8], view: &View) -> Option<Withheld> {
         let (name, search) = (asked_name(query)?, self.search(view));
-        if !search.withholds(&name) {
+        let may_lead_to_standby = search.may_lead_to_standby(&name);
+        if !may_lead_to_standby && !search.withholds(&name) {
             return None;
         }
         let others = view.networks.iter().filter(|network| network.id.is_none());
         let qualified = others.filter_map(|it| Some(format!("{name}.{}", it.names.first()?)));
-        let alternatives = [name.clone()].into_iter().chain(qualified);
+        let alternatives =
+            [name.clone()].into_iter().chain(qualified).filter(|_| !may_lead_to_standby);
         let alternatives =
             alternatives.filter_map(|it| crate::ask(0, &it).zip(renamed(query, &it)));
         let weft = view.networks.iter().filter(|network| network.id.is_some());

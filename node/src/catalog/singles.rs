@@ -4,7 +4,7 @@
 //! DNS, load balancing and published ports all follow that mark.
 
 use weft_api::{NetworkId, NodeId};
-use weft_collections::{SortedMap, SortedSet};
+use weft_collections::SortedMap;
 use weft_names::{Project, TASKS, Update};
 
 use super::{Catalog, Container, Network};
@@ -17,6 +17,8 @@ pub struct Single {
     pub name: String,
     /// The scope of the declaration: a label's project, or the network for a command.
     pub declared_in: Scope,
+    /// The scopes of the name's other declarations, if the network's projects share the name.
+    pub(crate) also_declared_in: Vec<Scope>,
     /// The containers that it applies to. That is the network if its projects share the name.
     pub scope: Scope,
     /// `None` until a host has run the service.
@@ -33,6 +35,16 @@ impl Single {
     /// Returns `blog_db` for the service `db` that the project `blog` has declared.
     pub fn unique_name(&self) -> String {
         self.declared_in.project().map_or_else(|| self.name.clone(), |it| it.qualify(&self.name))
+    }
+
+    /// Lists the scopes of all declarations that apply to the service.
+    pub fn declarations(&self) -> impl Iterator<Item = &Scope> {
+        [&self.declared_in].into_iter().chain(&self.also_declared_in)
+    }
+
+    /// Lists the projects whose labels have declared the service.
+    pub fn projects(&self) -> impl Iterator<Item = &Project> {
+        self.declarations().filter_map(Scope::project)
     }
 
     /// Whether a container has the service's name, on any host.
@@ -62,15 +74,23 @@ impl Network {
     }
 
     /// Lists the names under which this host's engine may know a standby container. The engine
-    /// resolves them before the agent has read that container's names.
-    fn withheld_names(&self) -> SortedSet<String> {
-        let mut names = SortedSet::new();
-        for single in self.singles.iter().filter(|it| !it.is_local) {
-            names.extend([single.name.clone(), format!("{TASKS}{}", single.name)]);
-            names.extend(single.container_names.iter().cloned());
+    /// resolves them before the agent has read that container's names. Each name has the projects
+    /// that the standby may belong to.
+    fn withheld_names(&self) -> SortedMap<String, Vec<Project>> {
+        let mut names = SortedMap::<_, Vec<_>>::new();
+        let remote = || self.singles.iter().filter(|it| !it.is_local);
+        for single in remote() {
+            let own = [single.name.clone(), format!("{TASKS}{}", single.name)];
+            for name in own.into_iter().chain(single.container_names.iter().cloned()) {
+                names.entry(name).or_default().extend(single.projects().cloned());
+            }
         }
-        let standby = self.containers().filter(|(_, it)| it.is_standby);
-        names.extend(standby.flat_map(|(_, it)| &it.names).map(|it| it.to_ascii_lowercase()));
+        for (_, standby) in self.containers().filter(|(_, it)| it.is_standby) {
+            let project = standby.project().filter(|_| remote().any(|it| it.covers(standby)));
+            for name in &standby.names {
+                names.entry(name.to_ascii_lowercase()).or_default().extend(project.cloned());
+            }
+        }
         names
     }
 }
@@ -93,7 +113,7 @@ impl Catalog {
         }
         let mut all = Vec::new();
         for (id, network) in self.networks().filter(|(_, it)| !it.singles.is_empty()) {
-            all.extend(network.withheld_names().into_iter().map(|name| (id, name)));
+            all.extend(network.withheld_names().into_iter().map(|(name, of)| ((id, name), of)));
         }
         Some(Update::WithheldNames(all))
     }

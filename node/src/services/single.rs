@@ -3,12 +3,13 @@
 //! The owner is stored under the network's name, so it outlasts containers, reboots and a
 //! re-created network. Only a command replaces an owner that the writing node knows.
 
+mod first_owner;
 mod records;
 
 use std::time::Instant;
 
 use weft_api::{Definition, NetworkId, NodeId};
-use weft_collections::SortedMap;
+use weft_collections::{SortedMap, SortedSet};
 use weft_names::Project;
 use weft_networkdb::{FactError, FactKind, Output};
 
@@ -25,6 +26,17 @@ pub enum Start {
     New,
     /// It may have been on standby when `weft service rm` ended the last declaration.
     Earlier,
+}
+
+/// A local container whose label declares a service single.
+#[derive(Debug, Clone, Copy)]
+pub struct Labelled<'c> {
+    /// Its Compose project.
+    pub project: Option<&'c Project>,
+    /// Its DNS names in the service's network.
+    pub names: &'c [String],
+    /// All of its Weft networks.
+    pub networks: &'c [NetworkId],
 }
 
 /// Tracks whether the catalog's single services must be derived again.
@@ -88,55 +100,75 @@ fn find_vacancy(node: &Node) -> Option<(Id, Vec<String>)> {
 fn derive(node: &Node) -> SortedMap<NetworkId, Vec<Single>> {
     let (mut all, declared) = (SortedMap::<_, Vec<Single>>::new(), records::declared(node));
     for network in node.db().definitions().filter(|it| swarm_network_id(it).is_none()) {
-        let known = node.catalog().network(network.id);
+        let mut best = None;
         for (id, ownership) in declared.iter().filter(|(id, _)| id.network == network.name) {
             let singles = all.entry(network.id).or_default();
-            // Where projects share a name, only its first declaration applies.
-            if singles.last().is_some_and(|it| it.name == id.service && it.scope == Scope::Network)
-            {
-                continue;
-            }
-            let is_shared = !node.catalog().has_project_names(network.id)
-                || known.service(&id.service, &Scope::Network).is_some();
-            singles.push(Single {
+            let rank = Some(records::rank(node, id, ownership));
+            let mut single = Single {
                 name: id.service.clone(),
                 declared_in: id.scope.clone(),
-                scope: if is_shared { Scope::Network } else { id.scope.clone() },
+                also_declared_in: Vec::new(),
+                scope: scope_of(node, network.id, id),
                 owner: ownership.owner,
                 owner_name: ownership.owner_name.clone(),
                 is_local: ownership.owner == Some(node.id()),
                 container_names: ownership.container_names.clone(),
-            });
+            };
+            // Where projects share a name, its declarations form one service.
+            let is_same = |it: &mut Single| it.name == id.service && it.scope == Scope::Network;
+            if let Some(mut first) = singles.pop_if(is_same) {
+                first.also_declared_in.push(id.scope.clone());
+                if rank <= best {
+                    singles.push(first);
+                    continue;
+                }
+                let Single { declared_in, also_declared_in, scope, .. } = first;
+                single = Single { declared_in, also_declared_in, scope, ..single };
+            }
+            best = rank;
+            singles.push(single);
         }
     }
     all
+}
+
+/// Returns the containers to which a declaration applies.
+fn scope_of(node: &Node, network: NetworkId, id: &Id) -> Scope {
+    let is_shared = !node.catalog().has_project_names(network)
+        || node.catalog().network(network).service(&id.service, &Scope::Network).is_some();
+    if is_shared { Scope::Network } else { id.scope.clone() }
+}
+
+fn ids_of(network: &Definition, single: &Single) -> Vec<Id> {
+    single.declarations().map(|scope| Id::new(network, &single.name, scope.clone())).collect()
 }
 
 fn id_of(network: &Definition, single: &Single) -> Id {
     Id::new(network, &single.name, single.declared_in.clone())
 }
 
-/// Handles a local container whose label declares a service single. This host becomes the owner,
-/// unless the service has one. `names` are the container's DNS names.
+/// Stores the declaration of a local container's label. This host becomes the owner, unless another
+/// one has the service or already runs it.
 ///
 /// # Errors
 /// The replicated database refused a record.
 pub fn declare_by_label(
     node: &mut Node,
     (network, name): (NetworkId, &str),
-    (project, names): (Option<&Project>, &[String]),
+    container: Labelled<'_>,
     start: Start,
     now: Instant,
 ) -> Result<(), FactError> {
     let Some(definition) = node.db().definition(network) else { return Ok(()) };
-    if node.catalog().network(network).single(name, project).is_some() {
-        return Ok(());
-    }
-    let id = Id::new(definition, name, Scope::Project(project.cloned()));
-    let ownership = match records::read(node, &id) {
-        Some(ownership) if !ownership.has_ended => return Ok(()),
-        Some(last) if start == Start::Earlier => Ownership { has_ended: false, ..last },
-        Some(_) | None => Ownership::of(node, node.id(), names),
+    let id = Id::new(definition, name, Scope::Project(container.project.cloned()));
+    let known = node.catalog().network(network);
+    let ownership = match (records::read(node, &id), known.single(name, container.project)) {
+        (Some(ownership), _) if !ownership.has_ended => return Ok(()),
+        // The project keeps this owner when it gets its own names.
+        (_, Some(shared)) if shared.is_local => Ownership::of(node, node.id(), container.names),
+        (_, Some(_)) => return Ok(()),
+        (Some(last), None) if start == Start::Earlier => Ownership { has_ended: false, ..last },
+        (last, None) => first_owner::choose(node, (network, &id), container, last.is_some()),
     };
     records::write(node, &id, ownership, Writer::FirstHost, now)
 }
@@ -171,7 +203,30 @@ pub fn move_to(
     now: Instant,
 ) -> Result<(), FactError> {
     let ownership = Ownership::of(node, owner, &single.container_names);
-    records::write(node, &id_of(network, single), ownership, Writer::Operator, now)
+    let all = ids_of(network, single);
+    all.iter().try_for_each(|id| records::write(node, id, ownership.clone(), Writer::Operator, now))
+}
+
+/// Names the hosts that would compete for a single service if all projects shared its name. The
+/// list is empty if that would change no owner. `running` is a further host that runs the service.
+pub fn hosts_in_conflict(
+    node: &Node,
+    (network, name): (NetworkId, &str),
+    running: Option<NodeId>,
+) -> Vec<String> {
+    let (known, mut hosts) = (node.catalog().network(network), SortedMap::new());
+    for single in known.singles().iter().filter(|it| it.name == name && it.scope != Scope::Network)
+    {
+        hosts.extend(single.owner.map(|owner| (owner, single.owner_name.clone())));
+    }
+    if hosts.is_empty() {
+        return Vec::new();
+    }
+    let serving = known.containers().filter(|(_, it)| it.has_name(name) && !it.is_standby());
+    for host in serving.map(|(_, it)| it.node).chain(running) {
+        hosts.entry(host).or_insert_with(|| node.member_name(host));
+    }
+    if hosts.len() > 1 { hosts.values().cloned().collect() } else { Vec::new() }
 }
 
 /// Ends the declarations of one scope's service, or with `None` of all services with a name.
@@ -198,6 +253,7 @@ pub fn end(
 
 /// Names the other hosts that became a service's owner concurrently, and may have had clients.
 pub fn rivals(node: &Node, network: &Definition, single: &Single) -> Vec<String> {
-    let claims = records::claims(node, &id_of(network, single)).into_iter();
-    claims.filter(|(id, _)| Some(*id) != single.owner).map(|(_, name)| name).collect()
+    let claims = ids_of(network, single).into_iter().flat_map(|id| records::claims(node, &id));
+    let names = claims.filter(|(id, _)| Some(*id) != single.owner).map(|(_, name)| name);
+    names.collect::<SortedSet<_>>().into_iter().collect()
 }

@@ -6,12 +6,13 @@ use weft_agent_client::error::AgentError;
 use weft_agent_client::failed_nodes::abridged;
 use weft_agent_client::names::NetworkNames;
 use weft_agent_diagnostics::doctor::projects::shared_names;
-use weft_api::Definition;
+use weft_api::{Definition, NodeId};
 use weft_names::NameMode;
 use weft_networkdb::Member;
 use weft_node::Node;
 use weft_node::capabilities::{Capability, members_lacking, members_without};
 use weft_node::projects::mode;
+use weft_node::services::single;
 
 use crate::control::{Answer, NetworkRef};
 use crate::core::CoreHandle;
@@ -31,6 +32,9 @@ pub(crate) async fn name_mode(
         if let Some(new) = new {
             if new == NameMode::Project && old != new {
                 refuse(&mut members_without(node, Capability::ProjectNames))?;
+            }
+            if new == NameMode::Shared {
+                check_sharing(node, (&definition, None), None)?;
             }
             let written = mode::set(node, &definition, new, now);
             written.map_err(|error| record_error("the network's mode", &error))?;
@@ -78,4 +82,32 @@ fn refuse(older: &mut dyn Iterator<Item = &Member>) -> Answer<()> {
     Err(AgentError::conflict(error).with_hint(
         "upgrade those nodes, or remove them with `weft forget`; after a restart, wait a moment",
     ))
+}
+
+/// Refuses to let all projects share a lower-case name, or with `None` all names, if that would
+/// take a service from a host. `running` is a host that is known to run the service.
+pub(crate) fn check_sharing(
+    node: &Node,
+    (network, only): (&Definition, Option<&str>),
+    running: Option<NodeId>,
+) -> Answer<()> {
+    let known = node.catalog().network(network.id);
+    for service in known.singles().iter().filter(|it| only.is_none_or(|name| name == it.name)) {
+        let hosts = single::hosts_in_conflict(node, (network.id, &service.name), running);
+        if hosts.is_empty() {
+            continue;
+        }
+        let hosts = abridged(&Vec::from_iter(hosts.iter().map(|it| format!("`{it}`"))));
+        let (name, unique, network) = (&service.name, service.unique_name(), &network.name);
+        let error = format!(
+            "cannot share the name `{name}` in `{network}`: it would be one single service, but \
+             its owners and containers are on {hosts}"
+        );
+        let hint = format!(
+            "bring them to one host with `weft service move`, or end a declaration, as with \
+             `weft service rm {unique} --network {network}`"
+        );
+        return Err(AgentError::conflict(error).with_hint(hint));
+    }
+    Ok(())
 }

@@ -8,7 +8,6 @@ use weft_collections::SortedSet;
 use weft_node::Node;
 use weft_node::capabilities::{Capability, members_lacking};
 use weft_node::catalog::{Network, Single};
-use weft_node::services::scoped::Scope;
 use weft_node::services::single::rivals;
 
 /// Returns a single service's owner, with the state of its node.
@@ -31,8 +30,11 @@ pub fn checks(node: &Node) -> Vec<Finding> {
         for single in known.singles() {
             let service = Service { node, network, known, single };
             findings.extend(service.unsupported(&older));
-            findings.extend(service.removed_owner().or_else(|| service.contested()));
-            findings.extend(service.standby());
+            // While the owners differ, a container on standby may have clients and data.
+            let split = service.split();
+            let standby = service.standby().filter(|_| split.is_none());
+            findings.extend(service.removed_owner().or(split).or_else(|| service.contested()));
+            findings.extend(standby);
         }
     }
     findings
@@ -95,6 +97,33 @@ impl Service<'_> {
         Some(Finding::fail(Condition::SingleServiceOwnerRemoved(&name, network), detail, hint))
     }
 
+    /// Fails if one of the service's containers is in a network where it has another owner.
+    fn split(&self) -> Option<Finding> {
+        let (single, owner) = (self.single, owner_of(self.node, self.single).host?);
+        let own = self.known.containers().map(|(_, it)| it);
+        let own = Vec::from_iter(own.filter(|it| it.sandbox.is_some() && single.covers(it)));
+        let (other_network, other_owner) =
+            self.node.catalog().networks().find_map(|(id, known)| {
+                let other = own.iter().find_map(|container| {
+                    let other = known.single(&single.name, container.project())?;
+                    let mut all = known.containers().map(|(_, it)| (it.node, &it.sandbox));
+                    (other.owner != single.owner
+                        && all.any(|it| it == (container.node, &container.sandbox)))
+                    .then_some(other)
+                })?;
+                Some((&self.node.db().definition(id)?.name, owner_of(self.node, other).host?))
+            })?;
+        let detail = format!(
+            "{} belongs to `{owner}`, but in `{other_network}` to `{other_owner}`, so both hosts \
+             can have clients",
+            self.subject()
+        );
+        let hint = format!("compare the data; then run {}", self.move_command("HOST"));
+        let name = self.name();
+        let condition = Condition::SingleServiceContested(&name, &self.network.name);
+        Some(Finding::fail(condition, detail, hint))
+    }
+
     fn contested(&self) -> Option<Finding> {
         let owner = owner_of(self.node, self.single).host?;
         let rivals = rivals(self.node, self.network, self.single);
@@ -125,9 +154,20 @@ impl Service<'_> {
         let (id, first) = all.first()?;
         let (container, host) = (first.display_name(*id), self.node.member_name(first.node));
         let (name, network) = (self.name(), &self.network.name);
-        let is_of_other_project = !single.declared_in.includes(first.project());
+        let containers = self.known.containers().map(|(_, it)| it);
+        let serving = Vec::from_iter(containers.filter(|it| !it.is_standby() && single.covers(it)));
+        let is_of_other_project = if serving.is_empty() {
+            !single.declarations().any(|it| it.includes(first.project()))
+        } else {
+            serving.iter().all(|it| it.project() != first.project())
+        };
         let has_shared_names = !self.node.catalog().has_project_names(self.network.id);
-        let hint = if single.scope == Scope::Network && is_of_other_project && has_shared_names {
+        let hint = if is_of_other_project && !has_shared_names {
+            format!(
+                "to give each project its own service, run `weft service rm {name} --network \
+                 {network}`, and use labels"
+            )
+        } else if is_of_other_project {
             format!(
                 "to give each project its own names, run `weft network names {network} project`"
             )

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use weft_api::Definition;
+use weft_api::{Definition, NetworkId};
 use weft_collections::SharedSort;
 use weft_names::Project;
 use weft_networkdb::FactError;
@@ -10,7 +10,7 @@ use weft_node::Node;
 use weft_node::access::declarations::{Declaration, are_current};
 use weft_node::endpoints::Endpoint;
 use weft_node::services::scoped::Scope;
-use weft_node::services::single::{self, Start};
+use weft_node::services::single::{self, Labelled, Start};
 
 use super::placement::place;
 use super::syntax::{self, Kind};
@@ -21,6 +21,8 @@ struct NewDeclaration {
     network: Definition,
     project: Option<Project>,
     names: Vec<String>,
+    /// All Weft networks of the container.
+    networks: Vec<NetworkId>,
     declaration: Declaration,
 }
 
@@ -44,7 +46,7 @@ pub fn new_services(
     missing
 }
 
-/// Makes this host the owner of the single services that it is the first to run.
+/// Stores the owners of the single services that new containers declare.
 ///
 /// # Errors
 /// The replicated database refused a record.
@@ -56,7 +58,9 @@ pub fn declare_new_singles(
     let all = new_declarations(node, containers).into_iter();
     all.filter(|it| it.declaration.is_single).try_for_each(|it| {
         let service = (it.network.id, it.declaration.service.as_str());
-        single::declare_by_label(node, service, (it.project.as_ref(), &it.names), Start::New, now)
+        let container =
+            Labelled { project: it.project.as_ref(), names: &it.names, networks: &it.networks };
+        single::declare_by_label(node, service, container, Start::New, now)
     })
 }
 
@@ -83,6 +87,7 @@ fn new_declarations(node: &Node, containers: &Containers) -> Vec<NewDeclaration>
                 network: network.clone(),
                 project: container.project.clone(),
                 names: endpoint.hostnames(),
+                networks: named.iter().map(|(_, network)| network.id).collect(),
                 declaration,
             }));
         }

@@ -9,7 +9,7 @@ use weft_node::services::ServiceName;
 use weft_node::swarm::{check_allocator, swarm_network_id};
 
 use super::reports::{Cause, Problem};
-use super::syntax::{ADDRESS, LOCAL_VIP, PUBLISH, Request, SERVICE, SINGLE};
+use super::syntax::{ADDRESS, PUBLISH, Request, SINGLE};
 use crate::engine::Details;
 
 type Answer<T> = Result<T, AgentError>;
@@ -17,8 +17,8 @@ type Answer<T> = Result<T, AgentError>;
 /// A container's endpoint in a Weft network.
 pub(super) type Place<'n> = (&'n Endpoint, &'n Definition);
 
-/// Returns the declaration of each endpoint. `weft.service` applies in every suitable network, and
-/// `weft.publish` in the first of them that hosts can reach.
+/// Returns the declaration of each endpoint. `weft.service` and `weft.service.single` apply in
+/// every suitable network, and `weft.publish` in the first of them that hosts can reach.
 pub(super) fn place(
     container: &Details,
     request: &Request,
@@ -26,9 +26,7 @@ pub(super) fn place(
     problems: &mut Vec<Problem>,
 ) -> SortedMap<EndpointId, Declaration> {
     let mut all = SortedMap::new();
-    let is_task = container.swarm_service.is_some();
-    if request.service.is_some() || (is_task && request.prefer_local) {
-        let label = if is_task { LOCAL_VIP } else { SERVICE };
+    if let Some(label) = request.label_for_all_networks(container.swarm_service.is_some()) {
         match suitable(places, |place| declaration(container, request, place)) {
             Ok(found) => all.extend(found),
             Err(error) => problems.push(Problem::of_error(label, Cause::Placement, error)),

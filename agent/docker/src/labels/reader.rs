@@ -10,7 +10,7 @@ use weft_node::access::declarations::{self, Declaration, Settings};
 use weft_node::access::swarm_services::{self, SwarmService};
 use weft_node::endpoints::Endpoint;
 use weft_node::services::ServiceName;
-use weft_node::services::single::{self, Start};
+use weft_node::services::single::{self, Labelled, Start};
 use weft_node::{Node, access};
 
 use super::placement::{Place, place};
@@ -87,7 +87,13 @@ impl Reader {
             for id in &endpoints {
                 let declaration = declared.remove(id);
                 let single = declaration.as_ref().filter(|it| it.is_single);
-                subject.problems.extend(declare_single(node, (*id, &container), single, now));
+                subject.problems.extend(declare_single(
+                    node,
+                    *id,
+                    (&container, &endpoints),
+                    single,
+                    now,
+                ));
                 match declarations::declare(node, *id, declaration.clone(), now) {
                     Ok(is_first) => {
                         let first = declaration.filter(|_| is_first);
@@ -141,13 +147,17 @@ impl Reader {
 /// Declares a running container's service single, unless it already is.
 fn declare_single(
     node: &mut Node,
-    (id, container): (EndpointId, &Details),
+    id: EndpointId,
+    (container, endpoints): (&Details, &BTreeSet<EndpointId>),
     declaration: Option<&Declaration>,
     now: Instant,
 ) -> Option<Problem> {
     let (name, endpoint) = (declaration?.service.as_str(), node.endpoints().get(id)?);
     let (service, names) = ((endpoint.network, name), endpoint.hostnames());
-    let container = (container.project.as_ref(), &names[..]);
+    let all = endpoints.iter().filter_map(|id| node.endpoints().get(*id));
+    let networks = Vec::from_iter(all.map(|it| it.network));
+    let container =
+        Labelled { project: container.project.as_ref(), names: &names, networks: &networks };
     let error = single::declare_by_label(node, service, container, Start::Earlier, now).err()?;
     Some(Problem::new(syntax::SINGLE, Cause::Conflict, error.to_string()))
 }

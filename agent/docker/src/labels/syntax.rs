@@ -42,6 +42,21 @@ pub(super) struct Request {
     pub(super) is_single: bool,
 }
 
+impl Request {
+    /// Returns the label that declares the service in every suitable network, if there is one.
+    pub(super) const fn label_for_all_networks(&self, is_task: bool) -> Option<&'static str> {
+        if is_task && self.prefer_local {
+            Some(LOCAL_VIP)
+        } else if self.service.is_some() {
+            Some(SERVICE)
+        } else if self.is_single && self.publication.is_some() {
+            Some(SINGLE)
+        } else {
+            None
+        }
+    }
+}
+
 /// Whether a container's labels mark it as a replica that has its own volumes on purpose.
 pub fn is_replica(labels: &BTreeMap<String, String>) -> bool {
     labels.get(REPLICA).is_some_and(|value| flag(value) == Ok(true))
@@ -193,6 +208,15 @@ mod tests {
         assert_eq!(of_container, [(true, 0), (true, 1), (false, 0)]);
         assert_eq!(outcome("true", Kind::Task), (false, 1));
         assert_eq!(parsed(&[(SINGLE, "true")], Kind::Container).1, [SINGLE]);
+    }
+
+    #[test]
+    fn a_published_single_service_is_declared_in_all_networks() {
+        let label = |value: &str| {
+            let labels = [(PUBLISH, "80:80"), (SINGLE, value)].map(|(k, v)| (k.into(), v.into()));
+            parse(&labels.into(), Kind::Container).0.label_for_all_networks(false)
+        };
+        assert_eq!(["true", "false"].map(label), [Some(SINGLE), None]);
     }
 
     #[test]

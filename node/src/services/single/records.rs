@@ -91,6 +91,12 @@ pub(super) fn read(node: &Node, id: &Id) -> Option<Ownership> {
     access::read(node, (id.stored_in, OWNERSHIP, &id.key()))
 }
 
+/// Orders the declarations of one service as concurrent writes to one record would be ordered.
+pub(super) fn rank<'o>(node: &Node, id: &Id, ownership: &'o Ownership) -> (bool, u64, &'o str) {
+    let version = access::version_of(node, (id.stored_in, OWNERSHIP, &id.key()));
+    (ownership.owner.is_some(), version, &ownership.side)
+}
+
 /// Lists the declarations that have not ended.
 pub(super) fn declared(node: &Node) -> SortedMap<Id, Ownership> {
     let all = records::<Ownership>(node, OWNERSHIP).filter(|(.., it)| !it.has_ended);

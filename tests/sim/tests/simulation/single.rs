@@ -10,16 +10,16 @@ use std::time::Duration;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use weft_api::access::Publication;
-use weft_api::{Definition, EndpointId, NodeId};
+use weft_api::{Definition, EndpointId, NetworkId, NodeId};
 use weft_ipam::{Request, Space, Want};
-use weft_names::{Directory, NameMode, Transport, View, ViewNetwork};
+use weft_names::{Directory, NameMode, Project, Transport, View, ViewNetwork};
 use weft_networkdb::Reach;
 use weft_node::access::{self, Published};
 use weft_node::catalog::{Catalog, Single};
 use weft_node::endpoints::EndpointCommand;
 use weft_node::projects::mode;
 use weft_node::services::ServiceName;
-use weft_node::services::single::{self, Start};
+use weft_node::services::single::{self, Labelled, Start};
 use weft_sim::nodes::{Crash, Nodes};
 
 const HOSTS: usize = 4;
@@ -62,6 +62,10 @@ struct Cluster {
     bug: Option<Bug>,
 }
 
+const fn labelled<'c>(project: Option<&'c Project>, names: &'c [String]) -> Labelled<'c> {
+    Labelled { project, names, networks: &[] }
+}
+
 impl Cluster {
     fn new(seed: u64, bug: Option<Bug>) -> Self {
         let mut nodes = Nodes::formed(seed, HOSTS);
@@ -90,6 +94,16 @@ impl Cluster {
         Self { nodes, network, virtual_ip, hosts, owners: Vec::new(), bug }
     }
 
+    /// Uses a network in which no command has created `db` for all projects.
+    fn without_service(names: NameMode) -> Self {
+        let mut this = Self::new(0, None);
+        let id = this.create_network("apps");
+        this.network = this.nodes.node(0).db().definition(id).expect("a network").clone();
+        (0..2 * HOSTS).for_each(|request| this.nodes.attach(request % HOSTS, id));
+        this.switch(names);
+        this
+    }
+
     fn single(&self, host: usize) -> Option<Single> {
         self.nodes.node(host).catalog().network(self.network.id).single("db", None).cloned()
     }
@@ -106,7 +120,9 @@ impl Cluster {
             }
             self.nodes.attach(host, id);
             self.run(TICK * 2)?;
-            let all = Vec::from_iter(self.nodes.node(host).endpoints().all());
+            let all = Vec::from_iter(
+                self.nodes.node(host).endpoints().all().filter(|it| it.network == id),
+            );
             let new = all.iter().find(|it| it.sandbox.is_some() && !known.contains(&(it.id, id)));
             match new.map(|it| (it.id, it.engine.is_some())) {
                 Some((endpoint, true)) => self.hosts[host].database = Some(endpoint),
@@ -124,7 +140,7 @@ impl Cluster {
                     .expect("a small record");
             }
             if has_label {
-                single::declare_by_label(node, (id, "db"), (None, &names), Start::New, now)
+                single::declare_by_label(node, (id, "db"), labelled(None, &names), Start::New, now)
                     .expect("a small record");
             }
             node.order(endpoint, EndpointCommand::Rename(names.to_vec()), None, now);
@@ -289,6 +305,32 @@ impl Cluster {
         }
     }
 
+    /// Reads the label of a project's container, and returns the service's owner.
+    fn declare(&mut self, host: usize, network: NetworkId, project: &str) -> String {
+        let project: Project = project.parse().expect("a name");
+        let container = labelled(Some(&project), &[]);
+        self.nodes.with_node(host, |node, now| {
+            single::declare_by_label(node, (network, "db"), container, Start::New, now)
+                .expect("a small record");
+        });
+        self.nodes.run(SETTLE);
+        let known = self.nodes.node(host).catalog().network(network);
+        known.single("db", Some(&project)).expect("a record").owner_name.clone()
+    }
+
+    fn switch(&mut self, names: NameMode) {
+        self.nodes
+            .with_node(0, |node, now| mode::set(node, &self.network, names, now))
+            .expect("a small record");
+        self.nodes.run(SETTLE);
+    }
+
+    fn create_network(&mut self, name: &str) -> NetworkId {
+        self.nodes.create(0, name, None);
+        self.nodes.run(SETTLE);
+        self.nodes.network_named(0, name).expect("a network")
+    }
+
     fn rivals(&self, host: usize) -> Vec<String> {
         single::rivals(self.nodes.node(host), &self.network, &self.single(host).expect("a record"))
     }
@@ -375,7 +417,8 @@ fn a_commands_service_goes_to_the_first_host_that_runs_it_and_ends_only_with_its
     let mut declare_on = |host: usize, start, ends_first: bool| {
         cluster.nodes.with_node(host, |node, now| {
             assert!(!ends_first || single::end(node, (&new, "db"), None, now).unwrap());
-            single::declare_by_label(node, (new.id, "db"), (None, &names), start, now).unwrap();
+            single::declare_by_label(node, (new.id, "db"), labelled(None, &names), start, now)
+                .unwrap();
         });
         cluster.settle().unwrap();
         cluster.single(0).expect("a record").owner_name
@@ -383,4 +426,72 @@ fn a_commands_service_goes_to_the_first_host_that_runs_it_and_ends_only_with_its
     assert_eq!(declare_on(1, Start::New, false), "host-2");
     assert_eq!(declare_on(1, Start::New, true), "host-1");
     assert_eq!(declare_on(3, Start::Earlier, true), "host-1");
+}
+
+#[test]
+fn a_label_on_a_second_host_leaves_the_service_with_the_host_that_runs_it() {
+    for seed in 0..2 {
+        let mut cluster = Cluster::new(seed, None);
+        for (host, has_label) in [(2, false), (1, true)] {
+            cluster.start_database(host, has_label).unwrap();
+            cluster.settle().unwrap();
+        }
+        cluster.assert_all_reach(2, &format!("seed {seed}"));
+    }
+}
+
+#[test]
+fn sharing_a_name_is_a_conflict_if_it_would_take_a_service_from_a_host() {
+    let mut cluster = Cluster::without_service(NameMode::Project);
+    let id = cluster.network.id;
+    let count = |it: &Cluster| single::hosts_in_conflict(it.nodes.node(0), (id, "db"), None).len();
+    cluster.declare(0, id, "alpha");
+    assert_eq!(count(&cluster), 0);
+    cluster.declare(1, id, "wiki");
+    assert_eq!(count(&cluster), 2);
+    cluster.start_database(2, false).unwrap();
+    cluster.settle().unwrap();
+    assert_eq!(count(&cluster), 3);
+}
+
+#[test]
+fn the_larger_side_wins_a_shared_name_that_two_projects_have_declared() {
+    let mut cluster = Cluster::new(1, None);
+    let id = cluster.network.id;
+    cluster.nodes.split(&[0], &[1, 2, 3]);
+    cluster.settle().unwrap();
+    cluster.declare(0, id, "alpha");
+    cluster.declare(1, id, "shop");
+    cluster.end_faults().unwrap();
+    assert_eq!(cluster.single(0).expect("a record").owner_name, "host-1");
+    assert_eq!(cluster.rivals(2), ["host-0"]);
+    cluster.move_to(2, 1);
+    assert_eq!(cluster.rivals(2), [""; 0]);
+}
+
+#[test]
+fn a_project_keeps_the_owner_of_a_shared_name_when_it_gets_its_own_names() {
+    let mut cluster = Cluster::without_service(NameMode::Shared);
+    let id = cluster.network.id;
+    for (host, project) in [(0, "alpha"), (0, "shop"), (1, "shop"), (1, "wiki")] {
+        assert_eq!(cluster.declare(host, id, project), "host-0");
+    }
+    cluster.move_to(0, 2);
+    cluster.switch(NameMode::Project);
+    assert_eq!(cluster.declare(1, id, "shop"), "host-2");
+    assert_eq!(cluster.declare(1, id, "wiki"), "host-1");
+}
+
+#[test]
+fn a_projects_service_has_the_same_owner_in_an_added_or_renamed_network() {
+    let mut cluster = Cluster::new(0, None);
+    let [back, jobs, renamed] = ["back", "jobs", "renamed"].map(|it| cluster.create_network(it));
+    assert_eq!(cluster.declare(2, back, "shop"), "host-2");
+    assert_eq!(cluster.declare(1, jobs, "shop"), "host-2");
+    assert_eq!(cluster.declare(1, cluster.network.id, "wiki"), "host-1");
+    for network in [back, jobs] {
+        cluster.nodes.delete(0, network);
+        cluster.settle().unwrap();
+    }
+    assert_eq!(cluster.declare(1, renamed, "shop"), "host-2");
 }

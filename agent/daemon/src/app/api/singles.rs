@@ -17,6 +17,7 @@ pub(super) async fn create(api: Arc<Handlers>, spec: ServiceSpec) -> Answer<Serv
     let name = spec.service.name.to_ascii_lowercase();
     let query = ContainerQuery { network: Some(network.id.to_string()), name: Some(name.clone()) };
     let first = singles::first_container((&network, &name), api.listings.containers(query).await?)?;
+    singles::check_creation(&api.core, (&network, &name), first.as_ref().map(|it| it.node)).await?;
     let created = Box::pin(api.access.create(spec)).await?;
     singles::declare(&api.core, (network, name), first).await?;
     Ok(created)

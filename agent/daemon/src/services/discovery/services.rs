@@ -61,6 +61,7 @@ impl Services {
             return Err(AgentError::invalid("the health check port must not be 0"));
         }
         check_service_support(&definition)?;
+        super::singles::check_creation(&self.core, (&definition, &name.name), None).await?;
         let existing = self.services_named(&definition, &name.name).await?;
         let conflict = |service: &ScopedService, difference: String| {
             let (name, network) = (service.display_name(), &definition.name);

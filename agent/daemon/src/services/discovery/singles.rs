@@ -11,7 +11,7 @@ use weft_agent_diagnostics::health::services::swarm_service;
 use weft_agent_docker::labels::check_single_support;
 use weft_api::control::{ContainerResource, MemberResource};
 use weft_api::ranking::BackendState;
-use weft_api::{Definition, NetworkId};
+use weft_api::{Definition, NetworkId, NodeId};
 use weft_collections::SortedSet;
 use weft_node::Node;
 use weft_node::access::declarations;
@@ -21,6 +21,7 @@ use weft_node::services::single;
 
 use crate::control::Answer;
 use crate::core::CoreHandle;
+use crate::networks::name_modes::check_sharing;
 use crate::runtime::errors::record_error;
 
 /// Selects the container whose host will own a service that a command declares single. `named`
@@ -48,6 +49,16 @@ pub(crate) fn first_container(
         return Err(AgentError::conflict(error).with_hint(hint));
     }
     Ok(all.into_iter().next())
+}
+
+/// Runs [`check_sharing`] for a service that a command is about to create for all projects.
+pub(crate) async fn check_creation(
+    core: &CoreHandle,
+    (network, name): (&Definition, &str),
+    running: Option<NodeId>,
+) -> Answer<()> {
+    let (network, name) = (network.clone(), name.to_owned());
+    core.with_node(move |node, _| check_sharing(node, (&network, Some(&name)), running)).await?
 }
 
 /// Declares a service single, with the result of [`first_container`].
@@ -82,17 +93,20 @@ pub(crate) fn move_service(
     Ok(moves)
 }
 
-/// Finds the single service that a user means by a lower-case name, in each of its networks.
+/// Finds the single service that matches a lower-case name, in each of its networks.
 fn find(node: &Node, only: Option<NetworkId>, name: &str) -> Answer<Vec<(Definition, Single)>> {
+    let has_unique_name = |single: &Single| {
+        single.unique_name() == name || single.projects().any(|it| it.qualify(&single.name) == name)
+    };
     let mut found = Vec::new();
     for network in node.db().definitions().filter(|it| only.is_none_or(|id| id == it.id)) {
         let known = node.catalog().network(network.id);
-        let named = known.singles().iter().filter(|it| it.name == name || it.unique_name() == name);
+        let named = known.singles().iter().filter(|it| it.name == name || has_unique_name(it));
         found.extend(named.map(|it| (network.clone(), it.clone())));
     }
     // A service outside all projects has no longer name by which a user could select it.
-    if only.is_some() && found.iter().any(|(_, it)| it.unique_name() == name) {
-        found.retain(|(_, it)| it.unique_name() == name);
+    if only.is_some() && found.iter().any(|(_, it)| has_unique_name(it)) {
+        found.retain(|(_, it)| has_unique_name(it));
     }
     let Some((_, first)) = found.first() else {
         let hint = "the label `weft.service.single=true` or `weft service create --single` \
@@ -101,8 +115,9 @@ fn find(node: &Node, only: Option<NetworkId>, name: &str) -> Answer<Vec<(Definit
             AgentError::not_found(format!("no single service is named `{name}`")).with_hint(hint)
         );
     };
-    let is_of_one_project = first.declared_in.project().is_some()
-        && found.iter().all(|(_, it)| it.declared_in == first.declared_in);
+    let is_of_one_project = first
+        .projects()
+        .any(|project| found.iter().all(|(_, it)| it.projects().any(|it| it == project)));
     if found.len() > 1 && !is_of_one_project {
         let all = found.iter().map(|(of, it)| format!("`{}` in `{}`", it.unique_name(), of.name));
         let error = format!("`{name}` is ambiguous: {}", abridged(&Vec::from_iter(all)));
