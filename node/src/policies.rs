@@ -21,9 +21,9 @@ use self::record::Record;
 use crate::access::BY_NAME;
 use crate::{Node, limits};
 
+pub(crate) use identity::labels_of;
 #[doc(hidden)]
 pub use identity::{EngineLabels, unhashed_labels};
-pub(crate) use identity::labels_of;
 pub use members::TopologySource;
 pub(crate) use record::PolicyJoin;
 
