@@ -268,6 +268,26 @@ mod tier_long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn a_service_that_uses_up_its_attempts_while_its_dependency_starts_runs_again() {
+        let docker = shop(1).await;
+        let volume = "--mount src=state,dst=/state";
+        let db = format!("sleep 8; touch /state/ready; exec {SERVER}");
+        create(&docker, &format!("--name db {volume}"), &db);
+        let list_state = format!("run --rm --volume state:/state {IMAGE} ls /state");
+        await_text(&docker, &list_state, "ready").await;
+        // Each start of `db` allows one start of `api`.
+        let policy = "--restart-condition on-failure --restart-max-attempts 1 --restart-delay 1s";
+        let api = format!("rm /state/ready && exec {SERVER}");
+        create(&docker, &format!("--name api {volume} {policy}"), &api);
+        await_tasks(&docker, 3).await;
+        reaches(&docker, 0, "client", "api").await;
+        for flags in ["--yes", "--yes --undo"] {
+            adopt(&docker, &format!("shop {flags}")).done();
+            reaches(&docker, 0, "client", "api").await;
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn a_service_that_does_not_stay_up_fails_the_move_until_it_is_repaired() {
         let docker = shop(1).await;
         let script = "if [ -e /data/broken ]; then sleep 2; exit 1; fi; exec sleep 9999";

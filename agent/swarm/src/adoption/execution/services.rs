@@ -100,23 +100,41 @@ async fn advance(node: &mut LocalNode, plan: &Plan, swarm: &Swarm, elapsed: Dura
 
 /// Waits until each service that ran before runs again and stays up.
 pub(super) async fn await_up(node: &mut LocalNode, plan: &Plan) -> Outcome {
-    let (mut wait, mut start, mut updates) = (Wait::new(), Start::default(), Ok(()));
+    let mut start = Start::default();
+    let mut outcome = watch(node, plan, &mut start).await;
+    // A restart can leave a paused update, for which the next move would be refused. Repeating the
+    // specification clears that state.
+    for service in &engine::workload(node).await?.services {
+        if start.has_restarted(service) {
+            let change = |it: &Service| Some(it.spec.clone());
+            outcome = outcome.and(update(node, "ending the restart of", service, &change).await);
+        }
+    }
+    outcome
+}
+
+async fn watch(node: &mut LocalNode, plan: &Plan, start: &mut Start) -> Outcome {
+    let (mut wait, mut updates) = (Wait::new(), Ok(()));
     loop {
         let swarm = engine::workload(node).await?;
-        let Status { missing, finished, is_overdue } =
+        let Status { missing, finished, to_restart, is_overdue } =
             start.observe(&swarm, &plan.record, wait.elapsed());
         if missing.is_empty() {
-            if !finished.is_empty() {
-                let names = list(finished);
+            for name in finished {
+                let command = restart_command(&name);
                 node.show_progress(&format!(
-                    "warning: tasks have exited with status 0, and do not restart: {names}; if a \
-                     service must keep running, run `docker service update --force SERVICE`"
+                    "warning: tasks have exited with status 0, and do not restart: {name}; if the \
+                     service must keep running, run {command}"
                 ));
             }
             return Ok(());
         }
         if is_overdue {
             return updates.and(Err(not_up(missing)));
+        }
+        for service in swarm.services.iter().filter(|it| to_restart.contains(&it.id)) {
+            let change = |it: &Service| Some(it.spec.forced());
+            updates = updates.and(update(node, "restarting", service, &change).await);
         }
         // A rejected update was attempted several times. The last step attempts it again.
         if updates.is_ok() {
@@ -127,18 +145,28 @@ pub(super) async fn await_up(node: &mut LocalNode, plan: &Plan) -> Outcome {
     }
 }
 
+fn restart_command(name: &str) -> String {
+    format!("`docker service update --force {name}`")
+}
+
 fn not_up(missing: Vec<Missing>) -> Failure {
     let (mut names, mut causes, mut commands) = (Vec::new(), Vec::new(), Vec::new());
-    for Missing { name, cause, stop_command } in missing {
+    let mut restarts = Vec::new();
+    for Missing { name, cause, is_abandoned, stop_command } in missing {
+        if is_abandoned {
+            restarts.push(restart_command(&name));
+        }
         causes.push(format!("{name} ({cause})"));
         commands.push(format!("`{stop_command}`"));
         names.push(name);
     }
     let (names, commands) = (names.join(" "), list(commands));
     let error = format!("services that ran before do not stay up: {}", list(causes));
-    Failure::failed(error).with_hint(format!(
-        "see `docker service ps --no-trunc {names}`; if they cannot be repaired, run {commands}"
-    ))
+    let mut hint = format!("see `docker service ps --no-trunc {names}`");
+    if !restarts.is_empty() {
+        hint += &format!("; remove the cause, and run {}", list(restarts));
+    }
+    Failure::failed(error).with_hint(format!("{hint}; if they cannot be repaired, run {commands}"))
 }
 
 /// Restores the specification of each service that the move need not control any longer.

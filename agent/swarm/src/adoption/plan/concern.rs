@@ -28,6 +28,7 @@ pub(crate) enum Kind {
     ImageChanged,
     Unexamined,
     Crashing,
+    MayExit,
     RandomPort,
     SlowStop,
     DriverOptions,
@@ -153,6 +154,10 @@ impl Kind {
             Self::Crashing => {
                 warning("these services are already failing, and may not run after the move")
             }
+            Self::MayExit => warning(
+                "these services stay down if they exit with status 0 while a dependency starts, \
+                 until you run `docker service update --force SERVICE`",
+            ),
             Self::RandomPort => warning("these services get new random ports on their hosts"),
             Self::SlowStop => {
                 warning("the long stop grace periods of these services extend the downtime of all")

@@ -237,6 +237,12 @@ impl<'a> Review<'a> {
         if self.nodes().is_empty() {
             return;
         }
+        if matches!(spec.restart, Restart::OnFailure | Restart::LimitedOnFailure)
+            && spec.mode != Mode::Job
+            && self.count(&Task::runs) > 0
+        {
+            concerns.add(Kind::MayExit, name, "");
+        }
         if self.may_leave_volume() {
             concerns.add(Kind::VolumeMayMove, name, "");
         } else if spec.depends_on_slot && self.has_slot_gaps() {

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use weft_collections::SortedMap;
+use weft_collections::{SortedMap, SortedSet};
 
 use super::list;
 use crate::adoption::swarm::{
-    Mode, MountKind, Record, Restart, Service, ServiceSpec, Swarm, Task, TaskState, excluding,
+    Mode, MountKind, Record, Restart, Service, ServiceSpec, Swarm, Task, TaskState, Update,
+    excluding,
 };
 
 /// How long a task must run to count as up, unless its service's updates watch tasks for longer.
@@ -20,6 +21,12 @@ const START_TIMEOUT: Duration = Duration::from_secs(300);
 /// No service is then starting that the others could be waiting for.
 const CRASH_TIMEOUT: Duration = Duration::from_secs(60);
 const FAILURES_MAX: usize = 3;
+/// How often a service is restarted after the Swarm has abandoned one of its tasks.
+const RESTARTS_MAX: usize = 3;
+/// The shortest time between restarts. A dependency can be up before it is ready.
+const RESTART_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a restart waits for crashing services, which may need the abandoned one.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 /// The constraint with which the operator stops a global service that does not stay up.
 const GIVEN_UP: &str = "node.id==none";
 
@@ -30,6 +37,11 @@ pub(crate) struct Start {
     running_since: SortedMap<String, Duration>,
     /// When a service was last missing that had not failed [`FAILURES_MAX`] times.
     last_slow: Duration,
+    /// How often each service, by id, was restarted.
+    restarts: SortedMap<String, usize>,
+    last_restart: Option<Duration>,
+    /// The ids of the tasks that a restart replaces.
+    replaced: SortedSet<String>,
 }
 
 /// The state of the services that must run again.
@@ -38,6 +50,8 @@ pub(crate) struct Status {
     pub missing: Vec<Missing>,
     /// The names of the services whose tasks have exited with status 0, and are not restarted.
     pub finished: Vec<String>,
+    /// The ids of the services that must be restarted now.
+    pub to_restart: Vec<String>,
     /// Whether further waiting is useless.
     pub is_overdue: bool,
 }
@@ -47,6 +61,8 @@ pub(crate) struct Status {
 pub(crate) struct Missing {
     pub name: String,
     pub cause: String,
+    /// Whether the service lacks a task that the Swarm does not replace.
+    pub is_abandoned: bool,
     /// The command after which the move no longer waits for the service.
     pub stop_command: String,
 }
@@ -113,9 +129,10 @@ impl Start {
         Some(if may_have_finished(record, service) { released.finished() } else { released })
     }
 
-    /// Records which tasks run, and returns the services that are not up.
+    /// Records which tasks run, and returns the services that are not up or need a restart.
     pub(crate) fn observe(&mut self, swarm: &Swarm, record: &Record, elapsed: Duration) -> Status {
         let (mut status, mut allowance) = (Status::default(), Duration::ZERO);
+        let mut restartable = Vec::new();
         for service in &swarm.services {
             let Some(before) = record.services.get(&service.id) else { continue };
             let (spec, mut tasks) = (&service.spec, swarm.tasks_of(service));
@@ -144,7 +161,17 @@ impl Start {
             let is_starting = Self::next_spec(swarm, record, service, Duration::MAX).is_some()
                 || lacks_nodes(spec, &tasks);
             if up + complete < needed || is_starting || spec.is_stopped() {
-                if tasks.iter().filter(|task| task.has_exited()).count() < FAILURES_MAX {
+                let live = tasks.iter().filter(|task| task.is_live()).count() as u64;
+                let is_abandoned = live + complete < needed && self.is_abandoned(service, &tasks);
+                let failures = tasks.iter().filter(|task| task.has_exited()).count();
+                if is_abandoned {
+                    // A restart replaces all tasks, so it would repeat those that have finished.
+                    let may_repeat = complete == 0 && spec.restart != Restart::Never;
+                    let restarts = self.restarts.get(&service.id).copied().unwrap_or_default();
+                    if may_repeat && restarts < RESTARTS_MAX {
+                        restartable.push(service);
+                    }
+                } else if failures < FAILURES_MAX {
                     self.last_slow = elapsed;
                 }
                 allowance = allowance.max(spec.start_period + uptime);
@@ -153,14 +180,56 @@ impl Start {
                     let hosts = before.nodes.iter().map(|id| swarm.node_name(id).to_owned());
                     cause += &format!("; its volumes keep it on {}", list(hosts.collect()));
                 }
-                status.missing.push(Missing { name, cause, stop_command: stop_command(spec) });
+                let stop_command = stop_command(spec);
+                status.missing.push(Missing { name, cause, is_abandoned, stop_command });
             } else if up < needed {
                 status.finished.push(spec.name.clone());
             }
         }
-        let timeout = START_TIMEOUT.min(self.last_slow + CRASH_TIMEOUT) + allowance;
-        status.is_overdue = !status.missing.is_empty() && elapsed >= timeout;
+        let are_others_up = status.missing.iter().all(|service| service.is_abandoned);
+        let is_hopeless = are_others_up && restartable.is_empty();
+        if (are_others_up || elapsed >= self.last_slow + RESTART_TIMEOUT)
+            && self.last_restart.is_none_or(|last| elapsed >= last + RESTART_INTERVAL)
+        {
+            for service in restartable {
+                self.record_restart(swarm, service, elapsed);
+                status.to_restart.push(service.id.clone());
+            }
+        }
+        let is_late = elapsed >= self.timeout() + allowance;
+        status.is_overdue = !status.missing.is_empty() && (is_hopeless || is_late);
         status
+    }
+
+    pub(crate) fn has_restarted(&self, service: &Service) -> bool {
+        self.restarts.contains_key(&service.id)
+    }
+
+    fn record_restart(&mut self, swarm: &Swarm, service: &Service, elapsed: Duration) {
+        *self.restarts.entry(service.id.clone()).or_insert(0) += 1;
+        (self.last_restart, self.last_slow) = (Some(elapsed), elapsed);
+        for task in swarm.tasks_of(service) {
+            self.replaced.insert(task.id.clone());
+        }
+    }
+
+    fn timeout(&self) -> Duration {
+        let limit = START_TIMEOUT.max(self.last_restart.unwrap_or_default() + CRASH_TIMEOUT);
+        limit.min(self.last_slow + CRASH_TIMEOUT)
+    }
+
+    /// Whether a slot has used up its restart attempts. If the Swarm restarts a task, it creates
+    /// the successor at once.
+    fn is_abandoned(&self, service: &Service, tasks: &[&Task]) -> bool {
+        let spec = &service.spec;
+        let needs_no_restart = |it: &Task| it.is_desired || has_succeeded(spec, it);
+        let is_last_attempt = |task: &&Task| {
+            task.has_exited()
+                && spec.restart.has_finished(task)
+                && !self.replaced.contains(&task.id)
+                && !tasks.iter().any(|other| other.shares_slot(task) && needs_no_restart(other))
+        };
+        !spec.is_stopped() && service.update != Update::Running && tasks.iter().any(is_last_attempt)
     }
 }
 

@@ -20,6 +20,7 @@ const FINISHED: &str = "node.id==weft-finished";
 const CONSTRAINTS: &str = "TaskTemplate/Placement/Constraints";
 const NETWORKS: &str = "TaskTemplate/Networks";
 const REPLICAS: &str = "Mode/Replicated/Replicas";
+const FORCE_UPDATE: &str = "TaskTemplate/ForceUpdate";
 const DEFAULT_STOP_GRACE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone)]
@@ -278,6 +279,13 @@ impl ServiceSpec {
     pub(crate) fn scaled(&self, replicas: u64) -> Self {
         let mut spec = self.document.clone();
         spec.set(REPLICAS, replicas.into());
+        Self::read(spec)
+    }
+
+    /// Makes the Swarm replace all tasks, as `docker service update --force` does.
+    pub(crate) fn forced(&self) -> Self {
+        let mut spec = self.document.clone();
+        spec.set(FORCE_UPDATE, (spec.number(FORCE_UPDATE) + 1).into());
         Self::read(spec)
     }
 

@@ -61,7 +61,7 @@ const TASK_TEMPLATE: &[Row] = &[
     ("Resources/SwapBytes", "-1", Keep),
     ("Resources/MemorySwappiness", "0", Keep),
     ("RestartPolicy/Condition", r#""any""#, Keep),
-    ("RestartPolicy/Condition", r#""on-failure""#, Keep),
+    ("RestartPolicy/Condition", r#""on-failure""#, Warn(Kind::MayExit)),
     ("RestartPolicy/Condition", r#""none""#, Refuse(Kind::OneShot)),
     ("RestartPolicy/Delay", "1000000000", Keep),
     ("RestartPolicy/MaxAttempts", "3", Keep),

@@ -254,3 +254,94 @@ fn a_finished_service_that_release_0_5_0_has_stopped_does_not_run_again() {
     assert_eq!(job.last(false).expect("an update").mode, Mode::Replicated(0));
     assert_eq!(job.advance(0), "released Replicated(0)");
 }
+
+/// Returns a released service whose only task has failed, and has no attempts left.
+fn abandoned(condition: &str) -> Stopped {
+    let mut web = started();
+    web.edit(&[("TaskTemplate/RestartPolicy", json!({"Condition": condition, "MaxAttempts": 1}))]);
+    web.swarm.tasks.clear();
+    web.add_task(1, "h1", "failed");
+    web
+}
+
+/// Adds the service `db`, which ran before, with tasks in these states.
+fn add_db(web: &mut Stopped, states: &[&str]) {
+    let db = service(&[("ID", json!("db-id")), ("Spec/Name", json!("db"))]);
+    web.record.services.insert(db.id.clone(), web.record.services["web-id"].clone());
+    web.swarm.tasks.extend(states.iter().map(|state| task(&db, 1, "h1", state)));
+    web.swarm.services.push(db);
+}
+
+#[test]
+fn an_abandoned_service_restarts_once_the_others_are_up() {
+    for condition in ["any", "on-failure"] {
+        let mut web = abandoned(condition);
+        add_db(&mut web, &["running"]);
+        assert!(web.status(0).to_restart.is_empty() && web.status(9).to_restart.is_empty());
+        assert_eq!(web.status(10).to_restart, ["web-id"]);
+        assert!(web.status(25).to_restart.is_empty(), "the Swarm has not replaced the task yet");
+        web.add_task(1, "h1", "running");
+        assert_eq!(web.status(26).missing.len(), 1);
+        assert_eq!(web.status(36), Status::default());
+    }
+}
+
+#[test]
+fn a_crashing_service_does_not_prevent_the_restart_of_its_dependency() {
+    let mut web = abandoned("on-failure");
+    add_db(&mut web, &["failed", "failed", "failed"]);
+    assert!(web.status(29).to_restart.is_empty());
+    assert_eq!(web.status(30).to_restart, ["web-id"]);
+}
+
+#[test]
+fn the_wait_ends_as_soon_as_the_third_restart_has_failed() {
+    let mut web = abandoned("on-failure");
+    for seconds in [0, 10, 20] {
+        let status = web.status(seconds);
+        assert!(status.to_restart == ["web-id"] && !status.is_overdue);
+        web.swarm.tasks[0].id = format!("successor-{seconds}");
+        let status = web.status(seconds + 1);
+        assert!(status.to_restart.is_empty() && status.missing[0].is_abandoned);
+        assert_eq!(status.is_overdue, seconds == 20);
+    }
+}
+
+#[test]
+fn a_service_that_the_swarm_still_restarts_is_left_alone() {
+    let mut web = abandoned("on-failure");
+    web.swarm.services[0].update = Update::Running;
+    assert!(web.status(0).to_restart.is_empty());
+    web.swarm.services[0].update = Update::Finished;
+    web.add_task(1, "h1", "ready");
+    let status = web.status(40);
+    assert!(status.to_restart.is_empty() && !status.is_overdue);
+}
+
+#[test]
+fn a_task_that_may_have_finished_its_work_does_not_run_again() {
+    let mut web = abandoned("on-failure");
+    web.add_task(1, "h1", "complete");
+    assert_eq!(web.status(0), Status { finished: vec!["web".to_owned()], ..Status::default() });
+
+    web.edit(&[("Mode/Replicated/Replicas", json!(2))]);
+    web.record.services.values_mut().for_each(|service| service.running = 2);
+    web.add_task(2, "h1", "failed");
+    for status in [web.status(1), abandoned("none").status(1)] {
+        assert!(status.to_restart.is_empty() && status.is_overdue);
+    }
+}
+
+#[test]
+fn a_service_that_did_not_run_before_is_not_restarted() {
+    let mut web = abandoned("on-failure");
+    web.record.services.values_mut().for_each(|service| service.running = 0);
+    assert_eq!(web.status(0), Status::default());
+}
+
+#[test]
+fn a_restart_changes_only_the_counter_of_forced_updates() {
+    let spec = service(&[]).spec;
+    let expected = with(spec.json().clone(), &[("TaskTemplate/ForceUpdate", json!(2))]);
+    assert_eq!(*spec.forced().forced().json(), expected.0);
+}

@@ -197,7 +197,7 @@ fn no_replica_gets_the_number_of_a_finished_slot() {
     assert_eq!(hint(&swarm), "run `docker service scale --detach web=1`");
     assert_eq!(forced(&swarm).stops[0].stopped.released().mode, Mode::Replicated(1));
     swarm.tasks.remove(1);
-    assert_eq!(judge(&swarm), [Warn(Kind::Renumbered)]);
+    assert_eq!(judge(&swarm), [Warn(Kind::MayExit), Warn(Kind::Renumbered)]);
 }
 
 #[test]
