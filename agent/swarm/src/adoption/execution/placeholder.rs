@@ -16,9 +16,11 @@ use crate::adoption::swarm::{Mode, NO_NODE, Service, TaskState};
 use crate::node::LocalNode;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// The Swarm normally deletes the tasks within a second of scaling the service down.
+const SCALE_DOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Uses up the first `count` addresses, and releases them. The service stays without replicas, so
-/// that a resumed move does not skip them twice.
+/// that a resumed move does not skip them twice, unless only its removal releases them.
 pub(super) async fn skip_addresses(node: &mut LocalNode, plan: &Plan, count: u32) -> Outcome {
     if count > 0 && find(node).await?.is_none() {
         create(node, &plan.new.name, count).await?;
@@ -28,10 +30,16 @@ pub(super) async fn skip_addresses(node: &mut LocalNode, plan: &Plan, count: u32
     let is_allocated = |states: &[TaskState]| {
         states.iter().filter(|state| **state != TaskState::New).count() as u64 >= replicas
     };
-    let allocated = await_tasks(node, &service, &is_allocated).await;
+    let allocated = await_tasks(node, &service, &is_allocated, TIMEOUT).await;
     let change = |it: &Service| (it.spec.mode != Mode::Replicated(0)).then(|| it.spec.scaled(0));
     update(node, "stopping", &service, &change).await?;
-    await_tasks(node, &service, &|states| states.is_empty()).await.and(allocated)
+    let is_released = |states: &[TaskState]| states.is_empty();
+    if await_tasks(node, &service, &is_released, SCALE_DOWN_TIMEOUT).await.is_err() {
+        // The Swarm can keep such tasks, and their addresses, until their service is removed.
+        remove(node).await?;
+        await_tasks(node, &service, &is_released, TIMEOUT).await?;
+    }
+    allocated
 }
 
 pub(super) async fn remove(node: &mut LocalNode) -> Outcome {
@@ -63,9 +71,10 @@ async fn await_tasks(
     node: &LocalNode,
     service: &Service,
     is_done: &dyn Fn(&[TaskState]) -> bool,
+    timeout: Duration,
 ) -> Outcome {
     let mut wait = Wait::new();
-    while wait.elapsed() < TIMEOUT {
+    while wait.elapsed() < timeout {
         let swarm = engine::workload(node).await?;
         if is_done(&Vec::from_iter(swarm.tasks_of(service).iter().map(|task| task.state))) {
             return Ok(());
