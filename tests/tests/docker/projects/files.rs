@@ -56,6 +56,13 @@ fn service(plan: &Plan, id: ServiceId, host: &str, log: &Path) -> Value {
     let mut command = [vec!["/server".to_owned()], watched_names(plan, id.0)].concat();
     // A container finds its own host name in `/etc/hosts`, without DNS.
     command.retain(|name| Some(name) != service.host_name.as_ref());
+    // Docker's bridges have no `PROJECT_SERVICE` names.
+    if service.is_private
+        && matches!(project.private, Some(Private::Bridge | Private::InternalBridge))
+    {
+        let ids = plan.ids_of(id.0);
+        command.retain(|name| ids.iter().all(|id| plan.qualified_name(*id) != *name));
+    }
     let mut entry = json!({
         "image": IMAGE,
         "command": command,
