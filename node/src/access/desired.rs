@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use weft_api::access::{PortMapping, Publication};
 use weft_api::cidr::unspecified;
+use weft_api::ranking::Ranking;
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_names::TASKS;
@@ -146,8 +147,9 @@ fn add_backends(
                 service.containers.extend(&container.addresses);
             }
         }
-        let backends = backends_by_virtual_ip(node.id(), allowed.into_iter());
         let addresses = virtual_ips.get(name).into_iter().flatten();
+        retain_best(&mut allowed, &addresses.clone().copied().collect());
+        let backends = backends_by_virtual_ip(node.id(), allowed.into_iter());
         service.backends.extend(addresses.filter_map(|ip| backends.get(ip)).flatten());
         let own = Vec::from_iter(declarers.iter().filter(|one| one.declaration.service == name));
         let requested = own.iter().flat_map(|one| &one.declaration.publication);
@@ -166,6 +168,15 @@ fn add_backends(
         let addresses = |(ip, all): (_, BTreeMap<_, _>)| (ip, all.into_keys().collect());
         access.virtual_ips = backends.into_iter().map(addresses).collect();
     }
+}
+
+/// Keeps the best backends of all `virtual_ips` together. Projects that share a port have separate
+/// virtual IPs, and one project's last resort must get no connections while another project works.
+fn retain_best(containers: &mut Vec<&Container>, virtual_ips: &BTreeSet<IpAddr>) {
+    let serves = |one: &Container| one.virtual_ips().any(|ip| virtual_ips.contains(&ip));
+    let backends = containers.iter().filter(|one| serves(one));
+    let ranking = Ranking::of(&mut backends.map(|one| (one.node, one.state())));
+    containers.retain(|one| !serves(one) || ranking.selects(one.state()));
 }
 
 /// Holds back, as replacements, the backends whose labels name none of the published target ports,
