@@ -215,7 +215,7 @@ mod tests {
             fs::write(path, text).unwrap();
         }
         let arguments: Vec<_> = command.split_whitespace().map(str::to_owned).collect();
-        EngineSettings::of_command(root.path(), &root.path().join("work"), &arguments)
+        EngineSettings::of_command(root.path(), &root.path().join("srv"), &arguments)
     }
 
     fn binding(address: &str) -> String {
@@ -231,7 +231,7 @@ mod tests {
             (&[(DEFAULT_FILE, &*format!("\u{feff}{json}"))], "", loopback),
             (&[("/srv/d.json", &*json)], "--config-file=/srv/d.json", loopback),
             (&[(DEFAULT_FILE, &*json), ("/srv/d.json", "{}")], "--config-file /srv/d.json", None),
-            (&[("/work/d.json", &*json)], "--config-file d.json", loopback),
+            (&[("/srv/d.json", &*json)], "--config-file d.json", loopback),
             (&[(DEFAULT_FILE, &*json)], "--config-file=", None),
             (&[], &*flag, loopback),
             (&[(DEFAULT_FILE, &*binding("0.0.0.0"))], "", None),
