@@ -89,7 +89,7 @@ mod tier_long {
         refused.refuses(&["finished services again: migrate, seed", "jobs again: job", "--force"]);
         let forced = adopt(&docker, "shop --yes --undo --force");
         forced.done();
-        assert!(forced.stderr.contains("a constraint: migrate, seed"), "{forced:?}");
+        assert!(forced.stderr.contains("later slots too: migrate, seed"), "{forced:?}");
         reaches(&docker, 0, "client", "web").await;
         let read = format!("run --rm --volume runs:/runs {IMAGE} xargs -a /runs/all");
         assert_eq!(cli(&docker, 0, &read), "migrate seed job");
