@@ -18,9 +18,14 @@ const RETRIES: Duration = Duration::from_secs(7);
 
 /// Two nodes with the network `edge`, and a host outside the cluster.
 async fn cluster() -> Docker {
+    cluster_with(&[]).await
+}
+
+/// Like [`cluster`], with options for the network.
+async fn cluster_with(options: &[&str]) -> Docker {
     let mut docker = Docker::cluster(2).await;
     docker.testbed.add_host().await;
-    docker.engines.iter().for_each(|engine| engine.create_network("edge", &[]));
+    docker.engines.iter().for_each(|engine| engine.create_network("edge", options));
     docker
 }
 
@@ -112,7 +117,16 @@ mod tier_long {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_port_reaches_only_the_project_that_requests_it() {
-        let mut docker = cluster().await;
+        publish_beside_other_projects(cluster().await, 1).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_port_of_a_shared_name_reaches_only_the_project_that_requests_it() {
+        publish_beside_other_projects(cluster_with(&["-o", "weft.names=shared"]).await, 4).await;
+    }
+
+    /// `backends` is the number of containers that the first published service should list.
+    async fn publish_beside_other_projects(mut docker: Docker, backends: usize) {
         let public = json!({"weft.publish": "9090:80"});
         let _unlabelled = deploy(&docker, 0, "admin", &json!({}));
         let named = ["--hostname=web", "--network-alias=web"].map(|flag| {
@@ -120,7 +134,7 @@ mod tier_long {
             (serve(&container, flag), container)
         });
         let (blog, _server) = deploy(&docker, 1, "blog", &public);
-        has_backends(&docker, 4).await;
+        has_backends(&docker, backends).await;
         for node in 0..2 {
             reaches(&docker, node, 9090, &["blog1"]).await;
         }
