@@ -147,10 +147,11 @@ mod tier_long {
         let host = &docker.testbed.hosts[0];
         let start =
             |engine: usize, name: &str| up(&docker, engine, &project(&docker, engine, name, &text));
-        docker.engines.iter().for_each(|engine| engine.create_network("shared", &[]));
+        let options = ["-o", "weft.names=shared"];
+        docker.engines.iter().for_each(|engine| engine.create_network("shared", &options));
         start(0, "shop");
         start(1, "blog");
-        host.finds("compose project", "`db` resolves to projects `blog` and `shop`").await;
+        host.finds("compose project", "`db` resolves to projects `blog`, `shop`").await;
         start(1, "shop");
         let replicas = "`shop-db-1` runs on `h1` and `h2`";
         let is_listed =
