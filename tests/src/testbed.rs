@@ -47,6 +47,7 @@ mod systemd;
 pub mod tap;
 mod trace;
 pub mod web;
+mod wireguard;
 mod world;
 
 use std::collections::BTreeSet;
@@ -89,6 +90,7 @@ pub use sandbox::{Sandbox, SteadyPing, addresses};
 pub use server::{Server, bind_in};
 pub use systemd::Systemd;
 pub use trace::Trace;
+pub use wireguard::kernel_has_wireguard;
 
 use ground::UnderlayBridge;
 

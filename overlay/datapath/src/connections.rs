@@ -96,6 +96,9 @@ impl Connections {
         for network in self.networks.values_mut() {
             network.monitor = Some(Monitor::open(&network.namespace, Scope::Network)?);
         }
+        if let Some(place) = &mut self.wireguard {
+            place.monitor = Some(Monitor::open(&place.namespace, Scope::Network)?);
+        }
         Ok(())
     }
 
@@ -108,9 +111,13 @@ impl Connections {
         let networks = self.networks.values().filter_map(|network| {
             Some((network.monitor.as_ref()?, Some(network.connection.port_id())))
         });
+        let wireguard = self
+            .wireguard
+            .iter()
+            .filter_map(|place| Some((place.monitor.as_ref()?, Some(place.connection.port_id()))));
         let ipsec = self.ipsec_monitor.iter().map(|monitor| (monitor, None));
-        let mut polled =
-            host.into_iter().chain(ipsec).chain(networks).map(|(one, own)| one.poll(cx, own));
+        let all = host.into_iter().chain(ipsec).chain(wireguard).chain(networks);
+        let mut polled = all.map(|(one, own)| one.poll(cx, own));
         polled.find(Poll::is_ready).unwrap_or(Poll::Pending)
     }
 
@@ -177,21 +184,14 @@ impl Connections {
         if !self.wireguard.as_ref().is_some_and(|place| is_at(&place.namespace, &path)) {
             self.wireguard = None;
             if namespace::is_pinned(&path) {
-                self.wireguard = Some(Place::open(&path).await?);
+                let mut place = Place::open(&path).await?;
+                if self.monitors.is_some() {
+                    place.monitor = Some(Monitor::open(&place.namespace, Scope::Network)?);
+                }
+                self.wireguard = Some(place);
             }
         }
         Ok(self.wireguard.as_mut())
-    }
-
-    /// Returns the host's netlink socket, and the WireGuard namespace with its socket if that
-    /// namespace exists.
-    pub(crate) async fn host_and_wireguard(
-        &mut self,
-    ) -> Result<(&mut Connection, Option<&mut Place>), NetlinkError> {
-        self.host().await?;
-        self.wireguard().await?;
-        let host = self.to_host.as_mut().expect("it was opened above");
-        Ok((host, self.wireguard.as_mut()))
     }
 
     /// Returns the netlink sockets of the host's namespace and of one network's namespace, so that

@@ -26,7 +26,7 @@ use weft_collections::{SharedSort, SortedMap, SortedSet};
 use weft_planner::observed::Observed;
 use weft_planner::op::{Egress, KernelOp, Origin, Place, Vxlan};
 use weft_planner::publish::{PortRequest, PublishedPort};
-use weft_planner::wireguard::{DEVICE, NAMESPACE, PublicKey, Wireguard};
+use weft_planner::wireguard::{NAMESPACE, PublicKey, Wireguard};
 
 use self::batch::Batch;
 use self::entries::Entry;
@@ -333,9 +333,10 @@ impl Executor {
         let made = tokio::task::spawn_blocking(move || wireguard::make_place(&path));
         made.await
             .map_err(|e| NetlinkError::io("create a namespace", std::io::Error::other(e)))??;
-        let (host, place) = self.connections.host_and_wireguard().await?;
+        let host = self.connections.host.try_clone()?;
+        let place = self.connections.wireguard().await?;
         let place = place.ok_or_else(|| NetlinkError::NamespaceGone(NAMESPACE.into()))?;
-        let ensured = wireguard::ensure(host, place, device, moved).await;
+        let ensured = wireguard::ensure(&host, place, device, moved).await;
         if matches!(ensured, Err(NetlinkError::NoWireguard)) {
             drop(self.remove_wireguard().await);
         }
@@ -348,7 +349,7 @@ impl Executor {
         self.wireguard_source = WireguardSource::of(None);
         let mut removed = Ok(());
         if let Some(place) = self.connections.wireguard().await? {
-            removed = link::remove(&mut place.connection, DEVICE).await;
+            removed = wireguard::remove(place).await;
         }
         self.connections.forget_wireguard();
         removed.and(namespace::unpin(self.pin_path(NAMESPACE)))
@@ -365,8 +366,8 @@ impl Executor {
     ) -> Result<BTreeMap<PublicKey, PeerState>, NetlinkError> {
         match self.connections.wireguard().await? {
             Some(place) => {
-                wireguard::start_handshakes(&place.namespace, greeted).await?;
-                wireguard::peers(&place.namespace).await
+                wireguard::start_handshakes(place, greeted).await?;
+                wireguard::peers(place).await
             }
             None => Ok(BTreeMap::new()),
         }

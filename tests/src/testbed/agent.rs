@@ -174,8 +174,15 @@ impl Host {
 
     /// Uses this wall clock for agents started from now on.
     pub fn set_clock(&mut self, clock: &Clock) {
-        let variables = clock.environment().into_iter();
-        self.environment = variables.map(|(k, v)| (k.to_owned(), v.to_owned())).collect();
+        for (name, value) in clock.environment() {
+            self.set_variable(name, value);
+        }
+    }
+
+    /// Sets an environment variable of the agents started from now on.
+    pub fn set_variable(&mut self, name: &str, value: &Path) {
+        self.environment.retain(|(known, _)| known != name);
+        self.environment.push((name.to_owned(), value.to_owned()));
     }
 
     /// Starts the agent with the extra arguments `more`.
@@ -384,6 +391,7 @@ impl Host {
         if let Some(process) = &mut self.process {
             process.end_by(Signal::SIGKILL);
         }
+        self.end_wireguard_go();
         if std::thread::panicking() {
             let log = self.log();
             let lines: Vec<&str> = log.lines().collect();

@@ -1,20 +1,23 @@
-//! Encrypted networks on any kernel. Tests that need WireGuard run in a VM: `scripts/guest
-//! encryption`.
+//! Encrypted networks, with the kernel's WireGuard or with `wireguard-go`.
 
 use weft_agent::control::Detail;
 use weft_api::Definition;
 use weft_api::control::NetworkCreate;
-use weft_overlay::netlink::{Namespace, wireguard};
 use weft_overlay::op::Origin;
-use weft_tests::testbed::{Testbed, addresses, with_subnets};
+use weft_tests::testbed::{Testbed, Underlay, addresses, kernel_has_wireguard, with_subnets};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn attach_to_an_encrypted_network_works_or_reports_missing_wireguard() {
-    let testbed = Testbed::cluster(2).await;
+    let mut testbed = Testbed::new(Underlay::V4).await;
+    for _ in 0..2 {
+        let host = testbed.add_host().await;
+        testbed.hosts[host].hide_wireguard_go();
+    }
+    testbed.found(&[]).await;
     let [one, two] = &testbed.hosts[..] else { panic!("two hosts") };
     let created = one.weft(&["network", "create", "secret", "--encrypted"]);
     created.done();
-    let can = wireguard::try_out(&Namespace::current().expect("a namespace"), 51820).await.is_ok();
+    let can = kernel_has_wireguard();
     assert_eq!(created.stderr.contains("has no WireGuard"), !can, "{created:?}");
     let sandbox = testbed.sandbox("web");
     let attached = one.weft(&["attach", "secret", "--netns", sandbox.text(), "--name", "web"]);
@@ -26,10 +29,27 @@ async fn attach_to_an_encrypted_network_works_or_reports_missing_wireguard() {
         return;
     }
     attached.fails(1, "this kernel has no WireGuard");
-    attached.refuses(&["modprobe wireguard"]);
+    attached.refuses(&["modprobe wireguard", "wireguard-go"]);
     one.finds("encryption", "`secret`").await;
     for host in [one, two] {
         assert!(host.kernel().await.is_clean(), "kernel objects remain on {}", host.name);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_encrypted_network_connects_hosts_and_leaves_nothing_behind() {
+    for underlay in [Underlay::V4, Underlay::V6] {
+        let testbed = Testbed::cluster_on(underlay, 2).await;
+        testbed.hosts[0].weft(&["network", "create", "secret", "--encrypted"]).done();
+        let (_near, web) = testbed.attach(0, "secret", "web").await;
+        let (far, _) = testbed.attach(1, "secret", "db").await;
+        far.reaches(&addresses(&web)).await;
+        for host in &testbed.hosts {
+            assert_eq!(host.wireguard_go().len(), usize::from(!kernel_has_wireguard()));
+            host.finds_well("encryption").await;
+        }
+        testbed.ends_clean().await;
+        assert!(testbed.hosts.iter().all(|host| host.wireguard_go().is_empty()));
     }
 }
 
@@ -49,18 +69,13 @@ async fn a_cluster_can_encrypt_networks_by_default() {
     let too_large = NetworkCreate { mtu: Some(1400), ..with_subnets("large", &["10.70.0.0/24"]) };
     let refused = one.client.create_network(&too_large).await.expect_err("it does not fit");
     assert!(refused.to_string().contains("VXLAN and WireGuard"), "{refused}");
-    // The encrypted network `all` must never get an unencrypted tunnel, even if this kernel lacks
-    // WireGuard. Only the network `but-this`, created with `--encrypted=false`, may have one.
-    let sandbox = testbed.sandbox("web");
-    let attached = one.weft(&["attach", "all", "--netns", sandbox.text(), "--name", "web"]);
-    if attached.code != 0 {
-        attached.fails(1, "this kernel has no WireGuard");
-    }
+    // Only the network `but-this`, created with `--encrypted=false`, has an unencrypted tunnel.
+    let _encrypted = testbed.attach(0, "all", "web").await;
     let _plain = testbed.attach(0, "but-this", "db").await;
     let namespaces = one.kernel().await.observed.namespaces.into_values();
     let (encrypted, unencrypted): (Vec<_>, Vec<_>) = namespaces
         .flat_map(|namespace| namespace.vxlans.into_values())
         .partition(|vxlan| vxlan.shape.origin == Origin::Wireguard);
     assert_eq!(unencrypted.len(), 1, "{unencrypted:?}");
-    assert_eq!(encrypted.len(), usize::from(attached.code == 0), "{encrypted:?}");
+    assert_eq!(encrypted.len(), 1, "{encrypted:?}");
 }

@@ -1,5 +1,4 @@
-//! `weft init --encrypted`, and the warnings about unencrypted networks on public addresses. The
-//! traffic of an encrypted cluster is tested in a VM: `scripts/guest docker`.
+//! `weft init --encrypted`, and the warnings about unencrypted networks on public addresses.
 
 use serde_json::{Value, json};
 use weft_agent::control::Detail;
@@ -8,22 +7,19 @@ use weft_agent::store::Store;
 use weft_agent_client::docker_networks::DOCKER_OPTION;
 use weft_agent_client::encryption::encrypted_cluster_id;
 use weft_api::control::{CheckStatus, NetworkCreate};
-use weft_overlay::netlink::{Namespace, wireguard};
 use weft_tests::callers::{plugins, start_again};
-use weft_tests::testbed::{Host, Release, Runtime, Testbed, Underlay, eventually, pod};
+use weft_tests::testbed::{
+    Host, Release, Runtime, Testbed, Underlay, eventually, kernel_has_wireguard, pod,
+};
 
 /// Stops an agent, and gives its cluster the id that `weft init --encrypted` would have chosen.
-/// That command needs WireGuard, which this kernel may lack.
+/// That command needs WireGuard, which some tests hide.
 fn stop_and_encrypt(host: &mut Host) {
     host.stop();
     let store = Store::open(&host.data_dir().join("weft.redb")).expect("the state file");
     let mut identity = Identity::load(&store).expect("a readable file").expect("a member");
     identity.cluster = encrypted_cluster_id(identity.cluster);
     store.commit(&[identity.to_write()]).expect("a write");
-}
-
-async fn has_wireguard() -> bool {
-    wireguard::try_out(&Namespace::current().expect("a namespace"), 0).await.is_ok()
 }
 
 async fn driver(host: &Host, network: &str) -> String {
@@ -37,6 +33,7 @@ async fn only_a_host_with_wireguard_creates_or_joins_an_encrypted_cluster() {
     testbed.add_host().await;
     testbed.add_host().await;
     for host in &mut testbed.hosts {
+        host.hide_wireguard_go();
         host.start(&[]);
         host.answers().await;
     }
@@ -48,12 +45,12 @@ async fn only_a_host_with_wireguard_creates_or_joins_an_encrypted_cluster() {
         (newcomer, newcomer.weft(&["join", "--token-file", &invitation])),
     ] {
         let status: Value = host.weft(&["status", "--json"]).json();
-        if has_wireguard().await {
+        if kernel_has_wireguard() {
             ran.done();
             assert_eq!(status["encryption"]["by_default"], true, "{status}");
         } else {
             ran.fails(1, "an encrypted cluster: this kernel has no WireGuard");
-            ran.refuses(&["modprobe wireguard"]);
+            ran.refuses(&["modprobe wireguard", "wireguard-go"]);
             assert_eq!(status["state"], "none");
         }
     }
@@ -82,7 +79,7 @@ async fn an_encrypted_cluster_encrypts_by_default_through_every_interface() {
         host.client.create_network(&request).await.expect("a `--docker` network");
         let list = runtime.list(cni, "1.0.0", options.clone(), &[]);
         let added = runtime.add(&list, &pod(case, &testbed.sandbox(case)));
-        assert_eq!(added.is_ok(), is_exempt || has_wireguard().await, "{added:?}");
+        assert!(added.is_ok(), "{added:?}");
         let subnet = format!("10.7.{number}.0/24");
         let gateway = docker.gateway(&docker.pool(local, &subnet), "");
         let options = json!({"com.docker.network.generic": options});

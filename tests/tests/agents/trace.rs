@@ -12,8 +12,8 @@ use weft_api::control::{
     TraceReport,
 };
 use weft_overlay::names;
+use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
-use weft_overlay::netlink::{Namespace, wireguard};
 use weft_tests::testbed::{
     Cut, Host, PATIENCE, Sandbox, Testbed, Underlay, addresses, eventually, knows, with_subnets,
 };
@@ -142,16 +142,14 @@ impl Fixture {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn healthy_local_and_remote_pairs_have_no_fault_in_any_network_type() {
-    let own = Namespace::current().expect("a namespace");
-    let can_encrypt = wireguard::try_out(&own, 51820).await.is_ok();
     for (underlay, config) in KINDS {
         let testbed = Testbed::configured_on(underlay, 2, config).await;
         let internal = NetworkCreate { internal: true, ..dual_stack("inner") };
         let options = BTreeMap::from([("multicast".to_owned(), "true".to_owned())]);
         let wire = NetworkCreate { options, ..dual_stack("wire") };
         let driver = Definition::ENCRYPTED_OVERLAY.to_owned();
-        let sealed = can_encrypt.then(|| NetworkCreate { driver, ..dual_stack("sealed") });
-        let networks = [dual_stack("blue"), internal, wire].into_iter().chain(sealed);
+        let sealed = NetworkCreate { driver, ..dual_stack("sealed") };
+        let networks = [dual_stack("blue"), internal, wire, sealed];
         let mut sandboxes = Vec::new();
         for network in networks {
             testbed.hosts[0].client.create_network(&network).await.expect("a network");

@@ -53,8 +53,11 @@ pub enum NetlinkError {
         /// The cause.
         source: std::io::Error,
     },
-    /// The kernel does not support WireGuard.
-    #[error("this kernel has no WireGuard, which encrypted networks need")]
+    /// The kernel does not support WireGuard, and `wireguard-go` is not installed.
+    #[error(
+        "this kernel has no WireGuard, which encrypted networks need, and `wireguard-go` is not \
+         installed"
+    )]
     NoWireguard,
     /// Another program uses the WireGuard port.
     #[error("UDP port {0} of this host, which encrypted networks need, is in use")]

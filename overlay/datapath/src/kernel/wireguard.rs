@@ -3,28 +3,36 @@
 //! The device is alone in its own namespace, but its UDP socket stays in the host's namespace,
 //! where the device was created. VXLAN devices of encrypted networks send from the WireGuard
 //! namespace, whose only route leads through the WireGuard device.
+//!
+//! If the kernel has no WireGuard, the device is the TUN device of a `wireguard-go` process.
 
-mod message;
+mod config;
+mod device;
+mod netlink;
+mod process;
+mod uapi;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::os::fd::{AsFd, AsRawFd};
+use std::io::ErrorKind::AddrInUse;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::Path;
 use std::time::SystemTime;
 
 use ipnetwork::IpNetwork;
-use message::{Configurator, Configured, PeerChange};
 use nix::errno::Errno;
-use rtnetlink::LinkWireguard;
 use weft_api::cidr::{default_prefix, unspecified};
 use weft_planner::op::Route;
 use weft_planner::wireguard::{DEVICE, Encryption, Found, KEYS_MAX, Peer, PublicKey, Wireguard};
 
+use self::config::{Configurator, Configured, ConfiguredPeer, PeerChange, PeerUpdate};
+#[doc(hidden)]
+pub use self::device::Implementation;
 use super::connection::Connection;
 use super::error::NetlinkError;
 use super::namespace::{self, Namespace, make_anonymous};
 use super::route::{self, Entry, MAIN, Onlink};
 use super::{address, link, sysctl};
+use crate::watch::Monitor;
 
 /// The destination port of the empty datagrams that trigger handshakes. Nothing listens on this
 /// port.
@@ -35,6 +43,8 @@ const DISCARD_PORT: u16 = 9;
 pub(crate) struct Place {
     pub(crate) namespace: Namespace,
     pub(crate) connection: Connection,
+    /// Reports the loss of a device, which is also how the exit of `wireguard-go` shows.
+    pub(crate) monitor: Option<Monitor>,
 }
 
 /// The state of a WireGuard peer.
@@ -56,7 +66,7 @@ impl Place {
     pub(crate) async fn open(path: &Path) -> Result<Self, NetlinkError> {
         let namespace = Namespace::open(path)?;
         let connection = Connection::open(&namespace).await?;
-        Ok(Self { namespace, connection })
+        Ok(Self { namespace, connection, monitor: None })
     }
 }
 
@@ -77,20 +87,17 @@ pub(crate) fn make_place(path: &Path) -> Result<(), NetlinkError> {
 /// inside `wg set wg0 ...; ip address add VTEP dev wg0; ip link set wg0 up; ip route add default
 /// dev wg0`.
 pub(crate) async fn ensure(
-    host: &mut Connection,
+    host: &Namespace,
     place: &mut Place,
     wanted: &Wireguard,
     moved: &BTreeSet<PublicKey>,
 ) -> Result<(), NetlinkError> {
-    let is_new = link::find(&mut place.connection, DEVICE).await?.is_none();
-    if is_new {
-        create(host, &place.namespace).await?;
-    }
     let Wireguard { vtep, mtu, encryption } = wanted;
-    link::set_mtu(&mut place.connection, DEVICE, *mtu).await?;
-    let mut configurator = Configurator::open(&place.namespace).await?;
+    let is_new = device::ensure(host, place, DEVICE, *mtu).await?;
+    let device = link::get(&mut place.connection, DEVICE).await?;
+    let mut configurator = Configurator::open(&place.namespace, &device).await?;
     configure(&mut configurator, encryption, moved).await?;
-    let index = link::get(&mut place.connection, DEVICE).await?.index;
+    let index = device.index;
     let own = IpNetwork::from(*vtep);
     address::ensure_exactly(&mut place.connection, index, &[own]).await?;
     let up = link::set_up(&mut place.connection, DEVICE).await;
@@ -107,14 +114,9 @@ fn port_taken(error: NetlinkError, port: u16) -> NetlinkError {
     if error.is(Errno::EADDRINUSE) { NetlinkError::WireguardPortTaken(port) } else { error }
 }
 
-async fn create(host: &mut Connection, namespace: &Namespace) -> Result<(), NetlinkError> {
-    let device = LinkWireguard::new(DEVICE).setns_by_fd(namespace.as_fd().as_raw_fd());
-    let doing = || format!("create WireGuard device `{DEVICE}`");
-    let made = link::create(host, doing, device.build()).await;
-    match made {
-        Err(error) if error.is(Errno::EOPNOTSUPP) => Err(NetlinkError::NoWireguard),
-        made => made,
-    }
+/// Removes the device, and frees its UDP port.
+pub(crate) async fn remove(place: &mut Place) -> Result<(), NetlinkError> {
+    device::remove(place, DEVICE).await
 }
 
 /// The namespace's default route, through the device.
@@ -139,11 +141,17 @@ async fn configure(
     }
     for (key, peer) in &wanted.peers {
         let known = there.peers.get(key);
-        let replace_address = known.is_none_or(|(state, _)| state.vtep != peer.vtep);
-        let is_rotated = known.is_none_or(|(_, preshared)| *preshared != peer.preshared);
+        let replace_address = known.is_none_or(|known| known.vtep() != peer.vtep);
+        let is_rotated = known.is_none_or(|known| known.preshared != peer.preshared);
         let seek = moved.contains(key) || known.is_none();
         if replace_address || is_rotated || seek {
-            changes.push(PeerChange::Set { key: *key, peer: peer.clone(), seek, replace_address });
+            changes.push(PeerChange::Set(PeerUpdate {
+                key: *key,
+                preshared: peer.preshared.clone(),
+                endpoint: seek.then_some(peer.endpoint),
+                allowed: replace_address.then(|| vec![peer.vtep.into()]),
+                keepalive_s: None,
+            }));
         }
     }
     configurator.change(changes).await?;
@@ -154,16 +162,16 @@ async fn configure(
     Ok(())
 }
 
-/// Makes the kernel start a handshake with each of these peers that has no working session.
+/// Makes WireGuard start a handshake with each of these peers that has no working session.
 pub(crate) async fn start_handshakes(
-    namespace: &Namespace,
+    place: &mut Place,
     peers: &BTreeSet<PublicKey>,
 ) -> Result<(), NetlinkError> {
     if peers.is_empty() {
         return Ok(());
     }
-    let known = self::peers(namespace).await?;
-    probe(namespace, peers.iter().filter_map(|key| Some(known.get(key)?.vtep)))
+    let known = self::peers(place).await?;
+    probe(&place.namespace, peers.iter().filter_map(|key| Some(known.get(key)?.vtep)))
 }
 
 /// Sends an empty datagram to each tunnel address, to make WireGuard check the session. If data
@@ -183,7 +191,7 @@ fn probe(
     })
 }
 
-/// Reads the device; `None` if it is missing, down or has no default route.
+/// Reads the device; `None` if it is missing, down, unusable or has no default route.
 pub(crate) async fn observe(place: &mut Place) -> Result<Option<Found>, NetlinkError> {
     let Some(device) = link::find(&mut place.connection, DEVICE).await? else { return Ok(None) };
     let addresses = address::list(&mut place.connection).await?;
@@ -195,42 +203,71 @@ pub(crate) async fn observe(place: &mut Place) -> Result<Option<Found>, NetlinkE
     if !device.up || !routes.iter().any(is_default_route) {
         return Ok(None);
     }
-    let Configured { private, port, peers } =
-        Configurator::open(&place.namespace).await?.read().await?;
-    let Some(private) = private else { return Ok(None) };
-    let has_session = |state: &PeerState| {
-        let at = state.last_handshake;
+    let configured = device::read(&place.namespace, &device).await?;
+    let Some(Configured { private: Some(private), port, peers }) = configured else {
+        return Ok(None);
+    };
+    let has_session = |peer: &ConfiguredPeer| {
+        let at = peer.last_handshake;
         at.is_some_and(|at| at.elapsed().unwrap_or_default() < KEYS_MAX)
     };
-    let silent = peers.iter().filter(|(_, (state, _))| !has_session(state)).map(|(key, _)| *key);
+    let silent = peers.iter().filter(|(_, peer)| !has_session(peer)).map(|(key, _)| *key);
     let silent = silent.collect();
-    let peers = peers.into_iter().map(|(key, (state, preshared))| {
-        let unknown = SocketAddr::new(state.vtep, 0);
-        let endpoint = state.endpoint.unwrap_or(unknown);
-        (key, Peer { vtep: state.vtep, endpoint, preshared })
+    let peers = peers.into_iter().map(|(key, peer)| {
+        let vtep = peer.vtep();
+        let endpoint = peer.endpoint.unwrap_or(SocketAddr::new(vtep, 0));
+        (key, Peer { vtep, endpoint, preshared: peer.preshared })
     });
     let encryption = Encryption { private, port, peers: peers.collect() };
     let device = Wireguard { vtep: own.ip(), mtu: device.mtu, encryption };
     Ok(Some(Found { device, silent }))
 }
 
-/// Reads the state of the device's peers: `wg show wg0`.
+/// Reads the state of the device's peers: `wg show wg0`. Empty if there is no device.
 pub(crate) async fn peers(
-    namespace: &Namespace,
+    place: &mut Place,
 ) -> Result<BTreeMap<PublicKey, PeerState>, NetlinkError> {
-    let there = Configurator::open(namespace).await?.read().await?;
-    Ok(there.peers.into_iter().map(|(key, (state, _))| (key, state)).collect())
+    let Some(device) = link::find(&mut place.connection, DEVICE).await? else {
+        return Ok(BTreeMap::new());
+    };
+    let there = Configurator::open(&place.namespace, &device).await?.read().await?;
+    let state = |peer: &ConfiguredPeer| PeerState {
+        vtep: peer.vtep(),
+        endpoint: peer.endpoint,
+        last_handshake: peer.last_handshake,
+        received_bytes: peer.received_bytes,
+        sent_bytes: peer.sent_bytes,
+    };
+    Ok(there.peers.iter().map(|(key, peer)| (*key, state(peer))).collect())
 }
 
-/// Checks that this host can encrypt, by creating a device in a temporary namespace.
+/// Checks that this host can encrypt, with the kernel's WireGuard or with `wireguard-go`.
 ///
 /// # Errors
-/// [`NetlinkError::NoWireguard`] if the kernel lacks WireGuard, and
+/// [`NetlinkError::NoWireguard`] if the host has neither, and
 /// [`NetlinkError::WireguardPortTaken`] if another program uses the port.
 pub async fn try_out(host: &Namespace, port: u16) -> Result<(), NetlinkError> {
+    match try_kernel(host, port).await {
+        Err(NetlinkError::NoWireguard) => try_userspace(host, port).await,
+        tried => tried,
+    }
+}
+
+/// Creates one of the kernel's devices in a temporary namespace.
+async fn try_kernel(host: &Namespace, port: u16) -> Result<(), NetlinkError> {
     let namespace = make_anonymous()?;
-    create(&mut Connection::open(host).await?, &namespace).await?;
-    Configurator::open(&namespace).await?.listen(port).await?;
-    let up = link::set_up(&mut Connection::open(&namespace).await?, DEVICE).await;
-    up.map_err(|error| port_taken(error, port))
+    device::create_in_kernel(host, &namespace, DEVICE).await?;
+    let mut connection = Connection::open(&namespace).await?;
+    let device = link::get(&mut connection, DEVICE).await?;
+    Configurator::open(&namespace, &device).await?.listen(port).await?;
+    link::set_up(&mut connection, DEVICE).await.map_err(|error| port_taken(error, port))
+}
+
+/// Starts no device, because its process would remain if the agent were killed meanwhile.
+async fn try_userspace(host: &Namespace, port: u16) -> Result<(), NetlinkError> {
+    process::check_installation().await?;
+    let bind = |ip: IpAddr| UdpSocket::bind((ip, port)).err().map(|error| error.kind());
+    let families = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
+    let is_taken = namespace::visit(host, || families.map(bind).contains(&Some(AddrInUse)))?;
+    if is_taken { Err(NetlinkError::WireguardPortTaken(port)) } else { Ok(()) }
 }
