@@ -8,6 +8,7 @@ mod adoption;
 mod agent;
 mod browser;
 pub mod caller;
+mod capture;
 mod clock;
 pub mod connections;
 mod container;
@@ -22,6 +23,7 @@ mod engine_api;
 mod fault;
 mod freezer;
 mod ground;
+mod internet;
 mod kernel;
 mod leftovers;
 pub mod lookup;
@@ -46,6 +48,7 @@ mod swarm;
 mod systemd;
 pub mod tap;
 mod trace;
+mod transfer;
 pub mod web;
 mod wireguard;
 mod world;
@@ -53,6 +56,7 @@ mod world;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 use std::time::Duration;
 
 use nix::mount::{MntFlags, umount2};
@@ -66,6 +70,7 @@ use weft_api::control::{
 pub use adoption::{Registry, Role};
 pub use agent::Host;
 pub use browser::Browser;
+pub use capture::{Capture, Captured};
 pub use clock::Clock;
 pub use container::Container;
 pub use containerd::{Containerd, Containerds};
@@ -76,6 +81,7 @@ pub use engine::{COMPOSE_5, Cli, Engine, IMAGE};
 pub use fault::{Cut, SmallDisk};
 pub use freezer::{Frozen, Programs};
 pub use ground::{GOSSIP_PORT, Underlay};
+pub use internet::{Fault, Internet, Nat, Site, Stack};
 pub use kernel::Kernel;
 pub use machines::Machines;
 pub use nomad::Nomad;
@@ -90,6 +96,7 @@ pub use sandbox::{Sandbox, SteadyPing, addresses};
 pub use server::{Server, bind_in};
 pub use systemd::Systemd;
 pub use trace::Trace;
+pub use transfer::{transfer, transfer_between};
 pub use wireguard::kernel_has_wireguard;
 
 use ground::UnderlayBridge;
@@ -172,17 +179,35 @@ impl Testbed {
     /// # Panics
     /// The cluster does not form.
     pub async fn found(&mut self, more: &[&str]) {
+        self.start_agents(more).await;
+        self.hosts[0].client.init(&InitRequest::default()).await.expect("init");
+        for host in 1..self.hosts.len() {
+            self.join(host).await;
+        }
+        self.settled().await;
+    }
+
+    /// Starts all agents with the extra arguments `more`, and waits until they respond.
+    pub async fn start_agents(&mut self, more: &[&str]) {
         for host in &mut self.hosts {
             host.start(more);
         }
         for host in &mut self.hosts {
             host.answers().await;
         }
-        self.hosts[0].client.init(&InitRequest::default()).await.expect("init");
-        for host in 1..self.hosts.len() {
-            self.join(host).await;
-        }
-        self.settled().await;
+    }
+
+    /// Pipes `weft invite` on one host into `weft join` on another, with the arguments `more`.
+    ///
+    /// # Panics
+    /// `weft invite` fails.
+    pub fn invite_and_join(&self, issuer: usize, host: usize, more: &[&str]) -> Ran {
+        let mut invite = self.hosts[issuer].command(&["invite"]);
+        let mut invite = invite.stdout(Stdio::piped()).spawn().expect("weft starts");
+        let mut join = self.hosts[host].command(&[&["join"], more].concat());
+        let joined = join.stdin(invite.stdout.take().expect("a pipe")).output();
+        assert!(invite.wait().expect("our own child").success(), "`weft invite` failed");
+        Ran::of(&joined.expect("weft starts"))
     }
 
     /// Adds a host without an agent, and returns its index.
@@ -248,7 +273,14 @@ impl Testbed {
         network: &str,
         name: &str,
     ) -> (Sandbox, EndpointResource) {
-        let sandbox = self.sandbox(&format!("{network}-{name}"));
+        let file = format!("{network}-{name}");
+        let sandbox = match self.hosts[host].entrance() {
+            // A host with its own mount namespace sees only the mounts in its `/run`.
+            Some(_) => {
+                Sandbox::make(self.hosts[host].run_dir().with_file_name(format!("ns-{file}")))
+            }
+            None => self.sandbox(&file),
+        };
         let endpoint = self.hosts[host].attach(network, name, &sandbox).await;
         (sandbox, endpoint)
     }

@@ -17,6 +17,7 @@ use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 
 use super::clock::Clock;
+use super::ground::UPLINK;
 use super::kernel::Kernel;
 use super::process::Process;
 use super::program::{self, Ran};
@@ -83,6 +84,22 @@ impl Host {
         self.client = Client::new(self.run_dir.join(SOCKET));
         let world = HostNamespaces::make(&self.namespace, &self.directory);
         self.world.insert(world).entrance()
+    }
+
+    /// The handle to enter the host's own PID and mount namespaces, if it has them.
+    pub(super) fn entrance(&self) -> Option<Entrance> {
+        self.world.as_ref().map(HostNamespaces::entrance)
+    }
+
+    /// Simulates a power failure. Only the disk and the uplink's configuration survive.
+    ///
+    /// # Panics
+    /// The host does not have its own PID namespace, or something else survives.
+    pub fn power_off(&mut self) {
+        if self.runs() {
+            self.kill();
+        }
+        self.entrance().expect("a host with its own PID namespace").reboot(&self.directory, UPLINK);
     }
 
     /// The host's directory.

@@ -10,7 +10,6 @@ use tokio::runtime::Runtime;
 
 use super::distribution::{Distribution, reset_forwarding};
 use super::engine::{Engine, IMAGE};
-use super::ground::UPLINK;
 use super::world::Entrance;
 use super::{Host, Testbed, Underlay, mounts_below};
 
@@ -78,14 +77,24 @@ impl Docker {
 
     /// As [`Docker::hosts`], with the engines of a distribution.
     pub(super) async fn hosts_with(hosts: usize, distribution: &Distribution) -> Self {
-        let (testbed, entrances) = isolated_hosts(hosts).await;
-        let engine = |(host, entrance): (&Host, _)| {
+        Self::with_engines(isolated_hosts(hosts).await.0, distribution)
+    }
+
+    /// Adds the engine under test to the hosts of an [`Internet`](super::Internet), without
+    /// starting engines or agents.
+    pub fn on(testbed: Testbed) -> Self {
+        Self::with_engines(testbed, &Distribution::under_test())
+    }
+
+    fn with_engines(testbed: Testbed, distribution: &Distribution) -> Self {
+        let engine = |host: &Host| {
+            let entrance = host.entrance().expect("a host with its own PID namespace");
             reset_forwarding(entrance);
             let mut engine = Engine::new(&host.name, entrance, host.directory());
             engine.install(distribution);
             engine
         };
-        let engines = testbed.hosts.iter().zip(entrances).map(engine).collect();
+        let engines = testbed.hosts.iter().map(engine).collect();
         Self { engines, testbed, mode: Mode::Standalone }
     }
 
@@ -147,13 +156,8 @@ impl Docker {
         if self.engines[host].runs() {
             self.engines[host].kill();
         }
-        if self.testbed.hosts[host].runs() {
-            self.testbed.hosts[host].kill();
-        }
-        let directory = self.testbed.hosts[host].directory();
-        let entrance = self.engines[host].cli.entrance();
-        entrance.reboot(directory, UPLINK);
-        reset_forwarding(entrance);
+        self.testbed.hosts[host].power_off();
+        reset_forwarding(self.engines[host].cli.entrance());
     }
 
     /// Starts a distribution's engine on the data of the host's stopped engine.
@@ -221,11 +225,17 @@ impl Drop for Shared {
     }
 }
 
+impl Testbed {
+    /// Creates an empty testbed whose directory a later run removes if this run is killed.
+    pub(super) async fn for_isolated_hosts() -> Self {
+        sweep();
+        Self::new_in(Underlay::V4, &format!("{PREFIX}{}-", std::process::id())).await
+    }
+}
+
 /// Creates hosts with their own PID and mount namespaces, and the handles to enter them.
 pub(super) async fn isolated_hosts(hosts: usize) -> (Testbed, Vec<Entrance>) {
-    sweep();
-    let prefix = format!("{PREFIX}{}-", std::process::id());
-    let mut testbed = Testbed::new_in(Underlay::V4, &prefix).await;
+    let mut testbed = Testbed::for_isolated_hosts().await;
     let mut entrances = Vec::new();
     for _ in 0..hosts {
         let number = testbed.add_host().await;

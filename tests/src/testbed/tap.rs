@@ -14,7 +14,7 @@ use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 
 /// The capture buffer's size in bytes. It fits any packet, including large GSO packets.
-const PACKET_MAX: usize = 70_000;
+pub(super) const PACKET_MAX: usize = 70_000;
 const ETHERNET: usize = 14;
 const IPV4: [u8; 2] = [0x08, 0x00];
 const TCP: u8 = 6;
@@ -55,12 +55,7 @@ impl Tap {
     /// # Panics
     /// The process may not open a packet socket.
     pub fn on(namespace: &Namespace) -> Self {
-        let flags = SockFlag::SOCK_CLOEXEC;
-        let open = || socket(AddressFamily::Packet, SockType::Raw, flags, SockProtocol::EthAll);
-        let socket = run_in(namespace, open).expect("the namespace").expect("a packet socket");
-        // The timeout lets the thread see the stop flag when no packets arrive.
-        setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::milliseconds(50))
-            .expect("an option");
+        let socket = packet_socket(namespace);
         let ends = Arc::new(AtomicBool::new(false));
         let work = std::thread::spawn({
             let ends = ends.clone();
@@ -77,6 +72,16 @@ impl Tap {
         self.ends.store(true, Ordering::Relaxed);
         self.work.join().expect("the recording")
     }
+}
+
+/// Opens a socket that receives all frames of a namespace.
+pub(super) fn packet_socket(namespace: &Namespace) -> OwnedFd {
+    let flags = SockFlag::SOCK_CLOEXEC;
+    let open = || socket(AddressFamily::Packet, SockType::Raw, flags, SockProtocol::EthAll);
+    let socket = run_in(namespace, open).expect("the namespace").expect("a packet socket");
+    // The timeout lets the thread see the stop flag when no packets arrive.
+    setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::milliseconds(50)).expect("an option");
+    socket
 }
 
 fn record(socket: &OwnedFd, ends: &AtomicBool) -> Vec<Overheard> {

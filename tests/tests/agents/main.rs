@@ -32,6 +32,7 @@ mod firewall;
 mod forget;
 mod health_checks;
 mod host;
+mod internet;
 mod keys;
 mod limits;
 mod load_balancer;
