@@ -86,6 +86,8 @@ pub struct Deployment {
 pub struct Cluster {
     /// What runs the containers.
     pub mode: Mode,
+    /// Whether the containers' network is encrypted.
+    pub is_encrypted: bool,
     /// When all agents had started.
     pub started: Instant,
     client: Namespace,
@@ -108,6 +110,15 @@ impl Cluster {
     /// # Panics
     /// Without root, Docker or `musl-gcc`.
     pub async fn create(mode: Mode) -> Self {
+        Self::start(mode, false).await
+    }
+
+    /// As [`Cluster::create`], with an encrypted network.
+    pub async fn create_encrypted(mode: Mode) -> Self {
+        Self::start(mode, true).await
+    }
+
+    async fn start(mode: Mode, is_encrypted: bool) -> Self {
         let mut docker = match mode {
             Mode::Compose => Docker::cluster(HOSTS).await,
             Mode::Swarm => swarm().await,
@@ -119,8 +130,10 @@ impl Cluster {
         for source in sources(&outside) {
             outside.run("ip", &["address", "add", &format!("{source}/32"), "dev", "eth0"]);
         }
-        let client = start_client(&docker, mode).await;
-        Self { mode, started, client, outside, deployments: 0, docker }
+        let mut options = vec![SUBNET];
+        options.extend(is_encrypted.then_some("--opt=encrypted=true"));
+        let client = start_client(&docker, mode, &options).await;
+        Self { mode, is_encrypted, started, client, outside, deployments: 0, docker }
     }
 
     /// Deploys a service, and waits until its containers run and its name resolves.
@@ -340,15 +353,16 @@ fn import_image(docker: &Docker) {
 }
 
 /// Creates the network and the client container, and returns the container's namespace.
-async fn start_client(docker: &Docker, mode: Mode) -> Namespace {
+async fn start_client(docker: &Docker, mode: Mode, network_options: &[&str]) -> Namespace {
     let engine = &docker.engines[CLIENT_HOST];
     if mode == Mode::Swarm {
         let manager = &docker.engines[MANAGER];
-        manager.docker(&["network", "create", "--driver=weft:latest", SUBNET, NETWORK]).done();
+        let create = ["network", "create", "--driver=weft:latest", NETWORK];
+        manager.docker(&[&create, network_options].concat()).done();
         let options = [format!("--constraint={}", constraint(docker, CLIENT_HOST))];
         create_service(manager, "client", &options);
     } else {
-        docker.engines.iter().for_each(|engine| engine.create_network(NETWORK, &[SUBNET]));
+        docker.engines.iter().for_each(|engine| engine.create_network(NETWORK, network_options));
         let run = ["run", "--detach", "--init=false", "--dns=127.0.0.1", "--network", NETWORK];
         engine.docker(&[&run[..], &[IMAGE]].concat()).done();
     }

@@ -6,6 +6,7 @@ use etherparse::PacketBuilder;
 use rand::SeedableRng;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
+use weft_api::Definition;
 
 use super::scene::{Kind, Party};
 use super::{Report, Suite};
@@ -33,14 +34,22 @@ impl Suite<'_> {
         let outsider = parties.iter().find(|party| party.kind == Kind::Outside).expect("a machine");
 
         let host = &self.hosts[victim.host];
-        let vni = knows(&host.client, &self.scene.network).await.subnets[0].vni.get();
+        let network = knows(&host.client, &self.scene.network).await;
+        let vni = network.subnets[0].vni.get();
+        let member = &self.hosts[claimed.host];
+        let tunnel =
+            (network.driver == Definition::ENCRYPTED_OVERLAY).then(|| member.wireguard_namespace());
+        let mut senders = vec![(&outsider.namespace, "outsider")];
+        // In an encrypted network, even a member's packet counts only inside the tunnel.
+        senders.extend(tunnel.is_some().then_some((&member.namespace, "outsider")));
+        senders.push((tunnel.as_ref().unwrap_or(&member.namespace), "member"));
         let [from, to] = [claimed, victim].map(|party| ipv4(party).expect("an address").octets());
         let mut sink = Sink::on(&victim.namespace, PORT);
-        for (sender, text) in [(outsider, "outsider"), (&parties[claimed.host], "member")] {
+        for (sender, text) in senders {
             let mut packet = [[8, 0, 0, 0], (vni << 8).to_be_bytes()].concat();
             let frame = PacketBuilder::ethernet2([2, 0, 0, 0, 0, 1], [0xff; 6]).ipv4(from, to, 64);
             frame.udp(PORT, PORT).write(&mut packet, text.as_bytes()).expect("a short packet");
-            let socket = bind_in(&sender.namespace, || UdpSocket::bind("[::]:0"));
+            let socket = bind_in(sender, || UdpSocket::bind("[::]:0"));
             socket.send_to(&packet, (host.address(), 4789)).expect("a route");
         }
         sink.receives("member", 1).await;

@@ -34,7 +34,7 @@ pub enum Cut {
     Longer(usize, u32),
     /// Drops all packets to this UDP port of any host.
     Port(u16),
-    /// Drops the VXLAN packets to a host. Gossip still passes.
+    /// Drops the VXLAN and WireGuard packets to a host. Gossip still passes.
     Tunnel(usize),
     /// Drops all packets between two hosts. Each still reaches all others.
     Between(usize, usize),
@@ -75,7 +75,9 @@ impl Cut {
                     .concat()
             }
             Self::Port(port) => format!("udp dport {port} drop;"),
-            Self::Tunnel(host) => format!("oifname \"{}\" udp dport 4789 drop;", port(host + 1)),
+            Self::Tunnel(host) => {
+                format!("oifname \"{}\" udp dport {{ 4789, 51820 }} drop;", port(host + 1))
+            }
             Self::Between(one, other) => {
                 let set = format!("{{ \"{}\", \"{}\" }}", port(one + 1), port(other + 1));
                 format!("iifname {set} oifname {set} drop;")

@@ -13,7 +13,8 @@ use super::Docker;
 pub enum Programs {
     /// `dockerd` and `containerd`. The containers keep running.
     Engine,
-    /// The agent, its resolver, the engine and all containers. The kernel keeps responding.
+    /// The agent, its resolver, the engine and all containers. The kernel keeps responding, and so
+    /// does `wireguard-go`, which uses no disk.
     All,
 }
 
@@ -48,6 +49,7 @@ impl Docker {
         while let Some(child) = others.iter().position(|it| own.iter().any(|p| p.id == it.parent)) {
             own.push(others.swap_remove(child));
         }
+        own.retain(|it| it.name != "wireguard-go");
         if programs == Programs::Engine {
             own.retain(|it| it.name == "dockerd" || it.name == "containerd");
         }

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use weft_overlay::netlink::Namespace;
-use weft_overlay::wireguard::NAMESPACE;
+use weft_overlay::netlink::{Connection, Namespace, link};
+use weft_overlay::wireguard::{DEVICE, NAMESPACE};
 
 use super::Host;
 
@@ -23,6 +23,24 @@ impl Host {
     /// Hides `wireguard-go`, and every other program, from the agents started from now on.
     pub fn hide_wireguard_go(&mut self) {
         self.set_variable("PATH", &self.directory().join("bin"));
+    }
+
+    /// The namespace of the host's WireGuard device.
+    ///
+    /// # Panics
+    /// The host uses no encrypted network.
+    pub fn wireguard_namespace(&self) -> Namespace {
+        Namespace::open(self.run_dir().join("netns").join(NAMESPACE)).expect("the namespace")
+    }
+
+    /// The name of the link of the host's WireGuard device, which `wireguard-go` lengthens.
+    ///
+    /// # Panics
+    /// The host has no such device.
+    pub async fn wireguard_device(&self) -> String {
+        let mut inside = Connection::open(&self.wireguard_namespace()).await.expect("netlink");
+        let links = link::list(&mut inside).await.expect("links").into_iter();
+        links.map(|link| link.name).find(|name| name.starts_with(DEVICE)).expect("a device")
     }
 
     /// The PIDs of the `wireguard-go` processes that this host's agents have started.

@@ -37,8 +37,10 @@ impl Pool {
     async fn run(&self, steps: &[Step]) {
         for step in steps {
             let idle = self.0.lock().expect("a lock").pop();
-            let mut cluster = match idle.filter(|cluster| cluster.mode == step.mode) {
+            let fits = |it: &Cluster| (it.mode, it.is_encrypted) == (step.mode, step.is_encrypted);
+            let mut cluster = match idle.filter(fits) {
                 Some(cluster) => cluster,
+                None if step.is_encrypted => Cluster::create_encrypted(step.mode).await,
                 None => Cluster::create(step.mode).await,
             };
             trial::run(&mut cluster, step).await.conclude();

@@ -88,4 +88,5 @@ fn the_default_seeds_cover_every_action_and_kind_of_network() {
         assert!(scenarios.iter().any(|one| one.networks.contains(&kind)), "{kind:?}");
     }
     assert!(scenarios.iter().any(Scenario::has_replicas));
+    assert!(scenarios.iter().any(|one| one.is_encrypted));
 }

@@ -1,4 +1,5 @@
-//! Runs the seeds of a suite with generated steps. `WEFT_SEEDS=A..B` selects the seeds.
+//! Runs the seeds of a suite with generated steps. `WEFT_SEEDS=A..B` selects the seeds, and
+//! `WEFT_ENCRYPT=true` or `false` overrides their choice of encryption.
 
 use std::ops::Range;
 use std::sync::Mutex;
@@ -16,6 +17,15 @@ pub(crate) fn selected(default: Range<u64>) -> Range<u64> {
     let Ok(text) = std::env::var("WEFT_SEEDS") else { return default };
     let range = text.split_once("..").and_then(|(a, b)| Some(a.parse().ok()?..b.parse().ok()?));
     range.filter(|range| !range.is_empty()).expect("WEFT_SEEDS is a range such as 0..30")
+}
+
+/// Whether a seed's networks are encrypted. The choice draws no random number, and its period is
+/// coprime to those of the suites' other choices.
+pub(crate) fn is_encrypted(seed: u64) -> bool {
+    match std::env::var("WEFT_ENCRYPT") {
+        Ok(text) => text.parse().expect("WEFT_ENCRYPT is true or false"),
+        Err(_) => matches!(seed % 7, 3 | 6),
+    }
 }
 
 /// Runs every seed, and then fails with the seed and the steps of each run that panicked.

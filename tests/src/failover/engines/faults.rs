@@ -20,7 +20,7 @@ pub enum Fault {
     KernelFrozen,
     /// The host loses power, and later reboots.
     KernelGone,
-    /// VXLAN packets to the host are lost, and gossip passes.
+    /// Tunnel packets to the host are lost, and gossip passes.
     TunnelFrozen,
     /// All packets between the host and the clients' host are lost.
     TunnelGone,

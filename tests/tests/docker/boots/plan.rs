@@ -43,6 +43,8 @@ pub(super) struct Boot {
     pub(super) profile: Profile,
     /// Whether the services were stopped before the power went off.
     pub(super) is_clean: bool,
+    /// Whether the host also has a container in an encrypted network.
+    pub(super) is_encrypted: bool,
     pub(super) changes: Vec<Change>,
     /// The events in order, each with its time in milliseconds. Units with the same time start in
     /// one transaction, as enabled units do.
@@ -83,14 +85,22 @@ impl Boot {
         events.sort_by_key(|(time, _)| *time);
         let is_router = seed % 4 == 2;
         let profile = Profile { is_router, has_ipv6_bridge: seed % 3 != 2 };
-        Self { profile, is_clean: rng.random_bool(0.5), changes, events, overdue }
+        let is_encrypted = crate::seeds::is_encrypted(seed);
+        Self { profile, is_clean: rng.random_bool(0.5), is_encrypted, changes, events, overdue }
     }
 
     /// A boot of a host that does not run Weft.
     pub(super) fn without_weft(profile: Profile) -> Self {
         let events = [Event::Ipv4Address, Event::Ipv6Address, Event::DefaultRoute, Event::Engine];
         let events = events.map(|event| (0, event)).into();
-        Self { profile, is_clean: true, changes: Vec::new(), events, overdue: None }
+        Self {
+            profile,
+            is_clean: true,
+            is_encrypted: false,
+            changes: Vec::new(),
+            events,
+            overdue: None,
+        }
     }
 
     pub(super) fn has(&self, change: Change) -> bool {

@@ -49,6 +49,8 @@ pub(super) struct Site {
     lan: Sandbox,
     addresses: [&'static str; 2],
     uplink: &'static str,
+    /// Whether the host has a container in the encrypted network `red`.
+    is_encrypted: bool,
 }
 
 impl Site {
@@ -57,7 +59,8 @@ impl Site {
         let engine = std::env::var("WEFT_HOSTS_ENGINE").unwrap_or("26".to_owned());
         let machines = Machines::boot_with_agents(2, &engine).await;
         let lan = machines.testbed.sandbox("lan");
-        let site = Self { machines, lan, addresses: ADDRESSES, uplink: "eth0" };
+        let site =
+            Self { machines, lan, addresses: ADDRESSES, uplink: "eth0", is_encrypted: false };
         serve(&Namespace::open(site.lan.path()).expect("the LAN's namespace"));
         serve(&site.host(NEIGHBOUR).namespace);
         // Each boot starts the units at their times.
@@ -65,7 +68,7 @@ impl Site {
         site
     }
 
-    /// Creates the cluster, with a `--docker` network and an exposed `gateway=weft` network.
+    /// Creates the cluster, with two `--docker` networks and an exposed `gateway=weft` network.
     pub(super) fn deploy(&self) {
         let firewall = format!(
             "nft 'table ip wall {{ chain in {{ type filter hook input priority 0; \
@@ -77,8 +80,9 @@ impl Site {
         self.sh(HOST, &format!("systemctl start weft; weft join --token-file token {peer}"));
         self.sh(PEER, "weft network create blue --docker; green");
         self.sh(PEER, "server far-blue --network blue; server far-green --network green");
+        self.sh(PEER, "weft network create red --docker --encrypted; server far-red --network red");
         self.sh(HOST, "green; weft expose green; server near-green --network green");
-        self.await_script(HOST, "docker network inspect blue", TIMEOUT).expect("the network");
+        self.await_script(HOST, "docker network inspect blue red", TIMEOUT).expect("the networks");
         self.sh(HOST, "server near-blue --network blue");
         let others = "docker run -d --restart always --name sidecar --network container:near-blue \
               busybox sleep 1000000
@@ -89,6 +93,7 @@ impl Site {
 
     /// Turns the host off, changes it, and boots it. Returns once the bridge's container runs.
     pub(super) fn reboot(&mut self, boot: &Boot) -> Result<(), String> {
+        self.set_encrypted(boot.is_encrypted)?;
         self.power_off(boot);
         self.prepare_network(boot);
         let bind = || UdpSocket::bind(("0.0.0.0", GOSSIP_PORT)).expect("a free port");
@@ -115,7 +120,7 @@ impl Site {
     /// Waits until the Weft containers reach their peers and the outside, like the bridge's.
     pub(super) fn await_containers(&self) -> Result<(), String> {
         let outside = self.host(NEIGHBOUR).address();
-        for colour in ["blue", "green"] {
+        for colour in ["blue", "green"].into_iter().chain(self.is_encrypted.then_some("red")) {
             let (near, far) = (format!("near-{colour}"), format!("far-{colour}"));
             let script = format!("reaches {near} {far} 80; reaches {near} {outside} {PORT}");
             self.await_script(HOST, &script, TIMEOUT)?;
@@ -147,9 +152,20 @@ impl Site {
     pub(super) fn state(&self) -> String {
         let script = "set +e; exec 2>&1; systemctl status weft | head -n 12; weft members
             timeout 10 docker inspect -f '{{.Name}} {{.State.Status}} {{.State.Error}}' \
-              plain near-blue near-green sidecar stopped
+              plain near-blue near-green near-red sidecar stopped
             weft doctor | grep -v ^ok; weft events | tail -n 12";
         self.machines.sh(HOST, script).stdout
+    }
+
+    fn set_encrypted(&mut self, is_encrypted: bool) -> Result<(), String> {
+        match (std::mem::replace(&mut self.is_encrypted, is_encrypted), is_encrypted) {
+            (false, true) => {
+                self.sh(HOST, "server near-red --network red");
+                self.await_containers()
+            }
+            (true, false) => self.await_script(HOST, "docker rm --force near-red", TIMEOUT),
+            (false, false) | (true, true) => Ok(()),
+        }
     }
 
     fn power_off(&mut self, boot: &Boot) {

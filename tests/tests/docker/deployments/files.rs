@@ -89,7 +89,7 @@ pub(super) fn stack(model: &Model, stack: usize, indexes: &[usize]) -> Value {
             network["driver_opts"] = json!({"gateway": "weft"});
         }
     }
-    let network = external_network(model, stack).unwrap_or(network);
+    let network = declared_network(model, stack, network);
     json!({"version": "3.8", "services": services, "networks": {"default": network}})
 }
 
@@ -112,13 +112,19 @@ pub(super) fn project(model: &Model, stack: usize, host: usize) -> Option<Value>
         network["ipam"]["config"] = json!([{"subnet": BLOG_SUBNET, "ip_range": BLOG_RANGE}]);
         network["driver_opts"] = json!({"gateway": "weft"});
     }
-    let network = external_network(model, stack).unwrap_or(network);
+    let network = declared_network(model, stack, network);
     (!services.is_empty()).then(|| json!({"services": services, "networks": {"default": network}}))
 }
 
-fn external_network(model: &Model, stack: usize) -> Option<Value> {
-    let network = json!({"name": model.stacks[stack].network(), "external": true});
-    (model.external_stack == Some(stack)).then_some(network)
+/// A stack's network in its file. The stack creates `own`, unless its network is external.
+fn declared_network(model: &Model, stack: usize, mut own: Value) -> Value {
+    if model.external_stack == Some(stack) {
+        return json!({"name": model.stacks[stack].network(), "external": true});
+    }
+    if model.is_encrypted {
+        own["driver_opts"]["encrypted"] = "true".into();
+    }
+    own
 }
 
 pub(super) fn policy(stack: &Stack) -> Option<Value> {

@@ -102,6 +102,7 @@ pub(super) struct Model {
     pub(super) only_manager: Option<usize>,
     /// The stack whose network comes from `weft network create --docker`, with every third seed.
     pub(super) external_stack: Option<usize>,
+    pub(super) is_encrypted: bool,
     /// Every service name and alias that a stack has ever had.
     pub(super) used_names: BTreeSet<String>,
 }
@@ -204,6 +205,7 @@ impl Model {
             powered_off: None,
             only_manager,
             external_stack,
+            is_encrypted: mode != Mode::Overlay && crate::seeds::is_encrypted(seed),
             used_names: BTreeSet::new(),
         }
     }

@@ -107,7 +107,9 @@ impl Cluster {
 
     async fn deploy(&mut self, stack: usize, services: &[usize]) {
         if self.model.external_stack == Some(stack) {
-            let create = ["network", "create", "--docker", &self.model.stacks[stack].network()];
+            let network = self.model.stacks[stack].network();
+            let mut create = vec!["network", "create", "--docker", &network];
+            create.extend(self.model.is_encrypted.then_some("--encrypted"));
             let host = self.docker.testbed.hosts.iter().find(|it| it.name == self.manager().name);
             self.until(async || succeeded(&host.expect("a host").weft(&create))).await;
         }

@@ -19,12 +19,14 @@ pub(super) struct Step {
     pub(super) mode: Mode,
     pub(super) fault: Fault,
     pub(super) service: Service,
+    #[serde(default)]
+    pub(super) is_encrypted: bool,
 }
 
 impl Step {
     pub(super) fn new(mode: Mode, fault: Fault, hosts: &[usize]) -> Self {
         let service = Service { hosts: hosts.to_vec(), is_global: false, is_sticky: false };
-        Self { mode, fault, service }
+        Self { mode, fault, service, is_encrypted: false }
     }
 }
 
@@ -53,7 +55,8 @@ pub(super) fn generate(seed: u64) -> Vec<Step> {
         if is_global {
             hosts = (0..HOSTS).map(|offset| (first + offset) % HOSTS).collect();
         }
-        Step { mode, fault, service: Service { hosts, is_global, is_sticky: random.random() } }
+        let service = Service { hosts, is_global, is_sticky: random.random() };
+        Step { mode, fault, service, is_encrypted: crate::seeds::is_encrypted(seed) }
     };
     [several, 1].map(step).to_vec()
 }

@@ -110,6 +110,9 @@ impl Deployment {
             let gateway = if kind == NetworkKind::WeftGateway { "weft" } else { "engine" };
             options += " -d weft --ipam-driver weft";
             options += &format!(" --ipam-opt network={name} -o gateway={gateway}");
+            if scenario.is_encrypted && network != REPLICA_NETWORK {
+                options += " -o encrypted=true";
+            }
         }
         if kind == NetworkKind::Internal {
             options += " --internal";

@@ -64,6 +64,8 @@ pub(super) struct Step {
 #[derive(Debug, Clone)]
 pub(super) struct Scenario {
     pub(super) seed: u64,
+    /// Whether the Weft networks are encrypted, except the replicas' network.
+    pub(super) is_encrypted: bool,
     pub(super) networks: Vec<NetworkKind>,
     pub(super) containers: Vec<Container>,
     /// The networks in which a container has given up its address.
@@ -85,8 +87,9 @@ impl Scenario {
         if rng.random_ratio(1, 4) {
             networks.push(Internal);
         }
+        let is_encrypted = crate::seeds::is_encrypted(seed);
         let mut scenario =
-            Self { seed, networks, containers: Vec::new(), vacated: BTreeSet::new() };
+            Self { seed, is_encrypted, networks, containers: Vec::new(), vacated: BTreeSet::new() };
         for index in 0..CONTAINERS {
             scenario.containers.push(scenario.random_container(index, rng));
         }
@@ -176,7 +179,8 @@ impl Scenario {
 
 impl fmt::Display for Scenario {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "seed {}: networks {:?}", self.seed, self.networks)?;
+        let kind = if self.is_encrypted { "encrypted networks" } else { "networks" };
+        write!(out, "seed {}: {kind} {:?}", self.seed, self.networks)?;
         let mut containers = self.containers.iter().enumerate();
         containers.try_for_each(|(index, one)| write!(out, "\n  c{index}: {one:?}"))
     }

@@ -129,6 +129,7 @@ pub(super) struct Topology<'a> {
     network: String,
     subnet: u64,
     has_swarm: bool,
+    is_encrypted: bool,
     /// The kind of each engine's containers.
     gateways: [Kind; ENGINES],
     exposed: Vec<usize>,
@@ -190,7 +191,8 @@ impl<'a> Topology<'a> {
             [containers[2].swarm_service, containers[3].swarm_service] = names;
         }
         let (network, subnet) = (format!("net{number}"), number % 256);
-        Self { docker, network, subnet, has_swarm, gateways, exposed, containers }
+        let is_encrypted = crate::seeds::is_encrypted(number);
+        Self { docker, network, subnet, has_swarm, is_encrypted, gateways, exposed, containers }
     }
 
     pub(super) fn kinds(&self) -> BTreeSet<Kind> {
@@ -204,16 +206,20 @@ impl<'a> Topology<'a> {
 
     pub(super) async fn create(&self) -> Scene {
         let (Self { docker, network, subnet, .. }, hosts) = (self, &self.docker.testbed.hosts);
-        let subnets = format!("--ipv6 --subnet=10.97.{subnet}.0/24 --subnet=fd97:{subnet}::/64");
+        let mut options =
+            format!("--ipv6 --subnet=10.97.{subnet}.0/24 --subnet=fd97:{subnet}::/64");
+        if self.is_encrypted {
+            options += " -o encrypted=true";
+        }
         for (engine, kind) in self.owners() {
             let gateway = if kind == Kind::WeftGateway { "-o gateway=weft" } else { "" };
             if self.has_swarm {
                 form_swarm(docker);
                 let drivers = "--attachable --driver=weft:latest --ipam-driver=weft:latest";
-                let create = format!("network create {drivers} {subnets} {network}");
+                let create = format!("network create {drivers} {options} {network}");
                 engine.docker(&words(&create)).done();
             } else {
-                engine.create_network(network, &words(&format!("{subnets} {gateway}")));
+                engine.create_network(network, &words(&format!("{options} {gateway}")));
             }
             for host in &hosts[..NODES] {
                 knows(&host.client, network).await;
