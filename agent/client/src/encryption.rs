@@ -61,6 +61,19 @@ pub struct EncryptionStatus {
     pub public_address: Option<IpAddr>,
     /// Whether this node's operator has accepted the risk of unencrypted networks.
     pub accept_plaintext: bool,
+    /// What encrypts this host's traffic. `None` while the host has no WireGuard device.
+    #[serde(default)]
+    pub wireguard: Option<WireguardKind>,
+}
+
+/// An implementation of WireGuard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum WireguardKind {
+    /// The kernel's device.
+    Kernel,
+    /// The `wireguard-go` process, on a host whose kernel has no WireGuard.
+    WireguardGo,
 }
 
 impl EncryptionStatus {

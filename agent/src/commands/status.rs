@@ -1,7 +1,7 @@
 //! `weft status`.
 
 use serde::Serialize;
-use weft_agent_client::encryption::{Encryption, EncryptionStatus};
+use weft_agent_client::encryption::{Encryption, EncryptionStatus, WireguardKind};
 use weft_agent_client::failed_nodes::FailedNodes;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::quorum::{PAUSED, Quorum, QuorumStatus};
@@ -45,6 +45,13 @@ pub(crate) async fn exec(args: StatusArgs) -> Result<(), Failure> {
         let default = if encryption.by_default { "on" } else { "off" };
         let count = encryption.unencrypted_networks.len();
         fields.push(("encryption", format!("{default} by default; unencrypted networks: {count}")));
+        fields.extend(encryption.wireguard.map(|kind| {
+            let text = match kind {
+                WireguardKind::Kernel => "kernel",
+                WireguardKind::WireguardGo => "wireguard-go (this kernel has no WireGuard)",
+            };
+            ("WireGuard", text.to_owned())
+        }));
     }
     if let Some(quorum) = quorum {
         fields.push(("quorum", quorum.summary()));

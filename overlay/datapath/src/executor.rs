@@ -83,6 +83,8 @@ pub struct Executor {
     access: HostAccess,
     forwarding: Forwarding,
     wireguard_source: WireguardSource,
+    /// Why `wireguard-go` did not start at the last attempt.
+    wireguard_failure: Option<String>,
     counts: peer_counters::Counts,
     precedence: egress::precedence::Precedence,
 }
@@ -114,6 +116,7 @@ impl Executor {
             access: HostAccess::default(),
             forwarding: Forwarding::default(),
             wireguard_source: WireguardSource::default(),
+            wireguard_failure: None,
             counts: peer_counters::Counts::default(),
             precedence: Default::default(),
         })
@@ -340,13 +343,22 @@ impl Executor {
         if matches!(ensured, Err(NetlinkError::NoWireguard)) {
             drop(self.remove_wireguard().await);
         }
+        let unusable = ensured.as_ref().err().filter(|error| error.is_wireguard_go_unusable());
+        self.wireguard_failure = unusable.map(ToString::to_string);
         ensured
+    }
+
+    /// Why `wireguard-go` is not running, if it is needed and failed to start.
+    #[doc(hidden)]
+    pub fn wireguard_failure(&self) -> Option<&str> {
+        self.wireguard_failure.as_deref()
     }
 
     /// Removes the WireGuard device and its namespace. The device is deleted first to free its UDP
     /// port, because the kernel destroys a namespace asynchronously.
     async fn remove_wireguard(&mut self) -> Result<(), NetlinkError> {
         self.wireguard_source = WireguardSource::of(None);
+        self.wireguard_failure = None;
         let mut removed = Ok(());
         if let Some(place) = self.connections.wireguard().await? {
             removed = wireguard::remove(place).await;

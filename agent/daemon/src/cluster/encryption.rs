@@ -26,6 +26,7 @@ impl Cluster {
 
     pub(crate) async fn encryption_status(&self) -> Answer<EncryptionStatus> {
         let by_default = self.wireguard.encrypts_by_default().await?;
+        let wireguard = self.wireguard.implementation().await?;
         let accept_plaintext = self.accept_plaintext.load(Ordering::Relaxed);
         let status = self.core.with_node(move |node, _| {
             let networks = node.db().definitions().filter(|one| one.driver == Definition::OVERLAY);
@@ -36,6 +37,7 @@ impl Cluster {
                 unencrypted_networks: names.into_iter().collect(),
                 public_address: members.map(|one| one.addr.ip()).filter(|ip| is_public(*ip)).min(),
                 accept_plaintext,
+                wireguard,
             }
         });
         status.await

@@ -184,6 +184,14 @@ impl OverlayDriver {
         peers.await?.map_err(|error| netlink_error(&error).into())
     }
 
+    /// Why `wireguard-go` is not running, if it is needed and failed to start.
+    pub(crate) async fn wireguard_failure(&self) -> Option<String> {
+        let failure = self.query(|it| {
+            Box::pin(async move { it.executor.wireguard_failure().map(str::to_owned) })
+        });
+        failure.await.ok().flatten()
+    }
+
     /// Reads the tunnel traffic counters of the networks in use here, selected by VNI.
     ///
     /// # Errors

@@ -1,20 +1,22 @@
 //! Maintains the WireGuard peers of encrypted networks, and checks their sessions.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tokio::sync::Notify;
-use weft_agent_client::encryption::is_encrypted_cluster;
+use weft_agent_client::encryption::{WireguardKind, is_encrypted_cluster};
+use weft_agent_client::error::AgentError;
 use weft_agent_client::views::Finding;
-use weft_agent_diagnostics::doctor::encryption::{self as rules, Unsupported};
+use weft_agent_diagnostics::doctor::encryption::{self as rules, Obstacle, Unsupported};
 use weft_agent_diagnostics::peer_messages::DoctorDepth;
 use weft_agent_prober::tunnels::ends::{self, EncryptedEnd};
 use weft_api::NodeId;
 use weft_api::control::{EncryptedTunnel, MemberState, NetworkResource};
 use weft_collections::SortedMap;
 use weft_datapath::kernel::namespace::{self, Namespace};
-use weft_datapath::kernel::wireguard;
+use weft_datapath::kernel::wireguard::{self, Implementation};
 use weft_node::Node;
 use weft_planner::wireguard::{Encryption, KEYS_MAX, NAMESPACE, PublicKey};
 
@@ -183,10 +185,28 @@ impl WireGuard {
     pub(crate) async fn try_encryption(&self) -> Result<(), Unsupported> {
         // If Weft's WireGuard device exists, it occupies the configured port. In that case, test
         // with port 0, which selects any free port.
-        let exists = namespace::is_pinned(self.settings.run_dir.join("netns").join(NAMESPACE));
+        let exists = namespace::is_pinned(self.pin());
         let port = if exists { 0 } else { self.settings.wireguard_port };
         let tried = async { wireguard::try_out(&Namespace::current()?, port).await };
-        tried.await.map_err(Unsupported::from)
+        tried.await?;
+        // The test starts no device of `wireguard-go`, so it misses some failures.
+        let failure = if exists { self.overlay.wireguard_failure().await } else { None };
+        failure.map_or(Ok(()), |text| Err(Unsupported { obstacle: Obstacle::Kernel, text }))
+    }
+
+    fn pin(&self) -> PathBuf {
+        self.settings.run_dir.join("netns").join(NAMESPACE)
+    }
+
+    /// Returns what encrypts this host's traffic; `None` while there is no WireGuard device.
+    pub(crate) async fn implementation(&self) -> Answer<Option<WireguardKind>> {
+        let found = wireguard::implementation(&self.pin()).await.map_err(|error| {
+            AgentError::internal(format!("cannot read the WireGuard device: {error}"))
+        })?;
+        Ok(found.map(|implementation| match implementation {
+            Implementation::Kernel => WireguardKind::Kernel,
+            Implementation::Userspace => WireguardKind::WireguardGo,
+        }))
     }
 
     /// Returns the reason why this host cannot encrypt, if any. The result is cached.
@@ -216,8 +236,13 @@ impl WireGuard {
             }
             DoctorDepth::Quick => return rules::ignored_encryption(networks),
         };
+        let is_unsupported = tried.is_err();
         let mut checks = vec![rules::host_support(tried, &kernel_release(), networks)];
         checks.extend(rules::ignored_encryption(networks));
+        if is_unsupported {
+            // The hint of a failed handshake would blame the firewall.
+            return checks;
+        }
         let peers = self.core.with_node(|node, _| peers_in_encrypted_networks(node));
         let peers = peers.await.unwrap_or_default();
         let keys = peers.iter().map(|(id, peer)| (*id, peer.key)).collect();

@@ -14,7 +14,7 @@ const WIREGUARD_SINCE: (u32, u32) = (5, 6);
 /// The cause of a failed test of WireGuard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Obstacle {
-    /// The kernel lacks WireGuard.
+    /// The kernel lacks WireGuard, and `wireguard-go` is missing or cannot run.
     Kernel,
     /// Any other error, of which a busy port is the usual one.
     Port,
@@ -32,8 +32,7 @@ pub struct Unsupported {
 
 impl From<NetlinkError> for Unsupported {
     fn from(error: NetlinkError) -> Self {
-        let lacks_wireguard = matches!(error, NetlinkError::NoWireguard);
-        let obstacle = if lacks_wireguard { Obstacle::Kernel } else { Obstacle::Port };
+        let obstacle = if error.lacks_wireguard() { Obstacle::Kernel } else { Obstacle::Port };
         Self { obstacle, text: error.to_string() }
     }
 }
@@ -46,13 +45,16 @@ pub fn remedy(obstacle: Obstacle, release: &str) -> String {
     }
     let mut parts = release.split(['.', '-']).map_while(|part| part.parse::<u32>().ok());
     let version = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+    let fallback = "or install `wireguard-go`, which is slower and needs `/dev/net/tun`";
     if version < WIREGUARD_SINCE {
-        return format!("WireGuard needs Linux 5.6, and this is {release}: boot a newer kernel");
+        return format!(
+            "WireGuard needs Linux 5.6, and this is {release}: boot a newer kernel, {fallback}"
+        );
     }
     format!(
         "install this kernel's package of extra modules (`linux-modules-extra-{release}` \
          on Ubuntu, `kernel-modules-{release}` on Fedora and RHEL 9), then `modprobe wireguard`; \
-         if there is none, boot a kernel with CONFIG_WIREGUARD"
+         if there is none, boot a kernel with CONFIG_WIREGUARD, {fallback}"
     )
 }
 

@@ -184,6 +184,7 @@ impl NetlinkError {
     /// Whether the host lacks a feature or has a port conflict, so that a retry cannot help.
     pub fn is_the_hosts(&self) -> bool {
         matches!(self, Self::PortTaken { .. } | Self::NoWireguard | Self::WireguardPortTaken(_))
+            || self.is_wireguard_go_unusable()
     }
 
     /// Whether a failed conntrack request can succeed later. A kernel without conntrack's netlink

@@ -93,14 +93,13 @@ pub(crate) async fn ensure(
     moved: &BTreeSet<PublicKey>,
 ) -> Result<(), NetlinkError> {
     let Wireguard { vtep, mtu, encryption } = wanted;
-    let is_new = device::ensure(host, place, DEVICE, *mtu).await?;
-    let device = link::get(&mut place.connection, DEVICE).await?;
+    let (device, is_new) = device::ensure(host, place, DEVICE, *mtu).await?;
     let mut configurator = Configurator::open(&place.namespace, &device).await?;
     configure(&mut configurator, encryption, moved).await?;
     let index = device.index;
     let own = IpNetwork::from(*vtep);
     address::ensure_exactly(&mut place.connection, index, &[own]).await?;
-    let up = link::set_up(&mut place.connection, DEVICE).await;
+    let up = link::set_up(&mut place.connection, &device.name).await;
     up.map_err(|error| port_taken(error, encryption.port))?;
     route::replace(&mut place.connection, &default_route(index, *vtep)).await?;
     if is_new {
@@ -193,7 +192,7 @@ fn probe(
 
 /// Reads the device; `None` if it is missing, down, unusable or has no default route.
 pub(crate) async fn observe(place: &mut Place) -> Result<Option<Found>, NetlinkError> {
-    let Some(device) = link::find(&mut place.connection, DEVICE).await? else { return Ok(None) };
+    let Some(device) = device::find(place, DEVICE).await? else { return Ok(None) };
     let addresses = address::list(&mut place.connection).await?;
     let own: Vec<_> = addresses.iter().filter(|(index, _)| *index == device.index).collect();
     let [(_, own)] = own[..] else { return Ok(None) };
@@ -227,7 +226,7 @@ pub(crate) async fn observe(place: &mut Place) -> Result<Option<Found>, NetlinkE
 pub(crate) async fn peers(
     place: &mut Place,
 ) -> Result<BTreeMap<PublicKey, PeerState>, NetlinkError> {
-    let Some(device) = link::find(&mut place.connection, DEVICE).await? else {
+    let Some(device) = device::find(place, DEVICE).await? else {
         return Ok(BTreeMap::new());
     };
     let there = Configurator::open(&place.namespace, &device).await?.read().await?;
@@ -239,6 +238,21 @@ pub(crate) async fn peers(
         sent_bytes: peer.sent_bytes,
     };
     Ok(there.peers.iter().map(|(key, peer)| (*key, state(peer))).collect())
+}
+
+/// Returns the implementation of the device in the namespace pinned at `pin`, if there is a device.
+///
+/// # Errors
+/// When the kernel query fails.
+#[doc(hidden)]
+pub async fn implementation(pin: &Path) -> Result<Option<Implementation>, NetlinkError> {
+    match Place::open(pin).await {
+        Ok(mut place) => {
+            Ok(device::find(&mut place, DEVICE).await?.as_ref().map(Implementation::of))
+        }
+        Err(NetlinkError::NamespaceGone(_) | NetlinkError::NotNamespace(_)) => Ok(None),
+        Err(error) => Err(error),
+    }
 }
 
 /// Checks that this host can encrypt, with the kernel's WireGuard or with `wireguard-go`.

@@ -38,7 +38,7 @@ impl From<&NetlinkError> for OverlayError {
     fn from(error: &NetlinkError) -> Self {
         let code = if matches!(error, NetlinkError::PortTaken { .. }) {
             Some(ErrorCode::PortInUse)
-        } else if matches!(error, NetlinkError::NoWireguard) {
+        } else if error.lacks_wireguard() {
             Some(ErrorCode::WireguardMissing)
         } else if matches!(error, NetlinkError::WireguardPortTaken(_)) {
             Some(ErrorCode::WireguardPortInUse)

@@ -478,7 +478,7 @@ impl OverlayTask {
         let failures = self.executor.apply_planned(&self.planner, operations).await;
         // Missing WireGuard support is returned to the requester, but does not count as a failed
         // kernel operation in the status.
-        let refused = failures.iter().filter(|(_, e)| !matches!(e, NetlinkError::NoWireguard));
+        let refused = failures.iter().filter(|(_, e)| !e.lacks_wireguard());
         self.status.failed_operations += refused.clone().count() as u64;
         if let Some((_, error)) = refused.clone().next_back() {
             self.status.last_failure = Some(error.to_string());

@@ -107,9 +107,7 @@ impl Configurator {
             Implementation::Kernel => {
                 Self::Kernel(netlink::Client::open(namespace, &device.name).await?)
             }
-            Implementation::Userspace => {
-                Self::Userspace(Process::of(namespace, &device.name).connect().await?)
-            }
+            Implementation::Userspace => Self::Userspace(Process::behind(device).connect().await?),
         })
     }
 

@@ -33,34 +33,45 @@ impl Implementation {
     }
 }
 
+/// Finds the link of the device `name`. A link of `wireguard-go` has a longer name, because release
+/// 0.5.0 would mistake it for the kernel's device, and leave it running with outdated peers.
+pub(super) async fn find(place: &mut Place, name: &str) -> Result<Option<Link>, NetlinkError> {
+    match link::find(&mut place.connection, name).await? {
+        None => link::find(&mut place.connection, Process::of(&place.namespace, name).name()).await,
+        found => Ok(found),
+    }
+}
+
 /// Creates the device `name` in the WireGuard namespace unless a usable one exists, and sets its
-/// MTU. The device's UDP socket is in `outer`. Returns whether the device is new.
+/// MTU. The device's UDP socket is in `outer`. Returns its link, and whether the device is new.
 pub(super) async fn ensure(
     outer: &Namespace,
     place: &mut Place,
     name: &str,
     mtu: u32,
-) -> Result<bool, NetlinkError> {
-    if let Some(device) = link::find(&mut place.connection, name).await? {
+) -> Result<(Link, bool), NetlinkError> {
+    if let Some(mut device) = find(place, name).await? {
         if Implementation::of(&device) == Implementation::Kernel {
-            return link::set_mtu(&mut place.connection, name, mtu).await.map(|()| false);
+            link::set_mtu(&mut place.connection, name, mtu).await?;
+            device.mtu = mtu;
+            return Ok((device, false));
         }
         // `wireguard-go` learns the MTU only at its start.
         if device.mtu == mtu && read(&place.namespace, &device).await?.is_some() {
-            return Ok(false);
+            return Ok((device, false));
         }
     }
     remove(place, name).await?;
     match create_in_kernel(outer, &place.namespace, name).await {
         Ok(()) => link::set_mtu(&mut place.connection, name, mtu).await?,
         Err(NetlinkError::NoWireguard) => {
-            let process = Process::of(&place.namespace, name);
-            process.start((outer, &place.namespace), name, mtu).await?;
+            Process::of(&place.namespace, name).start(outer, &place.namespace, mtu).await?;
             tracing::info!(device = name, "this kernel has no WireGuard; started `wireguard-go`");
         }
         Err(error) => return Err(error),
     }
-    Ok(true)
+    let device = find(place, name).await?;
+    Ok((device.ok_or_else(|| NetlinkError::NoLink(name.to_owned()))?, true))
 }
 
 /// `ip link add NAME netns INNER type wireguard`, in `outer`.
@@ -104,5 +115,8 @@ fn lacks_resources(error: &NetlinkError) -> bool {
 /// Removes a device and its process, if they exist. The UDP port is free afterwards.
 pub(super) async fn remove(place: &mut Place, name: &str) -> Result<(), NetlinkError> {
     let stopped = Process::of(&place.namespace, name).stop().await;
-    link::remove(&mut place.connection, name).await.and(stopped)
+    if let Some(device) = find(place, name).await? {
+        link::remove(&mut place.connection, &device.name).await?;
+    }
+    stopped
 }

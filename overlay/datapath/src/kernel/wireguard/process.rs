@@ -16,16 +16,18 @@ use rtnetlink::{LinkMessageBuilder, LinkUnspec};
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::uapi::{Client, TIMEOUT};
+use super::uapi::Client;
 use crate::kernel::connection::Connection;
 use crate::kernel::error::NetlinkError;
-use crate::kernel::link;
+use crate::kernel::link::{self, Link};
 use crate::kernel::namespace::{self, Namespace};
 
 const PROGRAM: &str = "wireguard-go";
 /// The program creates its control socket here, and has no option for another directory.
 const SOCKETS: &str = "/var/run/wireguard";
 const TUN: &str = "/dev/net/tun";
+/// The time that the process has to start, and to exit.
+const TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long to wait for a new process to become idle.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,9 +43,14 @@ fn unusable(reason: String) -> NetlinkError {
 }
 
 impl NetlinkError {
-    /// Whether the kernel has no WireGuard, and the installed `wireguard-go` cannot run.
+    /// Whether the host has no usable implementation of WireGuard.
     #[doc(hidden)]
-    pub fn is_wireguard_go_unusable(&self) -> bool {
+    pub fn lacks_wireguard(&self) -> bool {
+        matches!(self, Self::NoWireguard) || self.is_wireguard_go_unusable()
+    }
+
+    /// Whether the kernel has no WireGuard, and the installed `wireguard-go` cannot run.
+    pub(crate) fn is_wireguard_go_unusable(&self) -> bool {
         matches!(self, Self::Io { source, .. }
             if source.get_ref().is_some_and(|cause| cause.is::<Unusable>()))
     }
@@ -52,7 +59,7 @@ impl NetlinkError {
 /// The process of one device, which need not be running.
 #[derive(Debug)]
 pub(super) struct Process {
-    /// The name of the control socket, and of the TUN device until that is moved and renamed.
+    /// The name of the TUN device and of the control socket.
     name: String,
 }
 
@@ -67,6 +74,15 @@ impl Process {
         Self { name: format!("{device}-{:011x}", hash >> 20) }
     }
 
+    /// The process that serves a TUN device.
+    pub(super) fn behind(device: &Link) -> Self {
+        Self { name: device.name.clone() }
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.name
+    }
+
     fn socket(&self) -> PathBuf {
         Path::new(SOCKETS).join(format!("{}.sock", self.name))
     }
@@ -76,11 +92,11 @@ impl Process {
         client.map_err(|error| NetlinkError::io("connect to `wireguard-go`", error))
     }
 
-    /// Starts the process in `outer`, and moves its TUN device into `inner` as `device`.
+    /// Starts the process in `outer`, and moves its TUN device into `inner`.
     pub(super) async fn start(
         &self,
-        (outer, inner): (&Namespace, &Namespace),
-        device: &str,
+        outer: &Namespace,
+        inner: &Namespace,
         mtu: u32,
     ) -> Result<(), NetlinkError> {
         check_installation().await?;
@@ -97,12 +113,11 @@ impl Process {
         let moved = async {
             self.wait_until_listening(&mut child).await?;
             let mut connection = Connection::open(outer).await?;
-            let index = link::get(&mut connection, &self.name).await?.index;
             // The process pads packets up to the MTU, which it can read only in its own namespace.
             // With an outdated value, full-sized packets would be fragmented.
             link::set_mtu(&mut connection, &self.name, mtu).await?;
             wait_until_idle(&child).await;
-            let change = LinkMessageBuilder::<LinkUnspec>::new().index(index).name(device);
+            let change = LinkMessageBuilder::<LinkUnspec>::new().name(&self.name);
             let change = change.setns_by_fd(inner.as_fd().as_raw_fd());
             link::set(&mut connection, &self.name, change).await
         };
@@ -115,7 +130,7 @@ impl Process {
         moved
     }
 
-    /// Waits until the process has a UDP socket. Before that, it would accept a port that is in use.
+    /// Waits until the process has a UDP socket. Until then, it accepts a port that is in use.
     async fn wait_until_listening(&self, child: &mut Child) -> Result<(), NetlinkError> {
         let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {

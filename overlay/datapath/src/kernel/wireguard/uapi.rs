@@ -16,8 +16,8 @@ use weft_planner::wireguard::{PublicKey, Secret};
 use super::config::{Configured, ConfiguredPeer, PeerChange, PeerUpdate, Setting};
 use crate::kernel::error::NetlinkError;
 
-/// The time that the process has to respond, and to exit.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
+/// The time that the process has to respond.
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// Room for the 65,536 peers that a device can have.
 const RESPONSE_MAX: usize = 64 << 20;
 
