@@ -5,6 +5,7 @@ mod admission;
 mod counting;
 mod datagrams;
 mod fence;
+mod flapping;
 mod forget;
 mod history;
 mod keys;
@@ -25,6 +26,7 @@ use rand_chacha::ChaCha8Rng;
 use weft_api::{NetworkId, NodeId, Space, Write};
 use weft_collections::SortedMap;
 
+pub use flapping::Symptoms;
 pub use history::History;
 pub use keys::{KeyRole, KeyStatus, RetireError};
 pub use lockout::{is_own_record, readmission_key};
@@ -34,6 +36,7 @@ use crate::config::Config;
 use crate::db::admission::Admission;
 use crate::db::datagrams::Channel;
 use crate::db::fence::Fence;
+use crate::db::flapping::Flapping;
 use crate::db::leave::Leave;
 use crate::db::lockout::Lockout;
 use crate::db::source_addresses::SourceAddresses;
@@ -59,6 +62,7 @@ pub struct NetworkDb {
     dialer: Dialer,
     admission: Admission,
     fence: Fence,
+    flapping: Flapping,
     lockout: Lockout,
     history: History,
     sources: SourceAddresses,
@@ -194,6 +198,7 @@ impl NetworkDb {
             dialer: Dialer::new(config.node, timing.greet_first, timing.greet_longest),
             admission: Admission::default(),
             fence: Fence::restore(&restored)?,
+            flapping: Flapping::default(),
             lockout: Lockout::default(),
             history: History::restore(config.node, config.boot, &restored)?,
             sources: SourceAddresses::restore(&restored)?,
@@ -388,6 +393,12 @@ impl NetworkDb {
     #[doc(hidden)]
     pub fn knows_source_addresses(&self) -> bool {
         self.sources.is_complete()
+    }
+
+    /// If a peer keeps alternating between failed and alive, returns how often it has returned.
+    #[doc(hidden)]
+    pub fn flapping(&self, node: NodeId, symptoms: Symptoms, now: Instant) -> Option<u32> {
+        self.flapping.returns(node, symptoms, now)
     }
 
     /// Returns all nodes that ever left or were removed with `weft forget`, sorted by id.

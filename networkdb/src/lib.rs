@@ -80,6 +80,8 @@ pub use compat::Times;
 pub use config::{Config, Limits, Timing};
 #[doc(hidden)]
 pub use db::History;
+#[doc(hidden)]
+pub use db::Symptoms;
 pub use db::{KeyRole, KeyStatus, NetworkDb, RetireError};
 #[doc(hidden)]
 pub use db::{is_own_record, readmission_key};
@@ -91,7 +93,7 @@ pub use membership::eviction::{Eviction, EvictionStep};
 #[doc(hidden)]
 pub use membership::identity::FIRST_RENEWAL;
 #[doc(hidden)]
-pub use membership::markers::Markers;
+pub use membership::markers::{Markers, ProbeReply};
 pub use membership::probing::Probing;
 #[doc(hidden)]
 pub use membership::roster::{stored_member, stored_members};

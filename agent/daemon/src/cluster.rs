@@ -27,7 +27,6 @@ use crate::control::{Answer, ErrorKind};
 use crate::core::cluster::{MembershipError, is_connected};
 use crate::core::definitions::Definitions;
 use crate::core::gossip::noise::Secrets;
-use crate::core::release_check::unsupported_seed;
 use crate::core::{Core, CoreHandle, failed_nodes, quorum};
 use crate::drivers::ipam_driver::GLOBAL_SPACE;
 use crate::drivers::overlay_driver::{DataPathStatus, OverlayDriver};
@@ -37,11 +36,13 @@ use crate::runtime::errors::{container_names, no_cluster, stopping};
 use crate::runtime::settings::Settings;
 
 pub(crate) mod bootstrap;
+mod both_ways;
 mod encryption;
 mod forget;
 mod invitations;
 mod keys;
 
+use both_ways::OneWay;
 pub(crate) use forget::only_named;
 
 /// The id of a new cluster's only key.
@@ -129,40 +130,44 @@ impl Cluster {
     }
 
     async fn join_with_token(&self, token: Token, seeds: Vec<SocketAddr>) -> Answer<()> {
+        self.try_join(&token, seeds).await?.map_err(|one_way| one_way.into_error(token.cluster))
+    }
+
+    /// Joins at this node's advertised address.
+    async fn try_join(
+        &self,
+        token: &Token,
+        mut seeds: Vec<SocketAddr>,
+    ) -> Answer<Result<(), OneWay>> {
         let key = Key::from_bytes(token.key);
         if self.has_joined(token.cluster, seeds.clone()).await?
             && self.core.with_node(move |node, _| node.db().key_ring().contains(&key)).await?
         {
-            return Ok(());
+            return Ok(Ok(()));
         }
         if seeds.is_empty() {
             return Err(AgentError::invalid("no member address was given")
                 .with_hint("give the address of at least one member"));
         }
         if !self.core.is_member().await {
-            self.check_release_of(&seeds, &token).await?;
+            let keys = KeyRing::of_token(FIRST_KEY, Key::from_bytes(token.key));
+            let secrets = Secrets { cluster: token.cluster, keys };
+            match both_ways::check_seeds(self.settings.local_address, seeds, &secrets).await? {
+                Ok(checked) => seeds = checked,
+                Err(one_way) => return Ok(Err(one_way)),
+            }
         }
-        self.core
-            .call_later(move |core, answer, now| {
-                core.join((token.cluster, FIRST_KEY, token.key), &seeds, answer, now);
-            })
-            .await
-            .map_err(|_| stopping())?
-            .map_err(membership_error)
-    }
-
-    /// Refuses to join an unsupported release, which would keep this node as a failed member.
-    async fn check_release_of(&self, seeds: &[SocketAddr], token: &Token) -> Answer<()> {
-        let keys = KeyRing::of_token(FIRST_KEY, Key::from_bytes(token.key));
-        let secrets = Secrets { cluster: token.cluster, keys };
-        let seed = unsupported_seed(self.settings.local_address, seeds.to_vec(), secrets).await;
-        let Some(seed) = seed else { return Ok(()) };
-        let error = format!(
-            "the node at `{seed}` runs {UNSUPPORTED}, which cannot share a cluster with this \
-             release"
-        );
-        let hint = format!("upgrade the cluster's nodes {UPGRADE_PATH}");
-        Err(AgentError::forbidden(error).with_hint(hint))
+        let credentials = (token.cluster, FIRST_KEY, token.key);
+        let joined = self.core.call_later(move |core, answer, now| {
+            core.join(credentials, &seeds, answer, now);
+        });
+        let joined = joined.await.map_err(|_| stopping())?;
+        if let Err(MembershipError::Refused(refusal)) = &joined
+            && let Some(reason) = refusal.dial_back_failure()
+        {
+            return Ok(Err(OneWay::Inbound { reason: reason.to_owned() }));
+        }
+        joined.map(Ok).map_err(membership_error)
     }
 
     pub(crate) async fn leave(&self, request: LeaveRequest) -> Answer<()> {
@@ -461,13 +466,6 @@ fn membership_error(error: MembershipError) -> AgentError {
         MembershipError::Busy => AgentError::conflict(text)
             .with_hint("wait for it to finish; `weft status` shows the progress"),
         MembershipError::Refused(refusal) => {
-            if let Some(reason) = refusal.dial_back_failure() {
-                return AgentError::unavailable(reason).with_hint(
-                    "in this host's firewall, open the gossip port (TCP and UDP) only to the \
-                     addresses that `weft members --addresses` prints on a member; behind NAT, \
-                     forward Weft's ports to this host and set `advertise` and `local_address`",
-                );
-            }
             let unreachable = "check the address and port, that the agent there is running and in \
                 the cluster, and that the token belongs to that cluster; every member's firewall \
                 must allow the gossip port (TCP and UDP 7950) from this host's address";

@@ -411,6 +411,7 @@ impl Core {
     /// Takes one batch of outputs from the `Node`, commits its disk writes, and then applies the
     /// other outputs. Returns whether there were any such other outputs.
     fn drain_once(&mut self) -> Result<bool, StoreError> {
+        cluster::report_failed_dial_back(self);
         let mut effects = Vec::new();
         while let Some(output) = self.node.as_mut().and_then(Node::poll_effect) {
             if let Effect::Persist(write) = output {

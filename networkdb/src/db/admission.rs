@@ -57,6 +57,8 @@ pub(super) struct Admission {
     unverified: bool,
     dial_back: bool,
     rules: Vec<HandshakeRule>,
+    /// The name of the last node that failed the dial-back, and the cause.
+    unreachable: Option<(String, String)>,
 }
 
 /// Returns the text of the refusal if a peer's release does not suit the cluster.
@@ -79,6 +81,19 @@ impl NetworkDb {
     /// node's acceptance, so that node would block them all.
     pub fn require_dial_back(&mut self) {
         self.admission.dial_back = true;
+    }
+
+    /// Returns, once, the name of the last node that was refused because its advertised address is
+    /// unreachable, and the cause.
+    #[doc(hidden)]
+    pub fn take_failed_dial_back(&mut self) -> Option<(String, String)> {
+        self.admission.unreachable.take()
+    }
+
+    /// Returns whether [`Self::take_failed_dial_back`] has a result.
+    #[doc(hidden)]
+    pub fn has_failed_dial_back(&self) -> bool {
+        self.admission.unreachable.is_some()
     }
 
     /// Completes no handshake with a peer for which `rule` returns a text. The peer receives that
@@ -220,7 +235,10 @@ impl NetworkDb {
     }
 
     pub(super) fn answer_probe(&mut self, stream: StreamId) {
-        self.reply_and_close(stream, JoinMessage::Members(vec![self.membership.own_record()]));
+        let Some(source) = self.streams.source(stream) else { return };
+        let own = JoinMessage::Members(vec![self.membership.own_record()]);
+        self.put_frame(stream, &Message::Join(own));
+        self.reply_and_close(stream, JoinMessage::SeenAt(source));
     }
 
     fn reply_and_close(&mut self, stream: StreamId, reply: JoinMessage) {
@@ -281,7 +299,11 @@ impl NetworkDb {
             Some(Probe::DialBack(hello)) => match reply {
                 Ok(_) => self.admit(hello, now),
                 Err(error) => {
-                    let reason = format!("{DIAL_BACK_FAILED}: {error}");
+                    // Only the caller's errors name the address. A timeout in this crate does not.
+                    let address = format!("`{}`: ", hello.identity.addr);
+                    let cause = format!("{address}{}", error.trim_start_matches(&address));
+                    let reason = format!("{DIAL_BACK_FAILED}: {cause}");
+                    self.admission.unreachable = Some((hello.identity.name, cause));
                     self.refuse_hello(hello.stream, JoinRefusal::Unreachable(reason));
                 }
             },

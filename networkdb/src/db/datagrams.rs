@@ -232,6 +232,7 @@ impl NetworkDb {
             // These handshake messages are valid only at the start of a stream.
             JoinMessage::Hello { .. }
             | JoinMessage::Welcome { .. }
+            | JoinMessage::SeenAt(_)
             | JoinMessage::Refused(_)
             | JoinMessage::Forgotten { .. } => {
                 self.counters.undecodable += 1;

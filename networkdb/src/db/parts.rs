@@ -178,15 +178,18 @@ impl NetworkDb {
                 if was_lost {
                     self.dialer.retry_now(now);
                 }
+                self.flapping.on_up(node, boot, now);
                 (MemberChange::Up { boot }, MemberEvent::Up(member))
             }
             Change::Failed(_) => {
                 self.dialer.want(Target::Node(node), now);
+                self.flapping.on_failed(node, now);
                 (MemberChange::Failed, MemberEvent::Failed(node))
             }
             Change::Gone(_, gone) => {
                 self.dialer.drop_target(Target::Node(node));
                 self.streams.take_queue(node);
+                self.flapping.remove(node);
                 let event = match gone {
                     Gone::Left => MemberEvent::Left(node),
                     Gone::Forgotten => {

@@ -1,5 +1,7 @@
 //! Membership messages outside of SWIM.
 
+use std::net::IpAddr;
+
 use serde::{Deserialize, Serialize};
 use weft_api::{ClusterId, NodeId};
 
@@ -63,4 +65,6 @@ pub(crate) enum JoinMessage {
     /// Acknowledges a step of evicting nodes: the sender has completed the step and stored it on
     /// disk.
     EvictAck { id: u64, step: EvictionStep },
+    /// Follows the reply to an address probe: the address from which the probe arrived.
+    SeenAt(IpAddr),
 }

@@ -1,6 +1,8 @@
 //! The fields of an identity that reveal a node's release, and the probe that requests them. This
 //! crate's caller interprets them (ADR 85).
 
+use std::net::{IpAddr, SocketAddr};
+
 use weft_api::{Boot, NodeId};
 
 use crate::membership::identity::Identity;
@@ -26,13 +28,46 @@ impl Markers {
         let request = Message::Join(JoinMessage::WhoIs(NodeId::default()));
         Message::frame(&codec::encode(&request).expect("a node id can be encoded"))
     }
+}
 
-    /// Reads the reply to [`Self::probe_request`]. Returns `None` for any other frame.
-    pub fn of_probe_reply(frame: &[u8]) -> Option<Self> {
-        let body = frame.strip_prefix(&[VERSION])?;
-        let Ok(Message::Join(JoinMessage::Members(records))) = codec::decode(body) else {
-            return None;
-        };
-        records.first().map(|record| Self::of(record.id()))
+/// A node's reply to [`Markers::probe_request`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ProbeReply {
+    /// The node's id.
+    pub node: NodeId,
+    /// The node's name.
+    pub name: String,
+    /// The address at which the other members contact the node.
+    pub advertised: SocketAddr,
+    /// What reveals the node's release.
+    pub markers: Markers,
+    /// The address from which the node received the probe. Releases before 0.6.0 do not send it.
+    pub source: Option<IpAddr>,
+}
+
+impl ProbeReply {
+    /// Reads the reply's first frame. Returns `None` for any other frame.
+    pub fn read(frame: &[u8]) -> Option<Self> {
+        let JoinMessage::Members(records) = join_message(frame)? else { return None };
+        let identity = records.first()?.id();
+        Some(Self {
+            node: identity.node,
+            name: identity.name.clone(),
+            advertised: identity.addr,
+            markers: Markers::of(identity),
+            source: None,
+        })
     }
+
+    /// Reads the reply's second frame, and ignores any other.
+    pub fn read_source(&mut self, frame: &[u8]) {
+        if let Some(JoinMessage::SeenAt(source)) = join_message(frame) {
+            self.source = Some(source);
+        }
+    }
+}
+
+fn join_message(frame: &[u8]) -> Option<JoinMessage> {
+    let message = codec::decode(frame.strip_prefix(&[VERSION])?);
+    if let Ok(Message::Join(message)) = message { Some(message) } else { None }
 }

@@ -210,6 +210,7 @@ fn samples() -> Vec<Message> {
         crate::Eviction { id: 7, rotation: 3, evicted: [OTHER].into(), remaining: [NODE].into() };
     all.push(Message::Join(JoinMessage::Evict { plan, step: crate::EvictionStep::Fence }));
     all.push(Message::Join(JoinMessage::EvictAck { id: 7, step: crate::EvictionStep::Finish }));
+    all.push(Message::Join(JoinMessage::SeenAt([10, 0, 0, 5].into())));
     all
 }
 

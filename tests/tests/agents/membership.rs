@@ -5,6 +5,7 @@ mod disks;
 mod eviction;
 mod fixture;
 mod invitations;
+mod nat;
 mod panics;
 mod partitions;
 mod quorum;

@@ -4,6 +4,9 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::{fs, io};
 
+use ipnetwork::IpNetwork;
+use nix::sys::socket::SockaddrStorage;
+
 use crate::config::{ConfigError, choose_advertise, choose_on_interface};
 
 /// The source of host-dependent defaults.
@@ -42,20 +45,29 @@ impl SystemHost {
 
     /// Returns the host's addresses, each with the name of its interface.
     pub fn addresses() -> Result<Vec<(String, IpAddr)>, ConfigError> {
-        let failed = |source| ConfigError::Host { what: "the host's addresses", source };
-        let addresses: Vec<(String, IpAddr)> = nix::ifaddrs::getifaddrs()
-            .map_err(|errno| failed(errno.into()))?
-            .filter_map(|interface| {
-                let storage = interface.address?;
-                let address = storage
-                    .as_sockaddr_in()
-                    .map(|v4| IpAddr::V4(v4.ip()))
-                    .or_else(|| storage.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))?;
-                Some((interface.interface_name, address))
-            })
-            .collect();
-        Ok(addresses)
+        Ok(interfaces()?.into_iter().map(|(name, subnet)| (name, subnet.ip())).collect())
     }
+
+    /// Returns the host's addresses with their prefix lengths.
+    #[doc(hidden)]
+    pub fn subnets() -> Result<Vec<IpNetwork>, ConfigError> {
+        Ok(interfaces()?.into_iter().map(|(_, subnet)| subnet).collect())
+    }
+}
+
+fn interfaces() -> Result<Vec<(String, IpNetwork)>, ConfigError> {
+    let failed = |source| ConfigError::Host { what: "the host's addresses", source };
+    let ip = |storage: SockaddrStorage| {
+        let v4 = storage.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
+        v4.or_else(|| storage.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))
+    };
+    let all = nix::ifaddrs::getifaddrs().map_err(|errno| failed(errno.into()))?;
+    let subnets = all.filter_map(|interface| {
+        let (address, mask) = (ip(interface.address?)?, interface.netmask.and_then(ip));
+        let subnet = mask.and_then(|mask| IpNetwork::with_netmask(address, mask).ok());
+        Some((interface.interface_name, subnet.unwrap_or_else(|| address.into())))
+    });
+    Ok(subnets.collect())
 }
 
 impl Host for SystemHost {

@@ -20,6 +20,7 @@ use super::{Subject, SubjectKind};
 /// A peer is marked as failed.
 const FAILED_PEER: &[Code] = &[
     Code::PeerUnreachable,
+    Code::PeerFlapping,
     Code::PeerReplaced,
     Code::PeerInOtherCluster,
     Code::PeerReleaseUnsupported,
@@ -155,6 +156,8 @@ codes! {
     AgentStalled: Node, "clock";
     /// No interface has the node's address.
     AddressLost(name): Address, "address";
+    /// Peers see the node at another address than the one that it advertises, and do not reach it.
+    AddressOutdated(name): Address, "address";
     /// Weft has the port, or can use it.
     PortOk(name): Component, "port" + name;
     /// Another program has the port.
@@ -219,6 +222,8 @@ codes! {
     PeerSuspect(name): Node, "peer" + name, explained by FAILED_PEER;
     /// A peer has failed.
     PeerUnreachable(name): Node, "peer" + name;
+    /// A peer keeps alternating between failed and alive.
+    PeerFlapping(name): Node, "peer" + name;
     /// A new node has a failed peer's name and address.
     PeerReplaced(name): Node, "peer" + name, explained by FAILED_PEER;
     /// The agent at a failed peer's address is in another cluster.

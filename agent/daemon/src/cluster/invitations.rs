@@ -8,18 +8,24 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use weft_agent_client::atomic_file;
 use weft_agent_client::backoff::Backoff;
+use weft_agent_client::config::SystemHost;
+use weft_agent_client::encryption::is_public;
 use weft_agent_client::error::AgentError;
 use weft_agent_client::invitations::{InvitationResource, InviteRequest, InviteResponse};
 use weft_agent_client::token::{Invitation, InvitationId, Token};
 use weft_agent_client::views::{Severity, Topic};
 use weft_agent_prober::host_probe::connect_from;
 use weft_api::control::{ClusterState, Secret};
+use weft_collections::SortedMap;
 use weft_networkdb::Key;
 
+use super::both_ways::public_addresses_hint;
 use super::{Cluster, is_connected, membership_error, state_of};
 use crate::control::Answer;
 use crate::core::Core;
@@ -176,32 +182,41 @@ fn stored_nonce(directory: &Path, id: InvitationId, fresh: Nonce) -> io::Result<
     Ok(fresh)
 }
 
-/// Tries the addresses in turn, and moves the one at which the issuer answers to the front.
+/// Tries all addresses at once, and moves the one at which the issuer answers to the front. The
+/// attempts share one nonce, and so count as one use.
 async fn redeem(
     invitation: &Invitation,
     nonce: &Nonce,
     source: IpAddr,
     seeds: &mut [SocketAddr],
 ) -> Answer<Key> {
-    let deadline = Instant::now() + READY_TIMEOUT;
-    let (mut first_error, mut backoff) = (None, BACKOFF);
-    for index in 0..seeds.len().min(ADDRESSES_MAX) {
+    let attempt = |(index, to): (usize, SocketAddr)| async move {
+        let (deadline, mut backoff) = (Instant::now() + READY_TIMEOUT, BACKOFF);
         loop {
-            let exchanged = exchange(source, seeds[index], invitation, nonce);
-            match within(HANDSHAKE_TIMEOUT, exchanged).await {
+            match within(HANDSHAKE_TIMEOUT, exchange(source, to, invitation, nonce)).await {
                 Ok(Err(Refusal::NotReady)) if Instant::now() < deadline => backoff.wait().await,
-                Ok(verdict) => {
-                    seeds.swap(0, index);
-                    return verdict.map_err(|refusal| refused(invitation.id, refusal));
-                }
-                Err(error) => {
-                    first_error.get_or_insert(error);
-                    break;
-                }
+                result => return (index, result),
             }
         }
+    };
+    let addresses = seeds.iter().copied().take(ADDRESSES_MAX).enumerate();
+    let mut attempts: FuturesUnordered<_> = addresses.map(attempt).collect();
+    let mut errors = SortedMap::new();
+    while let Some((index, result)) = attempts.next().await {
+        match result {
+            Ok(verdict) => {
+                seeds.swap(0, index);
+                return verdict.map_err(|refusal| refused(invitation.id, refusal));
+            }
+            Err(error) => drop(errors.insert(index, error)),
+        }
     }
-    Err(unanswered(invitation, &first_error.unwrap_or(NoiseError::WrongKey)))
+    let mut error = unanswered(invitation, &errors.remove(&0).unwrap_or(NoiseError::WrongKey));
+    // Other members do not know the invitation, which is no news to the user.
+    for (index, cause) in errors.iter().filter(|(_, it)| !matches!(it, NoiseError::WrongKey)) {
+        error.message += &format!("; `{}`: {cause}", seeds[*index]);
+    }
+    Err(error)
 }
 
 async fn exchange(
@@ -233,8 +248,33 @@ fn refused(id: InvitationId, refusal: Refusal) -> AgentError {
     }
 }
 
-fn unanswered(Invitation { id, issuer, .. }: &Invitation, error: &NoiseError) -> AgentError {
-    if matches!(error, NoiseError::WrongKey) {
+/// Explains why a private address probably belongs to another network than this host's.
+fn other_network(issuer: IpAddr) -> Option<&'static str> {
+    let subnets = SystemHost::subnets().ok().filter(|_| !is_public(issuer))?;
+    if subnets.iter().any(|subnet| subnet.ip() == issuer) {
+        return (!issuer.is_loopback()).then_some("is a private address that this host has too");
+    }
+    let is_near = subnets.iter().any(|subnet| subnet.contains(issuer));
+    (!is_near).then_some("is a private address outside this host's subnets")
+}
+
+fn unanswered(invitation: &Invitation, error: &NoiseError) -> AgentError {
+    let Invitation { id, issuer, cluster, .. } = invitation;
+    let is_own = !SystemHost::lacks_address(issuer.ip());
+    let is_unrouted = matches!(error, NoiseError::Timeout(_) | NoiseError::Io(_));
+    if let Some(remark) = other_network(issuer.ip()).filter(|_| is_own || is_unrouted) {
+        let cause = if is_own { String::new() } else { format!("{error}; ") };
+        AgentError::unavailable(format!(
+            "cannot reach `{issuer}`, the issuer of invitation `{id}`: {cause}{} {remark}",
+            issuer.ip()
+        ))
+        .with_hint(format!(
+            "if a private network connects the hosts, check the issuer's agent, and TCP port {}; \
+             otherwise, {}; then {INVITE_AGAIN}",
+            issuer.port(),
+            public_addresses_hint(*cluster)
+        ))
+    } else if matches!(error, NoiseError::WrongKey) {
         AgentError::forbidden(format!(
             "the agent at `{issuer}` does not know invitation `{id}`: the invitation has ended, or \
              its issuer has left the cluster"

@@ -6,6 +6,7 @@ use std::time::Instant;
 use anyhow::Context;
 use tokio::sync::oneshot;
 use weft_agent_client::encryption::is_encrypted_cluster;
+use weft_agent_client::views::{Severity, Topic};
 use weft_agent_diagnostics::other_clusters::ForeignHost;
 use weft_api::{Space, Write};
 use weft_ipam::ClusterPools;
@@ -452,6 +453,22 @@ impl Core {
     pub fn persist(&mut self, writes: impl IntoIterator<Item = Write>) {
         self.writes.extend(writes);
     }
+}
+
+/// Records the refusal of a node that this node cannot reach.
+pub(super) fn report_failed_dial_back(core: &mut Core) {
+    if let Some(node) = core.node.as_mut().filter(|node| node.db().has_failed_dial_back())
+        && let Some((name, cause)) = node.with_db(Instant::now(), NetworkDb::take_failed_dial_back)
+    {
+        let text = format!("was refused, because its advertised address is unreachable: {cause}");
+        core.journal.record((Severity::Warning, Topic::Member), None, &name, &text);
+    }
+}
+
+/// Returns the credentials for a stream to a peer.
+pub(crate) fn stream_secrets(core: &Core) -> Option<Secrets> {
+    let keys = core.node()?.db().key_ring().clone();
+    Some(Secrets { cluster: core.identity()?.cluster, keys })
 }
 
 /// Drops the `Node` with its streams and pending requests. The data path stays unchanged.

@@ -1,5 +1,6 @@
 //! The gossip transport: datagrams over UDP, streams over TCP.
 
+pub(crate) mod address_probe;
 pub mod noise;
 pub mod redemption;
 pub mod streams;

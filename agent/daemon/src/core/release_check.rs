@@ -1,4 +1,4 @@
-//! Asks peers for their release before an upgrade or a join changes anything (ADR 85).
+//! Asks peers for their release before an upgrade changes anything (ADR 85).
 //!
 //! The handshake refuses an unsupported release too, but only after the peer has stored this node's
 //! hello, and after this agent has converted the host's state.
@@ -10,13 +10,13 @@ use futures_util::{StreamExt, stream};
 use weft_agent_client::failed_nodes::abridged;
 use weft_agent_client::failure::Failure;
 use weft_api::Space;
-use weft_networkdb::{Markers, stored_members};
+use weft_networkdb::stored_members;
 use weft_node::release::{self, UNSUPPORTED, UPGRADE_PATH};
 
 use super::Settings;
 use super::cluster::restore_node;
-use super::gossip::noise::{NoiseError, Secrets};
-use super::gossip::streams::dial;
+use super::gossip::address_probe::probe;
+use super::gossip::noise::Secrets;
 use super::identity::Identity;
 use super::store::Store;
 
@@ -28,8 +28,7 @@ const CONCURRENT_PROBES_MAX: usize = 256;
 enum Reply {
     Supported,
     Unsupported,
-    /// The peer has the cluster key, but closed the stream. Releases 0.1.0 and 0.2.0 do so, and so
-    /// does a peer that is overloaded or stopping.
+    /// The peer closed the stream without a reply.
     Closed,
 }
 
@@ -86,25 +85,6 @@ pub(crate) async fn check_upgrade(
     Ok(Some(failure.with_hint(hint)))
 }
 
-/// Returns a join address at which an unsupported release runs, unless a supported one answers at
-/// another address.
-pub(crate) async fn unsupported_seed(
-    source: IpAddr,
-    seeds: Vec<SocketAddr>,
-    secrets: Secrets,
-) -> Option<SocketAddr> {
-    let mut replies = probe_all(source, seeds, secrets);
-    let mut unsupported = None;
-    while let Some((address, reply)) = replies.next().await {
-        match reply {
-            Reply::Supported => return None,
-            Reply::Unsupported => unsupported = Some(address),
-            Reply::Closed => {}
-        }
-    }
-    unsupported
-}
-
 /// Yields the replies as they arrive. An address without an agent of this cluster yields none.
 fn probe_all(
     source: IpAddr,
@@ -113,16 +93,15 @@ fn probe_all(
 ) -> stream::BoxStream<'static, (SocketAddr, Reply)> {
     let probes = stream::iter(addresses).map(move |address| {
         let secrets = secrets.clone();
-        async move { probe(source, address, secrets).await.ok().map(|reply| (address, reply)) }
+        async move {
+            let reply = match probe(source, address, secrets).await.ok()? {
+                Some(peer) if release::is_unsupported(peer.markers) => Reply::Unsupported,
+                Some(_) => Reply::Supported,
+                None => Reply::Closed,
+            };
+            Some((address, reply))
+        }
     });
     let replies = probes.buffer_unordered(CONCURRENT_PROBES_MAX).filter_map(std::future::ready);
     replies.take_until(tokio::time::sleep(PROBES_TIMEOUT)).boxed()
-}
-
-async fn probe(source: IpAddr, to: SocketAddr, secrets: Secrets) -> Result<Reply, NoiseError> {
-    let (mut reader, mut writer) = dial(Some(source), to, Some(secrets)).await?;
-    writer.write_frame(&Markers::probe_request()).await?;
-    let Some(frame) = reader.read_frame().await? else { return Ok(Reply::Closed) };
-    let peer = Markers::of_probe_reply(&frame).ok_or(NoiseError::Damaged)?;
-    Ok(if release::is_unsupported(peer) { Reply::Unsupported } else { Reply::Supported })
 }

@@ -205,6 +205,7 @@ impl Doctor {
         checks.extend(eviction.map(|plan| membership::unfinished_eviction(plan.evicted())));
         // Skip the tunnel checks if this host has lost its underlay address. Every probe would
         // fail, and the hint would wrongly blame the firewall.
+        let mut seen_at = None;
         if !SystemHost::lacks_address(self.settings.local_address) {
             let (gossip, tunnels) = tokio::join!(
                 self.gossip_checks(depth),
@@ -215,7 +216,9 @@ impl Doctor {
                     depth
                 )
             );
-            checks.extend([gossip?, tunnels?].concat());
+            let gossip = gossip?;
+            seen_at = gossip.seen_at;
+            checks.extend([gossip.checks, tunnels?].concat());
         }
         checks.extend(self.wireguard.checks(&networks, depth).await);
         for check in self.monitor.avoided_tunnels().await {
@@ -226,6 +229,7 @@ impl Doctor {
         checks.extend(doctor::encryption::plaintext(&self.cluster.encryption_status().await?));
         let (sent, missed) = self.core.with_node(|node, _| node.db().probes()).await?;
         checks.push(doctor::probes(sent, missed));
+        self.note_one_way_paths(&mut checks, seen_at).await?;
         let quorum = self.core.with_node(|node, _| crate::core::quorum::status(node)).await?;
         checks.push(doctor::quorum::check(&quorum));
         checks.extend(membership::failed_nodes(&failed));

@@ -25,7 +25,9 @@ const REDUNDANT: [Code; 4] =
 const SYMPTOMS: [Code; 3] =
     [Code::ConnectionsFailing, Code::LookupsFailing, Code::NameServerFailing];
 /// The findings about membership, which precede the others of their status.
-const MEMBERSHIP: [Code; 8] = [
+const MEMBERSHIP: [Code; 10] = [
+    Code::AddressOutdated,
+    Code::PeerFlapping,
     Code::PeersCutOff,
     Code::PeerSuspect,
     Code::PeerUnreachable,

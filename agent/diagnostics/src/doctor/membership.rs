@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use weft_agent_client::failed_nodes::FailedNodes;
-use weft_agent_client::views::{BlockedProtocols, Code, Condition, Finding};
+use weft_agent_client::views::{BlockedProtocols, Code, Condition, Finding, TUNNEL_FAULT};
 use weft_api::control::{MemberResource, MemberState};
 use weft_api::{ClusterId, NodeId};
 use weft_collections::SortedMap;
@@ -16,6 +16,9 @@ use crate::other_clusters::ForeignHost;
 
 /// How long a second cluster is reported after its last contact. It calls about every 20 s.
 const SECOND_CLUSTER_RETENTION: Duration = Duration::from_secs(180);
+
+/// The findings between which a flapping peer alternates.
+const MOMENTARY: [Code; 3] = [Code::PeerSuspect, Code::PeerUnreachable, Code::PeerGossipBlocked];
 
 /// The effect of a blocked gossip port.
 pub(super) const GOSSIP_EFFECT: &str = "creating networks and attaching containers can fail";
@@ -29,6 +32,75 @@ pub fn lost_address(address: IpAddr) -> Finding {
          and restart the agent; if neither is set, the agent uses the address of the default \
          route's interface",
     )
+}
+
+/// Reports that peers see this node at `seen`, and that none reaches it at `advertised`. That
+/// replaces the findings about the paths to peers, whose hints would blame firewalls.
+pub fn note_outdated_address(checks: &mut Vec<Finding>, advertised: IpAddr, seen: IpAddr) {
+    const EFFECTS: [Code; 7] = [
+        Code::PeersCutOff,
+        Code::PeerSuspect,
+        Code::PeerUnreachable,
+        Code::PeerFlapping,
+        Code::PeerGossipBlocked,
+        Code::ProbesLost,
+        Code::TunnelsFaulty,
+    ];
+    checks.retain(|check| !check.is_any(&EFFECTS) && !check.is_any(TUNNEL_FAULT));
+    checks.push(Finding::fail(
+        Condition::AddressOutdated(&advertised.to_string()),
+        format!(
+            "this node advertises {advertised}, where no peer reaches it; its peers see it at {seen}"
+        ),
+        format!(
+            "if this host's public address has changed, set `advertise` to {seen} and restart the \
+             agent; otherwise check the NAT's port forwarding"
+        ),
+    ));
+}
+
+/// A peer that keeps alternating between failed and alive.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FlappingPeer {
+    /// The peer's name.
+    pub name: String,
+    /// The peer's advertised address.
+    pub address: SocketAddr,
+    /// The address of the peer's latest new connection.
+    pub source: IpAddr,
+    /// How often the peer has returned.
+    pub returns: u32,
+}
+
+/// Returns the names of the peers that are suspect or failed, or do not answer directly.
+pub fn troubled_peers(checks: &[Finding]) -> Vec<String> {
+    let troubled = checks.iter().filter(|check| check.is_any(&MOMENTARY));
+    troubled.filter_map(|check| check.subject_name().map(str::to_owned)).collect()
+}
+
+/// Reports flapping peers, in place of the findings about their momentary state.
+pub fn note_flapping(checks: &mut Vec<Finding>, peers: &[FlappingPeer]) {
+    for FlappingPeer { name, address, source, returns } in peers {
+        checks.retain(|it| !it.is_any(&MOMENTARY) || it.subject_name() != Some(name));
+        let mut detail = format!(
+            "{address} has alternated between failed and alive {returns} times, which blocks \
+             cluster-wide changes"
+        );
+        let hint = if *source == address.ip() {
+            format!(
+                "check that both hosts reach each other's `advertise` address on TCP and UDP port \
+                 {}, and that neither is overloaded; `weft doctor` on `{name}` may show the cause",
+                address.port()
+            )
+        } else {
+            detail += &format!("; its connections come from {source}");
+            format!(
+                "on `{name}`, set `advertise` to {source} and `local_address` to the host's own \
+                 address, forward Weft's ports, and restart the agent; or run `weft leave` there"
+            )
+        };
+        checks.push(Finding::fail(Condition::PeerFlapping(name), detail, hint));
+    }
 }
 
 /// Returns the live node that has the same name and address as the failed node `old`. This happens

@@ -2,19 +2,24 @@
 //! that path, but proposals and address requests need it.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
-use futures_util::future::select_ok;
+use futures_util::future::{join_all, select_ok};
 use futures_util::{StreamExt, stream};
 use tokio::time::{sleep, timeout};
 use weft_agent_client::views::{BlockedProtocols, Finding};
-use weft_agent_diagnostics::doctor::membership;
+use weft_agent_diagnostics::doctor::membership::{self, FlappingPeer};
 use weft_agent_diagnostics::peer_messages::{Call, DoctorDepth, PeerMessage};
 use weft_agent_prober::host_probe::connect_from;
 use weft_collections::SharedSort;
-use weft_networkdb::{Member, MemberState};
+use weft_networkdb::{Member, MemberState, Symptoms};
+use weft_node::Node;
 
 use super::Doctor;
 use crate::control::Answer;
+use crate::core::cluster::stream_secrets;
+use crate::core::gossip::address_probe::probe;
 use crate::diagnostics::tunnels::{CONCURRENT_PROBES_MAX, PROBE_TIMEOUT, QUICK_PROBES_MAX};
 use crate::peer_calls::{RequestError, Timeouts};
 
@@ -22,8 +27,48 @@ const TIMEOUTS: Timeouts = Timeouts::from_millis(3000, 3000);
 /// Connections overlap, because TCP retransmits too slowly to tell packet loss from a firewall.
 const CONNECTIONS: u32 = 6;
 
+/// The number of peers that an isolated node asks for its own address, and how long it waits.
+const OBSERVERS_MAX: usize = 3;
+const OBSERVER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What the probes of the gossip ports show.
+#[derive(Debug)]
+pub(super) struct Gossip {
+    pub(super) checks: Vec<Finding>,
+    /// The address at which peers see this node, if they cannot reach it at the advertised one.
+    pub(super) seen_at: Option<IpAddr>,
+}
+
+/// `troubled` names the peers that other checks have reported.
+fn flapping_peers(node: &Node, troubled: &[String], now: Instant) -> Vec<FlappingPeer> {
+    let db = node.db();
+    let flapping = db.members().filter_map(|peer| {
+        let is_well = peer.state == MemberState::Alive && !troubled.contains(&peer.name);
+        let symptoms = if is_well { Symptoms::Absent } else { Symptoms::Present };
+        let returns = db.flapping(peer.id, symptoms, now)?;
+        let source = db.source_addresses(peer).next()?;
+        Some(FlappingPeer { name: peer.name.clone(), address: peer.addr, source, returns })
+    });
+    flapping.collect()
+}
+
 impl Doctor {
-    pub(super) async fn gossip_checks(&self, depth: DoctorDepth) -> Answer<Vec<Finding>> {
+    /// Replaces the findings about momentary states by their lasting cause, if there is one.
+    pub(super) async fn note_one_way_paths(
+        &self,
+        checks: &mut Vec<Finding>,
+        seen_at: Option<IpAddr>,
+    ) -> Answer<()> {
+        let troubled = membership::troubled_peers(checks);
+        let flapping = self.core.with_node(move |node, now| flapping_peers(node, &troubled, now));
+        membership::note_flapping(checks, &flapping.await?);
+        if let Some(seen) = seen_at {
+            membership::note_outdated_address(checks, self.settings.advertise.ip(), seen);
+        }
+        Ok(())
+    }
+
+    pub(super) async fn gossip_checks(&self, depth: DoctorDepth) -> Answer<Gossip> {
         let peers = self.core.with_node(|node, _| {
             let mut peers: Vec<Member> = node.db().members().cloned().collect();
             peers.retain(|peer| peer.id != node.id() && peer.state == MemberState::Alive);
@@ -35,9 +80,11 @@ impl Doctor {
         if depth == DoctorDepth::Quick {
             peers.truncate(QUICK_PROBES_MAX);
         }
+        let is_reached = &AtomicBool::new(false);
         let probes = stream::iter(peers).map(|peer| async move {
             let tcp = connects(self.settings.local_address, peer.addr);
             let (tcp, udp) = tokio::join!(tcp, self.answers_datagrams(&peer));
+            is_reached.fetch_or(udp, Ordering::Relaxed);
             let blocked = match (tcp, udp) {
                 (true, true) => return None,
                 (true, false) => BlockedProtocols::Udp,
@@ -51,7 +98,33 @@ impl Doctor {
         // A peer that has stopped during the probes is no evidence of a firewall.
         let alive = self.peers.others().await;
         let found = found.into_iter().flatten().filter(|(id, _)| alive.contains(id));
-        Ok(found.map(|(_, check)| check).collect())
+        let checks = found.map(|(_, check)| check).collect();
+        let seen_at =
+            if is_reached.load(Ordering::Relaxed) { None } else { self.seen_at().await? };
+        Ok(Gossip { checks, seen_at })
+    }
+
+    /// Asks peers over TCP for this node's address. NAT can give a healthy node's connections
+    /// another source (ADR 70), so the result counts only if the peer's datagrams do not arrive.
+    async fn seen_at(&self) -> Answer<Option<IpAddr>> {
+        let Some(secrets) = self.core.with_core(|core, _| stream_secrets(core)).await? else {
+            return Ok(None);
+        };
+        let peers = self.core.with_node(|node, _| {
+            let mut peers: Vec<Member> = node.db().members().cloned().collect();
+            peers.retain(|peer| peer.id != node.id() && !peer.state.is_gone());
+            peers.shared_sort_by_key(|peer| (!peer.state.is_live(), peer.id));
+            peers
+        });
+        let secrets = &secrets;
+        let observe = |peer: Member| async move {
+            let reply = probe(self.settings.local_address, peer.addr, secrets.clone());
+            let seen = timeout(OBSERVER_TIMEOUT, reply).await.ok()?.ok()??.source?;
+            let differs = seen != self.settings.advertise.ip();
+            (differs && !self.answers_datagrams(&peer).await).then_some(seen)
+        };
+        let observers = peers.await?.into_iter().take(OBSERVERS_MAX).map(observe);
+        Ok(join_all(observers).await.into_iter().flatten().next())
     }
 
     async fn answers_datagrams(&self, peer: &Member) -> bool {
