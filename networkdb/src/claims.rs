@@ -34,6 +34,7 @@ use record::{Meta, Record};
 pub(crate) use crate::sync::MemberChange;
 pub(crate) use definition_fact::{
     Change as DefinitionsChange, DefinitionJoin, Definitions, DeletedJoin, GoneJoin, TOMBSTONE,
+    encrypted_record,
 };
 pub(crate) use message::Message;
 pub(crate) use message::Subject;

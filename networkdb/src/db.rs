@@ -45,7 +45,7 @@ use crate::facts::{FactKind, Join};
 use crate::keys::{Keyring, RING_SUBJECT, RingJoin, UseJoin};
 use crate::membership::Membership;
 use crate::membership::dialer::{Dialer, Target};
-use crate::membership::identity::{FIRST_RENEWAL, Identity, NAME_MAX};
+use crate::membership::identity::{FIRST_RENEWAL_SINCE_0_6, Identity, NAME_MAX};
 use crate::membership::probing::Probing;
 use crate::membership::removed_nodes::Gone;
 use crate::membership::roster::Roster;
@@ -88,6 +88,7 @@ pub struct NetworkDb {
     /// Whether a peer dialled for the current join rejected all of this node's keys.
     wrong_key: bool,
     definitions: Definitions,
+    definition_rule: networks::DefinitionRule,
     /// Networks in which this node has endpoints.
     in_use: BTreeSet<NetworkId>,
     join: Joining,
@@ -220,6 +221,7 @@ impl NetworkDb {
             outdated: false,
             wrong_key: false,
             definitions: Definitions::default(),
+            definition_rule: |_, _| false,
             in_use: BTreeSet::new(),
             join: Joining::Idle,
             leave: Leave::None,
@@ -469,7 +471,7 @@ fn own_identity(config: &Config) -> Identity {
     while name.len() > NAME_MAX {
         name.pop();
     }
-    let renewal = FIRST_RENEWAL;
+    let renewal = FIRST_RENEWAL_SINCE_0_6;
     Identity { node: config.node, boot: config.boot, renewal, addr: config.advertise, name }
 }
 

@@ -91,7 +91,7 @@ pub use facts::{FactError, FactKind, Join, JoinError, Joined};
 pub use keys::{Fingerprint, Key, KeyRing};
 pub use membership::eviction::{Eviction, EvictionStep};
 #[doc(hidden)]
-pub use membership::identity::FIRST_RENEWAL;
+pub use membership::identity::{FIRST_RENEWAL, FIRST_RENEWAL_SINCE_0_6};
 #[doc(hidden)]
 pub use membership::markers::{Markers, ProbeReply};
 pub use membership::probing::Probing;

@@ -180,7 +180,10 @@ impl Claims {
         view: &dyn View,
     ) -> Option<Refusal> {
         let unfit = forget::names(body, claim.node).then_some(Refusal::Invalid);
-        let against = unfit.or_else(|| self.fact_against(body, view));
+        let against = unfit.or_else(|| self.fact_against(body, view)).or_else(|| {
+            let ClaimBody::Define { definition, .. } = body else { return None };
+            view.forbids(definition).then_some(Refusal::Invalid)
+        });
         against.or_else(|| self.rival(claim, body, view)).or_else(|| {
             let room = claim.node == self.node
                 || self.held.contains_key(&claim)

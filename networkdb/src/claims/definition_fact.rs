@@ -13,6 +13,28 @@ use crate::facts::{FactKind, Join, JoinError, Joined, archive};
 /// big-endian bytes each. All other data of the network is dropped.
 pub(crate) const TOMBSTONE: [u8; 1] = [1];
 
+/// The option of a stored definition whose Lamport time [`encrypted_record`] has lowered by one.
+const LOWERED_STAMP: &str = "weft.stamp.lowered";
+
+/// Encodes the encrypted version of an unencrypted network's definition (ADR 99).
+///
+/// Every release keeps the definition with the earlier stamp, so the lowered stamp makes the change
+/// final on older nodes too. [`Definitions`] restores the stamp.
+pub(crate) fn encrypted_record(definition: &Definition) -> Vec<u8> {
+    let mut encrypted = definition.clone();
+    Definition::ENCRYPTED_OVERLAY.clone_into(&mut encrypted.driver);
+    encrypted.stamp.lamport = encrypted.stamp.lamport.saturating_sub(1);
+    encrypted.options.insert(LOWERED_STAMP.to_owned(), "true".to_owned());
+    record::encode(&encrypted)
+}
+
+fn with_original_stamp(mut definition: Definition) -> Definition {
+    if definition.is_encrypted() && definition.options.remove(LOWERED_STAMP).is_some() {
+        definition.stamp.lamport = definition.stamp.lamport.saturating_add(1);
+    }
+    definition
+}
+
 fn tombstone(vnis: &SortedSet<Vni>) -> Vec<u8> {
     let vnis = vnis.iter().flat_map(|vni| vni.get().to_be_bytes());
     TOMBSTONE.into_iter().chain(vnis).collect()
@@ -26,8 +48,8 @@ fn vnis_of(tombstone: &[u8]) -> Result<SortedSet<Vni>, JoinError> {
     vnis.iter().map(read).collect()
 }
 
-/// Merges two definitions with the same network id. Definitions never change, so a difference is a
-/// fault. Every node then keeps the definition with the earlier Lamport time (or, on a tie, the
+/// Merges two definitions with the same network id. Except for [`encrypted_record`], a difference
+/// is a fault. Every node keeps the definition with the earlier Lamport time (or, on a tie, the
 /// lower bytes), so that all nodes converge.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DefinitionJoin;
@@ -121,7 +143,7 @@ impl VniSet {
 /// The effect of a cluster-wide record on [`Definitions`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Change {
-    /// This node has learned that the network exists.
+    /// This node has learned that the network exists, or that it is now encrypted.
     Defined(NetworkId),
     /// This node has learned that the network was deleted.
     Deleted(NetworkId),
@@ -155,7 +177,7 @@ impl Definitions {
         }
         match decode(value) {
             Ok(definition) if definition.id == id && !self.is_deleted(id) => {
-                self.defined.insert(id, definition);
+                self.defined.insert(id, with_original_stamp(definition));
                 Change::Defined(id)
             }
             Ok(_) | Err(_) => Change::None,

@@ -59,6 +59,9 @@ pub(crate) trait View {
     /// Returns whether the limit on cluster-wide records allows another network.
     fn has_room(&self) -> bool;
 
+    /// Returns whether the caller's rule forbids a new network with these settings.
+    fn forbids(&self, definition: &Definition) -> bool;
+
     /// Returns whether a deleted network had the VNI.
     fn was_deleted_with(&self, vni: Vni) -> bool;
 

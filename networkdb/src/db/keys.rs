@@ -164,7 +164,8 @@ impl NetworkDb {
 
     fn view(&self) -> parts::PartsView<'_> {
         let Self { membership, sync, definitions, in_use, keyring, .. } = self;
-        parts::PartsView { membership, sync, definitions, in_use, keyring }
+        let definition_rule = self.definition_rule;
+        parts::PartsView { membership, sync, definitions, in_use, keyring, definition_rule }
     }
 
     /// Returns the nodes that have not confirmed that they encrypt with the primary key.

@@ -5,10 +5,33 @@ use std::time::Instant;
 
 use weft_api::{Definition, NetworkId};
 
-use crate::claims::{ClaimBody, ClaimId, Origin};
+use crate::claims::{ClaimBody, ClaimId, Origin, encrypted_record};
 use crate::db::NetworkDb;
+use crate::{FactError, FactKind, RecordStore};
+
+/// Returns whether the cluster-wide records forbid a new network with these settings.
+pub(super) type DefinitionRule = fn(&RecordStore, &Definition) -> bool;
 
 impl NetworkDb {
+    /// Refuses the proposals of the networks that `rule` selects.
+    #[doc(hidden)]
+    pub fn forbid_definitions(&mut self, rule: DefinitionRule) {
+        self.definition_rule = rule;
+    }
+
+    /// Gives an unencrypted overlay network the encrypted driver, and emits
+    /// [`Output::Defined`](crate::Output::Defined) again. The record is not pushed to the peers,
+    /// because each of them makes the same change.
+    ///
+    /// # Errors
+    /// [`FactError`]: the definition exceeds a limit. Nothing changes.
+    #[doc(hidden)]
+    pub fn encrypt_network(&mut self, network: NetworkId, now: Instant) -> Result<(), FactError> {
+        let plain = self.definition(network).filter(|it| it.driver == Definition::OVERLAY);
+        let Some(record) = plain.map(encrypted_record) else { return Ok(()) };
+        self.keep_fact(FactKind::DEFINITION, network.as_bytes(), &record, now)
+    }
+
     /// Proposes a new network to all peers, and sets the definition's `stamp` (Lamport time).
     /// `origins` marks the subnets that the user specified. The result arrives as
     /// [`Output::Claim`](crate::Output::Claim).

@@ -7,6 +7,7 @@ use weft_api::{Definition, NetworkId, NodeId, Vni};
 
 use crate::claims::{self, Claims, Definitions, RotationStatus, Standing, View};
 use crate::db::leave::Leave;
+use crate::db::networks::DefinitionRule;
 use crate::db::{Joining, NetworkDb, Readiness};
 use crate::facts::FactKind;
 use crate::keys::{Fingerprint, Keyring};
@@ -27,6 +28,7 @@ pub(super) struct PartsView<'a> {
     pub(super) definitions: &'a Definitions,
     pub(super) in_use: &'a BTreeSet<NetworkId>,
     pub(super) keyring: &'a Keyring,
+    pub(super) definition_rule: DefinitionRule,
 }
 
 impl View for PartsView<'_> {
@@ -72,6 +74,10 @@ impl View for PartsView<'_> {
 
     fn has_room(&self) -> bool {
         self.sync.facts.counted() < self.sync.limits.facts
+    }
+
+    fn forbids(&self, definition: &Definition) -> bool {
+        (self.definition_rule)(&self.sync.facts, definition)
     }
 
     fn was_deleted_with(&self, vni: Vni) -> bool {
@@ -124,8 +130,9 @@ pub(super) fn gone_change(gone: Gone) -> MemberChange {
 impl NetworkDb {
     /// Calls the proposal protocol with its view of the other components.
     pub(super) fn with_claims<T>(&mut self, call: impl FnOnce(&mut Claims, &dyn View) -> T) -> T {
+        let definition_rule = self.definition_rule;
         let Self { claims, membership, sync, definitions, in_use, keyring, .. } = self;
-        call(claims, &PartsView { membership, sync, definitions, in_use, keyring })
+        call(claims, &PartsView { membership, sync, definitions, in_use, keyring, definition_rule })
     }
 
     /// Routes outputs between the components until none are left.

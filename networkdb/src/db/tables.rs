@@ -147,6 +147,21 @@ impl NetworkDb {
         self.with_sync(now, |sync| sync.put_fact(kind, subject, delta, now))
     }
 
+    /// Like [`Self::put_fact`], for a whole record that the peers learn without a push.
+    ///
+    /// # Errors
+    /// As [`Self::put_fact`].
+    #[doc(hidden)]
+    pub fn keep_fact(
+        &mut self,
+        kind: FactKind,
+        subject: &[u8],
+        state: &[u8],
+        now: Instant,
+    ) -> Result<(), FactError> {
+        self.with_sync(now, |sync| sync.keep_fact(kind, subject, state))
+    }
+
     /// Returns the store of cluster-wide records, to read its size and its archive.
     #[doc(hidden)]
     pub const fn records(&self) -> &crate::RecordStore {

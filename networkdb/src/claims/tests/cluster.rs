@@ -34,6 +34,10 @@ pub(super) struct TestView {
 }
 
 impl View for TestView {
+    fn forbids(&self, _: &Definition) -> bool {
+        false
+    }
+
     fn live(&self) -> Vec<NodeId> {
         let live = self.members.iter().filter(|(_, standing)| **standing == Standing::Live);
         live.map(|(node, _)| *node).collect()
