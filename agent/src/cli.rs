@@ -62,8 +62,8 @@ pub(crate) use invite::{InviteArgs, InviteCommand};
 pub use key::{KeyArgs, KeyCommand, KeyLsArgs, KeyRmArgs, KeyRotateArgs};
 pub use lab::{LabArgs, LabCommand, LabDownArgs, LabRunArgs, LabShape, LabUpArgs};
 pub(crate) use network::NetworkInvocation;
-pub(crate) use network::NetworkNamesArgs;
 pub use network::{NetworkCreateArgs, NetworkInspectArgs, NetworkLsArgs, NetworkRmArgs};
+pub(crate) use network::{NetworkEncryptArgs, NetworkNamesArgs};
 pub use ping::PingArgs;
 pub use pod::{
     Capabilities, CniPairs, PodAddArgs, PodArgs, PodCacheArgs, PodCheckArgs, PodCommand,

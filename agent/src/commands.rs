@@ -10,6 +10,7 @@ mod cni;
 mod completions;
 mod detach;
 mod doctor;
+mod encrypt;
 mod endpoint;
 mod events;
 mod evict;

@@ -22,6 +22,8 @@ pub enum Capability {
     EngineStatus,
     /// Answers the probes of unencrypted tunnels in the kernel, also while its agent is down.
     KernelProbeReplies,
+    /// Encrypts a running network, and the later networks of its name (ADR 99).
+    LiveEncryption,
     /// Opens the ports of a service that publishes more than 64 (ADR 97).
     PortRanges,
     /// Resolves names within projects (ADR 93).
@@ -36,12 +38,13 @@ pub enum Capability {
 
 impl Capability {
     /// The capabilities of this release.
-    const ALL: [Self; 10] = [
+    const ALL: [Self; 11] = [
         Self::Archive,
         Self::AddedDockerFlag,
         Self::EncryptionDefault,
         Self::EngineStatus,
         Self::KernelProbeReplies,
+        Self::LiveEncryption,
         Self::PortRanges,
         Self::ProjectNames,
         Self::ProjectPolicies,
@@ -57,6 +60,7 @@ impl Capability {
             Self::EncryptionDefault => "encryption_default",
             Self::EngineStatus => "engine_status",
             Self::KernelProbeReplies => "kernel_probe_replies",
+            Self::LiveEncryption => "live_encryption",
             Self::PortRanges => "port_ranges",
             Self::ProjectNames => "project_names",
             Self::ProjectPolicies => "project_policies",
@@ -87,7 +91,12 @@ pub fn members_without(node: &Node, capability: Capability) -> impl Iterator<Ite
 
 /// Lists the members whose record of their current boot has arrived, and lacks a capability.
 pub fn members_lacking(node: &Node, capability: Capability) -> impl Iterator<Item = &Member> {
-    members_without(node, capability).filter(|it| tunnel_ends::extension(node.db(), it).is_some())
+    members_without(node, capability).filter(move |member| lacks(node, member, capability))
+}
+
+/// Returns whether a member's record of its current boot has arrived, and lacks a capability.
+pub(crate) fn lacks(node: &Node, member: &Member, capability: Capability) -> bool {
+    tunnel_ends::extension(node.db(), member).is_some() && !supports(node, member, capability)
 }
 
 /// Lists this release's capabilities for its tunnel record.

@@ -13,6 +13,7 @@ use weft_api::{Definition, NetworkId, Stamp, Subnet, Vni};
 use weft_ipam::{Block, BlockWant, Granted, ReturnReason};
 use weft_networkdb::{ClaimError, Origin, Outcome, RECORDS_FULL};
 
+use crate::encryption::{self, Plaintext};
 use crate::endpoints::{Call, Refusal, Reply, Requester};
 use crate::host_routes::{self, Reach};
 use crate::limits;
@@ -36,6 +37,13 @@ pub(crate) struct Draft {
     vnis: Vec<Vni>,
     /// The existing network with the same name.
     existing: Option<Definition>,
+    plaintext: Plaintext,
+}
+
+impl Draft {
+    pub(crate) const fn definition(&self) -> &Definition {
+        &self.definition
+    }
 }
 
 /// A request to the address allocator for a block: a subnet pool or a VNI.
@@ -77,6 +85,19 @@ impl Node {
         call: Call,
         now: Instant,
     ) {
+        self.define_network_with(id, (request, Plaintext::UnlessDefault), vnis, call, now);
+    }
+
+    /// Like [`Self::define_network`], for a request that may override the cluster's default.
+    #[doc(hidden)]
+    pub fn define_network_with(
+        &mut self,
+        id: NetworkId,
+        (request, plaintext): (NetworkCreate, Plaintext),
+        vnis: Vec<Vni>,
+        call: Call,
+        now: Instant,
+    ) {
         let existing = self.db.definition_by_name(&request.name).cloned();
         if existing.is_none() && limits::check_room(self).is_err() {
             let error = ClaimError::Invalid { name: request.name, what: RECORDS_FULL };
@@ -113,6 +134,7 @@ impl Node {
             pool: None,
             asked: vnis,
             vnis: Vec::new(),
+            plaintext: if existing.is_some() { Plaintext::Requested } else { plaintext },
             existing,
         };
         self.fill(Box::new(draft), now);
@@ -166,6 +188,12 @@ impl Node {
             });
             draft.open.pop_front();
             draft.pool = None;
+        }
+        // Decide last, because a node that has just joined synchronises while it waits for a VNI.
+        if let Err(error) = encryption::choose_driver(self, &mut draft.definition, draft.plaintext)
+        {
+            self.return_blocks(draft.blocks, ReturnReason::Unused, now);
+            return self.answer(Some(draft.call), Err(Refusal::Claim(error)));
         }
         let (definition, origins) = (draft.definition.clone(), draft.origins.clone());
         let claim = self.db.define(definition, origins, now);

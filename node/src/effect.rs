@@ -73,7 +73,7 @@ pub enum Effect {
     /// The peers of encrypted tunnels may have changed; see
     /// [`encrypted_peers`](crate::tunnel_ends::encrypted_peers).
     TunnelEnds,
-    /// A network became active, whether it was created here or on a peer.
+    /// A network became active, whether it was created here or on a peer, or became encrypted.
     Defined(Definition),
     /// A network was deleted, here or on a peer.
     Deleted(NetworkId),

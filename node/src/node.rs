@@ -3,18 +3,20 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use weft_api::{Boot, ClusterId, EndpointId, NetworkId, NodeId, Space};
+use weft_api::{EndpointId, NetworkId, NodeId, Space};
 use weft_collections::{SortedMap, SortedSet};
 use weft_ipam::{ClusterPools, Ipam};
 use weft_networkdb::{
-    ClaimId, Entry, FactKind, KeyRing, Member, MemberEvent, MemberState, NetworkDb, StreamInput,
+    ClaimId, Entry, FactKind, Member, MemberEvent, MemberState, NetworkDb, StreamInput,
 };
 
 use crate::catalog::{Catalog, Tracker};
+use crate::config::{NodeConfig, RestoreError};
 use crate::definitions::Draft;
 use crate::effect::Effect;
+use crate::encryption::{self, Encryption};
 use crate::endpoints::{Due, Endpoints, Requester, is_own};
 use crate::limits::{self, RecordLimit};
 use crate::peers::{PeerTable, Verdicts};
@@ -27,43 +29,6 @@ use crate::{address_reuse, counters, descriptions, joins, policies, projects, se
 const IPAM_CHANNEL: u8 = 1;
 /// The channel for messages between agents, which the node does not interpret.
 pub const AGENTS_CHANNEL: u8 = 2;
-
-/// A node's identity and settings.
-#[derive(Debug)]
-pub struct NodeConfig {
-    /// The cluster's id.
-    pub cluster: ClusterId,
-    /// This node's id.
-    pub node: NodeId,
-    /// Identifies this run of the agent, as opposed to earlier runs. The caller must already have
-    /// stored the value on disk.
-    pub boot: Boot,
-    /// This node's name.
-    pub name: String,
-    /// The address at which peers reach this node.
-    pub advertise: SocketAddr,
-    /// The cluster's keys.
-    pub keys: KeyRing,
-    /// Seed of every random choice.
-    pub seed: [u8; 32],
-    /// How long a released address stays unused before it is allocated again.
-    pub rest: Duration,
-}
-
-/// The reason that a node cannot start from its state file.
-#[derive(Debug, thiserror::Error)]
-pub enum RestoreError {
-    /// networkdb's state cannot be restored.
-    #[error(transparent)]
-    Db(#[from] weft_networkdb::RestoreError),
-    /// The address allocator's state cannot be restored.
-    #[error(transparent)]
-    Ipam(#[from] weft_ipam::RestoreError),
-    /// The stored record of an endpoint, of a container engine's network, or of an address
-    /// reservation cannot be decoded.
-    #[error("cannot decode a stored endpoint record: {0}")]
-    Endpoints(#[from] serde_json::Error),
-}
 
 /// The state machine of one node.
 #[derive(Debug)]
@@ -80,6 +45,7 @@ pub struct Node {
     pub(crate) can_enforce: bool,
     pub(crate) tracker: Tracker,
     pub(crate) voting: Voting,
+    pub(crate) encryption: Encryption,
     /// See [`tunnel_ends::report_swarm_nodes_down`].
     pub(crate) swarm_nodes_down: Vec<String>,
     pub(crate) readmission: Option<Readmission>,
@@ -121,9 +87,11 @@ impl Node {
         let endpoints = Endpoints::restore(kept)?;
         let quorum = voting::restore(id, &restored)?;
         let is_readmitted = of(Space::Node).any(|(_, key, _)| key == readmission::UNCHECKED);
+        let encryption = Encryption::restore(config.boot, &restored);
         let mut db = NetworkDb::new(joins::db_config(config), restored, now)?;
         db.history().enable();
         crate::release::require_archive(&mut db);
+        encryption::add_rules(&mut db);
         let voting = Voting::new(id, quorum, &mut db, now);
         let facts: Vec<_> = joins::IPAM_KINDS
             .into_iter()
@@ -146,6 +114,7 @@ impl Node {
             can_enforce: true,
             tracker,
             voting,
+            encryption,
             swarm_nodes_down,
             readmission: None,
             is_readmitted,
@@ -311,6 +280,7 @@ impl Node {
                 Due::RetryRestore(id) => self.retry_restore(id),
             }
         }
+        encryption::advance(self, now);
         self.settle(now);
     }
 
@@ -321,7 +291,8 @@ impl Node {
         let endpoints = self.endpoints.due.first().map(|(due, _)| *due);
         let (tracker, voting) = (self.tracker.poll_timeout(), self.voting.poll_timeout());
         let readmission = self.readmission.as_ref().and_then(|one| one.deadline);
-        [db, ipam, endpoints, tracker, voting, readmission].into_iter().flatten().min()
+        let encryption = self.encryption.poll_timeout();
+        [db, ipam, endpoints, tracker, voting, readmission, encryption].into_iter().flatten().min()
     }
 
     /// Returns the next effect, or `None` when all are drained.
@@ -334,6 +305,9 @@ impl Node {
     pub(crate) fn settle(&mut self, now: Instant) {
         loop {
             self.exchange(now);
+            if encryption::follow_records(self, now) {
+                continue;
+            }
             if let Some(id) = self.endpoints.runnable.pop_front() {
                 self.advance(id, now);
             } else if !self.withdraw_lost(now)
@@ -400,6 +374,7 @@ impl Node {
                 self.update_catalog(&output, now);
                 self.update_voting(&output, now);
                 self.record_limit.observe(&output);
+                encryption::observe(self, &output);
                 self.handle_db_output(output, now);
             }
             while let Some(output) = self.ipam.poll_output() {
@@ -489,6 +464,7 @@ impl Node {
                 match channel {
                     IPAM_CHANNEL => self.ipam.handle_message(from, &bytes, now),
                     AGENTS_CHANNEL => self.outputs.push_back(Effect::PeerMessage { from, bytes }),
+                    encryption::CHANNEL => encryption::handle_message(self, from, &bytes, now),
                     voting::CHANNEL => self.handle_voting_message(from, &bytes, now),
                     _ => {}
                 }

@@ -1,6 +1,6 @@
 //! Decodes the markers of the releases that announce no [capabilities](crate::capabilities), and
-//! writes those that release 0.5.0 reads (ADR 85). No other module tests a release, and no marker
-//! is to be added.
+//! writes those that release 0.5.0 reads (ADR 85). No other module tests a release. Only a rule
+//! of the handshake, which precedes all records, justifies a new marker.
 //!
 //! | Marker | Since |
 //! | --- | --- |
@@ -8,12 +8,13 @@
 //! | The constant's last bit is set in an encrypted cluster | 0.5.0 |
 //! | The renewal number starts at [`FIRST_RENEWAL`] | 0.5.0 |
 //! | The tunnel record has the writer's boot, and in 0.5.0 has no extension | 0.5.0 |
+//! | The renewal number starts at [`FIRST_RENEWAL_SINCE_0_6`] | 0.6.0 |
 
 use weft_api::Boot;
-use weft_networkdb::{FIRST_RENEWAL, Markers, Member, NetworkDb};
+use weft_networkdb::{FIRST_RENEWAL, FIRST_RENEWAL_SINCE_0_6, Markers, Member, NetworkDb};
 
 use crate::capabilities::Capability;
-use crate::{Node, tunnel_ends};
+use crate::{Node, encryption, tunnel_ends};
 
 /// The releases that cannot share a cluster with this one, for messages.
 pub const UNSUPPORTED: &str = "Weft 0.3.0 or earlier";
@@ -27,6 +28,8 @@ const REFUSAL_BY_ARCHIVE: &str = "the cluster has archived its old records, and 
     or later on every node; upgrade this host, then join again";
 const REFUSAL_BY_ENCRYPTION: &str = "the cluster was created with `weft init --encrypted`, and \
     needs Weft 0.5.0 or later on every node; upgrade this host, then join again";
+const REFUSAL_BY_ENCRYPT_ALL: &str = "the cluster was encrypted with `weft network encrypt --all`, \
+    and needs Weft 0.6.0 or later on every node; upgrade this host, then join again";
 
 pub(crate) const CAPABILITIES_OF_0_5: &[Capability] = &[
     Capability::Archive,
@@ -125,6 +128,15 @@ pub(crate) fn require_archive(db: &mut NetworkDb) {
     db.add_handshake_rule(|db, peer| {
         let is_capable = peer.renewal >= FIRST_RENEWAL;
         (!is_capable && db.records().is_archiving()).then_some(REFUSAL_BY_ARCHIVE)
+    });
+}
+
+/// Refuses the nodes that lack [`Capability::LiveEncryption`], once a record makes encryption the
+/// cluster's default.
+pub(crate) fn require_live_encryption(db: &mut NetworkDb) {
+    db.add_handshake_rule(|db, peer| {
+        let is_capable = peer.renewal >= FIRST_RENEWAL_SINCE_0_6;
+        (!is_capable && encryption::has_default(db.records())).then_some(REFUSAL_BY_ENCRYPT_ALL)
     });
 }
 

@@ -123,7 +123,8 @@ impl Node {
             None => {}
         }
         let definition = self.db.definition(network).ok_or(Refusal::NoNetwork(network))?;
-        let definition = Box::new(definition.clone());
+        let mut definition = Box::new(definition.clone());
+        crate::encryption::follow_name(&self.db, &mut definition);
         self.db.attach(network, now).map_err(Refusal::Table)?;
         let (known, waiting) = (DriverState::Creating, vec![user]);
         let usage = Usage { known, waiting, kept_until: None, pending_answers: Vec::new() };

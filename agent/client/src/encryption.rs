@@ -61,6 +61,9 @@ pub struct EncryptionStatus {
     pub public_address: Option<IpAddr>,
     /// Whether this node's operator has accepted the risk of unencrypted networks.
     pub accept_plaintext: bool,
+    /// The commands that are running or were interrupted.
+    #[serde(default)]
+    pub unfinished: Vec<EncryptRequest>,
     /// What encrypts this host's traffic. `None` while the host has no WireGuard device.
     #[serde(default)]
     pub wireguard: Option<WireguardKind>,
@@ -74,6 +77,37 @@ pub enum WireguardKind {
     Kernel,
     /// The `wireguard-go` process, on a host whose kernel has no WireGuard.
     WireguardGo,
+}
+
+/// The body of `POST /cluster/encryption`: the networks to encrypt (ADR 99).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum EncryptRequest {
+    /// One network, by its name, id or id prefix.
+    Network(String),
+    /// All networks, and by default all later ones.
+    All,
+}
+
+impl EncryptRequest {
+    /// Returns the command that makes this request.
+    pub fn command(&self) -> String {
+        match self {
+            Self::Network(name) => format!("weft network encrypt {name}"),
+            Self::All => "weft network encrypt --all".to_owned(),
+        }
+    }
+}
+
+/// The response to an [`EncryptRequest`]. Each list has sorted names.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Encrypted {
+    /// The networks that the request has encrypted.
+    pub encrypted: Vec<String>,
+    /// The networks that were encrypted before.
+    pub already_encrypted: Vec<String>,
+    /// The networks of third-party drivers, which Weft cannot encrypt.
+    pub skipped: Vec<String>,
 }
 
 impl EncryptionStatus {
@@ -103,6 +137,11 @@ impl Encryption<'_> {
     pub async fn init(self, request: &InitRequest, is_encrypted: bool) -> Called<ClusterResource> {
         let path = if is_encrypted { "/cluster/init-encrypted" } else { "/cluster/init" };
         self.0.send(Method::POST, Target::new(path), request).await
+    }
+
+    /// Encrypts running networks, and returns once no member can send or accept their plaintext.
+    pub async fn encrypt(self, request: &EncryptRequest) -> Called<Encrypted> {
+        self.0.send(Method::POST, Target::new("/cluster/encryption"), request).await
     }
 
     /// Returns the status as the agent sees it.

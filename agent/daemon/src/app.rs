@@ -47,9 +47,11 @@ use crate::core::{Channels, Core, CoreEvent, Inputs, Task, quorum, release_check
 use crate::diagnostics::MetricsServer;
 use crate::docker::{Plugin, PluginServer};
 use crate::drivers::ipam_driver::{self, WeftIpam};
+use crate::drivers::overlay_driver::encryption::EncryptionDriver;
 use crate::drivers::overlay_driver::{OverlayDriver, OverlayTask, Vanished};
 use crate::drivers::plugins::{PluginTimeouts, Plugins};
 use crate::drivers::registry::Registry;
+use crate::host::encryption::EncryptionTasks;
 use crate::host::startup::{self, Membership};
 use crate::host::vxlan_guard::VxlanGuard;
 use crate::networks::addresses::{Addresses, LINGERING_S_MAX};
@@ -435,6 +437,9 @@ async fn start_maintenance(controller: &Controller, catalog: CatalogHandle, task
     tasks.supervise("firewalld", &(), |(), _| crate::host::firewalld::maintain_zone());
     tasks.supervise("uplink", uplink, |this, _| this.monitor());
     tasks.supervise("WireGuard", wireguard, |this, _| this.maintain());
+    let overlay = EncryptionDriver(controller.overlay.clone());
+    let encryption = cloned!(controller => EncryptionTasks { core, uplink, wireguard; overlay });
+    tasks.supervise("encryption", &encryption, |this, _| this.run());
     let parts = (enforcer.clone(), controller.access_changes.clone(), catalog);
     tasks.supervise("policies", &parts, |(this, changes, catalog), _| async move {
         this.run(changes.subscribe(), catalog).await

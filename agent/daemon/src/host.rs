@@ -1,5 +1,6 @@
 //! The host's side of the underlay: its address at startup, uplink, routes, firewall and WireGuard.
 
+pub(crate) mod encryption;
 pub(crate) mod firewalld;
 pub mod host_routes;
 mod routing;

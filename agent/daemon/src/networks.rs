@@ -18,6 +18,7 @@ use weft_api::{Definition, NetworkId, Vni};
 use weft_collections::SharedSort;
 use weft_names::NameMode;
 use weft_networkdb::ClaimError;
+use weft_node::encryption::Plaintext;
 use weft_node::endpoints::{Endpoint, Reply};
 use weft_node::policies::{self, ICC_OPTION};
 use weft_node::swarm::swarm_network_id;
@@ -36,6 +37,7 @@ use crate::runtime::errors::record_error;
 use crate::runtime::settings::Settings;
 
 pub(crate) mod addresses;
+pub(crate) mod encryption;
 pub(crate) mod name_modes;
 pub(crate) mod requests;
 pub(crate) mod tables;
@@ -106,14 +108,18 @@ impl Networks {
         &self,
         request: NetworkCreate,
     ) -> Answer<NetworkResource> {
+        let plaintext = match network_options::encryption_of(&request.options) {
+            Ok(Some(false)) => Plaintext::Requested,
+            Ok(Some(true) | None) | Err(_) => Plaintext::UnlessDefault,
+        };
         let request = self.checked(request).await?;
         let scope = self.third_party.network_driver(&request.driver).await?.capability.data_scope;
         let ipam = self.third_party.ipam_driver(&request.ipam).await?;
-        match self.define_with_pools(request.clone(), &ipam, scope).await {
+        match self.define_with_pools((request.clone(), plaintext), &ipam, scope).await {
             // A peer created the same network concurrently. Retry once, so that this node uses the
             // pools that the IPAM plugin allocated to the peer.
             Err(error) if error.kind() == ErrorKind::Conflict && !ipam.driver.is_built_in() => {
-                self.define_with_pools(request, &ipam, scope).await
+                self.define_with_pools((request, plaintext), &ipam, scope).await
             }
             settled => settled,
         }
@@ -129,14 +135,14 @@ impl Networks {
 
     async fn define_with_pools(
         &self,
-        request: NetworkCreate,
+        (request, plaintext): (NetworkCreate, Plaintext),
         ipam: &IpamDriver,
         scope: Scope,
     ) -> Answer<NetworkResource> {
         let id = NetworkId::from_bytes(random_id()?);
         let _lock = self.third_party.lock_pools(id).await;
         let defined = match self.third_party.request_pools(id, request, ipam, scope).await {
-            Ok(request) => self.propose_definition(id, request).await,
+            Ok(request) => self.propose_definition(id, request, plaintext).await,
             Err(error) => Err(error),
         };
         self.third_party.release_pools_locked(id).await;
@@ -147,6 +153,7 @@ impl Networks {
         &self,
         id: NetworkId,
         mut request: NetworkCreate,
+        plaintext: Plaintext,
     ) -> Answer<NetworkResource> {
         // Earlier releases stored Docker's option and ignored it. An option of Weft's own turns it
         // into a policy, so that an upgrade does not cut the traffic of their networks.
@@ -167,7 +174,7 @@ impl Networks {
         }
         let vnis = explicit_vnis(&request.options)?;
         let define = move |node: &mut Node, call, now| {
-            node.define_network(id, request, vnis, call, now);
+            node.define_network_with(id, (request, plaintext), vnis, call, now);
         };
         let Reply::Network(definition) = requests::submit(&self.core, define).await? else {
             return Err(AgentError::internal("unexpected reply to a network request"));
@@ -320,21 +327,21 @@ impl Networks {
     }
 
     /// Decides whether the requested network is encrypted. If the request does not specify it, an
-    /// existing network keeps its setting and a new one gets the default.
+    /// existing network keeps its setting and a new one gets the default. A name that
+    /// `weft network encrypt` has encrypted overrides the request.
     async fn resolve_encryption(&self, mut request: NetworkCreate) -> Answer<NetworkCreate> {
         let requested = network_options::settle_encryption(&mut request)?;
         let existing = self.definitions.named(&request.name).await?;
+        let is_required = self.definitions.requires_encryption(&request.name).await?;
         if let (Some(requested), Some(existing)) = (requested, &existing)
             && Definition::is_built_in(&existing.driver)
             && requested != existing.is_encrypted()
+            && !is_required
         {
-            let is = if requested { "unencrypted" } else { "encrypted" };
-            let error = format!(
-                "network `{}` already exists and is {is}, which cannot be changed",
-                existing.name
-            );
-            return Err(AgentError::conflict(error)
-                .with_hint("choose another name, or remove that network first"));
+            return Err(encryption::mismatch_error(existing));
+        }
+        if is_required && request.driver == Definition::OVERLAY {
+            Definition::ENCRYPTED_OVERLAY.clone_into(&mut request.driver);
         }
         let by_default = self.wireguard.encrypts_by_default().await?;
         match requested {

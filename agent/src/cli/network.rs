@@ -2,14 +2,14 @@
 
 use std::net::IpAddr;
 
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 use ipnetwork::IpNetwork;
 use weft_names::NameMode;
 
 use crate::cli::value::{KeyValue, address, cidr, key_value, name};
 use crate::cli::{Connection, Extended, Output};
 
-/// Creates, lists, inspects and removes networks.
+/// Creates, lists, inspects, encrypts and removes networks.
 ///
 /// You can create a network on any node and use it by name on every node. You can refer to a
 /// network by its name, its ID or a prefix of its ID.
@@ -25,6 +25,7 @@ pub(crate) enum NetworkInvocation {
     Ls(NetworkLsArgs),
     Inspect(NetworkInspectArgs),
     Names(NetworkNamesArgs),
+    Encrypt(NetworkEncryptArgs),
     Rm(NetworkRmArgs),
 }
 
@@ -132,6 +133,31 @@ pub(crate) struct NetworkNamesArgs {
     /// The new mode
     #[arg(value_name = "project|shared")]
     pub(crate) mode: Option<NameMode>,
+}
+
+/// Encrypts a running network's traffic between hosts with WireGuard.
+///
+/// Containers keep running, and their open TCP connections survive a brief pause. The command first
+/// checks every member and container, and changes nothing if one cannot follow. Later networks with
+/// the same name are encrypted too. The change cannot be undone. If the command is interrupted,
+/// repeat it.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  weft network encrypt blue
+  weft network encrypt --all")]
+#[command(group(ArgGroup::new("networks").args(["network", "all"]).required(true)))]
+pub(crate) struct NetworkEncryptArgs {
+    #[command(flatten)]
+    pub(crate) connection: Connection,
+    #[command(flatten)]
+    pub(crate) output: Output,
+    /// Network name, ID or ID prefix
+    #[arg(value_parser = name)]
+    pub(crate) network: Option<String>,
+    /// Encrypt every network, make encryption the cluster's default, and refuse nodes of Weft 0.5.0
+    #[arg(long)]
+    pub(crate) all: bool,
 }
 
 /// Lists the cluster's networks.

@@ -27,7 +27,7 @@ use weft_datapath::routing::egress::stands_for_default;
 use weft_names::NameMode;
 
 use super::output::{self, list_or_dash, or_dash};
-use super::{endpoint, plaintext, tunnel};
+use super::{encrypt, endpoint, plaintext, tunnel};
 use crate::cli::{
     Extended, KeyValue, NetworkCreateArgs, NetworkInspectArgs, NetworkInvocation, NetworkLsArgs,
     NetworkNamesArgs, NetworkRmArgs,
@@ -48,6 +48,7 @@ pub(crate) async fn exec(command: NetworkInvocation) -> Result<(), Failure> {
         NetworkInvocation::Ls(args) => list(args).await,
         NetworkInvocation::Inspect(args) => inspect(args).await,
         NetworkInvocation::Names(args) => names(args).await,
+        NetworkInvocation::Encrypt(args) => encrypt::exec(args).await,
         NetworkInvocation::Rm(args) => remove(args).await,
     }
 }
@@ -88,6 +89,14 @@ async fn create(args: NetworkCreateArgs) -> Result<(), Failure> {
     };
     for overlap in client.network_overlaps(&network.id.to_string()).await.unwrap_or_default() {
         output::say(&warning(&overlap));
+    }
+    if network.driver == Definition::ENCRYPTED_OVERLAY
+        && matches!(network_options::encryption_of(&request.options), Ok(Some(false)))
+    {
+        output::say(&format!(
+            "warning: `{}` is encrypted, because `weft network encrypt` has encrypted that name",
+            network.name
+        ));
     }
     warn_of_surprises(&client, &network).await;
     if Definition::is_built_in(&request.driver) {

@@ -1,41 +1,42 @@
 //! The warning that an unencrypted network would use public addresses.
 
 use weft_agent_client::client::Client;
-use weft_agent_client::encryption::{ACCEPT_HINT, Encryption};
+use weft_agent_client::encryption::{ACCEPT_HINT, EncryptRequest, Encryption};
 use weft_agent_client::failed_nodes::abridged;
 
 use crate::commands::output;
 
 const TRAFFIC: &str = "container traffic between hosts";
-const RECREATE: &str = "remove the network, and create it with `--encrypted`";
 
-/// Warns on the only node of a new cluster, which is easy to create again.
+/// Warns on the only node of a new cluster.
 pub(super) async fn warn_after_init(client: &Client) {
-    warn(client, TRAFFIC, "run `weft leave`, then `weft init --encrypted`").await;
+    warn(client, TRAFFIC, &EncryptRequest::All).await;
 }
 
 /// Warns on a node of an existing cluster.
 pub(super) async fn warn_after_join(client: &Client) {
-    match Encryption(client).status().await {
+    let traffic = match Encryption(client).status().await {
         Ok(status) if status.by_default => {
-            let names = abridged(&status.unencrypted_networks);
-            warn(client, &format!("the traffic of {names}"), RECREATE).await;
+            format!("the traffic of {}", abridged(&status.unencrypted_networks))
         }
-        Ok(_) | Err(_) => warn(client, TRAFFIC, "create networks with `--encrypted`").await,
-    }
+        Ok(_) | Err(_) => TRAFFIC.to_owned(),
+    };
+    warn(client, &traffic, &EncryptRequest::All).await;
 }
 
 /// Warns about a network that is unencrypted.
 pub(super) async fn warn_of_network(client: &Client, name: &str) {
-    warn(client, &format!("the traffic of `{name}`"), RECREATE).await;
+    let request = EncryptRequest::Network(name.to_owned());
+    warn(client, &format!("the traffic of `{name}`"), &request).await;
 }
 
-async fn warn(client: &Client, traffic: &str, remedy: &str) {
+async fn warn(client: &Client, traffic: &str, remedy: &EncryptRequest) {
     // The command has already succeeded, and an older agent lacks the route.
     if let Ok(status) = Encryption(client).status().await
         && status.expects_plaintext()
         && let Some(risk) = status.risk(traffic)
     {
-        output::say(&format!("warning: {risk}; to encrypt it, {remedy}; {ACCEPT_HINT}"));
+        let command = remedy.command();
+        output::say(&format!("warning: {risk}; to encrypt it, run `{command}`; {ACCEPT_HINT}"));
     }
 }

@@ -56,7 +56,7 @@ pub async fn run(node: &mut LocalNode, config: &Path, entry: Entry) -> Result<()
         (Entry::Init { is_encrypted }, None) => node.create_cluster(is_encrypted).await?,
         (Entry::Init { is_encrypted: true }, Some(cluster)) if !is_encrypted_cluster(cluster) => {
             return Err(Failure::failed("this node's cluster was created without --encrypted")
-                .with_hint("set `encrypted = true` on each node, or run `weft leave` first"));
+                .with_hint("run `weft network encrypt --all`, then omit --encrypted here"));
         }
         (Entry::Join(token), None) => {
             node.step("joining the cluster");

@@ -6,6 +6,7 @@ mod batch;
 mod bridge_guard;
 #[cfg(not(weft_program_only))]
 mod compat;
+mod encryption;
 mod entries;
 mod flooding;
 mod host_access;

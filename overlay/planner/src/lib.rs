@@ -33,6 +33,8 @@ pub use holders::conflict_winner;
 pub use network::{Network, gateway_mac};
 pub use op::HandOver;
 pub use peer_db::{Claimant, Conflict, Subject};
+#[doc(hidden)]
+pub use planner::encryption::EncryptionPlan;
 pub use planner::presence::{FailedHosts, Presence};
 pub use planner::{Counters, Event, Host, LocalEndpoint, Planner};
 pub use reconcile::{Drift, Kind, Repair, SyncState};

@@ -108,6 +108,20 @@ impl Network {
         }
     }
 
+    /// Moves the tunnels into WireGuard, and lowers the MTU unless the definition sets one.
+    pub(crate) fn encrypt(&mut self, host: &Host) {
+        self.encrypted = true;
+        for segment in &mut self.segments {
+            (segment.vxlan.origin, segment.vxlan.local) = (Origin::Wireguard, host.vtep);
+        }
+        self.update_mtu(host);
+    }
+
+    /// Returns the MTU that the network has once it is encrypted.
+    pub(crate) fn encrypted_mtu(&self, host: &Host) -> Result<u32, PlanError> {
+        mtu::of_network(self.requested_mtu, self.minimum_mtu, mtu::largest(host, true))
+    }
+
     /// Recomputes the network's MTU from the uplink's, unless the definition sets an MTU. Returns
     /// whether the MTU changed.
     pub(crate) fn update_mtu(&mut self, host: &Host) -> bool {

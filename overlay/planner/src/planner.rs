@@ -1,5 +1,6 @@
 //! The planner, which turns networks, endpoints and peers into kernel operations.
 
+pub(crate) mod encryption;
 mod hosts;
 pub(crate) mod presence;
 mod succession;
@@ -104,6 +105,7 @@ pub struct Planner {
     encryption: Option<Encryption>,
     /// The WireGuard device was created.
     has_wireguard: bool,
+    switch: encryption::Switch,
     /// The host's own address, if peers reach the host at a different address through NAT.
     local: Option<IpAddr>,
     access: Access,
@@ -125,6 +127,7 @@ impl Planner {
             counters: Counters::default(),
             encryption: None,
             has_wireguard: false,
+            switch: encryption::Switch::default(),
             local: None,
             access: Access::default(),
             failed_hosts: presence::FailedHosts::default(),
@@ -194,7 +197,7 @@ impl Planner {
         if let Some(by) = self.networks.keys().find(|other| names::networks_collide(id, **other)) {
             return Err(PlanError::NameTaken(id, *by));
         }
-        let mut network = Network::new(definition, &self.host)?;
+        let mut network = Network::new(&self.switch.applied_to(definition), &self.host)?;
         if let Some(local) = self.local {
             network.send_from(local);
         }
@@ -223,16 +226,14 @@ impl Planner {
         self.release_network(network)?;
         self.networks.remove(&network);
         self.vnis.retain(|_, by| *by != network);
-        if self.has_wireguard && !self.networks.values().any(|network| network.encrypted) {
-            self.has_wireguard = false;
-            self.ops.push_back(KernelOp::RemoveWireguard);
-        }
+        self.release_wireguard();
         Ok(())
     }
 
     /// Removes all networks and endpoints, and their kernel objects.
     pub fn clear(&mut self) {
         self.access = Access::default();
+        self.set_encryption_plan(encryption::EncryptionPlan::default());
         let ids: Vec<_> = self.networks.keys().copied().collect();
         for id in ids {
             let joined = self.networks.get(&id).into_iter().flat_map(Network::joined);

@@ -127,8 +127,9 @@ async fn a_public_address_causes_warnings_until_the_operator_encrypts_or_accepts
         let ran = host.weft(&line.split(' ').collect::<Vec<_>>());
         ran.done();
         let is_warning = |line: &&str| line.starts_with("warning: ") && line.contains(PUBLIC);
-        let has_remedies =
-            |line: &&str| line.contains("--encrypted") && line.contains("accept_plaintext");
+        let has_remedies = |line: &&str| {
+            line.contains("weft network encrypt") && line.contains("accept_plaintext")
+        };
         ran.stderr.lines().filter(is_warning).filter(has_remedies).count()
     };
     let finding = |host: &Host| host.doctor().checks.into_iter().find(|it| it.check == "plaintext");
@@ -141,6 +142,7 @@ async fn a_public_address_causes_warnings_until_the_operator_encrypts_or_accepts
     let found = finding(host).expect("a finding");
     assert_eq!(found.status, CheckStatus::Warn);
     assert!(found.detail.contains("of `blue` is unencrypted"), "{found:?}");
+    assert!(found.hint.as_ref().is_some_and(|it| it.contains("`weft network encrypt --all`")));
 
     host.stop();
     start(host, "accept_plaintext = true").await;

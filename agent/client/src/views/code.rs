@@ -310,6 +310,8 @@ codes! {
     EncryptionUnavailable: Node, "encryption";
     /// A network of release 0.1.0 has the option `encrypted`, but is not encrypted.
     EncryptionIgnored(name): Network, "network" + name;
+    /// A `weft network encrypt` is running or was interrupted.
+    EncryptionUnfinished: Cluster, "encryption change";
     /// Unencrypted networks use public addresses.
     PlaintextPublic: Cluster, "plaintext";
 

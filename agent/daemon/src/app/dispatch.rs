@@ -89,7 +89,11 @@ impl EventRouter {
                 }
                 self.table(event).await;
             }
-            CoreEvent::Defined(_) => self.definitions.notify_changed(),
+            CoreEvent::Defined(_) => {
+                self.definitions.notify_changed();
+                // The search order depends on whether a network is encrypted.
+                self.dns.changed.notify_one();
+            }
             CoreEvent::Deleted(network) => {
                 self.deleted(network).await;
                 self.definitions.notify_changed();

@@ -7,10 +7,12 @@ use weft_agent_client::error::AgentError;
 use weft_agent_diagnostics::doctor::encryption::remedy;
 use weft_api::Definition;
 use weft_collections::SortedSet;
+use weft_node::encryption;
 
 use super::Cluster;
 use crate::control::Answer;
 use crate::host::kernel_release;
+use crate::networks::encryption::request_of;
 
 impl Cluster {
     /// Refuses to `action` an encrypted cluster if this host could not attach any container in it.
@@ -38,6 +40,7 @@ impl Cluster {
                 public_address: members.map(|one| one.addr.ip()).filter(|ip| is_public(*ip)).min(),
                 accept_plaintext,
                 wireguard,
+                unfinished: encryption::unfinished(node).iter().map(request_of).collect(),
             }
         });
         status.await

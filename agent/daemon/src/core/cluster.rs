@@ -109,6 +109,13 @@ pub(super) fn node_config(identity: &Identity, settings: &Settings) -> anyhow::R
     })
 }
 
+/// Returns whether `weft init --encrypted` or `weft network encrypt --all` has made encryption the
+/// cluster's default.
+pub(crate) fn cluster_encrypts(core: &Core) -> bool {
+    core.identity().is_some_and(|own| is_encrypted_cluster(own.cluster))
+        || core.node().is_some_and(weft_node::encryption::is_default)
+}
+
 /// Refuses the peers whose release cannot run in this cluster.
 pub(super) fn restrict_peers(node: &mut Node, cluster: weft_api::ClusterId, now: Instant) {
     node.with_db(now, release::refuse_unsupported);

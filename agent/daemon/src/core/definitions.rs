@@ -8,7 +8,7 @@ use tokio::sync::futures::Notified;
 use weft_agent_client::error::AgentError;
 use weft_agent_docker::provisioning::has_docker_flag;
 use weft_api::{Definition, NetworkId, NodeId};
-use weft_node::{Node, conflicts};
+use weft_node::{Node, conflicts, encryption};
 
 use crate::control::{Answer, ErrorKind, NetworkRef, resolve};
 use crate::core::CoreHandle;
@@ -87,6 +87,12 @@ impl Definitions {
     pub(crate) async fn has_docker_flag(&self, network: &Definition) -> Answer<bool> {
         let network = network.clone();
         self.core.with_node(move |node, _| has_docker_flag(node, &network)).await
+    }
+
+    /// Returns whether `weft network encrypt` has overridden the options of this name's networks.
+    pub(crate) async fn requires_encryption(&self, name: &str) -> Answer<bool> {
+        let name = name.to_owned();
+        self.core.with_node(move |node, _| encryption::is_required(node, &name)).await
     }
 
     /// Returns whether a network is deleted, or a proposal to delete it is pending.

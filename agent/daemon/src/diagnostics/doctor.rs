@@ -226,7 +226,9 @@ impl Doctor {
                 checks.push(check);
             }
         }
-        checks.extend(doctor::encryption::plaintext(&self.cluster.encryption_status().await?));
+        let encryption = self.cluster.encryption_status().await?;
+        checks.extend(doctor::encryption::unfinished(&encryption));
+        checks.extend(doctor::encryption::plaintext(&encryption));
         let (sent, missed) = self.core.with_node(|node, _| node.db().probes()).await?;
         checks.push(doctor::probes(sent, missed));
         self.note_one_way_paths(&mut checks, seen_at).await?;

@@ -293,6 +293,9 @@ impl Plugin {
         let swarm = more.get(SWARM_NETWORK_OPTION).map(String::as_str);
         let mut refused = None;
         for _ in 0..ATTEMPTS {
+            // The name's encryption overrides the options of an unchanged Compose or stack file.
+            let is_overridden = self.definitions.requires_encryption(name).await?;
+            let spec = &if is_overridden { spec.for_existing() } else { spec.clone() };
             self.deletions.finish_deletions(Some(name), None).await?;
             if let Some(definition) = self.definitions.named(name).await? {
                 check_swarm_owner(&definition, swarm)?;

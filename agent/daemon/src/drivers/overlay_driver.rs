@@ -29,6 +29,7 @@ mod announcements;
 #[cfg(not(weft_program_only))]
 mod compat;
 mod contract;
+pub(crate) mod encryption;
 mod error;
 pub mod options;
 pub mod portmap;

@@ -165,7 +165,13 @@ impl Attachments {
     /// Returns the network with the requested name, if known. Fails if its settings differ.
     async fn known_network(&self, request: &NetworkCreate) -> Answer<Option<Definition>> {
         let Some(known) = self.definitions.named(&request.name).await? else { return Ok(None) };
-        if let Err(what) = check_matches(&known, request) {
+        let mut request = request.clone();
+        if known.is_encrypted() && self.definitions.requires_encryption(&known.name).await? {
+            request.options.retain(|key, value| {
+                network_options::encryption(key, value) != EncryptionRequest::Unwanted
+            });
+        }
+        if let Err(what) = check_matches(&known, &request) {
             return Err(AgentError::conflict(format!(
                 "network `{}` already exists with a different {what}",
                 known.name

@@ -73,12 +73,16 @@ impl Uplink {
         if before != mtu {
             tracing::info!(uplink = name, before, mtu, "uplink MTU changed");
             self.overlay.set_uplink_mtu(mtu).await;
-            let [plain, encrypted] = [Definition::OVERLAY, Definition::ENCRYPTED_OVERLAY]
-                .map(|driver| self.largest_mtu(driver));
-            let of =
-                move |network: &Definition| if network.is_encrypted() { encrypted } else { plain };
-            self.core.notify_node(move |node, now| node.note_mtu(of, now)).await;
+            self.record_mtus().await;
         }
+    }
+
+    /// Updates the MTU in the records of the local endpoints.
+    pub(crate) async fn record_mtus(&self) {
+        let [plain, encrypted] = [Definition::OVERLAY, Definition::ENCRYPTED_OVERLAY]
+            .map(|driver| self.largest_mtu(driver));
+        let of = move |network: &Definition| if network.is_encrypted() { encrypted } else { plain };
+        self.core.notify_node(move |node, now| node.note_mtu(of, now)).await;
     }
 
     /// Returns the largest MTU for a network with this driver: the uplink's MTU minus the

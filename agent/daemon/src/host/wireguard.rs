@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tokio::sync::Notify;
-use weft_agent_client::encryption::{WireguardKind, is_encrypted_cluster};
+use weft_agent_client::encryption::WireguardKind;
 use weft_agent_client::error::AgentError;
 use weft_agent_client::views::Finding;
 use weft_agent_diagnostics::doctor::encryption::{self as rules, Obstacle, Unsupported};
@@ -22,6 +22,7 @@ use weft_planner::wireguard::{Encryption, KEYS_MAX, NAMESPACE, PublicKey};
 
 use crate::control::Answer;
 use crate::core::CoreHandle;
+use crate::core::cluster::cluster_encrypts;
 use crate::drivers::overlay_driver::OverlayDriver;
 use crate::runtime::errors::no_cluster;
 use crate::runtime::settings::Settings;
@@ -157,6 +158,16 @@ impl WireGuard {
         (self.await_sessions(keys, timeout).await.is_empty(), Some(port))
     }
 
+    /// Triggers handshakes with these peers, and returns at once those that have no session yet.
+    pub(crate) async fn without_session(&self, mut peers: Vec<NodeId>) -> Answer<Vec<NodeId>> {
+        let ends = self.core.with_node(|node, _| ends::encrypted_ends(node)).await?;
+        let key = |id: &NodeId| Some((*id, PublicKey::from_bytes(ends.get(id)?.key)));
+        let keys = peers.iter().filter_map(key).collect();
+        let silent = self.await_sessions(keys, Duration::ZERO).await;
+        peers.retain(|id| silent.contains_key(id) || !ends.contains_key(id));
+        Ok(peers)
+    }
+
     /// Triggers handshakes with these peers. Returns those that have no session after `timeout`.
     async fn await_sessions(
         &self,
@@ -177,8 +188,7 @@ impl WireGuard {
 
     /// Returns whether a new network is encrypted unless its request says otherwise.
     pub(crate) async fn encrypts_by_default(&self) -> Answer<bool> {
-        let cluster = self.core.with_core(|core, _| core.identity().map(|own| own.cluster)).await?;
-        Ok(self.settings.encrypted || cluster.is_some_and(is_encrypted_cluster))
+        Ok(self.core.with_core(|core, _| cluster_encrypts(core)).await? || self.settings.encrypted)
     }
 
     /// Tests whether this host can encrypt.

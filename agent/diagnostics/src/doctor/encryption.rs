@@ -1,6 +1,6 @@
 //! Checks for encrypted networks.
 
-use weft_agent_client::encryption::{ACCEPT_HINT, EncryptionStatus};
+use weft_agent_client::encryption::{ACCEPT_HINT, EncryptRequest, EncryptionStatus};
 use weft_agent_client::failed_nodes::abridged;
 use weft_agent_client::views::{Condition, Finding};
 use weft_agent_client::{firewall, network_options};
@@ -108,7 +108,7 @@ pub fn ignored_encryption(networks: &[NetworkResource]) -> Vec<Finding> {
             Condition::EncryptionIgnored(&network.name),
             "the network has the option `encrypted` but is not encrypted, because release 0.1.0 \
              created it",
-            "create another network with `--encrypted`, and move the containers to it",
+            format!("run `{}`", EncryptRequest::Network(network.name.clone()).command()),
         )
     });
     checks.collect()
@@ -119,8 +119,21 @@ pub fn plaintext(status: &EncryptionStatus) -> Option<Finding> {
     let names = status.unencrypted_networks.iter().map(|name| format!("`{name}`"));
     let names = Some(names.collect::<Vec<_>>()).filter(|names| !names.is_empty())?;
     let risk = status.risk(&format!("the traffic of {}", abridged(&names)))?;
-    let hint = format!("remove each network, and create it with `--encrypted`; {ACCEPT_HINT}");
+    let command = EncryptRequest::All.command();
+    let hint = format!("run `{command}`, which keeps the containers running; {ACCEPT_HINT}");
     Some(Finding::warn(Condition::PlaintextPublic, risk, hint))
+}
+
+/// Reports the commands that have started to encrypt networks, and have not reported success.
+pub fn unfinished(status: &EncryptionStatus) -> Option<Finding> {
+    let commands = status.unfinished.iter().map(|request| format!("`{}`", request.command()));
+    let commands = Some(commands.collect::<Vec<_>>()).filter(|all| !all.is_empty())?;
+    let commands = abridged(&commands);
+    Some(Finding::warn(
+        Condition::EncryptionUnfinished,
+        format!("{commands} has not finished, so some hosts may still use plaintext"),
+        format!("unless it is still running, repeat {commands}"),
+    ))
 }
 
 /// Returns whether the network's traffic between hosts is encrypted.

@@ -161,6 +161,19 @@ impl Filters {
         self.report_fast_path(sockets, &ensured.and(written));
     }
 
+    /// Removes the transit veth from the time before a segment was encrypted.
+    pub(super) async fn remove_transit(
+        &mut self,
+        sockets: &mut Connections,
+        namespace: &str,
+        vxlan: &Vxlan,
+    ) {
+        let removed =
+            async { transit::remove(&mut sockets.both(namespace).await?.network, vxlan).await };
+        let removed = removed.await;
+        self.report_fast_path(sockets, &removed);
+    }
+
     /// Enables the fast path to new hosts whose route allows it.
     pub(super) async fn verify_routes(&mut self, sockets: &mut Connections) {
         let fast_path = self.program_mut::<FastPath>().filter(|it| it.has_unverified());

@@ -3,7 +3,7 @@
 use ipnetwork::IpNetwork;
 use weft_collections::SortedMap;
 use weft_planner::Planner;
-use weft_planner::op::{KernelOp, Place};
+use weft_planner::op::{KernelOp, Origin, Place};
 
 use super::{Filters, read_entries};
 use crate::bpf::attachments::{LinkRole, Target};
@@ -188,7 +188,10 @@ impl Filters {
                 };
                 let added = added.await;
                 self.report(sockets, namespace, added);
-                self.ensure_transit(sockets, namespace, vxlan).await;
+                match vxlan.origin {
+                    Origin::Host => self.ensure_transit(sockets, namespace, vxlan).await,
+                    Origin::Wireguard => self.remove_transit(sockets, namespace, vxlan).await,
+                }
                 self.verify_routes(sockets).await;
             }
             KernelOp::RemoveNamespace { name } => {

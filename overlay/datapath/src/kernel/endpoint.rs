@@ -4,7 +4,7 @@
 //! to move. In the host's namespace, Weft recognises the container end by its name and
 //! [`HANDED_GROUP`], and leaves any other link of that name alone.
 
-mod mtu;
+pub(crate) mod mtu;
 
 use weft_api::Mac;
 use weft_planner::names;

@@ -96,7 +96,7 @@ async fn every_encryption_option_is_honoured_or_refused() {
     assert_eq!(driver("plain"), "overlay");
     // A network's encryption cannot be changed.
     host.weft(&["network", "create", "plain", "--encrypted"])
-        .fails(1, "is unencrypted, which cannot be changed");
+        .fails(1, "run `weft network encrypt plain`");
     host.weft(&["network", "create", "x1", "--encrypted=false"]).fails(1, "is encrypted");
     let both = ["network", "create", "z", "--encrypted=false", "--opt", "encrypted=true"];
     host.weft(&both).fails(2, "conflicts with an encryption option");

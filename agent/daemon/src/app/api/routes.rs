@@ -15,6 +15,7 @@ use crate::control::routes::routes;
 use crate::control::{Answer, Context};
 use crate::core::failed_nodes;
 use crate::endpoints::docker::all_host_ports;
+use crate::networks::encryption::encrypt;
 use crate::networks::name_modes::name_mode;
 
 /// Returns the routes that need no background tasks.
@@ -61,6 +62,8 @@ pub(super) fn cluster(api: &Arc<Handlers>) -> Router<Context> {
 /// Returns the routes for host access and policies, which background tasks keep in force.
 pub(super) fn data_path(api: &Arc<Handlers>) -> Router<Context> {
     routes! { api;
+        POST "/cluster/encryption" (Body(body))
+            => found(api.run(|it| async move { encrypt(&it.networks, body).await }));
         GET "/exposures" () => found(api.access.exposures());
         PUT "/networks/{network}/exposure" (Path(network), Body(body))
             => found(api.run(|it| async move { it.access.expose_network(network, body).await }));

@@ -209,7 +209,10 @@ impl OverlayTask {
             tracing::warn!(%error, "cannot watch for kernel changes; retrying");
         }
         match self.executor.observe().await {
-            Ok(observed) => self.restoring = Some(Box::new(observed)),
+            Ok(observed) => {
+                self.planner.inherit_encryption(&observed);
+                self.restoring = Some(Box::new(observed));
+            }
             Err(error) => {
                 tracing::warn!(%error, "cannot read the kernel state of the previous run")
             }

@@ -6,6 +6,9 @@
 
 use std::fs;
 
+use weft_planner::op::EndpointLink;
+
+use super::are_pair;
 use crate::kernel::connection::Connection;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::link::{self, Link};
@@ -55,6 +58,40 @@ async fn try_update_peer(
     }
     let namespace = peer_namespace(network, host, &port).await?;
     link::set_mtu(&mut Connection::open(&namespace).await?, &peer.name, mtu).await
+}
+
+/// Checks that [`update_peer`] would succeed. A container that has exited needs no change.
+pub(crate) async fn check_handed(
+    network: &mut Connection,
+    host: &Namespace,
+    port: &str,
+    mtu: u32,
+) -> Result<(), NetlinkError> {
+    let Some(port) = link::find(network, port).await? else { return Ok(()) };
+    let peer = link::peer_of(network, &port).await?;
+    if peer.mtu == for_interface(&port, &peer, mtu) {
+        return Ok(());
+    }
+    peer_namespace(network, host, &port).await.map(drop)
+}
+
+/// Checks that an interface is still where Weft has placed it. Otherwise the change of its MTU
+/// would replace it.
+pub(crate) async fn check_placed(
+    network: &mut Connection,
+    sandbox: Result<Namespace, NetlinkError>,
+    wanted: &EndpointLink,
+) -> Result<(), NetlinkError> {
+    let Some(port) = link::find(network, &wanted.port).await? else { return Ok(()) };
+    let sandbox = sandbox?;
+    let far = link::find(&mut Connection::open(&sandbox).await?, &wanted.ifname).await?;
+    if far.is_some_and(|far| are_pair(&port, &far))
+        && port.peer_namespace == link::number_of(network, &sandbox).await?
+    {
+        return Ok(());
+    }
+    let doing = format!("find interface `{}`", wanted.ifname);
+    Err(NetlinkError::io(doing, std::io::Error::other("it was renamed or moved")))
 }
 
 /// Finds the namespace that holds the veth peer of `port`. Searches the host's namespace and all

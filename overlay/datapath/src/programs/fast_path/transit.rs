@@ -40,6 +40,11 @@ pub(crate) async fn remove_all(host: &mut Connection) -> Result<(), NetlinkError
     outcome
 }
 
+/// Removes a segment's pair, if it has one.
+pub(crate) async fn remove(network: &mut Side<'_>, vxlan: &Vxlan) -> Result<(), NetlinkError> {
+    link::remove_soon(network.connection, network.namespace, &inner_name(vxlan.vni.into())).await
+}
+
 /// Creates a pair unless it exists, and returns the host's and the network's end. A new pair is
 /// down. `own` is this host's tunnel address.
 pub(crate) async fn ensure(

@@ -1,0 +1,110 @@
+//! Runs this host's tasks in `weft network encrypt`. `weft_node::encryption` makes the decisions.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use weft_agent_diagnostics::doctor::encryption::remedy;
+use weft_node::encryption::{self, Inspection, Obstacle, Step, Task};
+
+use super::{Uplink, WireGuard, kernel_release};
+use crate::control::Answer;
+use crate::core::{Core, CoreHandle};
+use crate::drivers::overlay_driver::encryption::EncryptionDriver;
+use crate::runtime::errors::driver_error;
+
+/// Passes the node's plan to the data path, and inspects the result.
+#[derive(Debug, Clone)]
+pub(crate) struct EncryptionTasks {
+    pub(crate) core: CoreHandle,
+    pub(crate) overlay: EncryptionDriver,
+    pub(crate) uplink: Arc<Uplink>,
+    pub(crate) wireguard: Arc<WireGuard>,
+}
+
+impl EncryptionTasks {
+    /// Runs until the agent stops.
+    pub(crate) async fn run(self) {
+        let has_task = |core: &Core| core.node().is_some_and(encryption::has_task);
+        let (mut switched, mut last_step) = (Vec::new(), None);
+        while self.core.wait_until_core(Duration::MAX, has_task).await.is_ok() {
+            let task = self.core.with_node(encryption::poll_task).await;
+            let Ok(Some(Task { plan, inspections })) = task else { continue };
+            for Inspection { step, .. } in &inspections {
+                if last_step.replace(*step) != Some(*step) {
+                    tracing::info!(%step, "encrypting networks");
+                }
+            }
+            let has_changed = plan.networks != switched;
+            switched.clone_from(&plan.networks);
+            let applied = self.overlay.set_encryption_plan(plan).await.map_err(driver_error);
+            if has_changed {
+                self.uplink.record_mtus().await;
+            }
+            for inspection in inspections {
+                let found = match &applied {
+                    Ok(()) => self.inspect(&inspection).await,
+                    Err(error) => Err(error.clone()),
+                };
+                let found = found.unwrap_or_else(|error| vec![Obstacle::Kernel(error.message)]);
+                let finish = move |node: &mut _, now| {
+                    encryption::finish_inspection(node, &inspection, found, now);
+                };
+                self.core.notify_node(finish).await;
+            }
+        }
+    }
+
+    async fn inspect(&self, inspection: &Inspection) -> Answer<Vec<Obstacle>> {
+        let mut found = Vec::new();
+        match inspection.step {
+            Step::Check => {
+                if let Err(error) = self.wireguard.try_encryption().await {
+                    let hint = remedy(error.obstacle, &kernel_release());
+                    found.push(Obstacle::NoWireguard { error: error.text, hint });
+                }
+                found.extend(self.mtu_obstacles(inspection).await?);
+            }
+            Step::Start => {
+                if !self.overlay.has_wireguard().await.map_err(driver_error)? {
+                    found.push(Obstacle::Kernel("the WireGuard device is missing".to_owned()));
+                }
+            }
+            Step::Connect => found.extend(self.missing_sessions(inspection).await?),
+            Step::ConnectBack => {
+                found.extend(self.missing_sessions(inspection).await?);
+                found.extend(self.mtu_obstacles(inspection).await?);
+            }
+            Step::Switch => {
+                let networks = inspection.networks.clone();
+                let plaintext = self.overlay.unswitched(networks).await.map_err(driver_error)?;
+                found.extend(plaintext.into_iter().map(Obstacle::Plaintext));
+                found.extend(self.mtu_obstacles(inspection).await?);
+            }
+        }
+        Ok(found)
+    }
+
+    async fn missing_sessions(&self, inspection: &Inspection) -> Answer<Vec<Obstacle>> {
+        let peers = self.wireguard.without_session(inspection.peers.clone()).await?;
+        Ok(peers.into_iter().map(Obstacle::NoSession).collect())
+    }
+
+    /// Finds the networks and containers that cannot have the lower MTU.
+    async fn mtu_obstacles(&self, inspection: &Inspection) -> Answer<Vec<Obstacle>> {
+        let networks = self.overlay.unfit_for_encryption(inspection.unencrypted.clone()).await;
+        let networks = networks.map_err(driver_error)?.into_iter();
+        let mut found: Vec<_> = networks
+            .map(|(network, error)| Obstacle::Mtu { network, error: error.to_string() })
+            .collect();
+        let mut ids: Vec<_> = inspection.unencrypted.iter().map(|it| it.id).collect();
+        if inspection.step == Step::Switch {
+            ids.extend(inspection.networks.iter().map(|it| it.0));
+        }
+        for (id, error) in self.overlay.fixed_mtus(ids).await.map_err(driver_error)? {
+            let name = self.core.with_endpoints(move |all| all.get(id).map(|it| it.called()));
+            let error = error.to_string();
+            found.extend(name.await?.map(|name| Obstacle::Container { name, error }));
+        }
+        Ok(found)
+    }
+}

@@ -1,0 +1,32 @@
+//! `weft network encrypt`.
+
+use weft_agent_client::encryption::{EncryptRequest, Encryption};
+use weft_agent_client::failure::Failure;
+use weft_agent_client::progress::with_progress;
+
+use super::output;
+use crate::cli::NetworkEncryptArgs;
+
+/// Encrypts running networks.
+pub(super) async fn exec(args: NetworkEncryptArgs) -> Result<(), Failure> {
+    let request = args.network.map_or(EncryptRequest::All, EncryptRequest::Network);
+    let client = args.connection.client();
+    let waiting = "waiting for all members to check and switch their tunnels";
+    let done = with_progress(waiting, Encryption(&client).encrypt(&request)).await?;
+    for name in &done.skipped {
+        output::say(&format!("warning: `{name}` has a third-party driver, and was not encrypted"));
+    }
+    if args.output.json {
+        return output::json(&done);
+    }
+    for name in &done.encrypted {
+        output::line(&format!("`{name}` is now encrypted"))?;
+    }
+    for name in &done.already_encrypted {
+        output::line(&format!("`{name}` is encrypted on all members"))?;
+    }
+    if args.all {
+        output::line("new networks are encrypted by default")?;
+    }
+    Ok(())
+}

@@ -1,0 +1,317 @@
+//! Leads all members through the steps of `weft network encrypt`. A command exists only in memory.
+//! After a crash, its records remain, and a new command repeats all steps.
+
+use std::time::{Duration, Instant};
+
+use weft_api::{Boot, Definition, NodeId};
+use weft_collections::{SortedMap, SortedSet};
+use weft_networkdb::{FactError, FactKind, Member, MemberState};
+
+use super::member::is_unencrypted_in;
+use super::messages::{Message, Obstacle, Report, Request, Scope, Step, hash_of_members};
+use super::{records, send};
+use crate::capabilities::{self, Capability};
+use crate::{Node, limits, release};
+
+/// The interval at which a request is repeated.
+const REPEAT_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a lasting obstacle is tolerated. A container that is starting can cause one briefly.
+const GRACE: Duration = Duration::from_secs(1);
+/// How often a member must have reported before its obstacle counts as lasting. A busy host may
+/// need longer than [`GRACE`] to look again.
+const REPORTS_MIN: u32 = 3;
+/// The limit of each step before the commit. It includes two retries of a WireGuard handshake.
+const STEP_TIMEOUT: Duration = Duration::from_secs(15);
+/// The limit of [`Step::Switch`], which leaves time for an agent's restart.
+const SWITCH_TIMEOUT: Duration = Duration::from_secs(30);
+/// The limit of a command, which is below that of the control API.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(100);
+const COMMANDS_MAX: usize = 16;
+/// The most committed records in a request.
+const COMMITTED_MAX: usize = 256;
+
+/// Identifies a command on its node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CommandId(u64);
+
+/// The reason why a command did not start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// The node runs its maximum of commands.
+    #[error("{COMMANDS_MAX} commands are already encrypting networks on this node")]
+    Busy,
+    /// The cluster has reached its limit of records.
+    #[error(transparent)]
+    Record(#[from] FactError),
+}
+
+/// The sorted names of the networks that were unencrypted before the command, or its failure.
+pub type Outcome = Result<Vec<String>, Failure>;
+
+/// The reason why a command ended without success.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Failure {
+    /// Members did not complete a step.
+    Members {
+        /// Whether the change has passed the point of no return. If not, no network has changed.
+        is_committed: bool,
+        /// Each obstacle, with its member.
+        obstacles: Vec<(NodeId, Obstacle)>,
+    },
+    /// A cluster-wide record was refused.
+    Record(FactError),
+}
+
+#[derive(Debug)]
+pub(super) struct Commands {
+    /// The last id of a command or round. It starts at random, so that a report to an earlier
+    /// process matches no round.
+    serial: u64,
+    running: SortedMap<CommandId, Command>,
+    outcomes: SortedMap<CommandId, Outcome>,
+}
+
+#[derive(Debug)]
+struct Command {
+    request: Request,
+    /// Each member's last report in this step, and the number of its reports.
+    reports: SortedMap<NodeId, (Report, u32)>,
+    /// The names of the unencrypted networks that all members have checked.
+    checked: SortedSet<String>,
+    encrypted: SortedSet<String>,
+    step_deadline: Instant,
+    deadline: Instant,
+    /// Since when some obstacle has been a lasting one.
+    blocked_since: Option<Instant>,
+    repeat_at: Instant,
+    /// When to evaluate the reports.
+    due: Instant,
+}
+
+impl Commands {
+    pub(super) const fn new(boot: Boot) -> Self {
+        let serial = boot.nonce.rotate_left(u32::BITS) ^ boot.counter;
+        Self { serial, running: SortedMap::new(), outcomes: SortedMap::new() }
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        self.running.values().map(|command| command.due).min()
+    }
+
+    pub(super) fn handle_report(&mut self, from: NodeId, report: Report, now: Instant) {
+        let mut all = self.running.values_mut();
+        if let Some(command) = all.find(|it| it.request.round == report.round) {
+            let count = command.reports.get(&from).map_or(0, |it| it.1);
+            command.reports.insert(from, (report, count.saturating_add(1)));
+            command.due = now;
+        }
+    }
+
+    const fn next_serial(&mut self) -> u64 {
+        self.serial = self.serial.wrapping_add(1);
+        self.serial
+    }
+}
+
+/// Starts a command. Its outcome must be collected with [`take_outcome`].
+///
+/// # Errors
+/// [`StartError`]. Nothing has changed.
+pub fn start(node: &mut Node, scope: Scope, now: Instant) -> Result<CommandId, StartError> {
+    if !records::is_committed(node, &scope) {
+        limits::check_room(node)?;
+    }
+    let checked = unencrypted_names(node, &scope);
+    let commands = &mut node.encryption.commands;
+    if commands.running.len() + commands.outcomes.len() >= COMMANDS_MAX {
+        return Err(StartError::Busy);
+    }
+    let round = commands.next_serial();
+    let command = Command {
+        request: Request { round, scope, step: Step::Check, committed: Vec::new() },
+        reports: SortedMap::new(),
+        checked,
+        encrypted: SortedSet::new(),
+        step_deadline: now + STEP_TIMEOUT,
+        deadline: now + COMMAND_TIMEOUT,
+        blocked_since: None,
+        repeat_at: now,
+        due: now,
+    };
+    commands.running.insert(CommandId(round), command);
+    Ok(CommandId(round))
+}
+
+/// Returns whether a command has ended.
+pub fn has_outcome(node: &Node, id: CommandId) -> bool {
+    !node.encryption.commands.running.contains_key(&id)
+}
+
+/// Takes the outcome of a command that has ended. Commit the node's writes before reporting it.
+pub fn take_outcome(node: &mut Node, id: CommandId) -> Option<Outcome> {
+    node.encryption.commands.outcomes.remove(&id)
+}
+
+/// Advances the commands that are due.
+pub(crate) fn advance(node: &mut Node, now: Instant) {
+    let running = &mut node.encryption.commands.running;
+    let due: Vec<_> = running.extract_if(.., |_, command| command.due <= now).collect();
+    for (id, mut command) in due {
+        if let Some(outcome) = command.advance(node, now).transpose() {
+            let outcome = command.finish(node, outcome, now);
+            node.encryption.commands.outcomes.insert(id, outcome);
+        } else {
+            node.encryption.commands.running.insert(id, command);
+        }
+    }
+}
+
+impl Command {
+    /// Returns the names of the encrypted networks once the command has succeeded.
+    fn advance(&mut self, node: &mut Node, now: Instant) -> Result<Option<Vec<String>>, Failure> {
+        let mut obstacles = self.obstacles(node);
+        if self.has_missed_network(node) && now < self.deadline {
+            self.checked = unencrypted_names(node, &self.request.scope);
+            self.begin(node, Step::Check, now);
+        } else if obstacles.is_empty() {
+            match self.request.step {
+                Step::Check => self.begin(node, Step::Start, now),
+                Step::Start => self.begin(node, Step::Connect, now),
+                Step::Connect => self.begin(node, Step::ConnectBack, now),
+                Step::ConnectBack => self.commit(node, now).map_err(Failure::Record)?,
+                Step::Switch => return Ok(Some(self.encrypted.iter().cloned().collect())),
+            }
+        } else if self.has_timed_out(&obstacles, now) {
+            // The members that only lag behind would hide the cause.
+            if obstacles.iter().any(|it| it.1.is_lasting()) {
+                obstacles.retain(|it| it.1.is_lasting());
+            }
+            let is_committed = records::is_committed(node, &self.request.scope);
+            return Err(Failure::Members { is_committed, obstacles });
+        }
+        if self.repeat_at <= now {
+            self.send_requests(node, now).map_err(Failure::Record)?;
+        }
+        self.due = self.repeat_at;
+        Ok(None)
+    }
+
+    /// Returns whether `--all` must repeat its steps for a network that appeared after its check.
+    fn has_missed_network(&self, node: &Node) -> bool {
+        let is_missed = |it: &Definition| {
+            is_unencrypted_in(&self.request.scope, it) && !records::is_required(node, &it.name)
+        };
+        self.request.step == Step::Switch && node.db.definitions().any(is_missed)
+    }
+
+    fn has_timed_out(&mut self, obstacles: &[(NodeId, Obstacle)], now: Instant) -> bool {
+        let is_confirmed = |(member, obstacle): &(NodeId, Obstacle)| {
+            matches!(obstacle, Obstacle::Unreachable | Obstacle::OldRelease)
+                || obstacle.is_lasting()
+                    && self.reports.get(member).is_some_and(|it| it.1 >= REPORTS_MIN)
+        };
+        // After the commit, waiting for a member is the only way to finish.
+        let is_blocked = self.request.step != Step::Switch && obstacles.iter().any(is_confirmed);
+        self.blocked_since = is_blocked.then(|| self.blocked_since.unwrap_or(now));
+        self.blocked_since.is_some_and(|since| since + GRACE <= now)
+            || self.step_deadline.min(self.deadline) <= now
+    }
+
+    fn begin(&mut self, node: &mut Node, step: Step, now: Instant) {
+        self.request.round = node.encryption.commands.next_serial();
+        self.request.step = step;
+        self.request.committed.clear();
+        self.reports.clear();
+        self.step_deadline = now + if step == Step::Switch { SWITCH_TIMEOUT } else { STEP_TIMEOUT };
+        (self.blocked_since, self.repeat_at) = (None, now);
+    }
+
+    /// Writes the records that cannot be removed.
+    fn commit(&mut self, node: &mut Node, now: Instant) -> Result<(), FactError> {
+        let scope = self.request.scope.clone();
+        let encrypted = node.db.definitions().filter(|it| it.is_encrypted());
+        let encrypted = encrypted.map(|it| it.name.clone()).filter(|it| scope.includes(it));
+        let mut keys = vec![scope.key().to_owned()];
+        keys.extend(self.checked.iter().cloned().chain(encrypted).filter(|it| it != scope.key()));
+        records::set_unfinished(node, &scope, true, now)?;
+        for key in &keys {
+            let (subject, state) = records::requirement(key);
+            node.db.put_fact(FactKind::ACCESS, &subject, &state, now)?;
+        }
+        self.encrypted.extend(std::mem::take(&mut self.checked));
+        self.begin(node, Step::Switch, now);
+        keys.truncate(COMMITTED_MAX);
+        self.request.committed = keys;
+        Ok(())
+    }
+
+    fn send_requests(&mut self, node: &mut Node, now: Instant) -> Result<(), FactError> {
+        self.repeat_at = now + REPEAT_INTERVAL;
+        if self.request.step != Step::Check {
+            // Another command of the same scope removes the record when it ends.
+            records::set_unfinished(node, &self.request.scope, true, now)?;
+        }
+        let members = hash_of_members(node);
+        let live = node.db.members().filter(|member| member.state.is_live());
+        let waiting = live.filter(|member| !self.obstacles_of(node, member, members).is_empty());
+        for member in waiting.map(|member| member.id).collect::<Vec<_>>() {
+            send(node, member, Message::Request(self.request.clone()), now);
+        }
+        Ok(())
+    }
+
+    fn obstacles(&self, node: &Node) -> Vec<(NodeId, Obstacle)> {
+        let (members, mut all) = (hash_of_members(node), Vec::new());
+        for member in node.db.members().filter(|member| !member.state.is_gone()) {
+            let obstacles = self.obstacles_of(node, member, members);
+            all.extend(obstacles.into_iter().map(|obstacle| (member.id, obstacle)));
+        }
+        all
+    }
+
+    fn obstacles_of(&self, node: &Node, member: &Member, members: u64) -> Vec<Obstacle> {
+        let report = self.reports.get(&member.id).map(|it| &it.0);
+        let is_complete = report.is_some_and(|it| it.members == members && it.obstacles.is_empty());
+        // A member that fails after its switch stays encrypted. One that fails before the commit
+        // would lose its traffic until it returns.
+        if is_complete && (self.request.step == Step::Switch || member.state.is_live()) {
+            return Vec::new();
+        }
+        if release::is_unsupported_member(node, member)
+            || (member.state != MemberState::Failed
+                && capabilities::lacks(node, member, Capability::LiveEncryption))
+        {
+            return vec![Obstacle::OldRelease];
+        }
+        match report {
+            _ if member.state == MemberState::Failed => vec![Obstacle::Unreachable],
+            None => vec![Obstacle::Silent],
+            Some(report) if report.obstacles.is_empty() => vec![Obstacle::OtherMembers],
+            Some(report) => report.obstacles.clone(),
+        }
+    }
+
+    /// Removes the records of the commands that no longer need to be repeated.
+    fn finish(&self, node: &mut Node, outcome: Outcome, now: Instant) -> Outcome {
+        let own = &self.request.scope;
+        let finished = match &outcome {
+            Ok(_) if *own == Scope::All => {
+                let is_finished = |it: &Scope| {
+                    records::is_committed(node, it) || unencrypted_names(node, it).is_empty()
+                };
+                records::unfinished(node).into_iter().filter(is_finished).collect()
+            }
+            Err(_) if records::is_committed(node, own) => Vec::new(),
+            Ok(_) | Err(_) => vec![own.clone()],
+        };
+        for scope in finished {
+            records::set_unfinished(node, &scope, false, now).map_err(Failure::Record)?;
+        }
+        outcome
+    }
+}
+
+fn unencrypted_names(node: &Node, scope: &Scope) -> SortedSet<String> {
+    let networks = node.db.definitions().filter(|it| is_unencrypted_in(scope, it));
+    networks.map(|it| it.name.clone()).collect()
+}
