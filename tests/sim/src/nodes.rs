@@ -16,6 +16,7 @@ mod diagram;
 mod disk;
 mod driver;
 mod embedding;
+mod encryption;
 mod eviction;
 mod fault;
 mod frames;
@@ -47,6 +48,7 @@ use weft_api::ClusterId;
 use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::{MemberState, StreamInput};
 use weft_node::Node;
+use weft_node::encryption::Task;
 use weft_node::endpoints::{Operation, OperationId};
 
 use crate::cluster::Network;
@@ -79,6 +81,7 @@ enum Event {
     TablesSettled { host: usize, generation: u64 },
     Flap { host: usize, left: u32 },
     Operation { host: usize, generation: u64, id: OperationId, work: Box<Operation> },
+    Encryption { host: usize, generation: u64, task: Option<Box<Task>> },
 }
 
 /// The simulated hosts, network and clock.
@@ -97,6 +100,8 @@ pub struct Nodes {
     ledger: Ledger,
     /// `Some` while hosts that an eviction has excluded may run.
     aftermath: Option<eviction::Aftermath>,
+    /// `Some` once `weft network encrypt` has run: the scopes of its successes.
+    encrypted: Option<Vec<weft_node::encryption::Scope>>,
     trace: Trace,
     history: VecDeque<String>,
     diagram: Diagram,
@@ -152,6 +157,7 @@ impl Nodes {
             cluster: ClusterId::from_bytes(cluster),
             ledger: Ledger::default(),
             aftermath: None,
+            encrypted: None,
             trace: Trace::default(),
             history: VecDeque::new(),
             diagram: Diagram::default(),

@@ -15,8 +15,8 @@ usage: sim --seed N [options]       run one seed, and report its failure, if any
 
 options:
   --knob NAME=VALUE   may be repeated. NAME is actions, hosts (N or A..B), loss, duplicate (0..1),
-                      delay_ms, jitter_ms, drift_ppm, replacements, or a kind of fault: never,
-                      sometimes, always. `sim --knobs` lists them
+                      delay_ms, jitter_ms, drift_ppm, replacements, encryptions, or a kind of
+                      fault: never, sometimes, always. `sim --knobs` lists them
   --calm              start without faults; --knob adds some
   --mutation NAME     plant a bug; `sim --knobs` lists them
   --threads N         number of threads (default: one per core)
@@ -135,7 +135,7 @@ fn knob_list() -> String {
     let (delay, jitter) = (knobs.delay.as_millis(), knobs.jitter.as_millis());
     let mut text = format!(
         "actions={actions}\nhosts=3..25\nloss={loss}\nduplicate={duplicate}\ndelay_ms={delay}\n\
-         jitter_ms={jitter}\ndrift_ppm={drift_ppm}\nreplacements=0\nnetworks=0\n"
+         jitter_ms={jitter}\ndrift_ppm={drift_ppm}\nreplacements=0\nnetworks=0\nencryptions=0\n"
     );
     for (name, _) in knobs.faults() {
         let _ = writeln!(text, "{name}=sometimes");

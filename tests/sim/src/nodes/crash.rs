@@ -160,12 +160,13 @@ impl Nodes {
             seed,
             rest: if self.planted.is(Mutation::SkipsRest) { Duration::ZERO } else { REUSE_DELAY },
         };
-        let planner = Planner::new(OverlayHost {
+        let mut planner = Planner::new(OverlayHost {
             node: identity.node,
             vtep: self.hosts[host].vtep(),
             vxlan_port: 4789,
             uplink_mtu: 1500,
         });
+        planner.inherit_encryption(&self.hosts[host].kernel.observe());
         let records = self.hosts[host].disk.records();
         let mut node = match new(config, records, self.local(host)) {
             Ok(node) => node,

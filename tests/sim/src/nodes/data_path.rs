@@ -108,6 +108,7 @@ impl Nodes {
         if let KernelOp::EnsureVxlan { namespace, vxlan } = op {
             self.check_vni_is_unique(host, namespace, vxlan.vni);
             self.check_tunnel_encryption(host, namespace, vxlan);
+            self.check_no_plaintext(host);
         }
     }
 

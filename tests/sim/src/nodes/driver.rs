@@ -81,9 +81,16 @@ impl Nodes {
     }
 
     fn drive(&mut self, host: usize, work: Operation) -> Outcome {
+        let is_outdated = self.planted.is(Mutation::CreatesFromOldDefinition);
+        let first = if let Operation::MakeNetwork(definition) = &work {
+            self.ledger.defined.get(&definition.id).filter(|_| is_outdated).cloned()
+        } else {
+            None
+        };
         let planner = &mut self.process_mut(host).planner;
         match work {
             Operation::MakeNetwork(definition) => {
+                let definition = first.unwrap_or(*definition);
                 let made = planner.create_network(&definition);
                 self.must(host, "create a network", made);
                 self.replay_peer_entries(host, definition.id);

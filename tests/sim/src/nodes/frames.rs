@@ -33,15 +33,14 @@ impl<'a> Kernels<'a> {
             return Some((host, names::namespace(sender.network), true));
         }
         let mac = to.mac?;
-        let (vni, vtep) = here.vxlans.values().find_map(|vxlan| {
+        let (vni, origin, vtep) = here.vxlans.values().find_map(|vxlan| {
             let entry = vxlan.fdb.iter().find(|entry| entry.mac == mac)?;
-            Some((vxlan.shape.vni, entry.vtep))
+            Some((vxlan.shape.vni, vxlan.shape.origin, entry.vtep))
         })?;
         let there = self.nodes.hosts.iter().find(|other| other.vtep() == vtep)?.index;
-        let (namespace, found) =
-            self.of(there).namespaces.iter().find(|(_, namespace)| {
-                namespace.vxlans.values().any(|vxlan| vxlan.shape.vni == vni)
-            })?;
+        let (namespace, found) = self.of(there).namespaces.iter().find(|(_, namespace)| {
+            namespace.vxlans.values().any(|it| (it.shape.vni, it.shape.origin) == (vni, origin))
+        })?;
         Some((there, namespace.clone(), found.ports.contains_key(&port)))
     }
 }

@@ -17,6 +17,7 @@ use weft_planner::{Planner, SyncState};
 use super::calls::PendingCall;
 use super::clock::Clock;
 use super::crash::CrashPoint;
+use super::encryption::Progress;
 use super::ledger::Bound;
 use crate::cluster::Disk;
 
@@ -94,6 +95,7 @@ pub(super) struct Process {
     pub(super) directory: Directory,
     /// The snapshot that the resolver and the stored catalog have.
     pub(super) catalog: Catalog,
+    pub(super) encryption: Progress,
 }
 
 /// The purpose of a claim (a change that peers must accept) that an operator started.
@@ -192,6 +194,7 @@ impl Process {
             deleted: BTreeSet::new(),
             directory: Directory::default(),
             catalog: Catalog::default(),
+            encryption: Progress::default(),
         }
     }
 }

@@ -22,6 +22,12 @@ fn winning_edit(record: &[u8]) -> weft_api::Stamp {
     serde_json::from_value(edits.pop().expect("an edit")["stamp"].take()).expect("a stamp")
 }
 
+/// Returns whether a stored definition names the encrypted driver.
+fn is_encrypted(record: &[u8]) -> bool {
+    let driver = Definition::ENCRYPTED_OVERLAY.as_bytes();
+    record.windows(driver.len()).any(|bytes| bytes == driver)
+}
+
 fn access_version(record: &[u8]) -> Option<u64> {
     serde_json::from_slice::<serde_json::Value>(record).expect("JSON")["version"].as_u64()
 }
@@ -318,7 +324,8 @@ impl Ledger {
                 FactKind::ACCESS => (access_version(new), new) < (access_version(old), old),
                 FactKind::KEYS | FactKind::KEY_USE => false,
                 FactKind::POLICY => winning_edit(new) < winning_edit(old),
-                // A network's definition may change only after `weft forget` has removed a node.
+                FactKind::DEFINITION if is_encrypted(old) != is_encrypted(new) => is_encrypted(old),
+                // Otherwise, a definition may change only after `weft forget` has removed a node.
                 // Another node may then have finished creating the removed node's network, and have
                 // stored the definition with a lower Lamport timestamp.
                 FactKind::DEFINITION => new != old && self.forgotten.is_empty(),

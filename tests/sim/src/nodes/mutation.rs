@@ -86,11 +86,17 @@ pub enum Mutation {
     LosesArchive,
     /// A restored disk keeps its latest write counts, so that they do not reveal the restore.
     KeepsHistory,
+    /// A member reports its switch to WireGuard before its data path has received the plan.
+    ReportsSwitchEarly,
+    /// The disk loses the records that encrypt a running network.
+    LosesEncryption,
+    /// The driver creates a network from a definition that was read before the switch.
+    CreatesFromOldDefinition,
 }
 
 impl Mutation {
     /// All deliberate bugs, at least one for each invariant.
-    pub const ALL: [Self; 34] = [
+    pub const ALL: [Self; 37] = [
         Self::HandsOutTwice,
         Self::SkipsRest,
         Self::RefusesNamed,
@@ -125,6 +131,9 @@ impl Mutation {
         Self::NeverArchives,
         Self::LosesArchive,
         Self::KeepsHistory,
+        Self::ReportsSwitchEarly,
+        Self::LosesEncryption,
+        Self::CreatesFromOldDefinition,
     ];
 
     /// Returns the invariant whose check must detect this bug.
@@ -151,7 +160,10 @@ impl Mutation {
             Self::TellsVniTwice => Invariant::VniForEver,
             Self::LosesAcceptance => Invariant::ClaimsKnown,
             Self::MixesNetworks => Invariant::NetworksApart,
-            Self::SendsPlain => Invariant::EncryptedStaysSo,
+            Self::SendsPlain
+            | Self::ReportsSwitchEarly
+            | Self::LosesEncryption
+            | Self::CreatesFromOldDefinition => Invariant::EncryptedStaysSo,
             Self::ForgetsEntry | Self::KeepsHistory => Invariant::EntriesWhole,
             Self::ForgetsFdbDelete => Invariant::KernelAsPlanned,
             Self::ForgetsGone => Invariant::ResolverKnows,
@@ -224,6 +236,11 @@ impl Planted {
             }
             Some(Mutation::LosesArchive) if write.space == Space::Facts => {
                 (write.key[0] != FactKind::ARCHIVED_NETWORKS.0).then_some(write)
+            }
+            Some(Mutation::LosesEncryption) if write.space == Space::Facts => {
+                let is_switch = write.key[0] == FactKind::DEFINITION.0 && old.is_some();
+                let is_requirement = write.key[1..].starts_with(&[&[0xff; 16][..], b"E"].concat());
+                (!is_switch && !is_requirement || write.value.is_none()).then_some(write)
             }
             Some(Mutation::LosesAcceptance)
                 if write.space == Space::Claims && write.key.first() == Some(&b'h') =>

@@ -1,5 +1,6 @@
 //! Random schedules of actions and faults, generated from one seed.
 
+mod encryption;
 mod eviction;
 mod group_failure;
 mod knobs;
@@ -92,6 +93,9 @@ fn live(nodes: &mut Nodes, rng: &mut ChaCha8Rng, knobs: &Knobs) -> Duration {
     nodes.vanishing = knobs.vanishing != Faults::Never;
     if knobs.networks > 0 {
         return lifetime::run(nodes, rng, knobs);
+    }
+    if knobs.encryptions > 0 {
+        return encryption::run(nodes, rng, knobs);
     }
     if knobs.replacements > 0 {
         return replacement::run(nodes, rng, knobs);

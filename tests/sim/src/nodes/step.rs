@@ -35,6 +35,7 @@ impl Event {
             | Self::Reconcile { host, .. }
             | Self::TablesSettled { host, .. }
             | Self::Operation { host, .. }
+            | Self::Encryption { host, .. }
             | Self::Flap { host, .. } => *host,
         }
     }
@@ -150,6 +151,11 @@ impl Nodes {
                     self.drain(host);
                 }
             }
+            Event::Encryption { host, generation, task } => {
+                if self.hosts[host].process.is_some() && self.hosts[host].generation == generation {
+                    self.run_encryption_task(host, task);
+                }
+            }
             Event::Flap { host, left } => self.flap_again(host, left),
         }
     }
@@ -200,6 +206,7 @@ impl Nodes {
         }
         self.publish_catalog(host);
         self.program(host);
+        self.follow_encryption(host);
         self.check_reachable_holders(host);
         self.plan_wake(host);
     }

@@ -134,6 +134,14 @@ tally! {
     disks_cloned,
     /// Nodes that detected that their disk was rolled back or cloned.
     rolled_back,
+    /// Runs of `weft network encrypt` that succeeded.
+    encryptions,
+    /// Runs of `weft network encrypt` that failed before they changed a network.
+    encryptions_refused,
+    /// Runs of `weft network encrypt` that had to be repeated after an interruption.
+    encryptions_repeated,
+    /// Unencrypted VXLAN devices that were replaced while their containers ran.
+    tunnels_switched,
     /// The peak number of queued events.
     in_flight_max,
 }

@@ -1,6 +1,7 @@
 //! Simulated clusters in virtual time. Part of `make check`.
 
 mod catalog;
+mod encryption;
 mod eviction;
 mod generations;
 mod hostile;

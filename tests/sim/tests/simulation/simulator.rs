@@ -104,6 +104,9 @@ fn reports(mutation: Mutation) -> impl Iterator<Item = (u64, Invariant, String)>
             with(&[("group_failures", "always"), ("hosts", "12"), ("actions", "5")])
         }
         Mutation::KeepsHistory => with(&[("old_disks", "always"), ("hosts", "3..5"), LONG]),
+        Mutation::ReportsSwitchEarly
+        | Mutation::LosesEncryption
+        | Mutation::CreatesFromOldDefinition => with(&[("encryptions", "2"), CRASHES]),
         Mutation::ForgetsBookings => with(&[("odd_engines", "always")]),
         Mutation::LeavesWithoutHandOver => with(&[("leaves", "always")]),
         Mutation::DamagesRecord | Mutation::LosesCatalog | Mutation::SkipsStoredEntries => {

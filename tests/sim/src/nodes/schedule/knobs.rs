@@ -18,6 +18,8 @@ macro_rules! knobs {
             pub actions: u32,
             /// If not zero, the run replaces this many hosts instead of performing `actions`.
             pub replacements: u32,
+            /// If not zero, the run encrypts this many running networks instead.
+            pub encryptions: u32,
             /// If not zero, the run creates and deletes this many networks instead; at least 400.
             pub networks: u32,
             /// The range for the number of hosts. `None` means 3 to 25, with small clusters more
@@ -43,6 +45,7 @@ macro_rules! knobs {
             pub const CALM: Self = Self {
                 actions: 40,
                 replacements: 0,
+                encryptions: 0,
                 networks: 0,
                 hosts: None,
                 loss: 0.0,
@@ -158,6 +161,7 @@ impl Knobs {
         match name {
             "actions" => self.actions = value.parse().map_err(|_| bad())?,
             "replacements" => self.replacements = value.parse().map_err(|_| bad())?,
+            "encryptions" => self.encryptions = value.parse().map_err(|_| bad())?,
             "networks" => self.networks = value.parse().map_err(|_| bad())?,
             "hosts" => {
                 let (from, to) = value.split_once("..").unwrap_or((value, value));

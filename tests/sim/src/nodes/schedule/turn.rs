@@ -75,7 +75,7 @@ impl Scheduler<'_> {
         fault != Faults::Never
     }
 
-    fn join(&mut self) {
+    pub(super) fn join(&mut self) {
         let Some(host) = self.outside().choose(self.rng).copied() else { return self.attach() };
         if self.nodes.is_split() && !self.has(self.knobs.joins_in_splits) {
             return;
@@ -161,7 +161,7 @@ impl Scheduler<'_> {
         }
     }
 
-    fn crash_or_restart(&mut self) {
+    pub(super) fn crash_or_restart(&mut self) {
         let down: Vec<usize> =
             (0..self.nodes.len()).filter(|host| self.nodes.is_down(*host)).collect();
         if let Some(host) = down.choose(self.rng)
@@ -187,7 +187,7 @@ impl Scheduler<'_> {
         self.nodes.crash_at(host, after, how);
     }
 
-    fn cut_or_heal(&mut self) {
+    pub(super) fn cut_or_heal(&mut self) {
         if self.rng.random_bool(0.4) {
             return self.nodes.heal();
         }
