@@ -5,6 +5,7 @@ pub mod failover;
 pub mod frames;
 pub mod fuzz;
 pub mod junk;
+pub mod live_encryption;
 pub mod policy_suite;
 pub mod testbed;
 pub mod third_party;

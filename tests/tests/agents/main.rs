@@ -35,6 +35,7 @@ mod host;
 mod internet;
 mod keys;
 mod limits;
+mod live_encryption;
 mod load_balancer;
 mod logging;
 mod many_networks;

@@ -10,6 +10,7 @@ mod failing_clients;
 mod half_failures;
 mod host_changes;
 mod identity;
+mod live_encryption;
 mod managed;
 mod parity;
 mod podman;

@@ -10,6 +10,7 @@
 
 mod access;
 mod isolation;
+mod live;
 mod sessions;
 mod wire;
 
@@ -190,6 +191,7 @@ async fn main() -> ExitCode {
         ("probe-device", failover_needs_no_vxlan_probe_device().boxed_local()),
         ("policy", policies_agree_with_a_model().boxed_local()),
         ("source", packets_leave_from_the_advertised_address().boxed_local()),
+        ("live", live::a_running_network_is_encrypted_although_agents_are_killed().boxed_local()),
         ("rotation", sessions::peer_stays_routable_during_key_rotation().boxed_local()),
     ];
     if has_flag("--set-clock") {

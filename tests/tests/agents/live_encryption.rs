@@ -1,0 +1,366 @@
+//! `weft network encrypt` (ADR 99).
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use weft_agent::control::Detail;
+use weft_api::Definition;
+use weft_api::control::CheckStatus;
+use weft_overlay::netlink::namespace::run_in;
+use weft_tests::live_encryption::{
+    Connection, Pair, STEPS, UNFINISHED, encrypt, is_readable, survives_a_kill,
+    switches_under_traffic,
+};
+use weft_tests::testbed::{
+    Capture, Cut, Host, Release, Runtime, Sandbox, Testbed, Underlay, addresses, eventually,
+    kernel_has_wireguard, knows, pod, transfer, weft_binary,
+};
+
+async fn is_encrypted(host: &Host, network: &str) -> bool {
+    let found = host.client.network(network, Detail::Plain).await.expect("the network");
+    found.driver == Definition::ENCRYPTED_OVERLAY
+}
+
+async fn doctor_is_silent(host: &Host) {
+    eventually("doctor reports nothing about tunnels or networks", async || {
+        let mut checks = host.doctor().checks;
+        checks.retain(|one| {
+            let topics = ["encrypt", "tunnel", "network", "data path", "fast path", "shortcut"];
+            one.status != CheckStatus::Ok && topics.iter().any(|it| one.check.contains(it))
+        });
+        checks.iter().for_each(|check| eprintln!("{check:?}"));
+        checks.is_empty().then_some(())
+    })
+    .await;
+}
+
+async fn remove(testbed: &Testbed, network: &str, pair: Pair) {
+    testbed.hosts[0].detach(&pair.near.1.name).await;
+    testbed.hosts[1].detach(&pair.far.1.name).await;
+    pair.near.0.vanish();
+    pair.far.0.vanish();
+    eventually("the network is removed", async || {
+        (testbed.hosts[0].weft(&["network", "rm", network]).code == 0).then_some(())
+    })
+    .await;
+    eventually("the second host knows of the removal", async || {
+        testbed.hosts[1].client.network(network, Detail::Plain).await.err()
+    })
+    .await;
+}
+
+fn ip(sandbox: &Sandbox, line: &str) {
+    let run = || std::process::Command::new("ip").args(line.split(' ')).status();
+    assert!(run_in(sandbox.namespace(), run).expect("the namespace").expect("ip").success());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_running_network_is_encrypted_and_its_connections_survive() {
+    for underlay in [Underlay::V4, Underlay::V6] {
+        let testbed = Testbed::cluster_on(underlay, 3).await;
+        let pause = switches_under_traffic(&testbed).await;
+        eprintln!("the connection paused for {pause:?} on {underlay:?}");
+        for host in &testbed.hosts {
+            doctor_is_silent(host).await;
+        }
+        eventually("the host without containers has removed WireGuard", async || {
+            testbed.hosts[2].kernel().await.observed.wireguard.is_none().then_some(())
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn services_policies_and_host_access_continue() {
+    let testbed = Testbed::cluster(2).await;
+    let [one, two] = &testbed.hosts[..] else { panic!("two hosts") };
+    let pair = Pair::create(&testbed, "blue", &["--multicast"]).await;
+    let other = Pair::create(&testbed, "green", &[]).await;
+    let (guest, _) = testbed.attach(0, "blue", "guest").await;
+    let (near, far) = (addresses(&pair.near.1)[0], addresses(&pair.far.1)[0]);
+    let policy = testbed.path("policy.yml");
+    let rules = "isolate: {ingress: all}\nallow:\n  - {from: name:blue-near, to: containers}\n  \
+                 - {from: host, to: containers}\n";
+    std::fs::write(&policy, format!("name: p\nnetwork: blue\nmode: enforce\n{rules}"))
+        .expect("a file");
+    one.weft(&["policy", "apply", policy.to_str().expect("a path")]).done();
+    one.weft(&["expose", "blue"]).done();
+    let service = two.weft(&["service", "create", "blue-far", "--network", "blue"]).line();
+    let vip: IpAddr = service.parse().expect("an address");
+    eventually("the service has its backend", async || {
+        transfer(&pair.near.0, &pair.far.0, vip, "service", 1, Duration::from_secs(1)).await.ok()
+    })
+    .await;
+    let (client, server) = (pair.near.0.namespace(), pair.far.0.namespace());
+    let connections =
+        [Connection::open(client, server, vip), Connection::open(&one.namespace, server, far)];
+    guest.reaches_none_of(&[far]).await;
+
+    encrypt(one, "blue");
+    for connection in connections {
+        connection.end().await;
+    }
+    assert!(!is_readable(&testbed, [&pair.near.0, &pair.far.0], &[far, vip]).await);
+    guest.reaches_none_of(&[far, near]).await;
+    assert!(other.is_readable(&testbed).await, "another network must not change");
+    doctor_is_silent(one).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cni_configurations_keep_working_and_a_redeployment_is_encrypted_at_once() {
+    let testbed = Testbed::cluster(2).await;
+    let runtimes = [0, 1].map(|host| Runtime::on(&testbed, host));
+    let options = json!({"encrypted": false, "subnet": "10.70.0.0/24"});
+    let lists = [0, 1].map(|host| runtimes[host].list("pods", "1.0.0", options.clone(), &[]));
+    let sandboxes = ["near", "far"].map(|name| testbed.sandbox(name));
+    let pods = [pod("near", &sandboxes[0]), pod("far", &sandboxes[1])];
+    let deploy = async || {
+        runtimes[0].added(&lists[0], &pods[0]);
+        knows(&testbed.hosts[1].client, "pods").await;
+        runtimes[1].added(&lists[1], &pods[1]);
+        let far = testbed.hosts[1].client.network("pods", Detail::Plain).await;
+        addresses(&far.expect("the network").endpoints[0])
+    };
+    let ends = [&sandboxes[0], &sandboxes[1]];
+    let far = deploy().await;
+    assert!(is_readable(&testbed, ends, &far).await);
+
+    encrypt(&testbed.hosts[1], "pods");
+    assert!(!is_readable(&testbed, ends, &far).await);
+    for host in 0..2 {
+        runtimes[host].check(&lists[host], &pods[host]).expect("CHECK passes");
+        runtimes[host].del(&lists[host], &pods[host]);
+    }
+    eventually("the network is removed", async || {
+        (testbed.hosts[1].weft(&["network", "rm", "pods"]).code == 0).then_some(())
+    })
+    .await;
+    eventually("the first host knows of the removal", async || {
+        testbed.hosts[0].client.network("pods", Detail::Plain).await.err()
+    })
+    .await;
+    let far = deploy().await;
+    assert!(!is_readable(&testbed, ends, &far).await);
+    let created = testbed.hosts[0].weft(&["network", "create", "pods", "--encrypted=false"]);
+    assert!(created.code == 0 && created.stderr.contains("`pods` is encrypted"), "{created:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_command_names_what_cannot_follow_and_changes_nothing() {
+    let mut testbed = Testbed::cluster(3).await;
+    let pair = Pair::create(&testbed, "blue", &[]).await;
+    let refuses = |testbed: &Testbed, network: &str, words: &[&str]| {
+        testbed.hosts[0].weft(&["network", "encrypt", network]).refuses(words);
+    };
+    refuses(&testbed, "absent", &["absent"]);
+    for arguments in [&["network", "encrypt"][..], &["network", "encrypt", "blue", "--all"]] {
+        let ran = testbed.hosts[0].weft(arguments);
+        assert!(ran.code == 2 && ran.stderr.contains("--all"), "{ran:?}");
+    }
+    testbed.hosts[0].weft(&["network", "create", "wide", "--mtu", "1450"]).done();
+    refuses(&testbed, "wide", &["nothing has changed", "`wide` on `h1`", "at most 1390"]);
+    refuses(&testbed, "--all", &["nothing has changed", "`wide`"]);
+
+    let (odd, _) = testbed.attach(1, "blue", "odd").await;
+    for line in ["link set eth0 down", "link set eth0 name lan up"] {
+        ip(&odd, line);
+    }
+    refuses(&testbed, "blue", &["container `odd` on `h2`", "nothing has changed"]);
+    testbed.hosts[1].detach("odd").await;
+
+    testbed.hosts[2].kill();
+    refuses(&testbed, "blue", &["node `h3` is unreachable", "weft forget"]);
+    if !kernel_has_wireguard() {
+        testbed.hosts[2].hide_wireguard_go();
+        testbed.hosts[2].start(&[]);
+        testbed.settled().await;
+        refuses(&testbed, "blue", &["node `h3`: this kernel has no WireGuard", "wireguard-go"]);
+    }
+    assert!(pair.is_readable(&testbed).await);
+    assert_eq!(pair.near.0.link("eth0").await.mtu, 1450);
+    let status: Value = testbed.hosts[1].weft(&["status", "--json"]).json();
+    assert_eq!(status["encryption"]["by_default"], false);
+    assert_eq!(status["encryption"]["unfinished"], json!([]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_encrypts_every_network_and_those_of_a_later_member() {
+    let mut testbed = Testbed::cluster(2).await;
+    let pairs =
+        [Pair::create(&testbed, "blue", &[]).await, Pair::create(&testbed, "red", &[]).await];
+    testbed.hosts[0].weft(&["network", "create", "secret", "--encrypted"]).done();
+    let done: Value = testbed.hosts[0].weft(&["network", "encrypt", "--all", "--json"]).json();
+    let expected =
+        json!({"encrypted": ["blue", "red"], "already_encrypted": ["secret"], "skipped": []});
+    assert_eq!(done, expected);
+    for pair in &pairs {
+        assert!(!pair.is_readable(&testbed).await);
+    }
+
+    let new = testbed.add_host().await;
+    testbed.hosts[new].start(&[]);
+    testbed.hosts[new].answers().await;
+    testbed.invite_and_join(1, new, &[]).done();
+    let new = &testbed.hosts[new];
+    new.weft(&["network", "create", "green"]).done();
+    new.weft(&["network", "create", "exempt", "--encrypted=false"]).done();
+    assert!(is_encrypted(new, "green").await && !is_encrypted(new, "exempt").await);
+    assert!(new.weft(&["status"]).stdout.contains("on by default"));
+    let [blue, _] = pairs;
+    remove(&testbed, "blue", blue).await;
+    let blue = Pair::create(&testbed, "blue", &["--encrypted=false"]).await;
+    assert!(!blue.is_readable(&testbed).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_reports_an_interrupted_command_and_a_repetition_finishes_it() {
+    let mut testbed = Testbed::cluster(3).await;
+    survives_a_kill(&mut testbed, 0, "connect").await;
+}
+
+mod tier_ci {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_commands_agent_is_killed_at_each_step() {
+        let mut testbed = Testbed::cluster(3).await;
+        for step in STEPS {
+            survives_a_kill(&mut testbed, 0, step).await;
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_members_agent_is_killed_at_each_step() {
+        let mut testbed = Testbed::cluster(3).await;
+        for step in STEPS {
+            survives_a_kill(&mut testbed, 1, step).await;
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_state_file_from_before_the_change_does_not_undo_it() {
+        let mut testbed = Testbed::cluster(2).await;
+        let pair = Pair::create(&testbed, "blue", &[]).await;
+        let (file, backup) =
+            (testbed.hosts[0].data_dir().join("weft.redb"), testbed.path("backup"));
+        testbed.hosts[0].stop();
+        std::fs::copy(&file, &backup).expect("a copy");
+        testbed.hosts[0].start(&[]);
+        testbed.settled().await;
+        encrypt(&testbed.hosts[1], "blue");
+        // No peer can reveal the restore.
+        testbed.hosts.iter_mut().for_each(Host::stop);
+        std::fs::copy(&backup, &file).expect("a copy");
+        testbed.hosts[0].start(&[]);
+        testbed.hosts[0].is_one_of(1).await;
+        assert!(!is_encrypted(&testbed.hosts[0], "blue").await, "the file is from before");
+        assert!(!pair.is_readable(&testbed).await);
+    }
+}
+
+mod tier_long {
+    use super::*;
+
+    async fn run_release(testbed: &mut Testbed, host: usize, program: &std::path::Path) {
+        let host = &mut testbed.hosts[host];
+        if host.runs() {
+            host.stop();
+        }
+        host.install(program);
+        host.start(&[]);
+        host.answers().await;
+    }
+
+    /// Checks that a network's traffic is encrypted or does not leave the hosts.
+    async fn leaks_nothing(testbed: &Testbed, pair: &Pair) {
+        let captures = Vec::from_iter(testbed.hosts.iter().map(|it| Capture::on(&it.namespace)));
+        let (far, timeout) = (addresses(&pair.far.1)[0], Duration::from_secs(8));
+        let moved = transfer(&pair.near.0, &pair.far.0, far, "rollback", 100_000, timeout).await;
+        eprintln!("the transfer after the rollback: {moved:?}");
+        assert!(moved.is_ok() || !kernel_has_wireguard());
+        assert!(captures.into_iter().all(|capture| capture.end().labels.is_empty()));
+        for host in &testbed.hosts {
+            let namespaces = host.kernel().await.observed.namespaces.into_values();
+            let mut devices = namespaces.flat_map(|namespace| namespace.vxlans.into_values());
+            assert!(devices.all(|it| it.shape.origin == weft_overlay::op::Origin::Wireguard));
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_blocked_port_is_refused_before_any_network_changes() {
+        let testbed = Testbed::cluster(2).await;
+        let pair = Pair::create(&testbed, "blue", &[]).await;
+        testbed.cut(&[Cut::Port(51820)]);
+        let ran = testbed.hosts[0].weft(&["network", "encrypt", "blue"]);
+        ran.refuses(&["nothing has changed", "no WireGuard handshake", "UDP port 51820"]);
+        assert!(pair.is_readable(&testbed).await);
+        testbed.hosts[1].finds_well(UNFINISHED).await;
+        testbed.cut(&[]);
+        encrypt(&testbed.hosts[0], "blue");
+        assert!(!pair.is_readable(&testbed).await);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn release_0_5_0_prevents_the_change_and_cannot_undo_it() {
+        let old = Release::V0_5_0.binary();
+        let mut testbed = Testbed::cluster_of(Release::V0_5_0, 3).await;
+        let pair = Pair::create(&testbed, "blue", &[]).await;
+        testbed.hosts[0].weft(&["network", "create", "idle"]).done();
+        for host in 0..3 {
+            run_release(&mut testbed, host, &weft_binary()).await;
+            testbed.settled().await;
+            if host == 1 {
+                let ran = testbed.hosts[0].weft(&["network", "encrypt", "blue"]);
+                ran.refuses(&["node `h3` runs Weft 0.5.0", "nothing has changed"]);
+            }
+        }
+        encrypt(&testbed.hosts[0], "blue");
+        encrypt(&testbed.hosts[0], "idle");
+
+        for host in 0..2 {
+            run_release(&mut testbed, host, &old).await;
+            testbed.settled().await;
+            assert!(is_encrypted(&testbed.hosts[host], "blue").await);
+            leaks_nothing(&testbed, &pair).await;
+        }
+        testbed.hosts[0].weft(&["network", "rm", "idle"]).done();
+        testbed.hosts[0].weft(&["network", "create", "idle"]).refuses(&["a peer rejected it"]);
+
+        for host in 0..2 {
+            run_release(&mut testbed, host, &weft_binary()).await;
+        }
+        testbed.settled().await;
+        pair.near.0.reaches(&addresses(&pair.far.1)).await;
+        assert!(!pair.is_readable(&testbed).await);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn after_all_the_cluster_refuses_release_0_5_0() {
+        let old = Release::V0_5_0.binary();
+        let mut testbed = Testbed::cluster(2).await;
+        let pair = Pair::create(&testbed, "blue", &[]).await;
+        encrypt(&testbed.hosts[0], "--all");
+        let new = testbed.add_host().await;
+        run_release(&mut testbed, new, &old).await;
+        testbed.invite_and_join(0, new, &[]).fails(1, "needs Weft 0.6.0 or later on every node");
+        testbed.hosts[new].stop();
+
+        let refused = async |host: &Host| {
+            let counters = host.client.status().await.expect("a status").counters;
+            counters.get("gossip_joins_refused").copied().unwrap_or_default()
+        };
+        let before = refused(&testbed.hosts[0]).await;
+        run_release(&mut testbed, 1, &old).await;
+        eventually("h1 refuses h2 repeatedly", async || {
+            (refused(&testbed.hosts[0]).await >= before + 3).then_some(())
+        })
+        .await;
+        testbed.hosts[0].is_one_of(1).await;
+        leaks_nothing(&testbed, &pair).await;
+        run_release(&mut testbed, 1, &weft_binary()).await;
+        testbed.settled().await;
+        pair.near.0.reaches(&addresses(&pair.far.1)).await;
+        assert!(!pair.is_readable(&testbed).await);
+    }
+}
