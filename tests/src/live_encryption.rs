@@ -22,7 +22,7 @@ pub const UNFINISHED: &str = "encryption change";
 /// The size of a transfer, which fills many packets.
 const TRANSFER_BYTES: usize = 200_000;
 /// How often a kill is tried, because an agent may pass a step before the signal arrives.
-const KILL_ATTEMPTS: usize = 6;
+pub const KILL_ATTEMPTS: usize = 6;
 
 /// Two containers of one network, on the first two hosts.
 #[derive(Debug)]
@@ -42,6 +42,14 @@ impl Pair {
         let far = testbed.attach(1, network, &format!("{network}-far")).await;
         near.0.reaches(&addresses(&far.1)).await;
         Self { near, far }
+    }
+
+    /// Detaches and deletes both containers.
+    pub async fn detach(self, testbed: &Testbed) {
+        for (host, (sandbox, endpoint)) in testbed.hosts.iter().zip([self.near, self.far]) {
+            host.detach(&endpoint.name).await;
+            sandbox.vanish();
+        }
     }
 
     /// Opens a busy connection to the far container's first address.
@@ -133,7 +141,6 @@ pub async fn interrupt(
     testbed: &mut Testbed,
     network: &str,
     (victim, step): (usize, &str),
-    agent_flags: &[&str],
 ) -> (Ran, bool) {
     let start = testbed.hosts[victim].log().len();
     let steps = |host: &Host| {
@@ -154,7 +161,7 @@ pub async fn interrupt(
     }
     host.kill();
     let is_hit = steps(host).last().is_some_and(|last| last == step);
-    host.start(agent_flags);
+    host.start(&[]);
     testbed.settled().await;
     (Ran::of(&command.wait_with_output().expect("our own child")), is_hit)
 }
@@ -166,7 +173,7 @@ pub async fn survives_a_kill(testbed: &mut Testbed, victim: usize, step: &str) {
         let network = format!("{step}-{victim}-{attempt}");
         let pair = Pair::create(testbed, &network, &[]).await;
         let connection = pair.connect();
-        let (ran, is_hit) = interrupt(testbed, &network, (victim, step), &[]).await;
+        let (ran, is_hit) = interrupt(testbed, &network, (victim, step)).await;
         eprintln!("{network}: hit {is_hit}, exit code {}: {}", ran.code, ran.stderr.trim());
         if ran.code != 0 {
             connection.continues().await;
@@ -181,6 +188,7 @@ pub async fn survives_a_kill(testbed: &mut Testbed, victim: usize, step: &str) {
         assert!(!pair.is_readable(testbed).await, "{network} after {ran:?}");
         connection.end().await;
         testbed.hosts[victim].finds_well(UNFINISHED).await;
+        pair.detach(testbed).await;
         if is_hit {
             return;
         }

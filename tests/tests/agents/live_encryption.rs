@@ -36,10 +36,7 @@ async fn doctor_is_silent(host: &Host) {
 }
 
 async fn remove(testbed: &Testbed, network: &str, pair: Pair) {
-    testbed.hosts[0].detach(&pair.near.1.name).await;
-    testbed.hosts[1].detach(&pair.far.1.name).await;
-    pair.near.0.vanish();
-    pair.far.0.vanish();
+    pair.detach(testbed).await;
     eventually("the network is removed", async || {
         (testbed.hosts[0].weft(&["network", "rm", network]).code == 0).then_some(())
     })
@@ -287,6 +284,39 @@ mod tier_long {
         }
     }
 
+    /// Without the kernel's WireGuard, release 0.5.0 has detached the earlier containers.
+    async fn new_containers_are_encrypted(testbed: &Testbed) {
+        let near = testbed.attach(0, "blue", "new-near").await;
+        let pair = Pair { near, far: testbed.attach(1, "blue", "new-far").await };
+        pair.near.0.reaches(&addresses(&pair.far.1)).await;
+        assert!(!pair.is_readable(testbed).await);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_hundred_containers_on_each_host_follow() {
+        let testbed = Testbed::cluster(2).await;
+        let _first = Pair::create(&testbed, "blue", &[]).await;
+        let mut pairs = Vec::new();
+        for number in 1..100 {
+            let near = testbed.attach(0, "blue", &format!("near-{number}")).await;
+            pairs.push(Pair {
+                near,
+                far: testbed.attach(1, "blue", &format!("far-{number}")).await,
+            });
+        }
+        let connections = Vec::from_iter(pairs.iter().step_by(10).map(Pair::connect));
+        encrypt(&testbed.hosts[0], "blue");
+        let mut longest = Duration::ZERO;
+        for connection in connections {
+            longest = longest.max(connection.end().await);
+        }
+        eprintln!("the longest pause was {longest:?}");
+        for pair in &pairs {
+            assert_eq!(pair.near.0.link("eth0").await.mtu, 1390);
+            assert_eq!(pair.far.0.link("eth0").await.mtu, 1390);
+        }
+    }
+
     #[tokio::test(flavor = "multi_thread")]
     async fn a_blocked_port_is_refused_before_any_network_changes() {
         let testbed = Testbed::cluster(2).await;
@@ -331,8 +361,7 @@ mod tier_long {
             run_release(&mut testbed, host, &weft_binary()).await;
         }
         testbed.settled().await;
-        pair.near.0.reaches(&addresses(&pair.far.1)).await;
-        assert!(!pair.is_readable(&testbed).await);
+        new_containers_are_encrypted(&testbed).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -360,7 +389,6 @@ mod tier_long {
         leaks_nothing(&testbed, &pair).await;
         run_release(&mut testbed, 1, &weft_binary()).await;
         testbed.settled().await;
-        pair.near.0.reaches(&addresses(&pair.far.1)).await;
-        assert!(!pair.is_readable(&testbed).await);
+        new_containers_are_encrypted(&testbed).await;
     }
 }

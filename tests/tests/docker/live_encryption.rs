@@ -4,7 +4,9 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 use weft_agent::control::Detail;
-use weft_tests::live_encryption::{Connection, UNFINISHED, encrypt, interrupt, is_readable};
+use weft_tests::live_encryption::{
+    Connection, KILL_ATTEMPTS, STEPS, UNFINISHED, encrypt, interrupt, is_readable,
+};
 use weft_tests::testbed::web::fetches;
 use weft_tests::testbed::{
     Capture, Container, Docker, IMAGE, Podman, Role, eventually, kernel_has_wireguard,
@@ -120,7 +122,8 @@ mod tier_long {
         let is_readable = async || {
             let capture = Capture::on(&docker.testbed.hosts[1].namespace);
             eventually("podman's container fetches the page", async || {
-                let fetched = podman.podman("exec web /bin/wget -T 5 -qO- http://db/page");
+                let fetched =
+                    podman.podman("exec web /bin/timeout 5 /bin/wget -qO- http://db/page");
                 (fetched.stdout.lines().count() == 9999).then_some(())
             })
             .await;
@@ -153,12 +156,16 @@ mod tier_long {
         let connection = connect(&webs, "shop");
 
         // The command's own agent dies, so that no attempt before the last one can finish.
-        for step in weft_tests::live_encryption::STEPS {
-            let (ran, is_hit) = interrupt(&mut docker.testbed, "shop", (0, step), &[]).await;
+        let mut steps = STEPS.into_iter().peekable();
+        for _ in 0..STEPS.len() * KILL_ATTEMPTS {
+            let Some(&step) = steps.peek() else { break };
+            let (ran, is_hit) = interrupt(&mut docker.testbed, "shop", (0, step)).await;
             eprintln!("{step}: hit {is_hit}, exit code {}", ran.code);
             connection.continues().await;
             assert!(ran.code != 0 || !leaks(&docker, &webs, "shop").await);
+            steps.next_if(|_| is_hit);
         }
+        assert_eq!(steps.next(), None, "no kill has hit this step");
         encrypt(&docker.testbed.hosts[1], "shop");
         assert!(!leaks(&docker, &webs, "shop").await);
         connection.end().await;

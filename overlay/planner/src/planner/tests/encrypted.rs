@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
+use crate::EncryptionPlan;
 use crate::op::Origin;
 use crate::reconcile::Kind;
 use crate::wireguard::{Peer, Secret};
@@ -136,4 +137,43 @@ fn unencrypted_vxlan_is_replaced_and_lost_device_recreated() {
     assert_eq!(kernel.apply_all(&repair.ops), []);
     assert_eq!(origins(&kernel, nid(2)), [Origin::Wireguard]);
     assert!(planner.reconcile(&kernel.observe(), SyncState::Complete).is_clean());
+}
+
+fn plan(is_preparing: bool, networks: &[NetworkId]) -> EncryptionPlan {
+    EncryptionPlan { is_preparing, networks: networks.to_vec() }
+}
+
+#[test]
+fn a_running_network_changes_only_with_its_switch_and_never_back() {
+    let (mut planner, mut kernel) = (planner(), FakeKernel::new());
+    planner.set_encryption(encryption(51820, &[2]));
+    planner.join(nid(1), eid(1), sandbox(1)).unwrap();
+    drained(&mut planner, &mut kernel);
+    let before = kernel.observe();
+    planner.set_encryption_plan(plan(true, &[]));
+    drained(&mut planner, &mut kernel);
+    assert!(kernel.observe().wireguard.is_some());
+    assert_eq!(kernel.observe().namespaces, before.namespaces);
+    assert!(!planner.has_switched(nid(1), &before));
+
+    for plan in [plan(true, &[nid(1)]), plan(false, &[])] {
+        planner.set_encryption_plan(plan);
+        drained(&mut planner, &mut kernel);
+        assert_eq!(origins(&kernel, nid(1)), [Origin::Wireguard; 2]);
+        assert!(planner.has_switched(nid(1), &kernel.observe()));
+        assert!(planner.reconcile(&kernel.observe(), SyncState::Complete).is_clean());
+    }
+    assert!(!planner.has_switched(nid(1), &before), "the kernel decides");
+}
+
+#[test]
+fn a_plan_encrypts_a_network_whose_creation_was_under_way() {
+    let (mut planner, mut kernel) = (Planner::new(host()), FakeKernel::new());
+    planner.set_encryption(encryption(51820, &[2]));
+    planner.set_encryption_plan(plan(false, &[nid(1)]));
+    planner.create_network(&open_network()).unwrap();
+    planner.create_endpoint(nid(1), eid(1), addresses(Some("10.1.0.5/24"), None, mac(1))).unwrap();
+    planner.join(nid(1), eid(1), sandbox(1)).unwrap();
+    drained(&mut planner, &mut kernel);
+    assert_eq!(origins(&kernel, nid(1)), [Origin::Wireguard; 2]);
 }
