@@ -27,6 +27,8 @@ pub(crate) struct Connections {
     firewall: Option<Firewall>,
     networks: SortedMap<String, Network>,
     wireguard: Option<Place>,
+    /// Reports the loss of a WireGuard device, and so the exit of `wireguard-go`.
+    wireguard_monitor: Option<Monitor>,
     /// The notification sockets for the host's nftables ruleset and for its links and routing.
     /// `None` until `subscribe` is called.
     monitors: Option<(Monitor, Monitor)>,
@@ -82,6 +84,7 @@ impl Connections {
             firewall: None,
             networks,
             wireguard: None,
+            wireguard_monitor: None,
             monitors: None,
             ipsec_monitor: None,
         }
@@ -96,8 +99,8 @@ impl Connections {
         for network in self.networks.values_mut() {
             network.monitor = Some(Monitor::open(&network.namespace, Scope::Network)?);
         }
-        if let Some(place) = &mut self.wireguard {
-            place.monitor = Some(Monitor::open(&place.namespace, Scope::Network)?);
+        if let Some(place) = &self.wireguard {
+            self.wireguard_monitor = Some(Monitor::open(&place.namespace, Scope::Network)?);
         }
         Ok(())
     }
@@ -111,10 +114,9 @@ impl Connections {
         let networks = self.networks.values().filter_map(|network| {
             Some((network.monitor.as_ref()?, Some(network.connection.port_id())))
         });
-        let wireguard = self
-            .wireguard
-            .iter()
-            .filter_map(|place| Some((place.monitor.as_ref()?, Some(place.connection.port_id()))));
+        let wireguard = self.wireguard.iter().filter_map(|place| {
+            Some((self.wireguard_monitor.as_ref()?, Some(place.connection.port_id())))
+        });
         let ipsec = self.ipsec_monitor.iter().map(|monitor| (monitor, None));
         let all = host.into_iter().chain(ipsec).chain(wireguard).chain(networks);
         let mut polled = all.map(|(one, own)| one.poll(cx, own));
@@ -182,11 +184,11 @@ impl Connections {
     pub(crate) async fn wireguard(&mut self) -> Result<Option<&mut Place>, NetlinkError> {
         let path = self.pin_path(NAMESPACE);
         if !self.wireguard.as_ref().is_some_and(|place| is_at(&place.namespace, &path)) {
-            self.wireguard = None;
+            self.forget_wireguard();
             if namespace::is_pinned(&path) {
-                let mut place = Place::open(&path).await?;
+                let place = Place::open(&path).await?;
                 if self.monitors.is_some() {
-                    place.monitor = Some(Monitor::open(&place.namespace, Scope::Network)?);
+                    self.wireguard_monitor = Some(Monitor::open(&place.namespace, Scope::Network)?);
                 }
                 self.wireguard = Some(place);
             }
@@ -210,9 +212,10 @@ impl Connections {
         })
     }
 
-    /// Closes the WireGuard namespace's socket, which would keep the namespace alive.
+    /// Closes the WireGuard namespace's sockets, which would keep the namespace alive.
     pub(crate) fn forget_wireguard(&mut self) {
         self.wireguard = None;
+        self.wireguard_monitor = None;
     }
 
     /// Closes a network's socket, which would keep its namespace alive.
@@ -226,7 +229,7 @@ impl Connections {
         self.to_host = None;
         self.firewall = None;
         self.networks.clear();
-        self.wireguard = None;
+        self.forget_wireguard();
     }
 
     /// Calls [`Self::reset`] if the error means that responses were lost.

@@ -36,6 +36,7 @@ pub mod portmap;
 mod programs;
 mod status;
 pub mod task;
+pub(crate) mod wireguard;
 
 use error::OverlayError;
 use portmap::PortBinding;
@@ -183,14 +184,6 @@ impl OverlayDriver {
         let peers =
             self.query(|it| Box::pin(async move { it.executor.wireguard_peers(&greeted).await }));
         peers.await?.map_err(|error| netlink_error(&error).into())
-    }
-
-    /// Why `wireguard-go` is not running, if it is needed and failed to start.
-    pub(crate) async fn wireguard_failure(&self) -> Option<String> {
-        let failure = self.query(|it| {
-            Box::pin(async move { it.executor.wireguard_failure().map(str::to_owned) })
-        });
-        failure.await.ok().flatten()
     }
 
     /// Reads the tunnel traffic counters of the networks in use here, selected by VNI.

@@ -24,6 +24,7 @@ use crate::control::Answer;
 use crate::core::CoreHandle;
 use crate::core::cluster::cluster_encrypts;
 use crate::drivers::overlay_driver::OverlayDriver;
+use crate::drivers::overlay_driver::wireguard::WireguardDevice;
 use crate::runtime::errors::no_cluster;
 use crate::runtime::settings::Settings;
 
@@ -200,7 +201,8 @@ impl WireGuard {
         let tried = async { wireguard::try_out(&Namespace::current()?, port).await };
         tried.await?;
         // The test starts no device of `wireguard-go`, so it misses some failures.
-        let failure = if exists { self.overlay.wireguard_failure().await } else { None };
+        let failure =
+            if exists { WireguardDevice(&self.overlay).start_failure().await } else { None };
         failure.map_or(Ok(()), |text| Err(Unsupported { obstacle: Obstacle::Kernel, text }))
     }
 

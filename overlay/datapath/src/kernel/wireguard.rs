@@ -32,7 +32,6 @@ use super::error::NetlinkError;
 use super::namespace::{self, Namespace, make_anonymous};
 use super::route::{self, Entry, MAIN, Onlink};
 use super::{address, link, sysctl};
-use crate::watch::Monitor;
 
 /// The destination port of the empty datagrams that trigger handshakes. Nothing listens on this
 /// port.
@@ -43,8 +42,6 @@ const DISCARD_PORT: u16 = 9;
 pub(crate) struct Place {
     pub(crate) namespace: Namespace,
     pub(crate) connection: Connection,
-    /// Reports the loss of a device, which is also how the exit of `wireguard-go` shows.
-    pub(crate) monitor: Option<Monitor>,
 }
 
 /// The state of a WireGuard peer.
@@ -66,7 +63,7 @@ impl Place {
     pub(crate) async fn open(path: &Path) -> Result<Self, NetlinkError> {
         let namespace = Namespace::open(path)?;
         let connection = Connection::open(&namespace).await?;
-        Ok(Self { namespace, connection, monitor: None })
+        Ok(Self { namespace, connection })
     }
 }
 

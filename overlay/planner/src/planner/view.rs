@@ -69,6 +69,12 @@ impl Planner {
         self.networks.values().filter(|network| network.is_built())
     }
 
+    /// Whether this host must have a WireGuard device.
+    #[doc(hidden)]
+    pub fn needs_wireguard(&self) -> bool {
+        self.wireguard().is_some()
+    }
+
     /// Omits the kernel objects of endpoints that are not restored yet, so that a repair does not
     /// remove them as orphans. An unused WireGuard device is not omitted, because it would keep the
     /// keys of evicted hosts.

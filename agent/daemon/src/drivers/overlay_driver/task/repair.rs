@@ -9,8 +9,10 @@ use weft_agent_client::views::{Severity, Topic};
 use weft_api::{EndpointId, Mac};
 use weft_datapath::filters::{EngineSandboxes, Trigger};
 use weft_datapath::kernel::connection::response_count;
+use weft_datapath::kernel::namespace::is_pinned;
 use weft_datapath::watch::{Changes, Notification};
-use weft_planner::{Drift, SyncState, names};
+use weft_planner::op::KernelOp;
+use weft_planner::{Drift, SyncState, names, wireguard};
 
 use super::schedule::Scan;
 use super::{GracePeriod, OverlayTask, Sandbox, inode};
@@ -102,7 +104,14 @@ impl OverlayTask {
                 *self.status.repairs.entry(format!("{kind}_{part}")).or_default() += count;
             }
         }
-        let operations = self.executor.restore_rules(&observed, repair.ops).await;
+        let mut operations = self.executor.restore_rules(&observed, repair.ops).await;
+        // A scan omits a lost or broken device, whose namespace and process would then remain.
+        if observed.wireguard.is_none()
+            && !self.planner.needs_wireguard()
+            && is_pinned(self.executor.pin_path(wireguard::NAMESPACE))
+        {
+            operations.push(KernelOp::RemoveWireguard);
+        }
         let failed = !self.apply(operations).await.is_empty();
         self.allow_multihoming().await;
         self.executor.sync_access(&self.planner, true).await;
