@@ -1,6 +1,7 @@
 //! Namespace testbed and end-to-end suites.
 
 pub mod callers;
+pub mod encrypted;
 pub mod failover;
 pub mod frames;
 pub mod fuzz;

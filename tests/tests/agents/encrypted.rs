@@ -1,9 +1,19 @@
 //! Encrypted networks, with the kernel's WireGuard or with `wireguard-go`.
 
+mod access;
+mod failover;
+mod isolation;
+mod members;
+mod reports;
+mod userspace;
+
+use std::time::Duration;
+
 use weft_agent::control::Detail;
 use weft_api::Definition;
 use weft_api::control::NetworkCreate;
 use weft_overlay::op::Origin;
+use weft_tests::encrypted::{leaks, sizes};
 use weft_tests::testbed::{Testbed, Underlay, addresses, kernel_has_wireguard, with_subnets};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -78,4 +88,38 @@ async fn a_cluster_can_encrypt_networks_by_default() {
         .partition(|vxlan| vxlan.shape.origin == Origin::Wireguard);
     assert_eq!(unencrypted.len(), 1, "{unencrypted:?}");
     assert_eq!(encrypted.len(), 1, "{encrypted:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_device_holds_a_thousand_peers() {
+    sizes::a_thousand_peers_are_set().await;
+}
+
+mod tier_ci {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn full_packets_are_not_fragmented() {
+        sizes::full_packets_are_not_fragmented().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn no_plaintext_leaves_or_arrives() {
+        leaks::no_plaintext_leaves_or_arrives(Duration::from_secs(3)).await;
+    }
+}
+
+mod tier_long {
+    use super::*;
+
+    /// WireGuard renews its session keys after 120 s, and rejects them after 180 s.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn session_keys_are_renewed_while_the_agents_are_down() {
+        leaks::no_plaintext_leaves_or_arrives(Duration::from_secs(200)).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn policies_agree_with_a_model() {
+        weft_tests::policy_suite::agrees(&Testbed::cluster(2).await, &["--encrypted"], 0..4).await;
+    }
 }

@@ -6,6 +6,7 @@
 mod plan;
 mod runtimes;
 mod site;
+mod wireguard;
 
 use std::collections::BTreeMap;
 use std::time::Instant;

@@ -12,11 +12,9 @@ use weft_agent::lab::ping::Probe;
 use weft_overlay::netlink::{Connection, Executor, Namespace, link, namespace};
 use weft_overlay::op::KernelOp;
 use weft_overlay::wireguard::{DEVICE, Encryption, NAMESPACE, Peer, PublicKey, Secret, Wireguard};
+use weft_tests::encrypted::wire::WIREGUARD_PORT;
+use weft_tests::encrypted::{Pair, SECRET, cluster};
 use weft_tests::testbed::{PATIENCE, addresses, eventually_within};
-
-use super::isolation::cluster;
-use super::wire::WIREGUARD_PORT;
-use super::{Pair, SECRET, place};
 
 /// How long the hosts stay idle. It exceeds the 10 s after which WireGuard acknowledges received
 /// data with a keepalive.
@@ -76,7 +74,7 @@ pub(crate) async fn peer_stays_routable_during_key_rotation() {
 /// Checks that the second host reconnects after it lost its WireGuard sessions, as in a reboot, and
 /// its clock went back. Only that host's container sends afterwards.
 pub(crate) async fn host_reconnects_after_its_clock_went_back() {
-    let mut testbed = cluster().await;
+    let mut testbed = cluster(2).await;
     let pair = Pair::attach(&testbed, SECRET).await;
     let near = addresses(&pair.near.1);
     // The second host's WireGuard device was created later, so that host initiated the handshake.
@@ -86,7 +84,7 @@ pub(crate) async fn host_reconnects_after_its_clock_went_back() {
     tokio::time::sleep(IDLE).await;
     let host = &mut testbed.hosts[1];
     host.kill();
-    let mut inside = Connection::open(&place(host)).await.expect("netlink");
+    let mut inside = Connection::open(&host.wireguard_namespace()).await.expect("netlink");
     link::remove(&mut inside, DEVICE).await.expect("a device");
     drop(inside);
     let clock = ClockId::CLOCK_REALTIME;

@@ -5,25 +5,13 @@ use std::time::Duration;
 
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
+use weft_tests::encrypted::{PLAIN, Pair, SECRET, SECRET_SUBNET, cluster};
 use weft_tests::testbed::lookup::{Client, SERVER};
 use weft_tests::testbed::tap::Tap;
-use weft_tests::testbed::{PATIENCE, Testbed, addresses, eventually, knows, with_subnets};
+use weft_tests::testbed::{PATIENCE, Testbed, addresses, eventually};
 
-use super::{PLAIN, Pair, SECRET, encrypted};
-
-const SECRET_SUBNET: &str = "10.61.0.0/24";
 const MARKER: &[u8] = b"confidential";
 const DISCARD_PORT: u16 = 9;
-
-/// Creates a two-host cluster with one encrypted and one unencrypted network.
-pub(crate) async fn cluster() -> Testbed {
-    let testbed = Testbed::cluster(2).await;
-    for network in [encrypted(SECRET, &[SECRET_SUBNET]), with_subnets(PLAIN, &["10.62.0.0/24"])] {
-        testbed.hosts[0].client.create_network(&network).await.expect("a network");
-        knows(&testbed.hosts[1].client, &network.name).await;
-    }
-    testbed
-}
 
 /// Adds a host without an agent as the first host's default router, and returns its index.
 async fn add_router(testbed: &mut Testbed) -> usize {
@@ -46,8 +34,9 @@ async fn markers_seen(sender: &Namespace, to: IpAddr, observer: &Namespace) -> u
     tap.end().iter().filter(|packet| packet.payload == MARKER).count()
 }
 
-pub(crate) async fn endpoint_is_closed_to_the_lan_after_a_ruleset_flush() {
-    let mut testbed = cluster().await;
+#[tokio::test(flavor = "multi_thread")]
+async fn endpoint_is_closed_to_the_lan_after_a_ruleset_flush() {
+    let mut testbed = cluster(2).await;
     let router = add_router(&mut testbed).await;
     let pair = Pair::attach(&testbed, SECRET).await;
     pair.talk().await;
@@ -61,8 +50,9 @@ pub(crate) async fn endpoint_is_closed_to_the_lan_after_a_ruleset_flush() {
     assert!(markers_seen(pair.far.0.namespace(), address, endpoint).await > 0, "the tunnel");
 }
 
-pub(crate) async fn dns_prefers_the_shared_encrypted_network() {
-    let testbed = cluster().await;
+#[tokio::test(flavor = "multi_thread")]
+async fn dns_prefers_the_shared_encrypted_network() {
+    let testbed = cluster(2).await;
     let (app, db) = (testbed.sandbox("app"), testbed.sandbox("db"));
     // Attach the unencrypted network first. If DNS chose a network by attachment order, it would
     // then return the unencrypted address.
@@ -85,31 +75,40 @@ pub(crate) async fn dns_prefers_the_shared_encrypted_network() {
     app.reaches(&expected).await;
 }
 
-pub(crate) async fn encrypted_subnet_never_takes_the_default_route() {
-    let mut testbed = cluster().await;
-    let router = add_router(&mut testbed).await;
-    let (host, lan) = (&testbed.hosts[0], &testbed.hosts[router]);
-    let (_db, endpoint) = testbed.attach(1, SECRET, "db").await;
-    let db = addresses(&endpoint)[0];
-    let (app, _) = testbed.attach(0, PLAIN, "app").await;
-    let assert_no_leak = async |when: &str| {
-        for (name, sender) in [("container", app.namespace()), ("host", &host.namespace)] {
-            let outside = IpAddr::from([198, 18, 8, 1]);
-            assert!(
-                markers_seen(sender, outside, &lan.namespace).await > 0,
-                "egress of the {name}"
-            );
-            assert_eq!(markers_seen(sender, db, &lan.namespace).await, 0, "from the {name} {when}");
-        }
-    };
-    assert_no_leak("before the first attach").await;
-    host.weft(&["attach", SECRET, "--name", "last", "--netns", app.text(), "--ifname", "eth1"])
-        .done();
-    app.reaches(&[db]).await;
-    host.detach("last").await;
-    eventually("the host has removed the encrypted network", async || {
-        host.kernel().await.observed.wireguard.is_none().then_some(())
-    })
-    .await;
-    assert_no_leak("after the last detach").await;
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn encrypted_subnet_never_takes_the_default_route() {
+        let mut testbed = cluster(2).await;
+        let router = add_router(&mut testbed).await;
+        let (host, lan) = (&testbed.hosts[0], &testbed.hosts[router]);
+        let (_db, endpoint) = testbed.attach(1, SECRET, "db").await;
+        let db = addresses(&endpoint)[0];
+        let (app, _) = testbed.attach(0, PLAIN, "app").await;
+        let assert_no_leak = async |when: &str| {
+            for (name, sender) in [("container", app.namespace()), ("host", &host.namespace)] {
+                let outside = IpAddr::from([198, 18, 8, 1]);
+                assert!(
+                    markers_seen(sender, outside, &lan.namespace).await > 0,
+                    "egress of the {name}"
+                );
+                assert_eq!(
+                    markers_seen(sender, db, &lan.namespace).await,
+                    0,
+                    "from the {name} {when}"
+                );
+            }
+        };
+        assert_no_leak("before the first attach").await;
+        host.weft(&["attach", SECRET, "--name", "last", "--netns", app.text(), "--ifname", "eth1"])
+            .done();
+        app.reaches(&[db]).await;
+        host.detach("last").await;
+        eventually("the host has removed the encrypted network", async || {
+            host.kernel().await.observed.wireguard.is_none().then_some(())
+        })
+        .await;
+        assert_no_leak("after the last detach").await;
+    }
 }

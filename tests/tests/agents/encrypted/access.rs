@@ -2,11 +2,10 @@
 
 use std::net::SocketAddr;
 
+use weft_tests::encrypted::wire::Capture;
+use weft_tests::encrypted::{SECRET, encrypted};
 use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
 use weft_tests::testbed::{Host, Testbed, addresses, eventually};
-
-use super::wire::Capture;
-use super::{SECRET, encrypted};
 
 const PORT: u16 = 80;
 const PUBLISHED: u16 = 8080;
@@ -25,7 +24,8 @@ async fn assert_reaches(client: &Host, to: SocketAddr) {
 
 /// Checks that a host without containers and a client outside the cluster both reach a container on
 /// an encrypted network, and that another container reaches it through its service.
-pub(crate) async fn hosts_and_outside_clients_reach_a_container() {
+#[tokio::test(flavor = "multi_thread")]
+async fn hosts_and_outside_clients_reach_a_container() {
     let mut testbed = Testbed::cluster(2).await;
     testbed.add_host().await;
     let [first, second, outside] = &testbed.hosts[..] else { panic!("three hosts") };

@@ -7,11 +7,13 @@ use weft_api::Vni;
 use weft_api::control::EndpointResource;
 use weft_overlay::netlink::namespace::run_in;
 use weft_overlay::netlink::probe;
-use weft_tests::testbed::tap::{Overheard, Tap};
-use weft_tests::testbed::{Host, Sandbox};
+
+use crate::testbed::tap::{Overheard, Tap};
+use crate::testbed::{Host, Sandbox};
 
 const VXLAN_PORT: u16 = 4789;
-pub(crate) const WIREGUARD_PORT: u16 = 51820;
+/// The default port of WireGuard.
+pub const WIREGUARD_PORT: u16 = 51820;
 /// Length of the VXLAN and Ethernet headers before the inner packet.
 const INNER: usize = 8 + 14;
 /// The payload of a forged packet.
@@ -20,24 +22,29 @@ const PAYLOAD: &[u8] = b"a stranger was here";
 const DELIVERY_WAIT: Duration = Duration::from_millis(500);
 
 /// A running packet capture on a host.
-pub(crate) struct Capture(Tap);
+#[derive(Debug)]
+pub struct Capture(Tap);
 
 /// The result of a capture.
-pub(crate) struct Captured {
+#[derive(Debug)]
+pub struct Captured {
     /// VXLAN packets other than `probes`.
-    pub(crate) plain: usize,
+    pub plain: usize,
     /// The agents probe the VXLAN port in the background while any network is unencrypted.
-    pub(crate) probes: usize,
-    pub(crate) encrypted: usize,
+    pub probes: usize,
+    /// Packets to the WireGuard port.
+    pub encrypted: usize,
     vxlan: Vec<Overheard>,
 }
 
 impl Capture {
-    pub(crate) fn on(host: &Host) -> Self {
+    /// Starts a capture.
+    pub fn on(host: &Host) -> Self {
         Self(Tap::on(&host.namespace))
     }
 
-    pub(crate) fn end(self) -> Captured {
+    /// Stops the capture.
+    pub fn end(self) -> Captured {
         let (vxlan, others): (Vec<_>, Vec<_>) =
             self.0.end().into_iter().partition(|packet| packet.to.port() == VXLAN_PORT);
         let encrypted = others.iter().filter(|packet| packet.to.port() == WIREGUARD_PORT).count();
@@ -49,7 +56,7 @@ impl Capture {
 
 impl Captured {
     /// Counts the cleartext packets to and from these addresses.
-    pub(crate) fn plain_of(&self, addresses: &[IpAddr]) -> usize {
+    pub fn plain_of(&self, addresses: &[IpAddr]) -> usize {
         let is_of = |packet: &&Overheard| {
             let ends = packet.payload.get(INNER + 12..INNER + 20).unwrap_or_default();
             let (from, to) = ends.split_at(ends.len() / 2);
@@ -65,7 +72,7 @@ impl Captured {
 
 /// Sends an endpoint's host a forged VXLAN packet, which requires only the VNI and the endpoint's
 /// MAC address. Returns whether the packet reached the container.
-pub(crate) fn forge(
+pub(super) fn forge(
     sender: &Host,
     victim: &Host,
     vni: Vni,
