@@ -117,7 +117,8 @@ impl Scene {
             (("service", name), End::Container(it)) => {
                 let party = &self.parties[it];
                 let names = [Some(&*party.name), party.service, party.identity.swarm_service];
-                names.into_iter().flatten().any(|it| has_name(name, it))
+                let unique = unique_compose_name(&party.identity.labels);
+                names.into_iter().flatten().chain(unique.as_deref()).any(|it| has_name(name, it))
             }
             (("label", test), _) => self.labels(end).iter().any(|it| has_label(test, it)),
             (("containers" | "host" | "outside" | "name" | "service", _), _) => false,
@@ -210,6 +211,13 @@ impl Scene {
         let legs = path.servers.iter().flat_map(|server| self.legs(path, *server));
         legs.map(|leg| self.flow_key(path, leg)).collect()
     }
+}
+
+/// The name `PROJECT_SERVICE` of a container with these labels, if Compose started it.
+fn unique_compose_name(labels: &[String]) -> Option<String> {
+    let value = |key| labels.iter().find_map(|it| it.strip_prefix(key));
+    let project = value("com.docker.compose.project=")?;
+    Some(format!("{project}_{}", value("com.docker.compose.service=")?))
 }
 
 /// Whether the text after `name:` or `service:` matches a name.
