@@ -104,9 +104,16 @@ impl Clients {
                 merged.insert(id, client);
             }
         }
-        for (id, client) in merged {
-            let entry = self.entries.get_mut(&id).filter(|entry| *entry.client != client);
-            entry.into_iter().for_each(|entry| entry.client = Arc::new(client.clone()));
+        for (id, mut client) in merged {
+            let Some(entry) = self.entries.get_mut(&id) else { continue };
+            // The engine stops listing a container before its endpoints leave. Only a Swarm
+            // service's labels can change while a container runs.
+            if client.mutes.is_empty() && !client.is_task {
+                client.mutes.clone_from(&entry.client.mutes);
+            }
+            if *entry.client != client {
+                entry.client = Arc::new(client);
+            }
         }
         changes
     }
