@@ -232,6 +232,7 @@ mod tier_long {
         host.start(&[]);
         host.is_one_of(2).await;
         // 0.5.0 has disconnected the container that it could not restore.
+        host.detach("secret-near").await;
         host.attach(SECRET, "secret-near", &secret.near.0).await;
         secret.talk().await;
         let seen = capture.end();
