@@ -12,10 +12,12 @@ mod flooding;
 mod host_access;
 mod multihoming;
 mod netfilter;
+mod offloads;
 mod peer_counters;
 mod programs;
 mod repair;
 mod tunnels;
+mod untracked;
 mod wireguard_source;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -214,6 +216,7 @@ impl Executor {
             Err(NetlinkError::Io { source, .. }) if source.kind() == POSTPONED => return Ok(()),
             done => done?,
         }
+        offloads::after(&mut self.connections, op).await;
         self.netfilter.after(&mut self.connections, op, batch).await;
         self.filters.after(&mut self.connections, op).await;
         self.flooding.after(&mut self.connections, op).await

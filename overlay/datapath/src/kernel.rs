@@ -26,6 +26,7 @@ pub mod multicast_routes;
 pub mod namespace;
 pub mod neigh;
 pub mod neighbour_tables;
+pub(crate) mod offloads;
 pub(crate) mod peer_hosts;
 pub(crate) mod ports;
 pub mod probe;

@@ -11,3 +11,4 @@ mod removed_hosts;
 mod repair;
 mod routing;
 mod tables;
+mod wireguard;

@@ -1,15 +1,16 @@
 //! Updates netfilter state after kernel operations: the rules that block containers from the VXLAN
-//! port, that port's exemption from conntrack, and the conntrack entries of published ports.
+//! port, the tunnels' exemption from conntrack, and the conntrack entries of published ports.
 
 use weft_planner::observed::Observed;
 use weft_planner::op::{KernelOp, Origin};
 
 use super::batch::Batch;
 use super::bridge_guard::Target;
+use super::untracked::Untracked;
 use crate::connections::Connections;
+use crate::firewall::Firewall;
 use crate::firewall::guard::NetworkGuard;
 use crate::firewall::senders::SenderFilter;
-use crate::firewall::{Firewall, untracked};
 use crate::kernel::error::NetlinkError;
 
 #[derive(Debug, Default)]
@@ -20,8 +21,7 @@ pub(super) struct Netfilter {
     pub(super) standing_guard: Option<Target>,
     pub(super) is_guard_released: bool,
     pub(super) senders: SenderFilter,
-    /// The VXLAN port that is exempt from conntrack.
-    untracked: Option<u16>,
+    pub(super) untracked: Untracked,
 }
 
 impl Netfilter {
@@ -35,17 +35,17 @@ impl Netfilter {
         if let Err(error) = self.guard_after(sockets, op, batch).await {
             tracing::warn!(%error, "cannot update the nftables rules");
         }
-        let done = match op {
+        match op {
             KernelOp::EnsureVxlan { vxlan, .. }
                 if vxlan.origin == Origin::Host && batch.untracked != Some(vxlan.port) =>
             {
-                let ensured = self.ensure_notrack(sockets, vxlan.port).await;
-                ensured.map(|()| batch.untracked = Some(vxlan.port))
+                self.untracked.set_vxlan_port(sockets, Some(vxlan.port)).await;
+                batch.untracked = Some(vxlan.port);
             }
-            KernelOp::RemoveNamespace { .. } => self.track_without_networks(sockets).await,
-            _ => return,
-        };
-        report(done);
+            KernelOp::RemoveNamespace { .. } => self.clean_up_without_networks(sockets).await,
+            KernelOp::RemoveWireguard => self.untracked.set_wireguard(sockets, None).await,
+            _ => {}
+        }
     }
 
     async fn guard_after(
@@ -77,54 +77,21 @@ impl Netfilter {
 
     /// Repairs the conntrack exemption, or removes one that a saved ruleset has brought back.
     pub(super) async fn verify(&mut self, sockets: &mut Connections, observed: &Observed) {
-        let devices = observed.namespaces.values().flat_map(|there| there.vxlans.values());
-        let unencrypted =
-            devices.map(|device| &device.shape).find(|shape| shape.origin == Origin::Host);
-        if let Some(port) = unencrypted.map(|shape| shape.port) {
-            let compared = self.restore_notrack(sockets, port).await;
-            report(compared);
-        } else {
-            report(self.track_without_networks(sockets).await);
+        let mut devices = observed.namespaces.values().flat_map(|there| there.vxlans.values());
+        if !devices.any(|device| device.shape.origin == Origin::Host) {
+            self.clean_up_without_networks(sockets).await;
         }
+        self.untracked.verify(sockets).await;
     }
 
-    async fn ensure_notrack(
-        &mut self,
-        sockets: &mut Connections,
-        port: u16,
-    ) -> Result<(), NetlinkError> {
-        let host = sockets.host.try_clone()?;
-        let is_exempt = sockets.outside().await?.1.ensure_notrack(&host, port).await?;
-        self.untracked = is_exempt.then_some(port);
-        Ok(())
-    }
-
-    async fn restore_notrack(
-        &mut self,
-        sockets: &mut Connections,
-        port: u16,
-    ) -> Result<(), NetlinkError> {
-        // If the VXLAN port is exempt from conntrack, check again that this is safe. The host may
-        // have gained firewall rules that need conntrack, in which case the exemption is removed.
-        if self.untracked == Some(port) { self.ensure_notrack(sockets, port).await } else { Ok(()) }
-    }
-
-    async fn track_without_networks(
-        &mut self,
-        sockets: &mut Connections,
-    ) -> Result<(), NetlinkError> {
-        if sockets.has_networks()? {
-            return Ok(());
+    async fn clean_up_without_networks(&mut self, sockets: &mut Connections) {
+        match sockets.has_networks() {
+            Ok(true) => {}
+            Ok(false) => {
+                super::peer_counters::remove(sockets).await;
+                self.untracked.set_vxlan_port(sockets, None).await;
+            }
+            Err(error) => tracing::warn!(%error, "cannot list the host's networks"),
         }
-        super::peer_counters::remove(sockets).await;
-        self.untracked = None;
-        sockets.outside().await?.1.remove_table(untracked::TABLE).await
-    }
-}
-
-/// Logs the error without failing, because VXLAN traffic also works without the exemption.
-fn report(outcome: Result<(), NetlinkError>) {
-    if let Err(error) = outcome {
-        tracing::warn!(%error, "cannot update the conntrack exemption for VXLAN");
     }
 }

@@ -107,7 +107,8 @@ impl Executor {
         self.sync_filters(planner).await;
         let has_return_path = self.filters.lifecycle(&return_path::SPEC).has_filters();
         self.access.ensure(&mut self.connections, planner, has_return_path, verify).await;
-        self.wireguard_source.apply(&mut self.connections, planner.local_address()).await;
+        let (own, untracked) = (planner.local_address(), &mut self.netfilter.untracked);
+        self.wireguard_source.apply(&mut self.connections, own, untracked).await;
     }
 
     /// Checks that this host can load the eBPF programs that route replies, and that these ports

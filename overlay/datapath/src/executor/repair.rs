@@ -44,6 +44,7 @@ impl Executor {
     pub async fn shut_down(&mut self) {
         self.filters.disable_fast_path();
         self.stop_counting().await;
+        self.netfilter.untracked.set_wireguard(&mut self.connections, None).await;
         let removed =
             async { self.connections.outside().await?.1.remove_table(wireguard::TABLE).await };
         if let Err(error) = removed.await {
@@ -56,6 +57,13 @@ impl Executor {
     #[doc(hidden)]
     pub fn set_engine_socket(&mut self, path: Option<PathBuf>) {
         self.forwarding.engine_socket = path;
+    }
+
+    /// Tracks the tunnels' packets again if the host's firewall now needs that. Call it when other
+    /// programs' rules change.
+    #[doc(hidden)]
+    pub async fn verify_conntrack_exemption(&mut self) {
+        self.netfilter.untracked.verify(&mut self.connections).await;
     }
 
     /// Updates the firewall and routing rules whose place depends on other programs' rules. Call it

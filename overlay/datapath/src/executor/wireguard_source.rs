@@ -1,10 +1,13 @@
-//! Finds the WireGuard peers to which the host's routes would send from another address.
+//! Finds the WireGuard peers to which the host's routes would send from another address, and offers
+//! the flows of the other peers for an exemption from conntrack.
 
 use std::net::IpAddr;
 
 use weft_planner::wireguard::Wireguard;
 
+use super::untracked::Untracked;
 use crate::connections::Connections;
+use crate::firewall::untracked::WireguardFlows;
 use crate::firewall::wireguard;
 use crate::kernel::route;
 
@@ -24,17 +27,25 @@ impl WireguardSource {
     }
 
     /// `own` is the host's address on the underlay.
-    pub(super) async fn apply(&mut self, sockets: &mut Connections, own: IpAddr) {
+    pub(super) async fn apply(
+        &mut self,
+        sockets: &mut Connections,
+        own: IpAddr,
+        untracked: &mut Untracked,
+    ) {
         if std::mem::replace(&mut self.is_applied, true) {
             return;
         }
+        let mut direct = Vec::new();
         let applied = async {
             let (host, firewall) = sockets.outside().await?;
             let mut diverted = Vec::new();
             for peer in self.peers.iter().filter(|peer| peer.is_ipv4() == own.is_ipv4()) {
                 let source = route::resolve(host, *peer, None).await?.and_then(|it| it.source);
-                if source.is_some_and(|source| source != own) {
-                    diverted.push(*peer);
+                match source {
+                    Some(source) if source == own => direct.push(*peer),
+                    Some(_) => diverted.push(*peer),
+                    None => {}
                 }
             }
             wireguard::set_source(firewall, (own, self.port), &diverted).await
@@ -42,5 +53,6 @@ impl WireguardSource {
         if let Err(error) = applied.await {
             tracing::warn!(%error, "cannot set the source address of WireGuard's packets");
         }
+        untracked.set_wireguard(sockets, WireguardFlows::new((own, self.port), direct)).await;
     }
 }

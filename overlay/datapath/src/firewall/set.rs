@@ -95,6 +95,12 @@ impl Set {
         Self { elements, ..Self::new(key, 0) }
     }
 
+    /// `{ type KEY; size LIMIT; elements = { … } }`. With a limit, the kernel selects a hash table
+    /// of a fixed size, whose lookups are cheaper.
+    pub(super) fn bounded(key: DataType, keys: Vec<Vec<u8>>, limit: u32) -> Self {
+        Self::of(key, keys).with(|it| it.nest(9, Attributes::default().number(1, limit)))
+    }
+
     /// `{ type ipv4_addr; counter; elements = { … } }`.
     pub(super) fn counting(family: Family, keys: Vec<Vec<u8>>) -> Self {
         let counter = Attributes::default().text(1, "counter").nest(2, Attributes::default());

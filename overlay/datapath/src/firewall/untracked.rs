@@ -1,30 +1,43 @@
-//! Exempts VXLAN packets from conntrack. Each container connection would otherwise get its own
-//! entry, which costs CPU time and fills the host's conntrack table.
+//! Exempts tunnel packets from conntrack, which costs CPU time. With VXLAN, each container
+//! connection would also get its own entry, and fill the host's conntrack table.
 //!
 //! ```text
 //! table inet weft-tunnels {
 //!   chain incoming {
-//!     type filter hook prerouting priority raw; udp dport PORT fib daddr type local notrack
+//!     type filter hook prerouting priority raw
+//!     udp sport WIREGUARD udp dport WIREGUARD ip daddr OWN ip saddr @peers notrack accept
+//!     udp dport VXLAN fib daddr type local notrack
 //!   }
-//!   chain outgoing { type filter hook output priority raw; udp dport PORT notrack }
+//!   chain outgoing {
+//!     type filter hook output priority raw
+//!     udp sport WIREGUARD udp dport WIREGUARD ip saddr OWN ip daddr @peers notrack accept
+//!     udp dport VXLAN notrack
+//!   }
 //! }
 //! ```
 //! A stateful firewall might drop untracked packets. So tracking stays on if the host has such a
-//! firewall, has rules that may apply NAT to VXLAN packets, or has rules that cannot be read.
+//! firewall, has rules that may apply NAT to a tunnel's packets, or has rules that cannot be read.
 
 use std::fs;
 use std::io::{self, ErrorKind};
+use std::net::IpAddr;
 
-use super::expression::{Expressions, UDP};
+use super::expression::{Expressions, Field, Is, Side, UDP, Verdict};
 use super::message::{Attributes, Family};
 use super::reconcile::reconcile;
 use super::rule::{Chain, ChainId, Rule};
+use super::set::{self, DataType, Set};
 use super::table::{Hook, Table};
 use super::{Firewall, INPUT_HOOK, OUTPUT_HOOK, POSTROUTING_HOOK, PREROUTING_HOOK};
 use crate::kernel::error::NetlinkError;
 use crate::kernel::namespace::{Namespace, visit};
 
 pub(crate) const TABLE: &str = "weft-tunnels";
+const INCOMING: &str = "incoming";
+const OUTGOING: &str = "outgoing";
+const PEERS: &str = "peers";
+/// The size of the set of WireGuard peers, which is the largest cluster's.
+const PEERS_MAX: u32 = 4096;
 /// The table that Docker's nftables backend creates on every Swarm node. Its rules mention the
 /// VXLAN port, but match only the VNIs of Docker's own encrypted networks.
 const DOCKER_OVERLAY_TABLE: &str = "docker-overlay";
@@ -34,43 +47,111 @@ const RAW: i32 = -300;
 const STATES: [&[u8]; 3] = [b"ct\0", b"conntrack\0", b"state\0"];
 /// Byte patterns in an encoded rule that indicate an expression that may apply DNAT.
 const TRANSLATIONS: [&[u8]; 2] = [b"\0nat\0", b"\0DNAT\0"];
+/// The same for SNAT to a fixed address, which excludes masquerading.
+const SOURCE_TRANSLATIONS: [&[u8]; 2] = [b"\0nat\0", b"\0SNAT\0"];
 /// Byte patterns in an encoded rule that indicate that it may drop a packet: the verdict `drop` as
 /// a nested attribute, rejections, and map lookups, which can yield a verdict.
 const DROPS: [&[u8]; 4] =
     [&[12, 0, 2, 0, 8, 0, 1, 0, 0, 0, 0, 0], b"reject\0", b"REJECT\0", b"lookup\0"];
 
-fn table(port: u16) -> Table {
-    let mut table = Table::new(Family::Inet, TABLE);
-    let all = || Expressions::default().destination_port(UDP, port);
-    // On input, exempt only packets for this host, because forwarded packets may need NAT.
-    for (chain, number, own) in
-        [("incoming", PREROUTING_HOOK, all().local_destination()), ("outgoing", OUTPUT_HOOK, all())]
-    {
-        table.base_chain(chain, Hook::filter(number, RAW));
-        let notrack = own.push("notrack", Attributes::default());
-        table.rule(chain, &format!("weft tunnel port {port}"), notrack);
+/// The tunnels to exempt.
+#[derive(Debug, Default)]
+pub(crate) struct Tunnels {
+    pub(crate) vxlan_port: Option<u16>,
+    pub(crate) wireguard: Option<WireguardFlows>,
+}
+
+/// The flows between this host's WireGuard port and the same port of its peers.
+///
+/// Other packets for that port stay tracked. They can be replies to a masqueraded container, or
+/// come from a peer behind NAT.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct WireguardFlows {
+    own: IpAddr,
+    port: u16,
+    peers: Vec<IpAddr>,
+}
+
+impl WireguardFlows {
+    /// The peers have the address family of `own`. Returns `None` without peers.
+    pub(crate) fn new((own, port): (IpAddr, u16), mut peers: Vec<IpAddr>) -> Option<Self> {
+        peers.truncate(PEERS_MAX as usize);
+        (!peers.is_empty()).then_some(Self { own, port, peers })
     }
-    table
+
+    fn add_to(&self, table: &mut Table) {
+        const BOTH_PORTS: Field = Field::transport(0, 4);
+        let family = Family::of(self.own);
+        let peers = self.peers.iter().copied().map(set::octets).collect();
+        table.set(PEERS, Set::bounded(DataType::address(family), peers, PEERS_MAX));
+        let ports = self.port.to_be_bytes().repeat(2);
+        for (chain, own, peer) in [
+            (INCOMING, Side::Destination, Side::Source),
+            (OUTGOING, Side::Source, Side::Destination),
+        ] {
+            let flow = Expressions::default().transport(UDP).field(BOTH_PORTS, &ports);
+            let flow = flow.address(own, Is::Equal, self.own.into());
+            let exempt = notrack(flow.load_address(peer, family).among(PEERS));
+            table.rule(chain, "weft wireguard", exempt.verdict(Verdict::Accept));
+        }
+    }
+}
+
+impl Tunnels {
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.vxlan_port.is_none() && self.wireguard.is_none()
+    }
+
+    /// Both tunnels share the chains, because a base chain costs more than these rules.
+    fn table(&self) -> Table {
+        let mut table = Table::new(Family::Inet, TABLE);
+        if self.is_empty() {
+            return table;
+        }
+        table.base_chain(INCOMING, Hook::filter(PREROUTING_HOOK, RAW));
+        table.base_chain(OUTGOING, Hook::filter(OUTPUT_HOOK, RAW));
+        if let Some(flows) = &self.wireguard {
+            flows.add_to(&mut table);
+        }
+        if let Some(port) = self.vxlan_port {
+            let all = || Expressions::default().destination_port(UDP, port);
+            // On input, exempt only packets for this host, because forwarded packets may need NAT.
+            for (chain, own) in [(INCOMING, all().local_destination()), (OUTGOING, all())] {
+                table.rule(chain, &format!("weft tunnel port {port}"), notrack(own));
+            }
+        }
+        table
+    }
+}
+
+fn notrack(matching: Expressions) -> Expressions {
+    matching.push("notrack", Attributes::default())
 }
 
 impl Firewall {
-    /// Exempts the VXLAN port from conntrack if that is safe, and otherwise removes the exemption.
-    /// Returns whether the port is exempt.
+    /// Removes from `tunnels` those that need conntrack, and exempts exactly the rest.
     pub(crate) async fn ensure_notrack(
         &mut self,
         host: &Namespace,
-        port: u16,
-    ) -> Result<bool, NetlinkError> {
-        if has_legacy_rules(host)?
-            || self.is_stateful().await?
-            || self.watches_tunnels(port).await?
-        {
-            return self.remove_table(TABLE).await.map(|()| false);
+        tunnels: &mut Tunnels,
+    ) -> Result<(), NetlinkError> {
+        if !tunnels.is_empty() && (has_legacy_rules(host)? || self.is_stateful().await?) {
+            *tunnels = Tunnels::default();
         }
-        reconcile(self, &table(port)).await.map(|_| true)
+        if let Some(port) = tunnels.vxlan_port
+            && self.watches_tunnels(port).await?
+        {
+            tunnels.vxlan_port = None;
+        }
+        if let Some(flows) = &tunnels.wireguard
+            && self.tracks_wireguard(flows.port).await?
+        {
+            tunnels.wireguard = None;
+        }
+        reconcile(self, &tunnels.table()).await.map(drop)
     }
 
-    /// Whether the host's firewall has a rule for outgoing packets to this VXLAN port.
+    /// Whether the host's firewall has a rule for outgoing packets to this port.
     pub(crate) async fn watches_tunnels(&mut self, port: u16) -> Result<bool, NetlinkError> {
         // A rule matches if it mentions the port, or if it may redirect tunnel packets with DNAT.
         // Only DNAT rules directly in an output base chain count. This excludes the DNAT rules of
@@ -119,8 +200,17 @@ impl Firewall {
 
     /// Whether the host's input or output rules use conntrack state.
     async fn is_stateful(&mut self) -> Result<bool, NetlinkError> {
-        let uses_state = |_: &Chain, rule: &[u8]| STATES.iter().any(|state| has(rule, state));
         Ok(self.find_rule(&[INPUT_HOOK, OUTPUT_HOOK], uses_state).await?.is_some())
+    }
+
+    /// Whether rules other than the input and output rules may need conntrack for WireGuard.
+    /// Masquerading does not, because the exempt packets already have their route's source address.
+    async fn tracks_wireguard(&mut self, port: u16) -> Result<bool, NetlinkError> {
+        let translates =
+            |_: &Chain, rule: &[u8]| SOURCE_TRANSLATIONS.iter().any(|one| has(rule, one));
+        Ok(self.watches_tunnels(port).await?
+            || self.find_rule(&[PREROUTING_HOOK, POSTROUTING_HOOK], uses_state).await?.is_some()
+            || self.find_rule(&[POSTROUTING_HOOK], translates).await?.is_some())
     }
 
     /// Finds the chain of a third-party IP rule that is reachable from these hooks, and matches
@@ -174,6 +264,10 @@ impl Firewall {
 
 pub(super) fn is_ours(table: &str) -> bool {
     table == super::TABLE || table.starts_with("weft-")
+}
+
+fn uses_state(_: &Chain, rule: &[u8]) -> bool {
+    STATES.iter().any(|state| has(rule, state))
 }
 
 fn may_drop(_: &Chain, rule: &[u8]) -> bool {

@@ -44,11 +44,11 @@ use table::{Row, Table};
 const PART_MAX: Duration = Duration::from_secs(1800);
 
 const USAGE: &str = "\
-usage: bench --weft PROGRAM [--baseline PROGRAM] [--markdown FILE] [--only PART]...
+usage: bench --weft PROGRAM [--baseline PROGRAM] [--markdown FILE] [--only|--skip PART]...
        bench --weft PROGRAM --path NAME,CLIENT_NETNS,SERVER_NETNS,ADDRESS:PORT...
 parts: entries attach peers addresses race paths policy idle metrics insight background trace
        networks page strangers docker names forwarding maps services cni repair failover
-       half-failures probing observation projects scale";
+       half-failures probing observation projects encryption scale";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Part {
@@ -79,11 +79,12 @@ enum Part {
     Probing,
     Observation,
     Projects,
+    Encryption,
     Scale,
 }
 
 /// The parts of the benchmark and their names, in the order of the result table.
-const PARTS: [(&str, Part); 28] = [
+const PARTS: [(&str, Part); 29] = [
     ("entries", Part::Entries),
     ("attach", Part::Attach),
     ("peers", Part::Peers),
@@ -111,6 +112,7 @@ const PARTS: [(&str, Part); 28] = [
     ("probing", Part::Probing),
     ("observation", Part::Observation),
     ("projects", Part::Projects),
+    ("encryption", Part::Encryption),
     ("scale", Part::Scale),
 ];
 
@@ -142,7 +144,7 @@ fn main() -> ExitCode {
 
 fn arguments(mut given: impl Iterator<Item = String>) -> anyhow::Result<Arguments> {
     let (mut weft, mut markdown, mut parts, mut paths) = (None, None, Vec::new(), Vec::new());
-    let mut baseline = None;
+    let (mut baseline, mut skipped) = (None, Vec::new());
     while let Some(flag) = given.next() {
         let value = given.next().with_context(|| format!("`{flag}` needs a value"))?;
         match flag.as_str() {
@@ -150,19 +152,23 @@ fn arguments(mut given: impl Iterator<Item = String>) -> anyhow::Result<Argument
             "--baseline" => baseline = Some(PathBuf::from(value)),
             "--markdown" => markdown = Some(PathBuf::from(value)),
             "--path" => paths.push(race::prepared::Path::parse(&value)?),
-            "--only" => {
-                let known = PARTS.iter().find(|(name, _)| *name == value);
-                parts.push(*known.with_context(|| format!("no part is named `{value}`"))?);
-            }
+            "--only" => parts.push(part_named(&value)?),
+            "--skip" => skipped.push(part_named(&value)?),
             _ => anyhow::bail!("`{flag}` is unknown"),
         }
     }
     if parts.is_empty() && paths.is_empty() {
         parts.extend(PARTS);
     }
+    parts.retain(|part| !skipped.contains(part));
     let weft = weft.context("`--weft` is missing")?;
     let weft = weft.canonicalize().with_context(|| format!("program `{}`", weft.display()))?;
     Ok(Arguments { weft, baseline, markdown, parts, paths })
+}
+
+fn part_named(name: &str) -> anyhow::Result<(&'static str, Part)> {
+    let known = PARTS.into_iter().find(|(known, _)| *known == name);
+    known.with_context(|| format!("no part is named `{name}`"))
 }
 
 fn run(arguments: Arguments) -> anyhow::Result<()> {
@@ -250,6 +256,7 @@ async fn one(part: Part, beds: Fixtures, baseline: Option<PathBuf>) -> anyhow::R
         Part::Probing => background::measure_probing().await,
         Part::Observation => race::observation::measure().await,
         Part::Projects => race::projects::measure(baseline).await,
+        Part::Encryption => race::encryption::measure().await,
         Part::Scale => scale::measure(&beds).await,
     }
 }

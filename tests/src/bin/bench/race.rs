@@ -7,6 +7,7 @@
 mod contenders;
 mod courses;
 mod cpu_time;
+pub(crate) mod encryption;
 pub(crate) mod observation;
 pub(crate) mod paths;
 mod picture;
@@ -48,7 +49,7 @@ pub(crate) async fn measure() -> anyhow::Result<Vec<Row>> {
 
 async fn race() -> anyhow::Result<Vec<Row>> {
     let (bare_hosts, bare) = contenders::bare().await?;
-    let (mut docker, overlay) = contenders::docker().await?;
+    let (mut docker, overlay) = contenders::docker(&[]).await?;
     let (_engines, weft) = contenders::docker_on_weft().await?;
     let lanes: Vec<_> = NAMES.into_iter().zip([&bare, &overlay, &weft]).collect();
     let times = cpu_time::measure(&lanes).await?;

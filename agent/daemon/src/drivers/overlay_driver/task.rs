@@ -253,6 +253,7 @@ impl OverlayTask {
                 () = sleep_until(refresh.due()) => {
                     let start = Instant::now();
                     self.executor.adapt_to_host().await;
+                    self.executor.verify_conntrack_exemption().await;
                     self.executor.refresh_fast_path().await;
                     refresh.ran(start, Instant::now());
                 }

@@ -71,8 +71,9 @@ pub(crate) async fn weft(more: &[&str]) -> anyhow::Result<(Testbed, NamespacePai
     Ok((testbed, lane))
 }
 
-/// Docker's own overlay: two engines in a Swarm, and no Weft.
-pub(crate) async fn docker() -> anyhow::Result<(Docker, NamespacePair)> {
+/// Docker's own overlay: two engines in a Swarm, and no Weft. `more` goes to `docker network
+/// create`.
+pub(crate) async fn docker(more: &[&str]) -> anyhow::Result<(Docker, NamespacePair)> {
     let mut docker = Docker::hosts(2).await;
     docker.start(&[]).await;
     let [first, second] = [0, 1].map(|host| docker.testbed.hosts[host].address().to_string());
@@ -82,7 +83,7 @@ pub(crate) async fn docker() -> anyhow::Result<(Docker, NamespacePair)> {
     let join = ["swarm", "join", "--token", &secret, "--advertise-addr", &second, &first];
     worker.docker(&join).done();
     let create = ["network", "create", "--driver", "overlay", "--attachable"];
-    manager.docker(&[&create[..], &["--subnet", SUBNET, NETWORK]].concat()).done();
+    manager.docker(&[&create[..], more, &["--subnet", SUBNET, NETWORK]].concat()).done();
     let [near, far] = [manager, worker].map(|engine| engine.run(&["--network", NETWORK]));
     let lane = between(&[near.sandbox(), far.sandbox()], far.addresses(NETWORK)[0])?;
     Ok((docker, lane))
@@ -99,7 +100,10 @@ pub(crate) async fn docker_on_weft() -> anyhow::Result<(Docker, NamespacePair)> 
     Ok((docker, lane))
 }
 
-fn between(sandboxes: &[Sandbox; 2], to: std::net::IpAddr) -> anyhow::Result<NamespacePair> {
+pub(super) fn between(
+    sandboxes: &[Sandbox; 2],
+    to: std::net::IpAddr,
+) -> anyhow::Result<NamespacePair> {
     let [near, far] = sandboxes.each_ref().map(|sandbox| sandbox.namespace().try_clone());
     Ok(NamespacePair { near: near?, far: far?, to, port: 0 })
 }
@@ -120,7 +124,7 @@ mod tests {
 
     #[tokio::test]
     async fn containers_on_dockers_overlay_reach_each_other() {
-        let (_docker, lane) = docker().await.expect("engines in a Swarm");
+        let (_docker, lane) = docker(&[]).await.expect("engines in a Swarm");
         lane.connect().expect("the far end answers");
     }
 }
