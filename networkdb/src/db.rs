@@ -10,6 +10,7 @@ mod history;
 mod keys;
 mod leave;
 mod lockout;
+mod mesh;
 mod networks;
 mod parts;
 mod source_addresses;

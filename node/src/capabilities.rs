@@ -22,6 +22,8 @@ pub enum Capability {
     EngineStatus,
     /// Answers the probes of unencrypted tunnels in the kernel, also while its agent is down.
     KernelProbeReplies,
+    /// Gossips with mesh nodes through WireGuard (ADR 101).
+    Mesh,
     /// Opens the ports of a service that publishes more than 64 (ADR 97).
     PortRanges,
     /// Resolves names within projects (ADR 93).
@@ -36,12 +38,13 @@ pub enum Capability {
 
 impl Capability {
     /// The capabilities of this release.
-    const ALL: [Self; 10] = [
+    const ALL: [Self; 11] = [
         Self::Archive,
         Self::AddedDockerFlag,
         Self::EncryptionDefault,
         Self::EngineStatus,
         Self::KernelProbeReplies,
+        Self::Mesh,
         Self::PortRanges,
         Self::ProjectNames,
         Self::ProjectPolicies,
@@ -57,6 +60,7 @@ impl Capability {
             Self::EncryptionDefault => "encryption_default",
             Self::EngineStatus => "engine_status",
             Self::KernelProbeReplies => "kernel_probe_replies",
+            Self::Mesh => "mesh",
             Self::PortRanges => "port_ranges",
             Self::ProjectNames => "project_names",
             Self::ProjectPolicies => "project_policies",

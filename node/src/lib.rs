@@ -25,6 +25,7 @@ pub mod catalog;
 mod codec;
 #[cfg(not(weft_program_only))]
 mod compat;
+mod config;
 #[doc(hidden)]
 pub mod conflicts;
 mod counters;
@@ -38,6 +39,8 @@ mod hostnames;
 mod joins;
 #[doc(hidden)]
 pub mod limits;
+#[doc(hidden)]
+pub mod mesh;
 mod node;
 mod orphans;
 #[doc(hidden)]
@@ -67,12 +70,13 @@ use weft_api::Definition;
 
 #[cfg(not(weft_program_only))]
 pub use compat::{Book, Output, dns_updates};
+pub use config::{NodeConfig, RestoreError};
 pub use definitions::first_host;
 pub use effect::Effect;
 #[doc(hidden)]
 pub use hostnames::is_hostname;
 pub use hostnames::{HOSTNAMES_TABLE, Hostnames, SERVES_MAX};
-pub use node::{AGENTS_CHANNEL, Node, NodeConfig, RestoreError};
+pub use node::{AGENTS_CHANNEL, Node};
 pub use reservations::{Expired, ReservationRequest};
 
 /// The built-in driver's name, which is the type of the networks whose data path Weft itself sets

@@ -3,67 +3,31 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use weft_api::{Boot, ClusterId, EndpointId, NetworkId, NodeId, Space};
+use weft_api::{EndpointId, NetworkId, NodeId, Space};
 use weft_collections::{SortedMap, SortedSet};
 use weft_ipam::{ClusterPools, Ipam};
 use weft_networkdb::{
-    ClaimId, Entry, FactKind, KeyRing, Member, MemberEvent, MemberState, NetworkDb, StreamInput,
+    ClaimId, Entry, FactKind, Member, MemberEvent, MemberState, NetworkDb, StreamInput,
 };
 
 use crate::catalog::{Catalog, Tracker};
+use crate::config::{NodeConfig, RestoreError};
 use crate::definitions::Draft;
 use crate::effect::Effect;
 use crate::endpoints::{Due, Endpoints, Requester, is_own};
 use crate::limits::{self, RecordLimit};
 use crate::peers::{PeerTable, Verdicts};
 use crate::readmission::{self, Readmission};
-use crate::tunnel_ends;
 use crate::voting::{self, Voting};
-use crate::{address_reuse, counters, descriptions, joins, policies, projects, services};
+use crate::{address_reuse, counters, descriptions, joins, mesh, policies, projects};
+use crate::{services, tunnel_ends};
 
 /// The channel number that marks messages between the address allocators of different nodes.
 const IPAM_CHANNEL: u8 = 1;
 /// The channel for messages between agents, which the node does not interpret.
 pub const AGENTS_CHANNEL: u8 = 2;
-
-/// A node's identity and settings.
-#[derive(Debug)]
-pub struct NodeConfig {
-    /// The cluster's id.
-    pub cluster: ClusterId,
-    /// This node's id.
-    pub node: NodeId,
-    /// Identifies this run of the agent, as opposed to earlier runs. The caller must already have
-    /// stored the value on disk.
-    pub boot: Boot,
-    /// This node's name.
-    pub name: String,
-    /// The address at which peers reach this node.
-    pub advertise: SocketAddr,
-    /// The cluster's keys.
-    pub keys: KeyRing,
-    /// Seed of every random choice.
-    pub seed: [u8; 32],
-    /// How long a released address stays unused before it is allocated again.
-    pub rest: Duration,
-}
-
-/// The reason that a node cannot start from its state file.
-#[derive(Debug, thiserror::Error)]
-pub enum RestoreError {
-    /// networkdb's state cannot be restored.
-    #[error(transparent)]
-    Db(#[from] weft_networkdb::RestoreError),
-    /// The address allocator's state cannot be restored.
-    #[error(transparent)]
-    Ipam(#[from] weft_ipam::RestoreError),
-    /// The stored record of an endpoint, of a container engine's network, or of an address
-    /// reservation cannot be decoded.
-    #[error("cannot decode a stored endpoint record: {0}")]
-    Endpoints(#[from] serde_json::Error),
-}
 
 /// The state machine of one node.
 #[derive(Debug)]
@@ -80,6 +44,7 @@ pub struct Node {
     pub(crate) can_enforce: bool,
     pub(crate) tracker: Tracker,
     pub(crate) voting: Voting,
+    pub(crate) mesh: mesh::Mesh,
     /// See [`tunnel_ends::report_swarm_nodes_down`].
     pub(crate) swarm_nodes_down: Vec<String>,
     pub(crate) readmission: Option<Readmission>,
@@ -121,9 +86,11 @@ impl Node {
         let endpoints = Endpoints::restore(kept)?;
         let quorum = voting::restore(id, &restored)?;
         let is_readmitted = of(Space::Node).any(|(_, key, _)| key == readmission::UNCHECKED);
+        let mut mesh = mesh::Mesh::restore(&restored);
         let mut db = NetworkDb::new(joins::db_config(config), restored, now)?;
         db.history().enable();
         crate::release::require_archive(&mut db);
+        mesh.read_own_record(&db, id);
         let voting = Voting::new(id, quorum, &mut db, now);
         let facts: Vec<_> = joins::IPAM_KINDS
             .into_iter()
@@ -146,6 +113,7 @@ impl Node {
             can_enforce: true,
             tracker,
             voting,
+            mesh,
             swarm_nodes_down,
             readmission: None,
             is_readmitted,
@@ -293,6 +261,7 @@ impl Node {
     /// Handles all expired timers.
     pub fn handle_timeout(&mut self, now: Instant) {
         readmission::handle_timeout(self, now);
+        mesh::handle_timeout(self, now);
         if self.db.poll_timeout().is_some_and(|(due, _)| due <= now) {
             self.db.handle_timeout(now);
         }
@@ -321,7 +290,8 @@ impl Node {
         let endpoints = self.endpoints.due.first().map(|(due, _)| *due);
         let (tracker, voting) = (self.tracker.poll_timeout(), self.voting.poll_timeout());
         let readmission = self.readmission.as_ref().and_then(|one| one.deadline);
-        [db, ipam, endpoints, tracker, voting, readmission].into_iter().flatten().min()
+        let mesh = self.mesh.poll_timeout();
+        [db, ipam, endpoints, tracker, voting, readmission, mesh].into_iter().flatten().min()
     }
 
     /// Returns the next effect, or `None` when all are drained.

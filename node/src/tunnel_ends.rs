@@ -14,13 +14,16 @@ use weft_networkdb::{
 };
 use weft_planner::wireguard::{Peer, PublicKey, Secret};
 
+use crate::mesh::endpoints::{ENDPOINTS_MAX, Endpoint};
 use crate::peers::Transport;
 use crate::voting::{Declaration, EngineRole, EngineStatus};
-use crate::{Effect, Node, capabilities, codec};
+use crate::{Effect, Node, capabilities, codec, mesh};
 
 /// The maximum size of a host's encoded tunnel record, in bytes. It leaves room for later releases
 /// to add fields.
 const FACT_BYTES_MAX: usize = 1024;
+/// The maximum size of the versions, ports, key and boot in a record, in bytes.
+const FIXED_BYTES_MAX: usize = 74;
 /// The most nodes that a Swarm manager reports as down, so that they fit in its record.
 const SWARM_NODES_DOWN_MAX: usize = 32;
 
@@ -87,6 +90,12 @@ pub(crate) struct Extension {
     /// The short ids of the members whose nodes the writer's Swarm reports as down.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     swarm_nodes_down: Vec<String>,
+    /// Where the writer can be reached, besides its advertised address (ADR 101).
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    endpoints: Vec<Endpoint>,
+    /// The writer does not relay for mesh pairs.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    no_relay: bool,
 }
 
 impl Extension {
@@ -94,6 +103,28 @@ impl Extension {
     pub(crate) fn decode(bytes: &[u8]) -> Self {
         serde_json::from_slice(bytes).unwrap_or_default()
     }
+
+    /// Omits the last endpoints if the result would exceed `room` bytes.
+    fn encode(mut self, room: usize) -> Vec<u8> {
+        loop {
+            let bytes = serde_json::to_vec(&self).expect("strings can be encoded");
+            if bytes.len() <= room || self.endpoints.pop().is_none() {
+                return bytes;
+            }
+        }
+    }
+}
+
+/// Returns a node's WireGuard key and port.
+pub(crate) fn end_of(db: &NetworkDb, node: NodeId) -> Option<EncryptedEnd> {
+    db.fact(FactKind::TUNNEL_END, node.as_bytes()).and_then(encrypted)
+}
+
+/// Returns the endpoints and the flag `no_relay` from a node's last record.
+pub(crate) fn mesh_fields(db: &NetworkDb, node: NodeId) -> (Vec<Endpoint>, bool) {
+    let extension = last_extension(db, node).map(Extension::decode).unwrap_or_default();
+    let valid = extension.endpoints.into_iter().filter(Endpoint::is_valid);
+    (valid.take(ENDPOINTS_MAX).collect(), extension.no_relay)
 }
 
 /// Returns a node's declaration, or `None` if its record has not arrived or is older than 0.4.0.
@@ -171,11 +202,16 @@ pub fn publish(
     let current = node.db().fact(FactKind::TUNNEL_END, &subject);
     let declaration = node.voting.declaration.clone();
     let boot = node.db().member(node.id()).map(|own| own.boot).unwrap_or_default();
+    let (endpoints, no_relay) = mesh::published(node);
     let extension = Extension {
         capabilities: capabilities::announcement(),
         swarm_nodes_down: node.swarm_nodes_down.clone(),
+        endpoints,
+        no_relay,
     };
-    let announcement = serde_json::to_vec(&extension).expect("strings can be encoded");
+    let declared_bytes = codec::encode(&(&declaration, &declaration.engine)).len();
+    let announcement =
+        extension.encode(FACT_BYTES_MAX.saturating_sub(FIXED_BYTES_MAX + declared_bytes));
     let is_known = declared(node.db(), node.id()).as_ref() == Some(&declaration)
         && extended(node.db(), node.id()) == Some((boot, announcement.as_slice()))
         && current

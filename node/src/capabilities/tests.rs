@@ -60,7 +60,7 @@ fn published_record() -> Vec<u8> {
 fn the_announcement_follows_the_fields_that_release_0_5_reads() {
     let announcement = concat!(
         r#"{"capabilities":["archive","added_docker_flag","encryption_default","engine_status","#,
-        r#""kernel_probe_replies","port_ranges","project_names","project_policies","#,
+        r#""kernel_probe_replies","mesh","port_ranges","project_names","project_policies","#,
         r#""single_services","vote_ranks"]}"#,
     );
     assert_eq!(published_record(), [&record_of_0_5(), announcement.as_bytes()].concat());
@@ -83,7 +83,7 @@ fn records_without_an_announcement_imply_the_capabilities_of_their_release() {
 
 #[test]
 fn unknown_capabilities_and_keys_are_ignored() {
-    let later = br#"{"paths":[{"relay":1}],"capabilities":["mesh","vote_ranks"]}"#;
+    let later = br#"{"paths":[{"relay":1}],"capabilities":["future","vote_ranks"]}"#;
     let record = [&record_of_0_5(), &later[..]].concat();
     assert_eq!(capabilities(Some(&record), BOOT), [Capability::VoteRanks]);
 }

@@ -1,0 +1,70 @@
+//! The database's part of an introduction, which precedes a mesh node's handshake (ADR 101).
+//!
+//! A mesh node's streams run inside WireGuard, which needs the current cluster key and a peer
+//! entry. A node that lacks either must get the key ring, or learn of its removal, without them.
+
+use std::net::SocketAddr;
+use std::time::Instant;
+
+use weft_api::NodeId;
+
+use crate::db::{Joining, NetworkDb};
+use crate::keys::KeysMessage;
+use crate::output::RolledBackBy;
+use crate::wire::codec;
+
+#[doc(hidden)]
+impl NetworkDb {
+    /// Returns whether an unfinished eviction forbids all communication with a node.
+    pub fn is_excluded_by_eviction(&self, node: NodeId) -> bool {
+        self.is_fenced(node)
+    }
+
+    /// Returns whether this node would admit a new node now.
+    pub fn admits_new_nodes(&self) -> bool {
+        self.is_shut().is_none() && !self.rolled_back && self.membership.roster().has_room()
+    }
+
+    /// Returns whether a peer has answered since this process started, and is not under suspicion.
+    pub fn is_in_contact(&self, node: NodeId) -> bool {
+        let is_alive = self.member(node).is_some_and(|it| it.state == crate::MemberState::Alive);
+        is_alive && !self.membership.roster().is_unheard(node)
+    }
+
+    /// Encodes the key ring for a peer. Returns `None` if no key was ever rotated, and during an
+    /// eviction, because the evicted host can claim any node id.
+    pub fn export_key_ring(&self) -> Option<Vec<u8>> {
+        if self.keyring.is_unrotated() || self.unfinished_eviction().is_some() {
+            return None;
+        }
+        let Ok(bytes) = codec::encode(&self.keyring.message()) else { return None };
+        Some(bytes)
+    }
+
+    /// Merges a peer's result of [`Self::export_key_ring`], unless a retirement separates the two
+    /// rings (ADR 75).
+    pub fn import_key_ring(&mut self, bytes: &[u8], now: Instant) {
+        let Ok(message @ KeysMessage::Ring { .. }) = codec::decode(bytes) else {
+            return self.counters.undecodable += 1;
+        };
+        if !self.lockout.separates(&self.keyring, &message) {
+            self.on_keys_message(None, message, now);
+            self.settle(now);
+        }
+    }
+
+    /// Handles a peer's report that this node was removed. As in a handshake, a removed node cannot
+    /// remove this one.
+    pub fn handle_removal_report(&mut self, by: NodeId, address: SocketAddr) {
+        if self.join == Joining::Idle && !self.is_forgotten(by) && !self.is_fenced(by) {
+            self.told_by = Some(address);
+            self.roll_back(RolledBackBy::Forgotten);
+        }
+    }
+
+    /// Dials all unreachable peers and join addresses without waiting for their backoff.
+    pub fn redial(&mut self, now: Instant) {
+        self.dialer.retry_now(now);
+        self.dial(now);
+    }
+}
