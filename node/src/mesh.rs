@@ -183,6 +183,11 @@ pub fn peers(node: &Node) -> Vec<MeshPeer> {
     contacts(node).iter().map(|contact| describe(node, contact)).collect()
 }
 
+/// Like [`peers`], with the members that form no mesh pair with this node.
+pub fn nodes(node: &Node) -> Vec<MeshPeer> {
+    all_contacts(node, |_, _| true).iter().map(|contact| describe(node, contact)).collect()
+}
+
 /// Describes this node as its peers see it. Returns `None` until it has a WireGuard key.
 pub fn own(node: &Node) -> Option<MeshPeer> {
     own_contact(node).map(|contact| describe(node, &contact))
@@ -231,17 +236,21 @@ fn has_key(db: &NetworkDb, key: Fingerprint) -> bool {
     db.key_ring().to_call_with().any(|(_, known)| known.fingerprint() == key)
 }
 
+fn contacts(node: &Node) -> Vec<Contact> {
+    all_contacts(node, is_mesh_pair)
+}
+
 /// Combines the members' records with the introductions. An introduction never replaces a recorded
 /// key, and replaces a member's address only if it comes from a later run of the agent.
-fn contacts(node: &Node) -> Vec<Contact> {
+fn all_contacts(node: &Node, selects: fn(IpAddr, IpAddr) -> bool) -> Vec<Contact> {
     let Some(own) = own_address(node).map(|own| own.ip()) else { return Vec::new() };
-    let is_paired = |id, address: SocketAddr| id != node.id() && is_mesh_pair(own, address.ip());
+    let is_wanted = |id, address: SocketAddr| id != node.id() && selects(own, address.ip());
     let mut all = SortedMap::new();
-    for member in node.db().members().filter(|it| !it.state.is_gone() && is_paired(it.id, it.addr))
+    for member in node.db().members().filter(|it| !it.state.is_gone() && is_wanted(it.id, it.addr))
     {
         all.extend(recorded_contact(node, member).map(|contact| (member.id, contact)));
     }
-    for contact in introduced(node).filter(|it| is_paired(it.node, it.address)) {
+    for contact in introduced(node).filter(|it| is_wanted(it.node, it.address)) {
         let recorded = node.db().member(contact.node).and_then(|it| recorded_contact(node, it));
         if recorded.is_none_or(|it| it.key == contact.key && it.boot < contact.boot) {
             all.insert(contact.node, contact.clone());
