@@ -44,6 +44,8 @@ pub mod mesh;
 mod node;
 mod orphans;
 #[doc(hidden)]
+pub mod paths;
+#[doc(hidden)]
 pub mod peers;
 #[doc(hidden)]
 pub mod policies;

@@ -9,11 +9,13 @@ mod tests;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use weft_api::mesh::is_mesh_pair;
 use weft_api::{Boot, Definition, NodeId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::{Member, MemberState, NetworkDb};
 use weft_planner::FailedHosts;
 
+use crate::paths::PathStatus;
 use crate::tunnel_ends;
 
 /// How long gossip must miss an agent before it counts as silent. Gossip misses an agent after 1 s
@@ -79,7 +81,7 @@ pub struct Verdicts {
 pub struct Path {
     /// The encapsulation.
     pub transport: Transport,
-    /// The destination of the outer packets.
+    /// The destination of the outer packets. A mesh pair's is in its [`PathStatus`] instead.
     pub endpoint: SocketAddr,
     /// `None` while the path is not probed, and until it has answered or timed out.
     pub verdict: Option<Verdict>,
@@ -199,7 +201,9 @@ impl Peer {
 
     /// Reads the peer's tunnel record. A path keeps its transport's verdict until it is probed.
     fn read_record(&mut self, db: &NetworkDb, id: NodeId, own: NodeId) {
-        let ports = tunnel_ends::ports_of(db, id).into_iter().filter(|_| id != own);
+        let is_mesh = db.member(own).is_some_and(|own| is_mesh_pair(own.addr.ip(), self.address));
+        let ports = tunnel_ends::ports_of(db, id).into_iter();
+        let ports = ports.filter(|(it, _)| id != own && (!is_mesh || *it == Transport::WireGuard));
         let paths = ports.map(|(transport, port)| Path {
             transport,
             endpoint: SocketAddr::new(self.address, port),
@@ -222,6 +226,8 @@ impl Peer {
 pub struct PeerTable {
     own: NodeId,
     peers: SortedMap<NodeId, Peer>,
+    /// The results of path selection, also for introduced peers that are no members yet.
+    mesh_paths: SortedMap<NodeId, PathStatus>,
     /// The revision of the member list at the last update.
     members_revision: Option<u64>,
     /// The members whose tunnel records have changed since the last update.
@@ -240,6 +246,15 @@ impl PeerTable {
     /// Looks up a member that has not left.
     pub fn get(&self, node: NodeId) -> Option<&Peer> {
         self.peers.get(&node)
+    }
+
+    /// Returns the path to a peer that forms a mesh pair with this node.
+    pub fn mesh_path(&self, node: NodeId) -> Option<&PathStatus> {
+        self.mesh_paths.get(&node)
+    }
+
+    pub(crate) fn set_mesh_paths(&mut self, paths: SortedMap<NodeId, PathStatus>) {
+        self.mesh_paths = paths;
     }
 
     /// Like [`Peer::state`]. A node that is not a member yet, or no longer, has no known fault.

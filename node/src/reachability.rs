@@ -4,6 +4,7 @@
 //! host reaches that host's kernel. The verdicts are local, and never change the membership. They
 //! are one input of the [table of peers](crate::peers).
 
+pub(crate) mod health;
 mod targets;
 #[cfg(test)]
 mod tests;
@@ -15,14 +16,13 @@ use weft_api::NodeId;
 use weft_collections::{SharedSort, SortedMap};
 
 use crate::peers::{Tunnel, Verdict, Verdicts};
+use health::Health;
 pub use targets::{Target, Targets};
 
 /// The interval between the probes of a tunnel that [is used](Target::is_used).
-const INTERVAL: Duration = Duration::from_millis(250);
+pub(crate) const INTERVAL: Duration = Duration::from_millis(250);
 /// With more such tunnels than this, the interval grows in proportion.
-const FAST_TUNNELS_MAX: usize = 10;
-/// The interval between probes after a miss.
-const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+pub(crate) const FAST_TUNNELS_MAX: usize = 10;
 /// The minimum interval between the probes that an agent answers.
 const AGENT_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum interval for any other tunnel. All of those share one probe per second.
@@ -30,23 +30,12 @@ const UNUSED_INTERVAL: Duration = Duration::from_secs(5);
 /// The most probes that are sent at once, and the pause after them.
 const BURST_MAX: usize = 24;
 const BURST_PAUSE: Duration = Duration::from_millis(25);
-/// A verdict needs this many unanswered probes, so that a stalled agent accuses no peer.
-const MISSES: u32 = 6;
 /// The least silence after which a kernel counts as unreachable.
-const KERNEL_TIMEOUT: Duration = Duration::from_millis(500);
+pub(crate) const KERNEL_TIMEOUT: Duration = Duration::from_millis(500);
 /// The same for an agent, which can stall or restart.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(7);
-/// Longer round trips do not raise the timeout, and may be caused by a stall of this agent.
-const ROUND_TRIP_MAX: Duration = Duration::from_millis(750);
 /// Later replies are ignored.
-const REPLY_AGE_MAX: Duration = Duration::from_secs(10);
-/// The silence after which a tunnel is [`Verdict::Down`].
-const DOWN_AFTER: Duration = Duration::from_secs(3);
-/// For how long a host must answer before it is used again. Each flap doubles this.
-const HOLD_MIN: Duration = Duration::from_secs(1);
-const HOLD_MAX: Duration = Duration::from_secs(30);
-/// A tunnel flaps if it fails this soon after it was used again.
-const FLAP_WINDOW: Duration = Duration::from_secs(10);
+pub(crate) const REPLY_AGE_MAX: Duration = Duration::from_secs(10);
 /// A host is lost after this many unanswered probes of its gossip port, which span at least 30 s.
 /// Probes are counted instead of time, because this agent may have been stalled.
 const LOST_AFTER_PROBES: u32 = 7;
@@ -84,22 +73,7 @@ struct Path {
     last_probe: Option<Instant>,
     /// Whether the last reply came from the kernel. `None` before the first reply.
     is_kernel: Option<bool>,
-    round_trip: Duration,
-    /// The number of probes since the last reply, and the time of the first one.
-    misses: Option<(u32, Instant)>,
-    state: State,
-    hold: Duration,
-    /// A reply has arrived, possibly at the previous agent.
-    has_replied: bool,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
-    /// With the end of the last avoidance.
-    Used(Option<Instant>),
-    Silent,
-    /// With the time of the first reply.
-    Recovering(Instant),
+    health: Health,
 }
 
 impl Reachability {
@@ -141,12 +115,10 @@ impl Reachability {
         let age = Duration::from_millis(self.millis(now).wrapping_sub(id as u32).into());
         let path = self.paths.get_mut(&((id >> u32::BITS) as u32));
         let Some(path) = path.filter(|_| age <= REPLY_AGE_MAX) else { return };
-        let earlier = if path.is_kernel.is_some() { path.round_trip } else { age };
-        path.round_trip = ((earlier * 7 + age.min(ROUND_TRIP_MAX)) / 8).min(ROUND_TRIP_MAX);
-        (path.is_kernel, path.misses, path.has_replied) = (Some(is_kernel), None, true);
-        if path.state == State::Silent {
-            path.state = State::Recovering(now);
+        if path.is_kernel.replace(is_kernel).is_none() {
+            path.health.assume_round_trip(age);
         }
+        path.health.on_reply(age, now);
         self.gossip_misses.remove(&path.tunnel.node);
     }
 
@@ -156,7 +128,7 @@ impl Reachability {
         // If only the agent answers a tunnel's probes, their loss says nothing about the host.
         let paths = self.paths.values_mut().filter(|path| !is_silent && path.tunnel.node == node);
         for path in paths.filter(|path| path.is_kernel == Some(false)) {
-            path.misses.take_if(|_| matches!(path.state, State::Used(_)));
+            path.health.excuse_misses();
         }
         let misses = self.gossip_misses.entry(node).or_default();
         *misses = if is_silent { misses.saturating_add(1) } else { 0 };
@@ -166,7 +138,10 @@ impl Reachability {
     /// Updates the verdicts, and returns the probes to send. Pass all received replies first.
     pub fn handle_timeout(&mut self, now: Instant) -> Vec<Probe> {
         let (start, millis) = (self.start, u64::from(self.millis(now)));
-        self.paths.values_mut().for_each(|path| path.update_state(now));
+        for Path { is_kernel, health, .. } in self.paths.values_mut() {
+            health
+                .update(if *is_kernel == Some(true) { KERNEL_TIMEOUT } else { AGENT_TIMEOUT }, now);
+        }
         let mut due: Vec<_> = self.paths.iter_mut().filter(|it| it.1.due(start) <= now).collect();
         if due.is_empty() || now < self.not_before {
             return Vec::new();
@@ -174,8 +149,8 @@ impl Reachability {
         self.not_before = now + BURST_PAUSE;
         due.shared_sort_by_key(|(_, path)| path.due(start));
         let probes = due.into_iter().take(BURST_MAX).map(|(token, path)| {
-            let (count, since) = path.misses.unwrap_or((0, now));
-            (path.misses, path.last_probe) = (Some((count.saturating_add(1), since)), Some(now));
+            path.health.on_probe(now);
+            path.last_probe = Some(now);
             let id = u64::from(*token) << u32::BITS | millis;
             Probe { tunnel: path.tunnel, target: path.target, id }
         });
@@ -191,7 +166,7 @@ impl Reachability {
     pub fn verdicts(&self, now: Instant) -> Verdicts {
         let mut all = Verdicts::default();
         for path in self.paths.values() {
-            let Some(verdict) = path.verdict(now) else { continue };
+            let Some(verdict) = path.health.verdict(now) else { continue };
             all.tunnels.insert(path.tunnel, verdict);
         }
         let lost = self.gossip_misses.iter().filter(|(_, misses)| **misses >= LOST_AFTER_PROBES);
@@ -221,18 +196,13 @@ impl Path {
     /// Continues with the previous agent's verdict, so that a restart changes no backend.
     fn new(tunnel: Tunnel, target: Target) -> Self {
         let has_replied = target.stored == Some(Verdict::Up);
-        let is_failing = target.stored.is_some() && !has_replied;
         Self {
             tunnel,
             target,
             interval: INTERVAL,
             last_probe: None,
             is_kernel: (has_replied || target.is_used && target.expects_kernel).then_some(true),
-            round_trip: Duration::ZERO,
-            misses: None,
-            state: if is_failing { State::Silent } else { State::Used(None) },
-            hold: HOLD_MIN,
-            has_replied,
+            health: Health::new(target.stored),
         }
     }
 
@@ -240,44 +210,12 @@ impl Path {
     /// interval since `start`, so that one wake-up serves all tunnels.
     fn due(&self, start: Instant) -> Instant {
         let Some(last) = self.last_probe else { return start };
-        let retry = match self.misses.filter(|_| self.state != State::Silent) {
-            Some(_) if self.is_kernel != Some(true) => Some(AGENT_INTERVAL),
-            Some((1, _)) => Some(RETRY_INTERVAL + self.round_trip * 2),
-            Some(_) => Some(RETRY_INTERVAL),
-            None => None,
-        };
+        let retry = self.health.retry_interval();
+        let retry = retry.map(|it| if self.is_kernel == Some(true) { it } else { AGENT_INTERVAL });
         let least = if self.is_kernel == Some(false) { AGENT_INTERVAL } else { INTERVAL };
         let interval = self.interval.max(least);
         let phase = last.saturating_duration_since(start).as_nanos() % interval.as_nanos();
         let regular = last + interval - Duration::from_nanos(phase as u64);
         retry.map_or(regular, |retry| regular.min(last + retry))
-    }
-
-    fn update_state(&mut self, now: Instant) {
-        let timeout = if self.is_kernel == Some(true) { KERNEL_TIMEOUT } else { AGENT_TIMEOUT };
-        let is_silent = self.misses.is_some_and(|(count, since)| {
-            count >= MISSES && now >= since + timeout.max(self.round_trip * 4)
-        });
-        self.state = match self.state {
-            State::Used(since) if is_silent => {
-                let flaps = since.is_some_and(|since| now < since + FLAP_WINDOW);
-                self.hold = if flaps { HOLD_MAX.min(self.hold * 2) } else { HOLD_MIN };
-                State::Silent
-            }
-            State::Recovering(_) if is_silent => State::Silent,
-            State::Recovering(since) if now >= since + self.hold => State::Used(Some(now)),
-            state @ (State::Used(_) | State::Silent | State::Recovering(_)) => state,
-        };
-    }
-
-    fn verdict(&self, now: Instant) -> Option<Verdict> {
-        let is_down = self.misses.is_some_and(|(_, since)| now >= since + DOWN_AFTER);
-        Some(match self.state {
-            State::Used(_) if !self.has_replied => return None,
-            State::Used(_) => Verdict::Up,
-            State::Silent if is_down => Verdict::Down,
-            State::Recovering(_) if self.hold > HOLD_MIN * 2 => Verdict::Flapping,
-            State::Silent | State::Recovering(_) => Verdict::Silent,
-        })
     }
 }

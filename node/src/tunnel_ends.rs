@@ -7,6 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
+use weft_api::mesh::is_mesh_pair;
 use weft_api::{Boot, NodeId};
 use weft_collections::SortedMap;
 use weft_networkdb::{
@@ -14,6 +15,7 @@ use weft_networkdb::{
 };
 use weft_planner::wireguard::{Peer, PublicKey, Secret};
 
+use crate::mesh::MeshPeer;
 use crate::mesh::endpoints::{ENDPOINTS_MAX, Endpoint};
 use crate::peers::Transport;
 use crate::voting::{Declaration, EngineRole, EngineStatus};
@@ -257,7 +259,8 @@ pub fn encrypted_ends(node: &Node) -> BTreeMap<NodeId, EncryptedEnd> {
     facts.filter_map(end).collect()
 }
 
-/// Returns the members that support encryption, by public key, for the data path planner.
+/// Returns the members that support encryption and the introduced peers, by public key, for the
+/// data path planner.
 ///
 /// A host that lost its disk and rejoined appears as two members with the same address. Only one is
 /// returned: alive is preferred to suspect, and suspect to failed. In a tie, the member that
@@ -273,7 +276,8 @@ pub fn encrypted_peers(node: &Node) -> BTreeMap<PublicKey, Peer> {
     let preshared = Secret::from_bytes(node.db().key_ring().primary().1.tunnel_secret());
     let mut ends: SortedMap<IpAddr, (u8, EncryptedEnd, SocketAddr)> = SortedMap::new();
     let rank = |(absence, end, _): &(u8, EncryptedEnd, SocketAddr)| (*absence, Reverse(end.told));
-    for member in node.db().members().filter(|member| Some(member.addr.ip()) != own) {
+    let is_direct = |ip| own.is_none_or(|own| own != ip && !is_mesh_pair(own, ip));
+    for member in node.db().members().filter(|member| is_direct(member.addr.ip())) {
         let end = node.db().fact(FactKind::TUNNEL_END, member.id.as_bytes()).and_then(encrypted);
         let path =
             node.peers().get(member.id).and_then(|it| it.selected_path(Transport::WireGuard));
@@ -289,7 +293,12 @@ pub fn encrypted_peers(node: &Node) -> BTreeMap<PublicKey, Peer> {
     let peer = |(vtep, (_, end, endpoint)): (IpAddr, (u8, EncryptedEnd, SocketAddr))| {
         (PublicKey::from_bytes(end.key), Peer { vtep, endpoint, preshared: preshared.clone() })
     };
-    ends.into_iter().map(peer).collect()
+    let paired = mesh::peers(node).into_iter().map(|MeshPeer { key, address, port, .. }| {
+        let (endpoint, preshared) = (SocketAddr::new(address, port), preshared.clone());
+        (PublicKey::from_bytes(key), Peer { vtep: address, endpoint, preshared })
+    });
+    // A node that has become a mesh node is introduced before its member record changes.
+    ends.into_iter().map(peer).chain(paired).collect()
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ mod connection;
 mod event;
 mod finding;
 mod outage;
+mod path;
 mod service;
 mod subject;
 mod trace;
@@ -34,6 +35,7 @@ pub use finding::{
     NodeReport, SharedFinding,
 };
 pub use outage::{Exit, ExpectedService, ExpectedServices, OutageCause, ServiceOutage};
+pub use path::{PathKind, PathReason, PathView};
 pub use service::{BackendView, ContainerFaults, ContainerView, ServiceView};
 pub use subject::{Subject, SubjectKind};
 pub use trace::{
@@ -111,6 +113,15 @@ impl Views<'_> {
     /// Lists the failed nodes and the capacity that they hold.
     pub async fn failed_nodes(self) -> Called<FailedNodes> {
         self.0.get(Target::new("/cluster/failed")).await
+    }
+
+    /// Lists this node's paths to the peers with which it forms a mesh pair.
+    pub async fn paths(self) -> Called<Vec<PathView>> {
+        match self.0.get(Target::new("/paths")).await {
+            // An agent of release 0.5.0 lacks the route, and has no mesh nodes.
+            Err(ClientError::Refused(error)) if error.kind == ErrorKind::NotFound => Ok(Vec::new()),
+            response => response,
+        }
     }
 
     /// Returns the memory and the limits of this node's eBPF maps.

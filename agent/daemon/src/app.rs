@@ -435,6 +435,7 @@ async fn start_maintenance(controller: &Controller, catalog: CatalogHandle, task
     tasks.supervise("firewalld", &(), |(), _| crate::host::firewalld::maintain_zone());
     tasks.supervise("uplink", uplink, |this, _| this.monitor());
     tasks.supervise("WireGuard", wireguard, |this, _| this.maintain());
+    tasks.supervise("mesh paths", &wireguard.paths, |this, _| this.run());
     let parts = (enforcer.clone(), controller.access_changes.clone(), catalog);
     tasks.supervise("policies", &parts, |(this, changes, catalog), _| async move {
         this.run(changes.subscribe(), catalog).await

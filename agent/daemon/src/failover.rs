@@ -1,5 +1,6 @@
 //! Probes the paths to the peers, and passes the verdicts to the table of peers (ADR 79 and 88).
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,13 +10,16 @@ use weft_agent_client::views::{Severity, Topic};
 use weft_agent_prober::host_probe::HostProbe;
 use weft_agent_prober::tunnels::Tunnels;
 use weft_api::NodeId;
+use weft_api::mesh::is_mesh_pair;
 use weft_collections::SortedMap;
 use weft_networkdb::{Member, MemberState};
+use weft_node::Node;
 use weft_node::reachability::Targets;
 use weft_planner::FailedHosts;
 
 use crate::core::{Core, CoreHandle, Revision};
 use crate::drivers::overlay_driver::OverlayDriver;
+use crate::host::MeshPaths;
 use crate::runtime::settings::Settings;
 
 /// How long after its start an agent may need until it can receive the replies to its probes.
@@ -34,6 +38,7 @@ pub(crate) struct Failover {
     pub(crate) overlay: OverlayDriver,
     pub(crate) settings: Arc<Settings>,
     pub(crate) tunnels: Arc<Tunnels>,
+    pub(crate) paths: Arc<MeshPaths>,
 }
 
 impl Failover {
@@ -56,7 +61,10 @@ impl Failover {
     async fn refresh_targets(&self) -> Option<Revision> {
         let read = self.core.with_core(|core, _| (core.node().map(Targets::of), core.revision()));
         let (targets, revision) = read.await.ok()?;
-        self.tunnels.set_targets(targets.unwrap_or_default());
+        let targets = targets.unwrap_or_default();
+        let used = targets.tunnels.iter().filter(|(_, target)| target.is_used);
+        self.paths.set_used(&used.map(|(tunnel, _)| tunnel.node).collect());
+        self.tunnels.set_targets(targets);
         revision
     }
 
@@ -91,13 +99,19 @@ impl Failover {
             let pause = sleep(GOSSIP_PROBE_INTERVAL);
             let failed = self.core.with_node(|node, _| {
                 let failed = node.db().members().filter(|one| is_suspect(one));
-                failed.map(|one| (one.id, one.name.clone(), one.addr)).collect::<Vec<_>>()
+                let target = |one: &Member| (one.id, one.name.clone(), HostCheck::of(node, one));
+                failed.map(target).collect::<Vec<_>>()
             });
             let Self { tunnels, settings, .. } = &*self;
-            let probes = stream::iter(failed.await.unwrap_or_default()).map(|(id, name, gossip)| {
+            let probes = stream::iter(failed.await.unwrap_or_default()).map(|(id, name, check)| {
                 let mut probe = suspects.remove(&id).unwrap_or_default();
                 async move {
-                    let is_silent = probe.is_silent(settings.local_address, gossip).await;
+                    let is_silent = match check {
+                        HostCheck::GossipPort(at) => {
+                            probe.is_silent(settings.local_address, at).await
+                        }
+                        HostCheck::Paths { are_silent } => are_silent,
+                    };
                     if tunnels.note_gossip_probe(id, is_silent) {
                         let text =
                             "has answered no probe for 30 s; connections to its backends are reset";
@@ -110,6 +124,25 @@ impl Failover {
             suspects = probes.buffer_unordered(CONCURRENT_PROBES_MAX).collect().await;
             pause.await;
         }
+    }
+}
+
+/// How to find out whether a failed peer's host is running.
+enum HostCheck {
+    GossipPort(SocketAddr),
+    /// The kernel at the other end of a mesh pair answers the probes of its paths.
+    Paths {
+        are_silent: bool,
+    },
+}
+
+impl HostCheck {
+    fn of(node: &Node, peer: &Member) -> Self {
+        let own = node.db().member(node.id());
+        if !own.is_some_and(|own| is_mesh_pair(own.addr.ip(), peer.addr.ip())) {
+            return Self::GossipPort(peer.addr);
+        }
+        Self::Paths { are_silent: node.peers().mesh_path(peer.id).is_some_and(|it| !it.has_path()) }
     }
 }
 

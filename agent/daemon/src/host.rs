@@ -2,12 +2,14 @@
 
 pub(crate) mod firewalld;
 pub mod host_routes;
+mod paths;
 mod routing;
 pub mod startup;
 mod uplink;
 pub(crate) mod vxlan_guard;
 mod wireguard;
 
+pub(crate) use paths::MeshPaths;
 pub(crate) use routing::HostRouting;
 pub(crate) use uplink::Uplink;
 pub(crate) use wireguard::{WireGuard, kernel_release};

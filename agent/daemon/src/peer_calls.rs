@@ -302,6 +302,7 @@ impl PeerCalls {
             | PeerMessage::EventsRequest { .. }
             | PeerMessage::TrafficRequest { .. }
             | PeerMessage::Subscribe {}
+            | PeerMessage::Paths { .. }
             | PeerMessage::Event { .. } => handler.receive(from, message).await,
         }
     }

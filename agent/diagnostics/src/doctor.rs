@@ -18,6 +18,7 @@ pub mod limits;
 pub mod membership;
 pub mod merge;
 pub mod nomad;
+pub mod paths;
 pub mod podman;
 pub mod policy;
 pub mod programs;

@@ -95,6 +95,12 @@ pub enum PeerMessage {
         /// The event.
         event: Event,
     },
+    /// A message of path selection, between nodes that support mesh nodes.
+    #[serde(rename = "paths")]
+    Paths {
+        /// The message.
+        message: weft_node::paths::Message,
+    },
     /// A part of a response. Chunks are small, so that they arrive even if the path drops large
     /// packets because of an MTU problem.
     #[serde(rename = "told")]

@@ -6,4 +6,5 @@
 #[cfg(not(weft_program_only))]
 mod compat;
 pub mod host_probe;
+pub mod paths;
 pub mod tunnels;

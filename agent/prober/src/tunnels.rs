@@ -10,7 +10,7 @@ pub use weft_node::tunnel_ends as ends;
 mod frame;
 mod path;
 mod schedule;
-mod socket;
+pub(crate) mod socket;
 
 use std::net::IpAddr;
 use std::path::PathBuf;

@@ -14,6 +14,7 @@ use super::replaced_tasks::ReplacedTasks;
 use super::udp_flows::UdpFlowDelays;
 use super::{Catalog, Container};
 use crate::hostnames::Value;
+use crate::paths::PathStatus;
 use crate::peers::{HostState, Peer, PeerTable, Transport, Verdict, Verdicts};
 use crate::services::scoped::ScopedService;
 use crate::services::single;
@@ -236,6 +237,10 @@ impl Tracker {
         let changed = self.peers.set_verdicts(verdicts);
         self.mark_containers(db, &changed, now);
         self.advance_udp_flows(db, now);
+    }
+
+    pub(crate) fn set_mesh_paths(&mut self, paths: SortedMap<NodeId, PathStatus>) {
+        self.peers.set_mesh_paths(paths);
     }
 
     /// Excludes the containers of nodes that have been replaced, or includes them again.

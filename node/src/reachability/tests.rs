@@ -2,6 +2,7 @@ use std::collections::VecDeque;
 
 use weft_api::Mac;
 
+use super::health::{DOWN_AFTER, FLAP_WINDOW};
 use super::*;
 use crate::peers::Transport;
 

@@ -9,6 +9,7 @@ mod compat;
 mod entries;
 mod flooding;
 mod host_access;
+mod mesh;
 mod multihoming;
 mod netfilter;
 mod peer_counters;
@@ -83,6 +84,7 @@ pub struct Executor {
     access: HostAccess,
     forwarding: Forwarding,
     wireguard_source: WireguardSource,
+    mesh: mesh::Mesh,
     counts: peer_counters::Counts,
     precedence: egress::precedence::Precedence,
 }
@@ -114,6 +116,7 @@ impl Executor {
             access: HostAccess::default(),
             forwarding: Forwarding::default(),
             wireguard_source: WireguardSource::default(),
+            mesh: mesh::Mesh::default(),
             counts: peer_counters::Counts::default(),
             precedence: Default::default(),
         })
@@ -336,7 +339,7 @@ impl Executor {
         let host = self.connections.host.try_clone()?;
         let place = self.connections.wireguard().await?;
         let place = place.ok_or_else(|| NetlinkError::NamespaceGone(NAMESPACE.into()))?;
-        let ensured = wireguard::ensure(&host, place, device, moved).await;
+        let ensured = self.mesh.ensure(&host, place, device, moved).await;
         if matches!(ensured, Err(NetlinkError::NoWireguard)) {
             drop(self.remove_wireguard().await);
         }
@@ -347,6 +350,7 @@ impl Executor {
     /// port, because the kernel destroys a namespace asynchronously.
     async fn remove_wireguard(&mut self) -> Result<(), NetlinkError> {
         self.wireguard_source = WireguardSource::of(None);
+        self.mesh.device = None;
         let mut removed = Ok(());
         if let Some(place) = self.connections.wireguard().await? {
             removed = wireguard::remove(place).await;
@@ -500,6 +504,9 @@ impl Executor {
             Ok(observed) => {
                 let device = observed.wireguard.as_ref().map(|there| &there.device);
                 self.wireguard_source = WireguardSource::of(device);
+                if device.is_some() {
+                    self.mesh.verify(&mut self.connections).await;
+                }
                 self.adapt_to_host().await;
                 self.flooding.verify(&mut self.connections, observed).await;
                 self.netfilter.verify(&mut self.connections, observed).await;

@@ -9,6 +9,7 @@ mod endpoint;
 mod error;
 pub mod fake_kernel;
 mod holders;
+pub mod mesh;
 pub mod mtu;
 pub mod names;
 mod network;

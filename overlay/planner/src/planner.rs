@@ -1,6 +1,7 @@
 //! The planner, which turns networks, endpoints and peers into kernel operations.
 
 mod hosts;
+mod mesh;
 pub(crate) mod presence;
 mod succession;
 mod view;
@@ -104,6 +105,7 @@ pub struct Planner {
     encryption: Option<Encryption>,
     /// The WireGuard device was created.
     has_wireguard: bool,
+    has_mesh: bool,
     /// The host's own address, if peers reach the host at a different address through NAT.
     local: Option<IpAddr>,
     access: Access,
@@ -125,6 +127,7 @@ impl Planner {
             counters: Counters::default(),
             encryption: None,
             has_wireguard: false,
+            has_mesh: false,
             local: None,
             access: Access::default(),
             failed_hosts: presence::FailedHosts::default(),
@@ -223,10 +226,7 @@ impl Planner {
         self.release_network(network)?;
         self.networks.remove(&network);
         self.vnis.retain(|_, by| *by != network);
-        if self.has_wireguard && !self.networks.values().any(|network| network.encrypted) {
-            self.has_wireguard = false;
-            self.ops.push_back(KernelOp::RemoveWireguard);
-        }
+        self.release_wireguard();
         Ok(())
     }
 
@@ -245,6 +245,7 @@ impl Planner {
             }
             self.delete_network(id).expect("it is known and has no endpoints");
         }
+        self.set_mesh(false);
     }
 
     /// Keeps a network's namespace and peer entries after its last endpoint leaves, because another

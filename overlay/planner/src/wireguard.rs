@@ -9,6 +9,8 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use weft_api::mesh::is_mesh_pair;
+
 use crate::mtu;
 use crate::planner::Host;
 
@@ -78,9 +80,10 @@ pub struct Encryption {
 /// Another node of the cluster, as a WireGuard peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
-    /// The peer's tunnel address, which is its only allowed IP.
+    /// The peer's tunnel address, which is its allowed IP.
     pub vtep: IpAddr,
-    /// The peer's initial UDP endpoint. WireGuard updates it when the peer roams.
+    /// The peer's initial UDP endpoint. WireGuard updates it when the peer roams. It is ignored for
+    /// a mesh pair, whose endpoint is found by path selection.
     pub endpoint: SocketAddr,
     /// The preshared key, derived from the cluster key.
     pub preshared: Secret,
@@ -135,7 +138,9 @@ impl Found {
             let found = self.device.encryption.peers.get(key);
             self.silent.contains(key) && found.is_some_and(|found| found.endpoint != peer.endpoint)
         };
-        let stale = wanted.encryption.peers.iter().filter(is_stale);
+        let direct =
+            wanted.encryption.peers.iter().filter(|it| !is_mesh_pair(wanted.vtep, it.1.vtep));
+        let stale = direct.filter(is_stale);
         let stale: BTreeSet<_> = stale.map(|(key, _)| *key).collect();
         (!stale.is_empty() || !wanted.is(&self.device)).then_some(stale)
     }
@@ -169,6 +174,18 @@ mod tests {
     fn secrets_do_not_print() {
         let shown = format!("{:?}", encryption("192.0.2.2:51820")).to_lowercase();
         assert!(!shown.contains("171") && !shown.contains("abab"), "{shown}");
+    }
+
+    #[test]
+    fn repair_resets_a_silent_endpoint_only_in_a_direct_pair() {
+        let stale = |vtep: &str| {
+            let vtep = vtep.parse().unwrap();
+            let device = |endpoint| Wireguard { vtep, mtu: 1440, encryption: encryption(endpoint) };
+            let silent = BTreeSet::from([PublicKey::from_bytes([2; 32])]);
+            Found { device: device("198.51.100.9:7"), silent }.repair(&device("192.0.2.2:51820"))
+        };
+        assert_eq!(stale("192.0.2.1").map(|peers| peers.len()), Some(1));
+        assert_eq!(stale("240.0.0.1"), None);
     }
 
     #[test]

@@ -58,6 +58,7 @@ pub const TUNNEL_FAULT: &[Code] = &[
     Code::TunnelNoRoute,
     Code::TunnelBlockedLocally,
     Code::TunnelFlapping,
+    Code::PathMissing,
 ];
 
 /// The properties of one [`Code`].
@@ -297,6 +298,10 @@ codes! {
     TunnelBlockedLocally(name): Node, "tunnel" + name, explained by FAILED_PEER;
     /// The tunnel has failed repeatedly, so new connections avoid it.
     TunnelFlapping(name): Node, "tunnel" + name, explained by FAILED_PEER;
+    /// A mesh pair has a direct or a relayed path.
+    PathWorks(name): Node, "path" + name;
+    /// A mesh pair has neither.
+    PathMissing(name): Node, "path" + name, explained by FAILED_PEER;
     /// The host can encrypt.
     EncryptionOk: Node, "encryption";
     /// The host cannot encrypt, and no network is encrypted.

@@ -35,7 +35,7 @@ use crate::endpoints::dns_state::DnsState;
 use crate::endpoints::docker::{EngineEndpoints, Holds};
 use crate::engine::EngineState;
 use crate::failover::Failover;
-use crate::host::{HostRouting, Uplink, WireGuard};
+use crate::host::{HostRouting, MeshPaths, Uplink, WireGuard};
 use crate::networks::Networks;
 use crate::networks::addresses::Addresses;
 use crate::networks::tables::Tables;
@@ -122,9 +122,14 @@ impl Controller {
         let uplink = Arc::new(Uplink::new(core.clone(), settings.clone(), overlay.clone()));
         let routing =
             Arc::new(cloned!(HostRouting { core, definitions; is_outdated: false.into() }));
-        let wireguard = Arc::new(cloned!(WireGuard {
+        let paths = Arc::new(cloned!(MeshPaths {
             core, settings, overlay;
-            support: Default::default(), peers_changed: Default::default()
+            selection: Default::default(), wake: Default::default()
+        }));
+        let wireguard = Arc::new(cloned!(WireGuard {
+            core, settings, overlay, paths;
+            support: Default::default(), peers_changed: Default::default(),
+            updating: Default::default()
         }));
         let cluster = Arc::new(cloned!(Cluster {
             core, settings, overlay, definitions, wireguard;
@@ -249,7 +254,7 @@ impl Controller {
         let tunnels = Arc::new(tunnels.with_pins(self.settings.run_dir.join("netns")));
         let failover = Arc::new(cloned!(self => Failover {
             core, overlay, settings;
-            tunnels: tunnels.clone()
+            tunnels: tunnels.clone(), paths: self.wireguard.paths.clone()
         }));
         let prober = Arc::new(cloned!(self => Prober {
             core, overlay, uplink, cluster, networks;

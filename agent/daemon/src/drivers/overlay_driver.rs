@@ -30,6 +30,7 @@ mod announcements;
 mod compat;
 mod contract;
 mod error;
+mod mesh;
 pub mod options;
 pub mod portmap;
 mod programs;

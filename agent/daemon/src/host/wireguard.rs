@@ -16,8 +16,10 @@ use weft_collections::SortedMap;
 use weft_datapath::kernel::namespace::{self, Namespace};
 use weft_datapath::kernel::wireguard;
 use weft_node::Node;
+use weft_node::paths::Topology;
 use weft_planner::wireguard::{Encryption, KEYS_MAX, NAMESPACE, PublicKey};
 
+use super::MeshPaths;
 use crate::control::Answer;
 use crate::core::CoreHandle;
 use crate::drivers::overlay_driver::OverlayDriver;
@@ -76,6 +78,9 @@ pub(crate) struct WireGuard {
     /// The time of the last check for encryption support, and its error if it failed.
     pub(crate) support: tokio::sync::Mutex<Option<(Instant, Option<Unsupported>)>>,
     pub(crate) peers_changed: Notify,
+    pub(crate) paths: Arc<MeshPaths>,
+    /// Keeps an update of the peers from overtaking a newer one.
+    pub(crate) updating: tokio::sync::Mutex<()>,
 }
 
 impl WireGuard {
@@ -84,22 +89,31 @@ impl WireGuard {
         loop {
             self.peers_changed.notified().await;
             if let Err(error) = self.update_peers().await {
-                tracing::debug!(%error, "not in a cluster; no WireGuard peers to set");
+                tracing::debug!(%error, "cannot set the WireGuard peers");
             }
         }
     }
 
-    /// Passes this node's WireGuard key and its peers to the data path.
+    /// Passes this node's WireGuard key and its peers to the data path. If the cluster has a mesh
+    /// node, the kernel has them on return.
     pub(crate) async fn update_peers(&self) -> Answer<()> {
+        let _guard = self.updating.lock().await;
         let port = self.settings.wireguard_port;
-        let encryption = self.core.with_core(move |core, _| {
-            let private = core.tunnel_keys()?.private.clone();
-            let peers = ends::encrypted_peers(core.node()?);
-            Some(Encryption { private, port, peers })
+        let read = self.core.with_core(move |core, _| {
+            let (private, node) = (core.tunnel_keys()?.private.clone(), core.node()?);
+            let peers = ends::encrypted_peers(node);
+            Some((Encryption { private, port, peers }, Topology::of(node)))
         });
-        let encryption = encryption.await?.ok_or_else(no_cluster)?;
-        self.overlay.set_encryption(encryption).await;
-        Ok(())
+        let Some((encryption, topology)) = read.await? else {
+            self.paths.set_topology(None);
+            return Err(no_cluster());
+        };
+        let layout = topology.as_ref().map(|topology| topology.layout().clone());
+        let applied = self.overlay.set_tunnels(encryption, layout).await;
+        // The overlay task reports its failures. Only gossip with mesh nodes cannot wait for a repair.
+        let applied = applied.or_else(|error| if topology.is_some() { Err(error) } else { Ok(()) });
+        self.paths.set_topology(topology);
+        Ok(applied?)
     }
 
     /// Returns the state of the tunnels to peers. Empty while no encrypted network is in use.

@@ -81,7 +81,7 @@ pub(super) fn frames(
 
 /// Opens a ping socket for the family of `peer`. The kernel adds the checksum to requests, and
 /// delivers only their replies.
-pub(super) fn pings(namespace: &Namespace, peer: IpAddr) -> anyhow::Result<tokio::net::UdpSocket> {
+pub(crate) fn pings(namespace: &Namespace, peer: IpAddr) -> anyhow::Result<tokio::net::UdpSocket> {
     let group = nix::unistd::getegid();
     let groups = format!("{group} {group}");
     sysctl::write_all(namespace, &[("ipv4/ping_group_range".to_owned(), &groups)])?;

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use weft_api::mesh::is_mesh_pair;
 use weft_planner::wireguard::Wireguard;
 
 use crate::connections::Connections;
@@ -18,8 +19,9 @@ pub(super) struct WireguardSource {
 
 impl WireguardSource {
     pub(super) fn of(device: Option<&Wireguard>) -> Self {
-        let Some(Wireguard { encryption, .. }) = device else { return Self::default() };
-        let peers = encryption.peers.values().map(|peer| peer.endpoint.ip()).collect();
+        let Some(Wireguard { vtep, encryption, .. }) = device else { return Self::default() };
+        let direct = encryption.peers.values().filter(|peer| !is_mesh_pair(*vtep, peer.vtep));
+        let peers = direct.map(|peer| peer.endpoint.ip()).collect();
         Self { port: encryption.port, peers, is_applied: false }
     }
 

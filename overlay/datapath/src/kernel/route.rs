@@ -6,8 +6,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnetwork::IpNetwork;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol, RouteScope,
-    RouteType,
+    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric,
+    RouteProtocol, RouteScope, RouteType,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use nix::errno::Errno;
@@ -132,6 +132,48 @@ pub async fn replace_default(
     connection.change(|| format!("set {}", describe(&entry)), request).await
 }
 
+/// A route of the main table without a gateway.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct LinkRoute {
+    pub(crate) to: IpNetwork,
+    pub(crate) link: u32,
+    /// The preferred source address.
+    pub(crate) source: Option<IpAddr>,
+    pub(crate) mtu: Option<u32>,
+}
+
+impl LinkRoute {
+    pub(crate) fn entry(&self) -> Entry {
+        let route = Route { to: self.to, via: None };
+        Entry { route, link: self.link, table: MAIN, onlink: Onlink::No }
+    }
+}
+
+/// `ip route replace TO dev LINK src SOURCE mtu MTU`.
+pub(crate) async fn replace_on_link(
+    connection: &mut Connection,
+    route: &LinkRoute,
+) -> Result<(), NetlinkError> {
+    let mut message = message(&route.entry());
+    message.attributes.extend(route.source.map(|it| RouteAttribute::PrefSource(it.into())));
+    let metrics = route.mtu.map(|mtu| vec![RouteMetric::Mtu(mtu)]);
+    message.attributes.extend(metrics.map(RouteAttribute::Metrics));
+    let request = (RouteNetlinkMessage::NewRoute(message), NLM_F_CREATE | NLM_F_REPLACE);
+    connection.change(|| format!("set the route to {}", route.to), request).await
+}
+
+/// `ip route show protocol static`.
+pub(crate) async fn list_static(
+    connection: &mut Connection,
+) -> Result<Vec<LinkRoute>, NetlinkError> {
+    let all = dump(connection, None).await?.into_iter();
+    let found = all.filter(|it| it.table == MAIN && it.protocol == RouteProtocol::Static);
+    let route = |Destination { to, link, source, mtu, .. }| {
+        Some(LinkRoute { to, link: link?, source, mtu })
+    };
+    Ok(found.filter_map(route).collect())
+}
+
 /// Removes a route if it exists: `ip route delete TO dev NAME table TABLE`.
 ///
 /// # Errors
@@ -205,6 +247,7 @@ pub(crate) struct Destination {
     pub(super) link: Option<u32>,
     pub(super) via: Option<IpAddr>,
     source: Option<IpAddr>,
+    mtu: Option<u32>,
     onlink: Onlink,
 }
 
@@ -230,7 +273,7 @@ impl Destination {
         };
         let mut to = unspecified(header.address_family)?;
         let (mut table, mut metric) = (u32::from(header.table), 0);
-        let (mut link, mut via, mut source) = (None, None, None);
+        let (mut link, mut via, mut source, mut mtu) = (None, None, None, None);
         for attribute in &attributes {
             match attribute {
                 RouteAttribute::Destination(address) => to = ip(address)?,
@@ -239,6 +282,13 @@ impl Destination {
                 RouteAttribute::Oif(index) => link = Some(*index),
                 RouteAttribute::Gateway(address) => via = ip(address),
                 RouteAttribute::PrefSource(address) => source = ip(address),
+                RouteAttribute::Metrics(metrics) => {
+                    for metric in metrics {
+                        if let RouteMetric::Mtu(bytes) = metric {
+                            mtu = Some(*bytes);
+                        }
+                    }
+                }
                 _ => {}
             }
         }
@@ -246,7 +296,7 @@ impl Destination {
         let (kind, protocol) = (header.kind, header.protocol);
         let onlink =
             if header.flags.contains(RouteFlags::Onlink) { Onlink::Yes } else { Onlink::No };
-        Some(Self { to, table, kind, protocol, metric, link, via, source, onlink })
+        Some(Self { to, table, kind, protocol, metric, link, via, source, mtu, onlink })
     }
 }
 

@@ -8,6 +8,7 @@
 
 mod config;
 mod device;
+pub(crate) mod mesh;
 mod netlink;
 mod process;
 mod uapi;
@@ -21,6 +22,8 @@ use std::time::SystemTime;
 use ipnetwork::IpNetwork;
 use nix::errno::Errno;
 use weft_api::cidr::{default_prefix, unspecified};
+use weft_api::mesh::is_mesh_pair;
+use weft_planner::mesh::{KEEPALIVE_S, Layout, RELAY_DEVICE};
 use weft_planner::op::Route;
 use weft_planner::wireguard::{DEVICE, Encryption, Found, KEYS_MAX, Peer, PublicKey, Wireguard};
 
@@ -90,13 +93,13 @@ pub(crate) async fn ensure(
     host: &Namespace,
     place: &mut Place,
     wanted: &Wireguard,
-    moved: &BTreeSet<PublicKey>,
+    (moved, layout): (&BTreeSet<PublicKey>, &Layout),
 ) -> Result<(), NetlinkError> {
     let Wireguard { vtep, mtu, encryption } = wanted;
     let is_new = device::ensure(host, place, DEVICE, *mtu).await?;
     let device = link::get(&mut place.connection, DEVICE).await?;
     let mut configurator = Configurator::open(&place.namespace, &device).await?;
-    configure(&mut configurator, encryption, moved).await?;
+    configure(&mut configurator, wanted, moved, layout).await?;
     let index = device.index;
     let own = IpNetwork::from(*vtep);
     address::ensure_exactly(&mut place.connection, index, &[own]).await?;
@@ -105,7 +108,9 @@ pub(crate) async fn ensure(
     route::replace(&mut place.connection, &default_route(index, *vtep)).await?;
     if is_new {
         // Trigger new handshakes, because peers still use the previous device's session keys.
-        probe(&place.namespace, encryption.peers.values().map(|peer| peer.vtep))?;
+        // Keepalives do that for mesh pairs.
+        let peers = encryption.peers.values().map(|peer| peer.vtep);
+        probe(&place.namespace, peers.filter(|peer| !is_mesh_pair(*vtep, *peer)))?;
     }
     Ok(())
 }
@@ -114,9 +119,9 @@ fn port_taken(error: NetlinkError, port: u16) -> NetlinkError {
     if error.is(Errno::EADDRINUSE) { NetlinkError::WireguardPortTaken(port) } else { error }
 }
 
-/// Removes the device, and frees its UDP port.
+/// Removes the devices, and frees the UDP port.
 pub(crate) async fn remove(place: &mut Place) -> Result<(), NetlinkError> {
-    device::remove(place, DEVICE).await
+    device::remove(place, RELAY_DEVICE).await.and(device::remove(place, DEVICE).await)
 }
 
 /// The namespace's default route, through the device.
@@ -128,8 +133,9 @@ fn default_route(index: u32, vtep: IpAddr) -> Entry {
 /// Applies only the differences, so that sessions with unchanged peers continue.
 async fn configure(
     configurator: &mut Configurator,
-    wanted: &Encryption,
+    Wireguard { vtep, encryption: wanted, .. }: &Wireguard,
     moved: &BTreeSet<PublicKey>,
+    layout: &Layout,
 ) -> Result<(), NetlinkError> {
     let there = configurator.read().await?;
     if there.private.as_ref() != Some(&wanted.private) {
@@ -141,17 +147,18 @@ async fn configure(
     }
     for (key, peer) in &wanted.peers {
         let known = there.peers.get(key);
-        let replace_address = known.is_none_or(|known| known.vtep() != peer.vtep);
-        let is_rotated = known.is_none_or(|known| known.preshared != peer.preshared);
-        let seek = moved.contains(key) || known.is_none();
-        if replace_address || is_rotated || seek {
-            changes.push(PeerChange::Set(PeerUpdate {
-                key: *key,
-                preshared: peer.preshared.clone(),
-                endpoint: seek.then_some(peer.endpoint),
-                allowed: replace_address.then(|| vec![peer.vtep.into()]),
-                keepalive_s: None,
-            }));
+        let mut update = PeerUpdate::new(*key, &peer.preshared);
+        update.set_allowed(known, peer.vtep, layout);
+        if !is_mesh_pair(*vtep, peer.vtep) {
+            let is_new = known.is_none_or(|known| known.vtep() != peer.vtep);
+            update.endpoint = (is_new || moved.contains(key)).then_some(peer.endpoint);
+            update.keepalive_s = known.filter(|known| known.keepalive_s > 0).map(|_| 0);
+        } else if known.is_none_or(|known| known.endpoint.is_none()) {
+            update.endpoint = layout.pairs.get(key).and_then(|pair| pair.endpoint);
+            update.keepalive_s = update.endpoint.map(|_| KEEPALIVE_S);
+        }
+        if update.has_changes() || known.is_none_or(|known| known.preshared != peer.preshared) {
+            changes.push(PeerChange::Set(update));
         }
     }
     configurator.change(changes).await?;
@@ -160,6 +167,22 @@ async fn configure(
         listens.map_err(|error| port_taken(error, wanted.port))?;
     }
     Ok(())
+}
+
+/// Restores the path addresses among the peers' allowed IPs, which [`observe`] does not report.
+pub(crate) async fn ensure_path_addresses(
+    place: &mut Place,
+    layout: &Layout,
+) -> Result<(), NetlinkError> {
+    let device = link::get(&mut place.connection, DEVICE).await?;
+    let mut configurator = Configurator::open(&place.namespace, &device).await?;
+    let there = configurator.read().await?;
+    let changes = there.peers.iter().filter_map(|(key, known)| {
+        let mut update = PeerUpdate::new(*key, &known.preshared);
+        update.set_allowed(Some(known), known.vtep(), layout);
+        update.has_changes().then_some(PeerChange::Set(update))
+    });
+    configurator.change(changes.collect()).await
 }
 
 /// Makes WireGuard start a handshake with each of these peers that has no working session.

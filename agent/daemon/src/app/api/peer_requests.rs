@@ -88,6 +88,7 @@ impl Handler for Handlers {
                 }
             }
             PeerMessage::Subscribe {} => self.events.subscribe(from),
+            PeerMessage::Paths { message } => self.wireguard.paths.receive(from, message),
             PeerMessage::Event { event } => self.events.journal.forward(event),
             PeerMessage::Call { .. }
             | PeerMessage::Resend { .. }

@@ -4,7 +4,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::{Duration, SystemTime};
 
 use ipnetwork::IpNetwork;
-use weft_collections::SortedMap;
+use weft_collections::{SortedMap, SortedSet};
+use weft_planner::mesh::{Layout, is_path_address};
 use weft_planner::wireguard::{PublicKey, Secret};
 
 use super::process::Process;
@@ -50,11 +51,12 @@ impl Default for ConfiguredPeer {
 }
 
 impl ConfiguredPeer {
-    /// Weft gives each peer exactly one allowed IP. Any other peer gets the unspecified address, so
-    /// that it differs from the desired state.
+    /// Weft gives each peer exactly one allowed IP apart from path addresses. Any other peer gets
+    /// the unspecified address, so that it differs from the desired state.
     pub(super) fn vtep(&self) -> IpAddr {
-        match self.allowed[..] {
-            [only] => only.ip(),
+        let mut others = self.allowed.iter().filter(|it| !is_path_address(it.ip()));
+        match (others.next(), others.next()) {
+            (Some(only), None) => only.ip(),
             _ => Ipv4Addr::UNSPECIFIED.into(),
         }
     }
@@ -83,6 +85,47 @@ pub(super) struct PeerUpdate {
     pub(super) allowed: Option<Vec<IpNetwork>>,
     /// 0 turns persistent keepalives off.
     pub(super) keepalive_s: Option<u16>,
+    /// Further allowed IPs, which are added without a gap.
+    pub(super) added: Vec<IpNetwork>,
+}
+
+impl PeerUpdate {
+    /// An update that sets only the preshared key.
+    pub(super) fn new(key: PublicKey, preshared: &Secret) -> Self {
+        let preshared = preshared.clone();
+        Self { key, preshared, endpoint: None, allowed: None, keepalive_s: None, added: Vec::new() }
+    }
+
+    /// Allows the peer's tunnel address and its path addresses. Outdated path addresses are
+    /// harmless, and are removed only in bulk, because a removal drops packets.
+    pub(super) fn set_allowed(
+        &mut self,
+        known: Option<&ConfiguredPeer>,
+        vtep: IpAddr,
+        layout: &Layout,
+    ) {
+        const OUTDATED_MAX: usize = 64;
+        let wanted = layout.allowed.get(&self.key).map_or(&[][..], Vec::as_slice);
+        let kept = known.filter(|known| {
+            let is_cluttered = known.allowed.len() > 1 + wanted.len() + OUTDATED_MAX;
+            let is_left_over = known.allowed.len() > 1 && layout.is_empty();
+            known.vtep() == vtep && !is_cluttered && !is_left_over
+        });
+        let present: SortedSet<_> = kept.iter().flat_map(|known| &known.allowed).collect();
+        let wanted = wanted.iter().map(|address| IpNetwork::from(IpAddr::from(*address)));
+        self.added = wanted.filter(|address| !present.contains(&address)).collect();
+        self.allowed = kept.is_none().then(|| vec![vtep.into()]);
+    }
+
+    /// Whether the update sets more than the preshared key.
+    pub(super) fn has_changes(&self) -> bool {
+        self.endpoint.is_some() || self.keepalive_s.is_some() || self.prefixes().next().is_some()
+    }
+
+    /// The allowed IPs to send.
+    pub(super) fn prefixes(&self) -> impl Iterator<Item = &IpNetwork> {
+        self.allowed.iter().flatten().chain(&self.added)
+    }
 }
 
 /// One request to change a device.
@@ -130,10 +173,19 @@ impl Configurator {
     }
 
     pub(super) async fn change(&mut self, changes: Vec<PeerChange>) -> Result<(), NetlinkError> {
-        /// At about 150 octets each, the peers stay below a netlink attribute's 64 KiB limit.
-        const PEERS_PER_REQUEST: usize = 256;
-        for some in changes.chunks(PEERS_PER_REQUEST) {
-            self.set(Setting::Peers(some)).await?;
+        /// A peer takes up to about 150 octets, and each further allowed IP 28. A request thus stays
+        /// below a netlink attribute's 64 KiB limit.
+        const ITEMS_PER_REQUEST: usize = 256;
+        let (mut first, mut items) = (0, 0);
+        for (index, change) in changes.iter().enumerate() {
+            items += match change {
+                PeerChange::Remove(_) => 1,
+                PeerChange::Set(update) => update.prefixes().count().max(1),
+            };
+            if items >= ITEMS_PER_REQUEST || index + 1 == changes.len() {
+                self.set(Setting::Peers(&changes[first..=index])).await?;
+                (first, items) = (index + 1, 0);
+            }
         }
         Ok(())
     }

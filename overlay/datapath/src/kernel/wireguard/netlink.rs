@@ -148,9 +148,11 @@ fn encode(change: &PeerChange) -> WireguardPeer {
     attributes.push(WireguardPeerAttribute::PresharedKey(*update.preshared.as_bytes()));
     attributes.extend(update.endpoint.map(WireguardPeerAttribute::Endpoint));
     attributes.extend(update.keepalive_s.map(WireguardPeerAttribute::PersistentKeepalive));
-    if let Some(allowed) = &update.allowed {
-        let allowed = allowed.iter().map(encode_prefix).collect();
+    if update.allowed.is_some() {
         attributes.push(WireguardPeerAttribute::Flags(WireguardPeerFlags::ReplaceAllowedIps));
+    }
+    let allowed: Vec<_> = update.prefixes().map(encode_prefix).collect();
+    if !allowed.is_empty() {
         attributes.push(WireguardPeerAttribute::AllowedIps(allowed));
     }
     WireguardPeer(attributes)

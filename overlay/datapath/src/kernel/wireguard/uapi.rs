@@ -110,10 +110,10 @@ fn encode(setting: Setting<'_>) -> String {
         if let Some(seconds) = &update.keepalive_s {
             line("persistent_keepalive_interval", seconds);
         }
-        if let Some(allowed) = &update.allowed {
+        if update.allowed.is_some() {
             line("replace_allowed_ips", &true);
-            allowed.iter().for_each(|prefix| line("allowed_ip", prefix));
         }
+        update.prefixes().for_each(|prefix| line("allowed_ip", prefix));
     }
     request + "\n"
 }

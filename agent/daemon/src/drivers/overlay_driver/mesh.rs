@@ -1,0 +1,43 @@
+//! The overlay task's requests for mesh pairs.
+
+use weft_api::driver::DriverError;
+use weft_planner::mesh::{Change, Layout, Observation};
+use weft_planner::wireguard::{Encryption, PublicKey};
+
+use super::OverlayDriver;
+use super::task::netlink_error;
+
+impl OverlayDriver {
+    /// Like [`Self::set_encryption`], with the layout if the cluster has a mesh node. Returns once
+    /// the kernel has both.
+    pub(crate) async fn set_tunnels(
+        &self,
+        encryption: Encryption,
+        layout: Option<Layout>,
+    ) -> Result<(), DriverError> {
+        self.plan(move |task| {
+            let has_mesh = layout.is_some();
+            let is_changed = task.executor.set_mesh(layout.unwrap_or_default());
+            task.planner.set_encryption(encryption);
+            if is_changed || has_mesh != task.planner.has_mesh() {
+                task.planner.set_mesh(has_mesh);
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    pub(crate) async fn observe_paths(&self) -> Result<Observation, DriverError> {
+        let read = self.query(|task| Box::pin(task.executor.observe_paths()));
+        read.await?.map_err(|error| netlink_error(&error).into())
+    }
+
+    pub(crate) async fn change_paths(
+        &self,
+        changes: Vec<(PublicKey, Change)>,
+    ) -> Result<(), DriverError> {
+        let changed =
+            self.query(|task| Box::pin(async move { task.executor.change_paths(&changes).await }));
+        changed.await?.map_err(|error| netlink_error(&error).into())
+    }
+}

@@ -1,0 +1,135 @@
+//! Describes the paths of mesh pairs (ADR 102). A relayed pair is healthy.
+
+use weft_agent_client::failed_nodes::abridged;
+use weft_agent_client::views::{Condition, Finding, PathKind, PathReason, PathView, Severity};
+use weft_api::NodeId;
+use weft_api::control::MemberState;
+use weft_node::Node;
+use weft_node::paths::{Obstacle, PathStatus, Selected};
+use weft_planner::mtu;
+
+/// Lists the paths to the members that form a mesh pair with this node.
+pub fn all(node: &Node) -> Vec<PathView> {
+    node.db().members().filter_map(|member| of(node, member.id)).collect()
+}
+
+/// Returns the path to a member, if it forms a mesh pair with this node.
+pub fn of(node: &Node, peer: NodeId) -> Option<PathView> {
+    view(node, peer, node.peers().mesh_path(peer)?)
+}
+
+fn view(node: &Node, peer: NodeId, status: &PathStatus) -> Option<PathView> {
+    let member = node.db().member(peer).filter(|member| !member.state.is_gone())?;
+    let (kind, endpoint, relay) = match status.selected {
+        Selected::Direct(endpoint) => (PathKind::Direct, endpoint, None),
+        Selected::Relay(relay) => (PathKind::Relay, None, Some(node.member_name(relay))),
+        Selected::Pending => (PathKind::Pending, None, None),
+        Selected::Unreachable => (PathKind::None, None, None),
+    };
+    let (reason, detail) = status.obstacle.map(|it| explain(it, status, &member.name)).unzip();
+    Some(PathView {
+        node: peer,
+        kind,
+        endpoint,
+        relay,
+        mtu: status.mtu.map(|it| it.saturating_sub(mtu::overhead(member.addr.ip(), false))),
+        reason,
+        detail,
+        relays: status.relays.iter().map(|relay| node.member_name(*relay)).collect(),
+    })
+}
+
+fn explain(obstacle: Obstacle, status: &PathStatus, peer: &str) -> (PathReason, String) {
+    let candidates = Vec::from_iter(status.candidates.iter().map(ToString::to_string));
+    match obstacle {
+        Obstacle::Searching if candidates.is_empty() => {
+            (PathReason::Searching, "still searching for an address".to_owned())
+        }
+        Obstacle::Searching => {
+            (PathReason::Searching, format!("still trying {}", abridged(&candidates)))
+        }
+        Obstacle::NoCandidate => {
+            (PathReason::NoAddress, format!("`{peer}` has no address that this host can send to"))
+        }
+        Obstacle::OwnNat => {
+            (PathReason::SymmetricNat, "this host is behind a symmetric NAT".to_owned())
+        }
+        Obstacle::PeerNat => {
+            (PathReason::PeerSymmetricNat, format!("`{peer}` is behind a symmetric NAT"))
+        }
+        Obstacle::NoReply => {
+            (PathReason::NoReply, format!("no reply from {}", abridged(&candidates)))
+        }
+        Obstacle::Unstable => {
+            (PathReason::Unstable, "the direct path has failed recently".to_owned())
+        }
+    }
+}
+
+/// Describes a path that carries traffic, as the end of a sentence about it.
+pub fn describe(path: &PathView) -> String {
+    let mtu = path.mtu.map(|mtu| format!(", with MTU {mtu}")).unwrap_or_default();
+    match (&path.relay, path.endpoint) {
+        (Some(relay), _) => {
+            let detail = path.detail.as_deref().unwrap_or_default();
+            format!("is relayed by `{relay}`{mtu} (not direct: {detail})")
+        }
+        (None, Some(endpoint)) => format!("is direct to {endpoint}{mtu}"),
+        (None, None) => format!("is direct{mtu}"),
+    }
+}
+
+/// Returns why no path to `peer` works, and the remedy.
+pub fn no_path(peer: &str, path: &PathView) -> (String, String) {
+    let direct = path.detail.as_deref().unwrap_or_default();
+    let relays = Vec::from_iter(path.relays.iter().map(|relay| format!("`{relay}`")));
+    let relayed = if relays.is_empty() {
+        "no other member is a relay".to_owned()
+    } else {
+        format!("no reply through {}", abridged(&relays))
+    };
+    let hint = format!(
+        "check that `{peer}` is up, and that both hosts can send to WireGuard's UDP port on one \
+         public member; or forward that port to either host, and list it in `endpoints`"
+    );
+    (format!("no path to `{peer}`; direct: {direct}; relayed: {relayed}"), hint)
+}
+
+/// Reports each member without a path, and lists the other paths.
+pub fn checks(node: &Node) -> Vec<Finding> {
+    let check = |path: &PathView| {
+        let member = node.db().member(path.node)?;
+        Some(match path.kind {
+            PathKind::Pending => return None,
+            PathKind::Direct | PathKind::Relay => {
+                Finding::ok(Condition::PathWorks(&member.name), describe(path))
+            }
+            PathKind::None => {
+                let (detail, hint) = no_path(&member.name, path);
+                // A failed member is probably switched off, which another check reports.
+                let new =
+                    if member.state == MemberState::Failed { Finding::warn } else { Finding::fail };
+                new(Condition::PathMissing(&member.name), detail, hint)
+            }
+        })
+    };
+    all(node).iter().filter_map(check).collect()
+}
+
+/// Returns the event for a pair whose path changes from `before` to `status`, if it needs one.
+pub fn event(
+    node: &Node,
+    peer: NodeId,
+    before: Option<Selected>,
+    status: &PathStatus,
+) -> Option<(Severity, String)> {
+    let path = view(node, peer, status).filter(|_| before != Some(status.selected))?;
+    match path.kind {
+        PathKind::Pending => None,
+        PathKind::Direct | PathKind::Relay => Some((Severity::Info, describe(&path))),
+        PathKind::None => {
+            let (detail, _) = no_path(&node.member_name(peer), &path);
+            Some((Severity::Warning, format!("is down: {detail}")))
+        }
+    }
+}

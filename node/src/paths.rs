@@ -1,0 +1,222 @@
+//! Selects the path of each mesh pair: direct, or through a relay (ADR 102).
+//!
+//! The kernel holds the result, as endpoints and routes. This state machine compares it with each
+//! [`Observation`], so an agent restart or a failed [`Change`] needs no special handling. Its
+//! [statuses](PathStatus) are one input of the [table of peers](crate::peers).
+//!
+//! After each input, call [`Paths::handle_timeout`], and execute the outputs in order.
+
+mod mtu;
+mod pair;
+mod path;
+mod search;
+mod status;
+mod topology;
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+use weft_api::NodeId;
+use weft_collections::{SortedMap, SortedSet};
+use weft_planner::mesh::{Change, Observation};
+use weft_planner::wireguard::PublicKey;
+
+use crate::Node;
+use crate::mesh::MeshPeer;
+use crate::reachability::{FAST_TUNNELS_MAX, INTERVAL, REPLY_AGE_MAX};
+use pair::{Context, Pair};
+use search::Sightings;
+pub use status::{Obstacle, PathStatus, Selected};
+pub use topology::Topology;
+
+/// The interval at which the caller passes an [`Observation`]. WireGuard has no notifications.
+pub const OBSERVE_INTERVAL: Duration = Duration::from_secs(1);
+/// The size of a regular probe, in bytes: the IPv4 and ICMP headers, and the time of sending.
+pub const PROBE_BYTES_MIN: u32 = 20 + 8 + 8;
+/// How often a relay reports a node's new endpoint to it, because a message can be lost.
+const REPORTS: u32 = 3;
+
+/// A message between the agents. Senders repeat what matters, so none is acknowledged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Message {
+    /// Asks a relay for the endpoints of a node and of the sender.
+    Locate {
+        /// The node.
+        node: NodeId,
+    },
+    /// A relay's report of the endpoint from which a node's packets arrive.
+    Located {
+        /// The node, which may be the receiver.
+        node: NodeId,
+        /// Its address and port after all NATs.
+        endpoint: SocketAddr,
+    },
+    /// The sender is trying the receiver's candidates, which works only if the receiver does the
+    /// same.
+    Search,
+    /// The sender has left a path, so the receiver should probe its own.
+    Verify,
+}
+
+/// An action for the caller.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Output {
+    /// Changes the kernel.
+    Change {
+        /// The peer's key.
+        peer: PublicKey,
+        /// The change.
+        change: Change,
+    },
+    /// Pings a path address, with fragmentation forbidden.
+    Probe {
+        /// The peer's path address.
+        to: Ipv4Addr,
+        /// The size of the IP packet, in bytes.
+        size: u32,
+    },
+    /// Sends a message to another agent.
+    Send {
+        /// The receiver.
+        to: NodeId,
+        /// The message.
+        message: Message,
+    },
+}
+
+/// Stores the results of [`Paths::statuses`] in a node's table of peers.
+pub fn set_statuses(node: &mut Node, statuses: SortedMap<NodeId, PathStatus>) {
+    node.tracker.set_mesh_paths(statuses);
+}
+
+/// The paths of one node's mesh pairs.
+#[derive(Debug)]
+pub struct Paths {
+    own: MeshPeer,
+    is_relay: bool,
+    pairs: SortedMap<NodeId, Pair>,
+    /// The peer of each path address.
+    owners: SortedMap<Ipv4Addr, NodeId>,
+    /// The MTU of `wg0` in the last observation.
+    device_mtu: u32,
+    /// The endpoints at which the relays see this node.
+    sightings: Sightings,
+    /// On a relay, the number of outstanding reports to each peer whose endpoint has changed.
+    reports: SortedMap<NodeId, u32>,
+    outputs: Vec<Output>,
+}
+
+impl Paths {
+    /// Creates the state. It has no outputs until the first observation.
+    pub fn new(topology: Topology, now: Instant) -> Self {
+        let (pairs, owners, sightings, reports, outputs) = Default::default();
+        let (own, is_relay) = (topology.own.clone(), false);
+        let mut paths =
+            Self { own, is_relay, pairs, owners, device_mtu: 0, sightings, reports, outputs };
+        paths.set_topology(topology, now);
+        paths
+    }
+
+    /// Follows a change of the members or their records.
+    pub fn set_topology(&mut self, topology: Topology, now: Instant) {
+        self.is_relay = topology.layout().is_relay;
+        let mut known = std::mem::take(&mut self.pairs);
+        let has_moved = self.own.candidates != topology.own.candidates;
+        self.own = topology.own;
+        self.owners.clear();
+        for plan in topology.pairs {
+            let node = plan.peer.node;
+            let mut pair = known.remove(&node).unwrap_or_else(|| Pair::new(plan.clone(), now));
+            pair.set_plan(plan, now);
+            if has_moved {
+                pair.restart_search(now);
+            }
+            self.owners.extend(pair.addresses().map(|address| (address, node)));
+            self.pairs.insert(node, pair);
+        }
+        self.sightings.retain(|relay, _| self.pairs.contains_key(relay));
+    }
+
+    /// Sets the peers whose backends this host uses. Their paths are probed more often.
+    pub fn set_used(&mut self, used: &SortedSet<NodeId>) {
+        self.pairs.iter_mut().for_each(|(node, pair)| pair.is_used = used.contains(node));
+    }
+
+    /// Handles the kernel's state, which must have been read after the last change was applied.
+    pub fn handle_observation(&mut self, observation: &Observation, now: Instant) {
+        self.device_mtu = observation.mtu;
+        for (node, pair) in &mut self.pairs {
+            let before = pair.last_endpoint();
+            pair.on_observation(observation.peers.get(&pair.key()).copied(), now);
+            if self.is_relay && before.is_some() && before != pair.last_endpoint() {
+                self.reports.insert(*node, REPORTS);
+            }
+        }
+        for (node, left) in std::mem::take(&mut self.reports) {
+            self.report(node, node);
+            self.reports.extend((left > 1).then_some((node, left - 1)));
+        }
+    }
+
+    /// Handles the reply to a probe of `size` bytes that was sent `age` ago.
+    pub fn handle_reply(&mut self, from: Ipv4Addr, size: u32, age: Duration, now: Instant) {
+        let node = self.owners.get(&from).filter(|_| age <= REPLY_AGE_MAX);
+        if let Some(pair) = node.and_then(|node| self.pairs.get_mut(node)) {
+            pair.on_reply(from, size, age, now);
+        }
+    }
+
+    /// Handles another agent's message.
+    pub fn handle_message(&mut self, from: NodeId, message: Message, now: Instant) {
+        match message {
+            Message::Locate { node } => {
+                [node, from].into_iter().for_each(|it| self.report(from, it))
+            }
+            Message::Located { node, endpoint } if node == self.own.node => {
+                if self.pairs.contains_key(&from)
+                    && self.sightings.insert(from, endpoint).is_none_or(|it| it != endpoint)
+                {
+                    self.pairs.values_mut().for_each(|pair| pair.restart_search(now));
+                }
+            }
+            Message::Located { node, endpoint } => {
+                self.pairs.get_mut(&node).into_iter().for_each(|it| it.on_sighting(from, endpoint));
+            }
+            Message::Search => {
+                self.pairs.get_mut(&from).into_iter().for_each(|pair| pair.join_search(now));
+            }
+            Message::Verify => self.pairs.get_mut(&from).into_iter().for_each(Pair::verify),
+        }
+    }
+
+    /// Updates the selection, and returns what to do. Pass all received replies first.
+    #[must_use]
+    pub fn handle_timeout(&mut self, now: Instant) -> Vec<Output> {
+        let busy = self.pairs.values().filter(|pair| pair.is_busy(now)).count();
+        let factor = u32::try_from(busy.div_ceil(FAST_TUNNELS_MAX)).unwrap_or(u32::MAX);
+        let (own, device_mtu) = (&self.own, self.device_mtu);
+        let context = Context { own, device_mtu, busy_interval: INTERVAL * factor };
+        self.pairs.values_mut().for_each(|pair| pair.advance(context, &mut self.outputs, now));
+        std::mem::take(&mut self.outputs)
+    }
+
+    /// Returns when to call [`Self::handle_timeout`] without another input.
+    pub fn poll_timeout(&self, now: Instant) -> Option<Instant> {
+        self.pairs.values().filter_map(|pair| pair.due(now)).min()
+    }
+
+    /// Returns the state of each pair.
+    pub fn statuses(&self, now: Instant) -> SortedMap<NodeId, PathStatus> {
+        let own = (&self.own, &self.sightings);
+        self.pairs.iter().map(|(node, pair)| (*node, pair.status(own, now))).collect()
+    }
+
+    /// Sends `to` the endpoint of `node`, if it is known.
+    fn report(&mut self, to: NodeId, node: NodeId) {
+        if let Some(endpoint) = self.pairs.get(&node).and_then(Pair::last_endpoint) {
+            self.outputs.push(Output::Send { to, message: Message::Located { node, endpoint } });
+        }
+    }
+}

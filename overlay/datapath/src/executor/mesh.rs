@@ -1,0 +1,95 @@
+//! Keeps the kernel state of mesh pairs, for which the planner's released types have no room.
+
+use std::collections::BTreeSet;
+
+use weft_planner::mesh::{Change, Layout, Observation};
+use weft_planner::wireguard::{PublicKey, Wireguard};
+
+use super::Executor;
+use crate::connections::Connections;
+use crate::kernel::error::NetlinkError;
+use crate::kernel::namespace::Namespace;
+use crate::kernel::wireguard::{self, Place, mesh};
+
+#[derive(Debug, Default)]
+pub(super) struct Mesh {
+    /// Empty unless the cluster has a mesh node.
+    layout: Layout,
+    /// The peers whose epoch has changed since the device was last configured.
+    resets: Vec<PublicKey>,
+    /// The planned device, if the layout is not empty.
+    pub(super) device: Option<Wireguard>,
+}
+
+impl Mesh {
+    /// Creates or updates `wg0`, and applies the layout.
+    pub(super) async fn ensure(
+        &mut self,
+        host: &Namespace,
+        place: &mut Place,
+        device: &Wireguard,
+        moved: &BTreeSet<PublicKey>,
+    ) -> Result<(), NetlinkError> {
+        self.device = (!self.layout.is_empty()).then(|| device.clone());
+        let reset = mesh::reset_peers(place, &std::mem::take(&mut self.resets)).await;
+        wireguard::ensure(host, place, device, (moved, &self.layout)).await?;
+        mesh::ensure(place, device, &self.layout).await.and(reset)
+    }
+
+    /// Repairs the layout. Call it while `wg0` is intact.
+    pub(super) async fn verify(&self, connections: &mut Connections) {
+        let Some(device) = &self.device else { return };
+        let repaired = async {
+            let Some(place) = connections.wireguard().await? else { return Ok(()) };
+            wireguard::ensure_path_addresses(place, &self.layout).await?;
+            mesh::ensure(place, device, &self.layout).await
+        };
+        if let Err(error) = repaired.await {
+            tracing::warn!(%error, "cannot repair the paths to mesh nodes");
+            connections.reset_after(&error);
+        }
+    }
+}
+
+impl Executor {
+    /// Sets the layout that the next WireGuard operation applies. Returns whether it has changed.
+    #[doc(hidden)]
+    pub fn set_mesh(&mut self, layout: Layout) -> bool {
+        let before = std::mem::replace(&mut self.mesh.layout, layout);
+        for (key, pair) in &self.mesh.layout.pairs {
+            if before.pairs.get(key).is_some_and(|before| before.epoch != pair.epoch) {
+                self.mesh.resets.push(*key);
+            }
+        }
+        before != self.mesh.layout
+    }
+
+    /// Reads the state of the mesh pairs.
+    ///
+    /// # Errors
+    /// When the kernel query fails.
+    #[doc(hidden)]
+    pub async fn observe_paths(&mut self) -> Result<Observation, NetlinkError> {
+        let place = self.connections.wireguard().await?;
+        let Some(place) = place.filter(|_| self.mesh.device.is_some()) else {
+            return Ok(Observation::default());
+        };
+        let observed = mesh::observe(place, &self.mesh.layout).await;
+        observed.inspect_err(|error| self.connections.reset_after(error))
+    }
+
+    /// Changes the endpoints and routes of mesh pairs.
+    ///
+    /// # Errors
+    /// When the kernel refuses a change.
+    #[doc(hidden)]
+    pub async fn change_paths(
+        &mut self,
+        changes: &[(PublicKey, Change)],
+    ) -> Result<(), NetlinkError> {
+        let place = self.connections.wireguard().await?;
+        let Some((place, device)) = place.zip(self.mesh.device.as_ref()) else { return Ok(()) };
+        let changed = mesh::change(place, device, changes).await;
+        changed.inspect_err(|error| self.connections.reset_after(error))
+    }
+}
