@@ -100,6 +100,7 @@ pub fn routes(client: Client, token: &Secret) -> Router {
     let api = proxied! { client;
         get "/status" () => client.status();
         get "/members" () => client.members();
+        get "/paths" () => Views(client).paths();
         get "/networks" () => client.networks(&ListFilter::default());
         get "/containers" () => client.containers(&ContainerQuery::default());
         get "/traffic" () => client.traffic();

@@ -119,7 +119,11 @@ impl Views<'_> {
     pub async fn paths(self) -> Called<Vec<PathView>> {
         match self.0.get(Target::new("/paths")).await {
             // An agent of release 0.5.0 lacks the route, and has no mesh nodes.
-            Err(ClientError::Refused(error)) if error.kind == ErrorKind::NotFound => Ok(Vec::new()),
+            Err(ClientError::Refused(error))
+                if matches!(error.kind, ErrorKind::NotFound | ErrorKind::NotImplemented) =>
+            {
+                Ok(Vec::new())
+            }
             response => response,
         }
     }

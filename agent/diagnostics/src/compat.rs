@@ -48,7 +48,9 @@ impl Word {
     /// Returns `None` for a message type that the earlier release did not have.
     fn released(message: PeerMessage) -> Option<Self> {
         Some(match message {
-            PeerMessage::Call { .. } | PeerMessage::Resend { .. } => return None,
+            PeerMessage::Call { .. } | PeerMessage::Resend { .. } | PeerMessage::Paths { .. } => {
+                return None;
+            }
             PeerMessage::PathRequest { request_id, request } => {
                 Self::Trace { number: request_id, question: request }
             }

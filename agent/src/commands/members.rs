@@ -1,24 +1,49 @@
 //! `weft members`.
 
+use serde::Serialize;
 use weft_agent_client::failure::Failure;
+use weft_agent_client::views::{PathView, Views};
 use weft_api::control::MemberResource;
 
 use crate::cli::{MemberAddresses, MembersArgs};
-use crate::commands::output::{self, or_dash};
+use crate::commands::output::{self, or_dash, printable};
 use crate::commands::tunnel;
+
+#[derive(Serialize)]
+struct MemberWithPath<'a> {
+    #[serde(flatten)]
+    member: &'a MemberResource,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    path: Option<&'a PathView>,
+}
 
 /// Lists the nodes. The table omits departed nodes unless `--all` is set; JSON includes them.
 pub(crate) async fn exec(args: MembersArgs, flags: MemberAddresses) -> Result<(), Failure> {
-    let members = args.connection.client().members().await?;
+    let client = args.connection.client();
+    let (members, paths) = (client.members().await?, Views(&client).paths().await?);
+    let path_to = |member: &MemberResource| paths.iter().find(|path| path.node == member.id);
     if args.output.json {
-        return output::json(&members);
+        let all = members.iter().map(|member| MemberWithPath { member, path: path_to(member) });
+        return output::json(&all.collect::<Vec<_>>());
     }
     let mut shown = members.iter().filter(|member| args.all || !member.state.is_gone());
     if flags.addresses {
         return shown.try_for_each(|member| output::line(&member.address.ip().to_string()));
     }
-    let rows = shown.map(|member| (row(member), member.encrypted.as_ref()));
-    tunnel::table(&["NAME", "ID", "ADDRESS", "STATE", "STARTS"], rows)
+    let mut header = vec!["NAME", "ID", "ADDRESS", "STATE", "STARTS"];
+    header.extend((!paths.is_empty()).then_some("PATH"));
+    let rows = shown.map(|member| {
+        let mut cells = row(member);
+        cells.extend((!paths.is_empty()).then(|| or_dash(path_to(member))));
+        (cells, member.encrypted.as_ref())
+    });
+    tunnel::table(&header, rows)?;
+    for member in &members {
+        if let Some(detail) = path_to(member).and_then(|path| path.detail.as_ref()) {
+            output::say(&printable(&format!("no direct path to `{}`: {detail}", member.name)));
+        }
+    }
+    Ok(())
 }
 
 fn row(member: &MemberResource) -> Vec<String> {

@@ -1,7 +1,9 @@
 // The agent's API, and the fields of its responses that the UI uses.
 
 /**
- * @typedef {{id: string, name: string, state: string, address: string}} Member
+ * @typedef {{node: string, kind: string, endpoint: string | null, relay: string | null,
+ *   detail: string | null}} Path
+ * @typedef {{id: string, name: string, state: string, address: string, path?: Path}} Member
  * @typedef {{name: string, id: string, type: string, subnets: {pool: string}[], mtu: number | null,
  *   internal: boolean, frozen: boolean}} Network
  * @typedef {{network: string, node: string, waiting?: boolean}} Exposure
@@ -83,12 +85,14 @@ export async function getCluster() {
   const { name: node, cluster } = await get("status");
   const empty = { members: [], networks: [], exposures: [], containers: [], services: [] };
   if (!cluster) return { node, unknown: [], ...empty };
-  const paths = ["members", "networks", "exposures", "cluster/containers", "cluster/services"];
-  const [all, networks, exposures, { items, unknown }, services] = await Promise.all(
-    paths.map(get),
+  const routes = ["members", "networks", "exposures", "cluster/containers", "cluster/services"];
+  const [all, networks, exposures, { items, unknown }, services, paths] = await Promise.all(
+    [...routes, "paths"].map(get),
   );
   const isMember = (/** @type {Member} */ one) => !["left", "forgotten"].includes(one.state);
-  const members = all.filter(isMember);
+  const pathTo = new Map(paths.map((/** @type {Path} */ one) => [one.node, one]));
+  const withPath = (/** @type {Member} */ one) => ({ ...one, path: pathTo.get(one.id) });
+  const members = all.filter(isMember).map(withPath);
   return {
     node,
     members,

@@ -8,7 +8,7 @@ import { byName, few, number, term, unique } from "./text.js";
 import { renderTopology } from "./topology.js";
 import { countContainers } from "./workloads.js";
 
-/** @import { Traffic } from "./api.js" */
+/** @import { Member, Traffic } from "./api.js" */
 /** @import { Application } from "./application.js" */
 
 const PAIRS_MAX = 8;
@@ -31,6 +31,14 @@ const busiestPairs = ({ flows, untold: missing }) => [
   missing.length ? faint("p", `No data from ${few(missing)}.`) : "",
 ];
 
+/** @param {Member} member */
+function pathCell({ path }) {
+  if (!path) return "";
+  const via = path.relay ?? path.endpoint;
+  const text = via ? `${path.kind} ${via}` : path.kind;
+  return html("span", {}, text, path.detail ? faint("div", path.detail.replaceAll("`", "")) : "");
+}
+
 /** @param {Application} application */
 export function renderHosts({ cluster }) {
   const problems = findings();
@@ -46,6 +54,7 @@ export function renderHosts({ cluster }) {
       Host: (one) => html("strong", {}, one.name),
       State: (one) => badge(one.state),
       Address: (one) => one.address,
+      ...(cluster.members.some((one) => one.path) ? { Path: pathCell } : {}),
       Containers: (one) => number(countContainers(containers.get(one.id) ?? [])),
       Problems: ({ name }) =>
         few(

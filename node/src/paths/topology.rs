@@ -54,6 +54,7 @@ impl Topology {
             let key = PublicKey::from_bytes(peer.key);
             if let Some(address) = addresses.get(peer, Some(&own)) {
                 layout.allowed.entry(key).or_default().push(address);
+                layout.senders.insert(key, address);
             }
             if !is_mesh_pair(own.address, peer.address) {
                 continue;

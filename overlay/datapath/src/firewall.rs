@@ -28,6 +28,7 @@ pub(crate) mod peers;
 mod pool_index;
 mod published;
 mod reconcile;
+pub(crate) mod relay;
 pub(crate) mod removed_ports;
 mod resets;
 mod retries;

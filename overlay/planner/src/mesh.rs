@@ -56,6 +56,8 @@ pub struct Layout {
     pub sources: SortedMap<Ipv4Addr, Ipv4Addr>,
     /// This node forwards packets between its peers.
     pub is_relay: bool,
+    /// On a relay, the path address from which each peer sends the packets to forward.
+    pub senders: SortedMap<PublicKey, Ipv4Addr>,
 }
 
 impl Layout {

@@ -300,7 +300,7 @@ codes! {
     TunnelFlapping(name): Node, "tunnel" + name, explained by FAILED_PEER;
     /// A mesh pair has a direct or a relayed path.
     PathWorks(name): Node, "path" + name;
-    /// A mesh pair has neither.
+    /// A mesh pair has neither a direct nor a relayed path.
     PathMissing(name): Node, "path" + name, explained by FAILED_PEER;
     /// The host can encrypt.
     EncryptionOk: Node, "encryption";

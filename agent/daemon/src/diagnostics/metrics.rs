@@ -165,6 +165,9 @@ impl Metrics {
             write_traffic(&mut page, &named(&known.networks, traffic));
             write_peers(&mut page, &named(&known.peers, peers.unwrap_or_default()));
             write_encrypted(&mut page, &named(&known.peers, encrypted));
+            let forwarded = named(&known.peers, self.wireguard.forwarded_bytes().await).into_iter();
+            let forwarded = forwarded.map(|(name, bytes)| ([name], number(bytes)));
+            page.each(&f::RELAY_FORWARDED_BYTES, ["peer"], forwarded);
         }
         Ok(page)
     }

@@ -7,19 +7,21 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, timeout, timeout_at};
 use weft_agent_client::error::AgentError;
-use weft_agent_client::views::{Condition, Finding};
+use weft_agent_client::views::{Condition, Finding, PathKind, PathView};
 use weft_agent_diagnostics::doctor::tunnels::{self, Outcome, PeerProbe, ProbeSettings};
-use weft_agent_diagnostics::doctor::{encryption, rejected_senders};
+use weft_agent_diagnostics::doctor::{encryption, paths, rejected_senders};
 use weft_agent_diagnostics::peer_messages::{Call, DoctorDepth};
 use weft_agent_prober::tunnels::{Path, Peer, Tunnels, ends};
 use weft_api::control::{
     CheckStatus, MemberResource, MemberState, NetworkResource, PingRequest, PingResource,
 };
+use weft_api::mesh::is_mesh_pair;
 use weft_api::{Definition, NodeId};
 use weft_collections::{SharedSort, SortedMap};
 use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_datapath::routing::uplink::{self, Queue};
+use weft_planner::mesh::{PATH_MTU_MIN, RELAY_PORT};
 
 use crate::cluster::Cluster;
 use crate::control::{Answer, ErrorKind, resolve};
@@ -87,7 +89,10 @@ impl Prober {
         let deadline = Instant::now() + PROBE_TIMEOUT;
         let size = settings.size;
         let mut alive = members.to_vec();
+        let own = members.iter().find(|member| member.this).map(|own| own.address.ip());
         alive.retain(|member| !member.this && member.state == MemberState::Alive);
+        // Mesh pairs have no unencrypted tunnel.
+        alive.retain(|member| own.is_none_or(|own| !is_mesh_pair(own, member.address.ip())));
         let mut unprobed = Vec::new();
         if depth == DoctorDepth::Quick {
             // Probe failing tunnels first. Then begin with the peer whose id follows this node's
@@ -244,6 +249,9 @@ impl Prober {
             let error = format!("`{}` is this node, so there is no tunnel to it", member.name);
             return Err(AgentError::invalid(error).with_hint("`weft members` lists the peers"));
         }
+        if let Some(path) = self.mesh_path(member.id).await {
+            return self.ping_mesh_peer(member, &path, request).await;
+        }
         if let Some(why) = self.receiver_error().await {
             let error = format!("this node cannot receive probes: {why}");
             return Err(AgentError::unavailable(error).with_hint("run `weft doctor` for details"));
@@ -256,12 +264,7 @@ impl Prober {
                 self.full_size(networks.iter().map(|network| network.mtu))
             }
         };
-        if size > SIZE_MAX {
-            let error = format!("a probe of {size} bytes does not fit in an IP packet");
-            return Err(
-                AgentError::invalid(error).with_hint(format!("use a size of at most {SIZE_MAX}"))
-            );
-        }
+        check_size(size)?;
         let peer = Peer { asker, address: member.address.ip() };
         let mut ping = PingResource {
             node: member.id,
@@ -285,6 +288,40 @@ impl Prober {
         ping.time_us = time.and_then(|time| u64::try_from(time.as_micros()).ok());
         Ok(ping)
     }
+
+    /// Returns the path to a member, if it forms a mesh pair with this node.
+    pub(super) async fn mesh_path(&self, peer: NodeId) -> Option<PathView> {
+        self.core.with_node(move |node, _| paths::of(node, peer)).await.ok()?
+    }
+
+    /// Pings through WireGuard, because a mesh pair has no other tunnel.
+    async fn ping_mesh_peer(
+        &self,
+        MemberResource { id, name, address, .. }: MemberResource,
+        path: &PathView,
+        request: PingRequest,
+    ) -> Answer<PingResource> {
+        let size = request.size.or(path.mtu).unwrap_or(PATH_MTU_MIN);
+        check_size(size)?;
+        let time = self.tunnels.ping_encrypted(address.ip(), size).await.map_err(|error| {
+            AgentError::unavailable(format!("cannot ping through WireGuard: {error:#}"))
+                .with_hint("run `weft doctor` for details")
+        })?;
+        let is_cut = matches!(path.kind, PathKind::None | PathKind::Pending);
+        let explains = request.explain && time.is_none() && is_cut;
+        let (problem, hint) = explains.then(|| paths::no_path(&name, path)).unzip();
+        let time_us = time.and_then(|time| u64::try_from(time.as_micros()).ok());
+        let address = path.endpoint.unwrap_or(SocketAddr::new(address.ip(), RELAY_PORT));
+        Ok(PingResource { node: id, name, address, size, time_us, problem, hint })
+    }
+}
+
+fn check_size(size: u32) -> Answer<()> {
+    if size <= SIZE_MAX {
+        return Ok(());
+    }
+    let error = format!("a probe of {size} bytes does not fit in an IP packet");
+    Err(AgentError::invalid(error).with_hint(format!("use a size of at most {SIZE_MAX}")))
 }
 
 /// Finds a member that has not left, by name, id or id prefix, or a live one by address.

@@ -6,8 +6,10 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tokio::sync::Notify;
 use weft_agent_client::encryption::is_encrypted_cluster;
+use weft_agent_client::error::AgentError;
 use weft_agent_client::views::Finding;
 use weft_agent_diagnostics::doctor::encryption::{self as rules, Unsupported};
+use weft_agent_diagnostics::doctor::paths;
 use weft_agent_diagnostics::peer_messages::DoctorDepth;
 use weft_agent_prober::tunnels::ends::{self, EncryptedEnd};
 use weft_api::NodeId;
@@ -41,7 +43,8 @@ struct EncryptedPeer {
     port: u16,
 }
 
-/// Returns the live peers that share an encrypted network with a local endpoint.
+/// Returns the live peers that share an encrypted network with a local endpoint, except those of
+/// mesh pairs, whose paths have their own check.
 fn peers_in_encrypted_networks(node: &Node) -> SortedMap<NodeId, EncryptedPeer> {
     let ends = ends::encrypted_ends(node);
     let used = node.db().definitions().filter(|network| {
@@ -54,7 +57,10 @@ fn peers_in_encrypted_networks(node: &Node) -> SortedMap<NodeId, EncryptedPeer> 
         let key = PublicKey::from_bytes(key);
         Some((id, EncryptedPeer { name: member.name.clone(), key, port }))
     };
-    attached.filter(|id| *id != node.id()).filter_map(other).collect()
+    attached
+        .filter(|id| *id != node.id() && node.peers().mesh_path(*id).is_none())
+        .filter_map(other)
+        .collect()
 }
 
 /// Returns whether the tunnel's session keys are still valid.
@@ -113,12 +119,30 @@ impl WireGuard {
         // The overlay task reports its failures. Only gossip with mesh nodes cannot wait for a repair.
         let applied = applied.or_else(|error| if topology.is_some() { Err(error) } else { Ok(()) });
         self.paths.set_topology(topology);
-        Ok(applied?)
+        applied
+            .map_err(|error| AgentError::unavailable(format!("cannot set up WireGuard: {error}")))
     }
 
     /// Returns the state of the tunnels to peers. Empty while no encrypted network is in use.
     pub(crate) async fn tunnels(&self) -> SortedMap<NodeId, EncryptedTunnel> {
         self.probe_tunnels(BTreeSet::new()).await
+    }
+
+    /// Returns the bytes that this node has forwarded as a relay, by sender.
+    pub(crate) async fn forwarded_bytes(&self) -> Vec<(NodeId, u64)> {
+        let counted = self.overlay.forwarded_bytes().await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot read the counters of relayed traffic");
+            Vec::new()
+        });
+        if counted.is_empty() {
+            return Vec::new();
+        }
+        let counted: SortedMap<_, _> = counted.into_iter().collect();
+        let ends = self.core.with_node(|node, _| ends::encrypted_ends(node)).await;
+        let bytes = |(id, end): (NodeId, EncryptedEnd)| {
+            Some((id, *counted.get(&PublicKey::from_bytes(end.key))?))
+        };
+        ends.unwrap_or_default().into_iter().filter_map(bytes).collect()
     }
 
     /// Triggers a handshake with the peers that have these keys, and returns the state of all
@@ -127,8 +151,10 @@ impl WireGuard {
         &self,
         probed: BTreeSet<PublicKey>,
     ) -> SortedMap<NodeId, EncryptedTunnel> {
-        let peers = match self.overlay.encrypted_peers(probed).await {
-            Ok(peers) if !peers.is_empty() => peers,
+        let read =
+            tokio::try_join!(self.overlay.encrypted_peers(probed), self.overlay.relayed_peers());
+        let (peers, relayed) = match read {
+            Ok(read) if !read.0.is_empty() => read,
             Ok(_) => return SortedMap::new(),
             Err(error) => {
                 tracing::warn!(%error, "cannot read the encrypted tunnels");
@@ -138,15 +164,18 @@ impl WireGuard {
         let ends =
             self.core.with_node(|node, _| ends::encrypted_ends(node)).await.unwrap_or_default();
         let tunnel = |(id, end): (NodeId, EncryptedEnd)| {
-            let peer = peers.get(&PublicKey::from_bytes(end.key))?;
-            let since = peer.last_handshake.and_then(|at| at.duration_since(UNIX_EPOCH).ok());
+            let key = PublicKey::from_bytes(end.key);
+            let peer = peers.get(&key)?;
+            let both = || [peer].into_iter().chain(relayed.get(&key));
+            let last = both().filter_map(|it| it.last_handshake).max();
+            let since = last.and_then(|at| at.duration_since(UNIX_EPOCH).ok());
             Some((
                 id,
                 EncryptedTunnel {
                     endpoint: peer.endpoint,
                     last_handshake_s: since.map(|since| since.as_secs()),
-                    received_bytes: peer.received_bytes,
-                    sent_bytes: peer.sent_bytes,
+                    received_bytes: both().map(|it| it.received_bytes).sum(),
+                    sent_bytes: both().map(|it| it.sent_bytes).sum(),
                 },
             ))
         };
@@ -165,6 +194,13 @@ impl WireGuard {
             .with_node(move |node, _| ends::encrypted_ends(node).get(&member).copied())
             .await;
         let Ok(Some(EncryptedEnd { key, port, .. })) = end else { return (false, None) };
+        // The session of a mesh pair outlives its path.
+        let is_cut = move |node: &mut Node, _| {
+            node.peers().mesh_path(member).is_some_and(|it| !it.has_path())
+        };
+        if self.core.with_node(is_cut).await.unwrap_or_default() {
+            return (false, Some(port));
+        }
         let keys = [(member, PublicKey::from_bytes(key))].into_iter().collect();
         (self.await_sessions(keys, timeout).await.is_empty(), Some(port))
     }
@@ -228,12 +264,16 @@ impl WireGuard {
             DoctorDepth::Quick if networks.iter().any(rules::is_encrypted) => {
                 self.support_error().await.map_or(Ok(()), Err)
             }
-            DoctorDepth::Quick => return rules::ignored_encryption(networks),
+            DoctorDepth::Quick => {
+                let paths = self.core.with_node(|node, _| paths::checks(node)).await;
+                return [rules::ignored_encryption(networks), paths.unwrap_or_default()].concat();
+            }
         };
         let mut checks = vec![rules::host_support(tried, &kernel_release(), networks)];
         checks.extend(rules::ignored_encryption(networks));
-        let peers = self.core.with_node(|node, _| peers_in_encrypted_networks(node));
-        let peers = peers.await.unwrap_or_default();
+        let read = |node: &mut Node, _| (peers_in_encrypted_networks(node), paths::checks(node));
+        let (peers, paths) = self.core.with_node(read).await.unwrap_or_default();
+        checks.extend(paths);
         let keys = peers.iter().map(|(id, peer)| (*id, peer.key)).collect();
         let silent = self.await_sessions(keys, HANDSHAKE_TIMEOUT).await;
         checks.extend(silent.keys().map(|id| rules::no_keys(&peers[id].name, peers[id].port)));

@@ -1,9 +1,11 @@
 //! Describes the paths of mesh pairs (ADR 102). A relayed pair is healthy.
 
 use weft_agent_client::failed_nodes::abridged;
-use weft_agent_client::views::{Condition, Finding, PathKind, PathReason, PathView, Severity};
+use weft_agent_client::views::{
+    Condition, Finding, HopKind, PathKind, PathReason, PathView, Severity, TraceCode, TraceFinding,
+};
 use weft_api::NodeId;
-use weft_api::control::MemberState;
+use weft_api::control::{HopState, MemberState};
 use weft_node::Node;
 use weft_node::paths::{Obstacle, PathStatus, Selected};
 use weft_planner::mtu;
@@ -26,7 +28,10 @@ fn view(node: &Node, peer: NodeId, status: &PathStatus) -> Option<PathView> {
         Selected::Pending => (PathKind::Pending, None, None),
         Selected::Unreachable => (PathKind::None, None, None),
     };
-    let (reason, detail) = status.obstacle.map(|it| explain(it, status, &member.name)).unzip();
+    let (reason, detail) = status
+        .obstacle
+        .map(|it| explain(it, status, [&node.member_name(node.id()), &member.name]))
+        .unzip();
     Some(PathView {
         node: peer,
         kind,
@@ -39,7 +44,11 @@ fn view(node: &Node, peer: NodeId, status: &PathStatus) -> Option<PathView> {
     })
 }
 
-fn explain(obstacle: Obstacle, status: &PathStatus, peer: &str) -> (PathReason, String) {
+fn explain(
+    obstacle: Obstacle,
+    status: &PathStatus,
+    [own, peer]: [&str; 2],
+) -> (PathReason, String) {
     let candidates = Vec::from_iter(status.candidates.iter().map(ToString::to_string));
     match obstacle {
         Obstacle::Searching if candidates.is_empty() => {
@@ -49,10 +58,10 @@ fn explain(obstacle: Obstacle, status: &PathStatus, peer: &str) -> (PathReason, 
             (PathReason::Searching, format!("still trying {}", abridged(&candidates)))
         }
         Obstacle::NoCandidate => {
-            (PathReason::NoAddress, format!("`{peer}` has no address that this host can send to"))
+            (PathReason::NoAddress, format!("`{peer}` has no address that `{own}` can send to"))
         }
         Obstacle::OwnNat => {
-            (PathReason::SymmetricNat, "this host is behind a symmetric NAT".to_owned())
+            (PathReason::SymmetricNat, format!("`{own}` is behind a symmetric NAT"))
         }
         Obstacle::PeerNat => {
             (PathReason::PeerSymmetricNat, format!("`{peer}` is behind a symmetric NAT"))
@@ -92,7 +101,7 @@ pub fn no_path(peer: &str, path: &PathView) -> (String, String) {
         "check that `{peer}` is up, and that both hosts can send to WireGuard's UDP port on one \
          public member; or forward that port to either host, and list it in `endpoints`"
     );
-    (format!("no path to `{peer}`; direct: {direct}; relayed: {relayed}"), hint)
+    (format!("no path works; direct: {direct}; relayed: {relayed}"), hint)
 }
 
 /// Reports each member without a path, and lists the other paths.
@@ -114,6 +123,24 @@ pub fn checks(node: &Node) -> Vec<Finding> {
         })
     };
     all(node).iter().filter_map(check).collect()
+}
+
+/// Replaces a trace's finding about the WireGuard handshake with the path to `peer`.
+pub fn note_in_trace(hops: &mut [TraceFinding], peer: &str, path: &PathView) {
+    let Some(hop) = hops.iter_mut().find(|hop| hop.hop == HopKind::Encryption) else { return };
+    let description = format!("the path to `{peer}` {}", describe(path));
+    let (code, state, detail, hint) = match path.kind {
+        PathKind::Direct => (TraceCode::PathDirect, HopState::Ok, description, None),
+        PathKind::Relay => (TraceCode::PathRelayed, HopState::Ok, description, None),
+        PathKind::None | PathKind::Pending => {
+            let (detail, hint) = no_path(peer, path);
+            (TraceCode::PathMissing, HopState::Fault, format!("to `{peer}`, {detail}"), Some(hint))
+        }
+    };
+    // A path can answer while the relay device has no session, and the reverse for a moment.
+    if hop.state == state || path.kind == PathKind::None {
+        (hop.code, hop.state, hop.detail, hop.hint) = (Some(code), state, detail, hint);
+    }
 }
 
 /// Returns the event for a pair whose path changes from `before` to `status`, if it needs one.

@@ -20,7 +20,7 @@ const TRIES: u32 = 5;
 /// Interval between the probes of one packet size.
 const RETRY_INTERVAL: Duration = Duration::from_millis(120);
 /// How long to wait for a probe's reply. This exceeds the latency of two trips around the earth.
-const REPLY_TIMEOUT: Duration = Duration::from_millis(900);
+pub(super) const REPLY_TIMEOUT: Duration = Duration::from_millis(900);
 /// Number of sizes that the path MTU search tries concurrently.
 const SIZES: usize = 16;
 /// The number of flows, each with its own source port, that measure the share of lost flows.

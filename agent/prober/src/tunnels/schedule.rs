@@ -4,8 +4,9 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use anyhow::Context;
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
 use weft_datapath::kernel::namespace::Namespace;
@@ -15,6 +16,7 @@ use weft_planner::wireguard;
 
 use super::Tunnels;
 use super::frame::{Fragmentation, Frame, Kind, SIZE_MIN};
+use super::path::REPLY_TIMEOUT;
 use super::socket::{self, Sender};
 
 /// The number of source ports. Like containers' flows, the probes thus use several ECMP paths.
@@ -42,10 +44,10 @@ impl EncryptedProber {
         })
     }
 
-    fn send(&self, to: IpAddr, id: u64) -> io::Result<()> {
-        let mut request = [0; ECHO_BYTES];
+    fn send(&self, to: IpAddr, id: u64, length: usize) -> io::Result<()> {
+        let mut request = vec![0; length.max(ECHO_BYTES)];
         request[0] = if to.is_ipv4() { 8 } else { 128 };
-        request[8..].copy_from_slice(&id.to_be_bytes());
+        request[8..ECHO_BYTES].copy_from_slice(&id.to_be_bytes());
         let to = SocketAddr::new(to, 0).into();
         socket2::SockRef::from(&self.socket).send_to(&request, &to).map(drop)
     }
@@ -59,6 +61,26 @@ impl EncryptedProber {
 }
 
 impl Tunnels {
+    /// Pings a peer through WireGuard, with a packet as large as a container's of `size` bytes is
+    /// there. Returns the round-trip time, or `None` without a reply.
+    ///
+    /// # Errors
+    /// The WireGuard namespace is missing, or has no room for a socket.
+    #[doc(hidden)]
+    pub async fn ping_encrypted(&self, to: IpAddr, size: u32) -> anyhow::Result<Option<Duration>> {
+        /// The UDP, VXLAN and Ethernet headers.
+        const ENCAPSULATION_BYTES: usize = 8 + 8 + 14;
+        let pins = self.pins.as_ref().context("the agent has no run directory")?;
+        let namespace = Namespace::open(pins.join(wireguard::NAMESPACE))?;
+        let (inode, socket) = (namespace.inode(), socket::pings(&namespace, to)?);
+        let (prober, sent) = (EncryptedProber { inode, socket }, Instant::now());
+        if prober.send(to, 0, size as usize + ENCAPSULATION_BYTES).is_err() {
+            return Ok(None);
+        }
+        let reply = tokio::time::timeout(REPLY_TIMEOUT, prober.reply()).await;
+        Ok(reply.ok().flatten().map(|_| sent.elapsed()))
+    }
+
     /// Sends probes until cancelled. `opened` has the VXLAN sockets while replies can arrive.
     pub(super) async fn probe_regularly(&self, mut opened: watch::Receiver<Option<Arc<[Sender]>>>) {
         // Until the first attempt to open the device, the previous agent's verdicts stay.
@@ -108,7 +130,7 @@ impl Tunnels {
                         senders[port].send_to(&frame.encode(), (target.address, self.port).into())
                     }),
                     Transport::WireGuard => {
-                        encrypted.as_ref().map(|it| it.send(target.address, id))
+                        encrypted.as_ref().map(|it| it.send(target.address, id, ECHO_BYTES))
                     }
                 });
             }

@@ -1,15 +1,17 @@
 //! Keeps the kernel state of mesh pairs, for which the planner's released types have no room.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
-use weft_planner::mesh::{Change, Layout, Observation};
+use weft_planner::mesh::{Change, Layout, Observation, RELAY_DEVICE};
 use weft_planner::wireguard::{PublicKey, Wireguard};
 
 use super::Executor;
 use crate::connections::Connections;
+use crate::firewall::{Firewall, relay};
 use crate::kernel::error::NetlinkError;
 use crate::kernel::namespace::Namespace;
-use crate::kernel::wireguard::{self, Place, mesh};
+use crate::kernel::wireguard::{self, PeerState, Place, mesh};
 
 #[derive(Debug, Default)]
 pub(super) struct Mesh {
@@ -19,6 +21,8 @@ pub(super) struct Mesh {
     resets: Vec<PublicKey>,
     /// The planned device, if the layout is not empty.
     pub(super) device: Option<Wireguard>,
+    /// The namespace may have the relay's counters.
+    is_counting: bool,
 }
 
 impl Mesh {
@@ -33,7 +37,21 @@ impl Mesh {
         self.device = (!self.layout.is_empty()).then(|| device.clone());
         let reset = mesh::reset_peers(place, &std::mem::take(&mut self.resets)).await;
         wireguard::ensure(host, place, device, (moved, &self.layout)).await?;
-        mesh::ensure(place, device, &self.layout).await.and(reset)
+        let ensured = mesh::ensure(place, device, &self.layout).await;
+        self.count_forwarded(&place.namespace).await;
+        ensured.and(reset)
+    }
+
+    /// Relaying works without the counters, so a failure is only logged.
+    async fn count_forwarded(&mut self, namespace: &Namespace) {
+        let senders: Vec<_> = self.layout.senders.values().copied().collect();
+        if !std::mem::replace(&mut self.is_counting, !senders.is_empty()) && senders.is_empty() {
+            return;
+        }
+        let counted = async { relay::count(&mut Firewall::open(namespace).await?, senders).await };
+        if let Err(error) = counted.await {
+            tracing::warn!(%error, "cannot count the relayed traffic");
+        }
     }
 
     /// Repairs the layout. Call it while `wg0` is intact.
@@ -76,6 +94,31 @@ impl Executor {
         };
         let observed = mesh::observe(place, &self.mesh.layout).await;
         observed.inspect_err(|error| self.connections.reset_after(error))
+    }
+
+    /// Reads the state of the relay device's peers.
+    ///
+    /// # Errors
+    /// When the kernel query fails.
+    #[doc(hidden)]
+    pub async fn relayed_peers(&mut self) -> Result<BTreeMap<PublicKey, PeerState>, NetlinkError> {
+        match self.connections.wireguard().await?.filter(|_| self.mesh.device.is_some()) {
+            Some(place) => wireguard::peers_of(place, RELAY_DEVICE).await,
+            None => Ok(BTreeMap::new()),
+        }
+    }
+
+    /// Reads the bytes that this node has forwarded as a relay, by sender.
+    ///
+    /// # Errors
+    /// When the kernel query fails.
+    #[doc(hidden)]
+    pub async fn forwarded_bytes(&mut self) -> Result<Vec<(PublicKey, u64)>, NetlinkError> {
+        let place = self.connections.wireguard().await?.filter(|_| self.mesh.is_counting);
+        let Some(place) = place else { return Ok(Vec::new()) };
+        let counted = relay::read(&mut Firewall::open(&place.namespace).await?).await?;
+        let senders = self.mesh.layout.senders.iter();
+        Ok(senders.filter_map(|(key, ip)| Some((*key, *counted.get(&IpAddr::V4(*ip))?))).collect())
     }
 
     /// Changes the endpoints and routes of mesh pairs.

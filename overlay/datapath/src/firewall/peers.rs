@@ -112,13 +112,18 @@ async fn counters(
 
 /// Decodes a set element into a host's address and its counters (`enum nft_set_elem_attributes`,
 /// `enum nft_counter_attributes`).
-fn decode(element: &[u8]) -> Option<(IpAddr, Flow)> {
+pub(super) fn decode_counter(element: &[u8]) -> Option<(IpAddr, Flow)> {
     const KEY: u16 = 1;
     const EXPRESSION: u16 = 7;
     let host = set::address(find(find(element, KEY)?, 1)?)?;
     let counter = find(find(element, EXPRESSION)?, 2)?;
     let number = |kind| Some(u64::from_be_bytes(find(counter, kind)?.try_into().ok()?));
-    let (bytes, packets) = (number(1)?, number(2)?);
+    Some((host, Flow { bytes: number(1)?, packets: number(2)?, dropped: 0 }))
+}
+
+/// Like [`decode_counter`], without the bytes of the tunnel's headers.
+fn decode(element: &[u8]) -> Option<(IpAddr, Flow)> {
+    let (host, Flow { bytes, packets, .. }) = decode_counter(element)?;
     // The tunnel overhead includes the inner Ethernet header, which counts as container traffic.
     let overhead = u64::from(mtu::overhead(host, false)) - ETHERNET_HEADER_BYTES;
     let overhead_bytes = packets.saturating_mul(overhead);

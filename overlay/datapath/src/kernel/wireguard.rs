@@ -250,7 +250,14 @@ pub(crate) async fn observe(place: &mut Place) -> Result<Option<Found>, NetlinkE
 pub(crate) async fn peers(
     place: &mut Place,
 ) -> Result<BTreeMap<PublicKey, PeerState>, NetlinkError> {
-    let Some(device) = link::find(&mut place.connection, DEVICE).await? else {
+    peers_of(place, DEVICE).await
+}
+
+pub(crate) async fn peers_of(
+    place: &mut Place,
+    name: &str,
+) -> Result<BTreeMap<PublicKey, PeerState>, NetlinkError> {
+    let Some(device) = link::find(&mut place.connection, name).await? else {
         return Ok(BTreeMap::new());
     };
     let there = Configurator::open(&place.namespace, &device).await?.read().await?;

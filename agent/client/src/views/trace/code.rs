@@ -208,6 +208,12 @@ codes! {
         HandshakeFailed,
         /// The session is valid, but no packet arrives.
         EncryptedTunnelBlocked,
+        /// A mesh pair has a direct path.
+        PathDirect,
+        /// A mesh pair uses a relay.
+        PathRelayed,
+        /// A mesh pair has no path.
+        PathMissing,
     }
     Uplink {
         /// The uplink's transmit queue is full.
@@ -419,7 +425,7 @@ const CAUSES: &[(&[TraceCode], &[TraceCode])] = {
     use TraceCode::*;
     &[
         (
-            &[TunnelSilent, HostUnreachable, HandshakeFailed, EncryptedTunnelBlocked],
+            &[TunnelSilent, HostUnreachable, HandshakeFailed, EncryptedTunnelBlocked, PathMissing],
             &[IpsecDrops, UplinkAddressLost, UplinkCongested],
         ),
         (&[TunnelNoRoute, TunnelBlockedLocally], &[IpsecDrops, UplinkAddressLost]),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use axum::Router;
 use weft_agent_client::names::{NameModeRequest, NetworkNames};
 use weft_agent_client::views::{DoctorQuery, Event};
+use weft_agent_diagnostics::doctor::paths;
 use weft_names::NameMode;
 
 use super::{HandlerSource, Handlers, singles};
@@ -52,6 +53,7 @@ pub(super) fn cluster(api: &Arc<Handlers>) -> Router<Context> {
             => found(async { Answer::Ok(api.events.list_events(query).await) });
         GET "/cluster/events/follow" (Query(query))
             => streamed(api.events.clone().watch_events::<Event>(query));
+        GET "/paths" () => found(api.core.with_node(|node, _| paths::all(node)));
         GET "/status/docker" () => found(async { Answer::Ok(api.engines.serves_docker()) });
         GET "/status/ports" () => found(all_host_ports(&api.core));
         GET "/status/ebpf" () => found(async { Answer::Ok(api.overlay.ebpf_maps().await) });

@@ -113,6 +113,8 @@ families! {
         "Bytes sent to a peer through its encrypted tunnel.";
     ENCRYPTED_HANDSHAKE = Gauge "weft_encrypted_tunnel_handshake_timestamp_seconds",
         "Time of the last WireGuard handshake with a peer, in seconds since the Unix epoch.";
+    RELAY_FORWARDED_BYTES = Counter "weft_relay_forwarded_bytes_total",
+        "Bytes from a peer that this node has forwarded as a relay.";
     POLICY_DROPPED = Counter "weft_policy_dropped_packets_total",
         "Packets that a network policy dropped on this host.";
     POLICY_AUDITED = Counter "weft_policy_audited_flows_total",

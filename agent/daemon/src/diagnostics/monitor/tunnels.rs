@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
-use weft_agent_client::views::{Condition, Finding, Severity, Topic};
+use weft_agent_client::views::{Condition, Finding, PathKind, PathView, Severity, Topic};
 use weft_agent_diagnostics::doctor::encryption::no_keys;
+use weft_agent_diagnostics::doctor::paths;
 use weft_agent_diagnostics::doctor::tunnels::{self, Outcome, PeerProbe};
 use weft_agent_prober::tunnels::{Path, Peer};
 use weft_api::control::CheckStatus;
@@ -47,6 +48,22 @@ struct Target {
     peer: Peer,
     port: u16,
     verdict: Verdict,
+    /// Only a mesh pair has one.
+    path: Option<PathView>,
+}
+
+impl Target {
+    /// Explains an encrypted tunnel that is down. Returns `None` while its path may be changing.
+    fn encrypted_fault(&self) -> Option<Finding> {
+        match &self.path {
+            Some(PathView { kind: PathKind::Pending, .. }) => None,
+            Some(path @ PathView { kind: PathKind::None, .. }) => {
+                let (detail, hint) = paths::no_path(&self.name, path);
+                Some(Finding::fail(Condition::PathMissing(&self.name), detail, hint))
+            }
+            Some(_) | None => Some(no_keys(&self.name, self.port)),
+        }
+    }
 }
 
 impl Monitor {
@@ -65,19 +82,20 @@ impl Monitor {
             let (targets, size) = self.targets(all).await.unwrap_or_default();
             let (encrypted, plain): (Vec<_>, Vec<_>) =
                 targets.into_iter().partition(|it| it.tunnel.transport == Transport::WireGuard);
-            for Target { tunnel, name, port, verdict, .. } in encrypted {
-                let problem = match verdict {
+            for target in encrypted {
+                let tunnel = target.tunnel;
+                let problem = match target.verdict {
                     Verdict::Down => {
                         let since = *down_since.entry(tunnel).or_insert_with(Instant::now);
                         if since.elapsed() < HANDSHAKE_TIMEOUT {
                             continue;
                         }
-                        Some(no_keys(&name, port))
+                        target.encrypted_fault()
                     }
                     Verdict::Silent | Verdict::Flapping => continue,
                     Verdict::Up => None,
                 };
-                self.set_tunnel(tunnel, &name, Status { problem, ..Status::default() });
+                self.set_tunnel(tunnel, &target.name, Status { problem, ..Status::default() });
             }
             let mut full_size = None;
             if full_size_at <= Instant::now() {
@@ -103,7 +121,8 @@ impl Monitor {
                 let member = node.db().member(id).filter(|one| one.state == MemberState::Alive)?;
                 let peer = Peer { asker: node.id(), address: member.addr.ip() };
                 let port = node.peers().get(id)?.selected_path(tunnel.transport)?.endpoint.port();
-                Some(Target { tunnel, name: member.name.clone(), peer, port, verdict })
+                let (name, path) = (member.name.clone(), paths::of(node, id));
+                Some(Target { tunnel, name, peer, port, verdict, path })
             });
             let mtus: Vec<_> = node.db().definitions().map(|one| one.mtu).collect();
             (targets.collect::<Vec<_>>(), mtus)
@@ -188,11 +207,12 @@ impl Monitor {
         let (mut targets, _) = self.targets(all).await.unwrap_or_default();
         targets.shared_sort_by_key(|it| (it.tunnel.transport, it.tunnel.node));
         let mut checks = Vec::new();
-        for Target { tunnel, name, port, verdict, .. } in targets {
+        for target in &targets {
+            let &Target { tunnel, verdict, .. } = target;
             if verdict == Verdict::Flapping {
-                checks.push(tunnels::flapping(&name));
+                checks.push(tunnels::flapping(&target.name));
             } else if verdict == Verdict::Down && tunnel.transport == Transport::WireGuard {
-                checks.push(no_keys(&name, port));
+                checks.extend(target.encrypted_fault());
             }
         }
         checks

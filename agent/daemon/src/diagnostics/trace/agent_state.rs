@@ -13,6 +13,7 @@ use weft_agent_client::config::SystemHost;
 use weft_agent_client::error::AgentError;
 use weft_agent_client::views::{HopKind, Port, Protocol, SubjectKind, TraceCode, TraceFinding};
 use weft_agent_diagnostics::doctor::membership::lost_address;
+use weft_agent_diagnostics::doctor::paths;
 use weft_agent_diagnostics::doctor::tunnels::{Outcome, PeerProbe, congestion, lossy};
 use weft_agent_diagnostics::peer_messages::{
     Call, FarEnd, HostPathRequest, PathRequest, WatchRequest,
@@ -213,6 +214,7 @@ impl Tracer {
         let ((mut side, _), loss) =
             tokio::join!(walk, self.flow_loss(&plan.walk.definition, remote));
         note_loss(&mut side.hops, loss);
+        self.note_path(&mut side.hops, remote).await;
         side.hops.extend(ipsec.explain(&side.hops));
         if matches!(plan.far, Location::Outside) {
             Box::pin(explain(self, &plan.walk, &mut side)).await?;
@@ -229,6 +231,13 @@ impl Tracer {
         let received_nothing =
             decrypted_bytes.is_some() && decrypted_bytes == self.decrypted_bytes(&plan).await;
         Ok(SideReport { deaf_at: received_nothing.then_some(self.settings.wireguard_port), ..side })
+    }
+
+    async fn note_path(&self, hops: &mut [TraceFinding], far: Option<&RemoteEndpoint>) {
+        let Some(far) = far else { return };
+        if let Some(path) = self.prober.mesh_path(far.node).await {
+            paths::note_in_trace(hops, &far.host, &path);
+        }
     }
 
     /// Returns the problem if the unencrypted tunnel to a host loses some of its flows.
@@ -380,8 +389,9 @@ impl Tracer {
         let (host, network, endpoint, far) = known.await?.ok_or_else(unknown)?;
         let kernel = self.overlay.inspect(id).await.ok();
         let far = far.transpose()?;
-        let tunnel = async { Some(self.full_size_tunnel(&network, far.as_ref()?, address).await) };
-        let (far, loss) = tokio::join!(tunnel, self.flow_loss(&network, far.as_ref()));
+        let remote = far.as_ref();
+        let tunnel = async { Some(self.full_size_tunnel(&network, remote?, address).await) };
+        let (far, loss) = tokio::join!(tunnel, self.flow_loss(&network, remote));
         let is_narrow = far.as_ref().is_some_and(|far| is_narrow(&far.underlay));
         let mut hops = judge(&HostObservation {
             host,
@@ -397,6 +407,7 @@ impl Tracer {
             pings: Vec::new(),
         });
         note_loss(&mut hops, loss);
+        self.note_path(&mut hops, remote).await;
         if endpoint.is_some() {
             hops.retain(|hop| hop.hop != HopKind::Route && !hop.hop.is_tunnel_entry());
             hops.reverse();
@@ -407,7 +418,8 @@ impl Tracer {
     }
 
     /// A WireGuard handshake is small, so an encrypted network also gets an unencrypted probe of
-    /// the same size on the wire. Only a size limit counts, because the VXLAN port may be closed.
+    /// the same size on the wire. Only a size limit counts, because the VXLAN port may be closed. A
+    /// mesh pair measures its MTU itself.
     async fn full_size_tunnel(
         &self,
         network: &Definition,
@@ -415,7 +427,9 @@ impl Tracer {
         address: IpAddr,
     ) -> Elsewhere {
         let mut tunnel = self.tunnel_to(network, far, Some(&address)).await;
-        if matches!(tunnel.underlay, Underlay::Encrypted { agreed: true, .. }) {
+        if matches!(tunnel.underlay, Underlay::Encrypted { agreed: true, .. })
+            && self.prober.mesh_path(far.node).await.is_none()
+        {
             let largest = |driver: &str| self.uplink.largest_mtu(driver);
             let overhead = largest(Definition::OVERLAY).saturating_sub(largest(&network.driver));
             let plain = self.probe_tunnel(far, self.size_of(network) + overhead).await;

@@ -1,6 +1,9 @@
 //! The overlay task's requests for mesh pairs.
 
+use std::collections::BTreeMap;
+
 use weft_api::driver::DriverError;
+use weft_datapath::kernel::wireguard::PeerState;
 use weft_planner::mesh::{Change, Layout, Observation};
 use weft_planner::wireguard::{Encryption, PublicKey};
 
@@ -29,6 +32,18 @@ impl OverlayDriver {
 
     pub(crate) async fn observe_paths(&self) -> Result<Observation, DriverError> {
         let read = self.query(|task| Box::pin(task.executor.observe_paths()));
+        read.await?.map_err(|error| netlink_error(&error).into())
+    }
+
+    pub(crate) async fn relayed_peers(
+        &self,
+    ) -> Result<BTreeMap<PublicKey, PeerState>, DriverError> {
+        let read = self.query(|task| Box::pin(task.executor.relayed_peers()));
+        read.await?.map_err(|error| netlink_error(&error).into())
+    }
+
+    pub(crate) async fn forwarded_bytes(&self) -> Result<Vec<(PublicKey, u64)>, DriverError> {
+        let read = self.query(|task| Box::pin(task.executor.forwarded_bytes()));
         read.await?.map_err(|error| netlink_error(&error).into())
     }
 
