@@ -2,4 +2,5 @@
 
 pub mod cluster;
 pub mod nodes;
+pub mod paths;
 pub mod targets;

@@ -7,6 +7,7 @@ mod hostile;
 mod key_rotation;
 mod lifetime;
 mod networkdb;
+mod paths;
 mod policies;
 mod projects;
 mod quorum;
