@@ -37,7 +37,7 @@ struct OpenDevice {
 
 impl OpenDevice {
     async fn open(place: &mut Place, name: &str) -> Result<Option<Self>, NetlinkError> {
-        let Some(link) = link::find(&mut place.connection, name).await? else { return Ok(None) };
+        let Some(link) = device::find(place, name).await? else { return Ok(None) };
         let mut configurator = Configurator::open(&place.namespace, &link).await?;
         let configured = configurator.read().await?;
         Ok(Some(Self { link, configurator, configured }))
@@ -89,15 +89,19 @@ pub(crate) async fn ensure(
     address::ensure_exactly(&mut place.connection, loopback.index, &addresses).await?;
     // Direct paths work without the relay device, so they get their routes even if it fails.
     let relayed = ensure_relay_device(place, wanted, layout).await;
-    sysctl::write_all(&place.namespace, &settings(layout))?;
+    let mut links = vec!["all".to_owned()];
+    for name in [DEVICE, RELAY_DEVICE] {
+        links.extend(device::find(place, name).await?.map(|link| link.name));
+    }
+    sysctl::write_all(&place.namespace, &settings(layout, &links))?;
     ensure_routes(place, wanted, layout).await.and(relayed)
 }
 
 /// A peer's packets can arrive on either device, and a relay forwards out of the device on which a
 /// packet has arrived.
-fn settings(layout: &Layout) -> Vec<(String, &'static str)> {
+fn settings(layout: &Layout, links: &[String]) -> Vec<(String, &'static str)> {
     let mut all = vec![("ipv4/ip_forward".to_owned(), if layout.is_relay { "1" } else { "0" })];
-    for link in ["all", DEVICE, RELAY_DEVICE] {
+    for link in links {
         let keys = ["rp_filter", "send_redirects", "accept_redirects"];
         all.extend(keys.map(|key| (format!("ipv4/conf/{link}/{key}"), "0")));
     }
@@ -137,7 +141,7 @@ async fn ensure_relay_device(
         }
     }
     configurator.change(changes).await?;
-    if link.up { Ok(()) } else { link::set_up(&mut place.connection, RELAY_DEVICE).await }
+    if link.up { Ok(()) } else { link::set_up(&mut place.connection, &link.name).await }
 }
 
 /// A new peer gets a direct route whose MTU fits every path.
@@ -146,7 +150,8 @@ async fn ensure_routes(
     wanted: &Wireguard,
     layout: &Layout,
 ) -> Result<(), NetlinkError> {
-    let link = link::get(&mut place.connection, DEVICE).await?.index;
+    let link = device::find(place, DEVICE).await?;
+    let link = link.ok_or_else(|| NetlinkError::NoLink(DEVICE.to_owned()))?.index;
     let present = route::list_static(&mut place.connection).await?;
     let mut present: SortedMap<_, _> = present.into_iter().map(|it| (it.to, it)).collect();
     let mut routes = Vec::new();
