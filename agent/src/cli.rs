@@ -43,7 +43,7 @@ pub use cluster::{
     DoctorArgs, ForgetArgs, InitArgs, IpamArgs, IpamCommand, IpamLsArgs, JoinArgs, LeaveArgs,
     MembersArgs, StatusArgs, TokenArgs,
 };
-pub(crate) use cluster::{DoctorScope, ForgetFailed, InitEncryption, MemberAddresses};
+pub(crate) use cluster::{DoctorScope, ForgetFailed, InitEncryption, JoinMesh, MemberAddresses};
 pub use cni::CniInstallArgs;
 pub(crate) use cni::CniInvocation;
 #[cfg(not(weft_program_only))]
@@ -128,7 +128,7 @@ pub(crate) enum Invocation {
     Agent(AgentInvocation),
     Init(Extended<InitArgs, InitEncryption>),
     Token(TokenArgs),
-    Join(JoinArgs),
+    Join(Extended<JoinArgs, JoinMesh>),
     Leave(LeaveArgs),
     #[command(mut_arg("nodes", |nodes| nodes.required(false).required_unless_present("failed")))]
     Forget(Extended<ForgetArgs, ForgetFailed>),

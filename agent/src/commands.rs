@@ -135,7 +135,7 @@ where
         Invocation::Agent(args) => agent::exec(&args, serve).await,
         Invocation::Init(Extended { args, flags }) => init::exec(args, flags).await,
         Invocation::Token(args) => token::exec(args).await,
-        Invocation::Join(args) => join::exec(args).await,
+        Invocation::Join(Extended { args, flags }) => join::exec(args, flags).await,
         Invocation::Leave(args) => leave::exec(args).await,
         Invocation::Forget(Extended { args, flags }) if flags.failed => {
             forget::failed(args, flags).await

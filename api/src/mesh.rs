@@ -4,6 +4,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::NodeId;
 
+/// The number of entries in the setting `endpoints`.
+pub const CONFIGURED_ENDPOINTS_MAX: usize = 4;
+/// The length of a DNS name in bytes, with which one endpoint fits into any tunnel record.
+pub const HOST_BYTES_MAX: usize = 100;
 /// The first 64 bits of an IPv6 mesh address.
 const PREFIX_V6: u64 = 0xfd77_6566_746d_0000;
 

@@ -96,6 +96,8 @@ pub struct NetworkDb {
     /// Whether new nodes are refused.
     shut: bool,
     ready: Readiness,
+    /// When this node began to wait for its peers' records.
+    syncing_since: Instant,
     rolled_back: bool,
     rng: ChaCha8Rng,
     writes: VecDeque<Write>,
@@ -226,6 +228,7 @@ impl NetworkDb {
             leave: Leave::None,
             shut: false,
             ready: Readiness::Unknown(now),
+            syncing_since: now,
             rolled_back: false,
             rng: ChaCha8Rng::from_seed(own_seed),
             writes: VecDeque::new(),

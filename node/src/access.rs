@@ -26,6 +26,7 @@ use std::time::Instant;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use weft_api::access::{PortMapping, Publication};
+use weft_api::mesh::is_mesh_address;
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_names::Project;
@@ -281,8 +282,10 @@ pub(crate) fn is_affected_by(output: &Output) -> bool {
 
 /// Lists which members expose which networks.
 pub fn exposures(node: &Node) -> SortedMap<(NetworkId, NodeId), Exposure> {
-    let all = records(node, EXPOSURE).filter_map(|(network, key, exposure)| {
+    let all = records::<Exposure>(node, EXPOSURE).filter_map(|(network, key, mut exposure)| {
         let host = node.db().member(NodeId::from_bytes(key.try_into().ok()?))?;
+        // A mesh node's connections have its mesh address as their source.
+        exposure.local_address.take_if(|_| is_mesh_address(host.addr.ip()));
         let is_active = !host.state.is_gone() && !waiting::is_removed(node, network);
         is_active.then_some(((network, host.id), exposure))
     });

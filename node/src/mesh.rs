@@ -4,17 +4,19 @@
 //! the tunnel cannot depend on gossip alone: an [`introduction`] sets it up.
 
 pub mod endpoints;
+pub mod host_addresses;
 pub mod introduction;
 pub mod schedule;
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
+use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 use weft_api::mesh::{is_mesh_address, is_mesh_pair};
-use weft_api::{Boot, NodeId, Space};
+use weft_api::{Boot, Definition, NodeId, Space};
 use weft_collections::{SortedMap, SortedSet};
-use weft_networkdb::{Fingerprint, Member, NetworkDb};
+use weft_networkdb::{Fingerprint, Key, Member, NetworkDb};
 
 use crate::{Effect, Node, tunnel_ends};
 use endpoints::{Endpoint, NAMES_KEY, Names, OwnEndpoints};
@@ -115,6 +117,10 @@ pub(crate) struct Mesh {
     names: Names,
     introduced: SortedMap<NodeId, Introduced>,
     links: SortedMap<NodeId, Link>,
+    /// The subnets of the host's interfaces.
+    subnets: Vec<IpNetwork>,
+    /// See [`lend_key`].
+    lent: Option<Key>,
 }
 
 impl Mesh {
@@ -156,6 +162,39 @@ pub(crate) fn handle_timeout(node: &mut Node, now: Instant) {
     let is_member = |id: NodeId| db.member(id).is_some_and(|it| !it.state.is_gone());
     links.retain(|id, _| introduced.contains_key(id) || is_member(*id));
     node.outputs.push_back(Effect::TunnelEnds);
+}
+
+/// Derives WireGuard's pre-shared key from an operator's cluster key, and adds the member that has
+/// accepted it at `endpoint`. A locked-out mesh node needs that tunnel to be readmitted.
+pub fn lend_key(node: &mut Node, key: &Key, peer: &Contact, endpoint: SocketAddr, now: Instant) {
+    node.mesh.lent = Some(key.clone());
+    let own_key = node.db().key_ring().primary().1.fingerprint();
+    introduction::add(node, peer, own_key, now);
+    let link = node.mesh.links.entry(peer.node).or_default();
+    *link = Link { contact: Some(endpoint), epoch: link.epoch + 1 };
+}
+
+/// Undoes [`lend_key`].
+pub fn return_key(node: &mut Node) {
+    if node.mesh.lent.take().is_some() {
+        node.outputs.push_back(Effect::TunnelEnds);
+    }
+}
+
+/// Returns WireGuard's pre-shared key.
+pub fn preshared_key(node: &Node) -> [u8; 32] {
+    node.mesh.lent.as_ref().unwrap_or(node.db().key_ring().primary().1).tunnel_secret()
+}
+
+/// Returns whether a network works on a mesh node. Weft cannot tell for a third-party driver,
+/// which may have a transport of its own.
+pub fn can_carry(network: &Definition) -> bool {
+    network.is_encrypted() || !Definition::is_built_in(&network.driver)
+}
+
+/// Returns whether a network does not work on this node, because this is a mesh node.
+pub fn is_unusable(node: &Node, network: &Definition) -> bool {
+    !can_carry(network) && is_mesh_node(node)
 }
 
 /// Returns whether this node is a mesh node.

@@ -273,7 +273,7 @@ pub fn encrypted_peers(node: &Node) -> BTreeMap<PublicKey, Peer> {
         MemberState::Left | MemberState::Forgotten => None,
     };
     let own = node.db().member(node.id()).map(|own| own.addr.ip());
-    let preshared = Secret::from_bytes(node.db().key_ring().primary().1.tunnel_secret());
+    let preshared = Secret::from_bytes(mesh::preshared_key(node));
     let mut ends: SortedMap<IpAddr, (u8, EncryptedEnd, SocketAddr)> = SortedMap::new();
     let rank = |(absence, end, _): &(u8, EncryptedEnd, SocketAddr)| (*absence, Reverse(end.told));
     let is_direct = |ip| own.is_none_or(|own| own != ip && !is_mesh_pair(own, ip));

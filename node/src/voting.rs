@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
+use weft_api::mesh::is_mesh_address;
 use weft_api::{EndpointId, NodeId};
 use weft_networkdb::quorum::{
     self, Change, Decision, Evidence, Health, Member, Members, Quorum, Rank, Refusal,
@@ -288,7 +289,11 @@ impl Node {
                 health: failed_for.map_or(Health::Live, Health::Failed),
                 is_supported: !release::is_unsupported_member(self, member),
                 has_ranks: capabilities::supports(self, member, Capability::VoteRanks),
-                rank: declared.as_ref().map_or(Rank::Disposable, Declaration::rank),
+                rank: if is_mesh_address(member.addr.ip()) {
+                    Rank::Mesh
+                } else {
+                    declared.as_ref().map_or(Rank::Disposable, Declaration::rank)
+                },
                 forget_after: declared.and_then(|one| one.forget_after()),
             };
             (member.id, entry)

@@ -2,6 +2,7 @@
 //! runs the targets under libFuzzer, and a test replays their corpora.
 
 mod formats;
+mod introduction;
 mod invitation;
 mod lookup;
 mod member;
@@ -9,6 +10,7 @@ mod messages;
 mod operations;
 
 pub use formats::{cni, config, facts, plugin, policy, record, token};
+pub use introduction::introduction;
 pub use invitation::invitation;
 pub use lookup::lookup;
 pub use member::member;
@@ -19,12 +21,13 @@ pub use operations::{nodes, tables};
 pub type Target = fn(&[u8]);
 
 /// All targets by name. A target's corpus has the same name.
-pub const TARGETS: [(&str, Target); 15] = [
+pub const TARGETS: [(&str, Target); 16] = [
     ("cni", cni),
     ("config", config),
     ("datagram", datagram),
     ("facts", facts),
     ("frame", frame),
+    ("introduction", introduction),
     ("invitation", invitation),
     ("lookup", lookup),
     ("member", member),

@@ -20,6 +20,7 @@ pub mod firewall;
 pub mod host_ports;
 pub mod invitations;
 pub mod logging;
+pub mod mesh;
 pub mod mute;
 pub mod names;
 pub mod network_options;

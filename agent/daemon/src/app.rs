@@ -3,6 +3,7 @@
 pub(crate) mod api;
 pub mod controller;
 pub(crate) mod dispatch;
+mod gossip;
 pub(crate) mod operations;
 pub(crate) mod restore;
 
@@ -43,7 +44,8 @@ use crate::control::{Server, ServerLimits};
 use crate::core::catalog::CatalogHandle;
 use crate::core::gossip::streams::{self, SharedSecrets};
 use crate::core::store::Store;
-use crate::core::{Channels, Core, CoreEvent, Inputs, Task, quorum, release_check, state_guard};
+use crate::core::{Channels, Core, CoreEvent, Inputs, Task};
+use crate::core::{mesh, quorum, release_check, state_guard};
 use crate::diagnostics::MetricsServer;
 use crate::docker::{Plugin, PluginServer};
 use crate::drivers::ipam_driver::{self, WeftIpam};
@@ -154,7 +156,7 @@ impl App {
         if is_new {
             capacities::scale_defaults(&config.data_dir);
         }
-        let settings = crate::core::Settings {
+        let mut settings = crate::core::Settings {
             name: config.name.clone(),
             advertise: config.advertise_addr(),
             rest: config.rest,
@@ -165,6 +167,9 @@ impl App {
         if let Some(refusal) = refusal {
             return Err(refusal);
         }
+        let start = mesh::start_address(&store, &settings, limits.mesh.unwrap_or(false))
+            .map_err(|error| state_guard::load_failure(error, &config.data_dir))?;
+        settings.advertise = start.advertise;
         let (udp, listener) = startup::bind_gossip(&config).await?;
         let uplink_mtu = uplink_mtu(&config, &store).await?;
         let secrets = SharedSecrets::default();
@@ -174,10 +179,11 @@ impl App {
             Core::open(settings, store, udp, secrets.clone(), taken, now)
                 .map_err(|error| state_guard::load_failure(error, &config.data_dir))?;
         core.send_from(config.local_address);
+        mesh::configure(&mut core, mesh::Options::new(&config, &limits, incoming.clone()), start);
         let catalog = core.open_catalog(&config.run_dir, now);
         let planner = Planner::new(Host {
             node: core.identity().map(|identity| identity.node).unwrap_or_default(),
-            vtep: config.advertise,
+            vtep: core.settings().advertise.ip(),
             vxlan_port: config.vxlan_port,
             uplink_mtu,
         })
@@ -303,9 +309,7 @@ impl App {
         let background = &mut tasks.background;
         background.essential("events", |stop| events.clone().run(self.events, self.vanished, stop));
         background.essential("operations", |_| operations.clone().run(self.operations));
-        background.essential("gossip listener", |_| {
-            streams::listen_with(self.listener, self.secrets, self.incoming, Some(cluster.clone()))
-        });
+        gossip::start(&api, (self.listener, self.secrets, self.incoming), background);
         let (started, starting) = watch::channel(false);
         let control = Arc::new(api.clone());
         tasks.servers.essential("control API", |stop| self.server.run(control, starting, stop));
@@ -370,8 +374,7 @@ async fn restore(controller: &Controller) -> crate::control::Answer<()> {
     // If this host's address has changed, first find out whether the host moved or is a clone of
     // another host. A clone must not bring up the original's endpoints or use its WireGuard key.
     controller.cluster.move_verified().await;
-    // Fails outside a cluster, where there are no peers to encrypt for.
-    drop(controller.wireguard.update_peers().await);
+    controller.cluster.mesh.apply().await;
     match controller.restore().await {
         Ok(RestoreOutcome { endpoints, stale }) => {
             tracing::info!(endpoints, stale, "endpoints restored");
@@ -436,6 +439,7 @@ async fn start_maintenance(controller: &Controller, catalog: CatalogHandle, task
     tasks.supervise("uplink", uplink, |this, _| this.monitor());
     tasks.supervise("WireGuard", wireguard, |this, _| this.maintain());
     tasks.supervise("mesh paths", &wireguard.paths, |this, _| this.run());
+    gossip::start_mesh(&controller.cluster.mesh, tasks);
     let parts = (enforcer.clone(), controller.access_changes.clone(), catalog);
     tasks.supervise("policies", &parts, |(this, changes, catalog), _| async move {
         this.run(changes.subscribe(), catalog).await

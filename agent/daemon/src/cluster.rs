@@ -15,6 +15,7 @@ use weft_api::control::{
     ClusterResource, ClusterState, InitRequest, IpamPool, IpamShare, JoinRequest, LeaveRequest,
     MemberCounts, MemberResource, MemberState, Secret, StatusResource, TokenResponse,
 };
+use weft_api::mesh::is_mesh_address;
 use weft_api::{ClusterId, EndpointId};
 use weft_collections::{SharedSort, SortedMap};
 use weft_ipam::{BlockPool, ClusterPools, Holding, Space};
@@ -27,6 +28,7 @@ use crate::control::{Answer, ErrorKind};
 use crate::core::cluster::{MembershipError, is_connected};
 use crate::core::definitions::Definitions;
 use crate::core::gossip::noise::Secrets;
+use crate::core::mesh::outer_address;
 use crate::core::{Core, CoreHandle, failed_nodes, quorum};
 use crate::drivers::ipam_driver::GLOBAL_SPACE;
 use crate::drivers::overlay_driver::{DataPathStatus, OverlayDriver};
@@ -40,10 +42,13 @@ mod both_ways;
 mod encryption;
 mod forget;
 mod invitations;
+mod join_mode;
 mod keys;
+pub(crate) mod mesh;
 
 use both_ways::OneWay;
 pub(crate) use forget::only_named;
+use mesh::JoinOptions;
 
 /// The id of a new cluster's only key.
 const FIRST_KEY: u8 = 1;
@@ -58,6 +63,7 @@ pub(crate) struct Cluster {
     pub(crate) overlay: OverlayDriver,
     pub(crate) definitions: Arc<Definitions>,
     pub(crate) wireguard: Arc<WireGuard>,
+    pub(crate) mesh: Arc<mesh::Mesh>,
     /// Whether unencrypted networks on public addresses cause no warning.
     pub(crate) accept_plaintext: AtomicBool,
     /// The agent's start time.
@@ -89,14 +95,23 @@ impl Cluster {
     }
 
     pub(crate) async fn join(&self, request: JoinRequest) -> Answer<ClusterResource> {
-        let credential: Credential = request.token.reveal().parse().map_err(invalid_credential)?;
+        self.join_with(request, JoinOptions::default()).await
+    }
+
+    pub(crate) async fn join_with(
+        &self,
+        JoinRequest { token, seeds }: JoinRequest,
+        options: JoinOptions,
+    ) -> Answer<ClusterResource> {
+        let credential: Credential = token.reveal().parse().map_err(invalid_credential)?;
         if is_encrypted_cluster(credential.cluster()) {
             self.require_wireguard("join").await?;
         }
         match credential {
-            Credential::Token(token) => self.join_with_token(token, request.seeds).await?,
+            _ if self.reconnects_mesh_node(&credential, &seeds, &options).await? => {}
+            Credential::Token(token) => self.join_with_token(token, seeds, &options).await?,
             Credential::Invitation(invitation) => {
-                self.join_invited(&invitation, request.seeds).await?
+                self.join_invited(&invitation, seeds, &options).await?
             }
         }
         if self.core.with_core(|core, _| core.needs_restart).await? {
@@ -127,10 +142,6 @@ impl Cluster {
                 .with_hint("to move this node, run `weft leave`, then repeat this command"))
         });
         checked.await?
-    }
-
-    async fn join_with_token(&self, token: Token, seeds: Vec<SocketAddr>) -> Answer<()> {
-        self.try_join(&token, seeds).await?.map_err(|one_way| one_way.into_error(token.cluster))
     }
 
     /// Joins at this node's advertised address.
@@ -213,10 +224,11 @@ impl Cluster {
             .with_core(|core, _| {
                 let identity = core.identity()?;
                 let token = Token { cluster: identity.cluster, key: identity.key };
-                let mut seeds: Vec<SocketAddr> = vec![core.settings().advertise];
+                let mut seeds: Vec<SocketAddr> = vec![outer_address(core)];
                 if let Some(node) = core.node() {
                     let others = node.db().members().filter(|member| member.id != node.id());
-                    seeds.extend(others.filter(|m| m.state.is_live()).map(|m| m.addr).take(4));
+                    let live = others.filter(|m| m.state.is_live()).map(|m| m.addr);
+                    seeds.extend(live.filter(|address| !is_mesh_address(address.ip())).take(4));
                 }
                 Some(TokenResponse { token: Secret::new(token.to_text()), seeds })
             })

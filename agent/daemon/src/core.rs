@@ -44,6 +44,7 @@ pub mod gossip;
 mod handle;
 pub mod identity;
 pub mod invitations;
+pub(crate) mod mesh;
 mod operations;
 pub(crate) mod quorum;
 mod rate_limit;
@@ -124,6 +125,7 @@ pub struct Core {
     settings: Settings,
     /// `None` until [`quorum::configure`].
     declared: Option<quorum::Declared>,
+    pub(crate) mesh: mesh::State,
     journal: Journal,
     store: Store,
     udp: Arc<UdpSocket>,
@@ -221,6 +223,7 @@ impl Core {
         let mut core = Self {
             settings,
             declared: None,
+            mesh: mesh::State::default(),
             journal: Journal::default(),
             store,
             udp: Arc::new(udp),
@@ -265,7 +268,7 @@ impl Core {
 
     /// Sets the source address of all datagrams and streams to peers.
     pub(crate) fn send_from(&mut self, source: IpAddr) {
-        self.streams.source = Some(source);
+        self.streams.routes.source = Some(source);
     }
 
     /// Restores the catalog from the run directory, and keeps it there from now on.
@@ -290,12 +293,14 @@ impl Core {
             let due = self.node.as_ref().and_then(Node::poll_timeout).into_iter().chain(held).min();
             let is_serving = !readmission::is_running(&self);
             let (mut stream, mut call) = (None, None);
+            let tunnel = self.streams.routes.tunnel.borrow().as_ref().map(|port| port.udp.clone());
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
                 Some(input) = inputs.streams.recv() => stream = Some(input),
                 Some(incoming) = inputs.incoming.recv() => self.accept(incoming, Instant::now()),
                 ready = udp.readable(), if held.is_none() => drop(ready),
+                () = readable(tunnel.as_deref()) => {}
                 Some(job) = inputs.calls.recv(), if is_serving => call = Some(job),
                 () = sleep_until(due) => {}
             }
@@ -312,6 +317,7 @@ impl Core {
             // the others nor the timeouts.
             self.take_more_streams(&mut inputs);
             self.take_datagrams(&mut buffer, Instant::now);
+            self.take_tunnelled(tunnel.as_deref(), &mut buffer);
             if is_serving {
                 self.take_more_calls(&mut inputs);
             }
@@ -348,6 +354,18 @@ impl Core {
             });
             if self.limit.refuse(wrong, now) {
                 self.count("datagrams_held");
+            }
+        }
+    }
+
+    /// WireGuard has authenticated these datagrams, so a flood on the host's port holds none back.
+    fn take_tunnelled(&mut self, socket: Option<&UdpSocket>, buffer: &mut [u8]) {
+        for _ in 0..INPUTS_PER_ROUND {
+            let Some(Ok((length, from))) = socket.map(|it| it.try_recv_from(buffer)) else {
+                return;
+            };
+            if let Some(node) = &mut self.node {
+                node.handle_datagram(from, &buffer[..length], Instant::now());
             }
         }
     }
@@ -490,6 +508,13 @@ impl Core {
                 Err(error) => tracing::error!(%error, "cannot remove records"),
             }
         }
+    }
+}
+
+async fn readable(socket: Option<&UdpSocket>) {
+    match socket {
+        Some(socket) => drop(socket.readable().await),
+        None => std::future::pending().await,
     }
 }
 

@@ -179,21 +179,30 @@ impl PeerCalls {
     pub(crate) async fn call_all<T: DeserializeOwned>(&self, call: Call) -> Answer<Responses<T>> {
         let members = self.core.with_node(|node, _| {
             let all = node.db().members().filter(|member| !member.state.is_gone());
-            all.map(|one| (node.member_name(one.id), one.id, one.state.is_live()))
-                .collect::<Vec<_>>()
+            let is_remote = |id| id != node.id() && weft_node::mesh::is_mesh_member(node, id);
+            all.map(|one| {
+                (node.member_name(one.id), one.id, one.state.is_live(), is_remote(one.id))
+            })
+            .collect::<Vec<_>>()
         });
         let mut members = members.await?;
         members.sort();
         let (live, failed): (Vec<_>, Vec<_>) = members.into_iter().partition(|member| member.2);
         let call = &call;
-        let calls = stream::iter(live).map(|(name, id, _)| async move {
-            (name, self.call(id, SLOW_CALL, call.clone()).await)
+        let calls = stream::iter(live).map(|(name, id, _, is_mesh_node)| async move {
+            (name, is_mesh_node, self.call(id, SLOW_CALL, call.clone()).await)
         });
         let failed_nodes = failed.into_iter().map(|member| member.0).collect();
         let mut responses = Responses { received: Vec::new(), errors: Vec::new(), failed_nodes };
-        for (name, response) in calls.buffered(CONCURRENT_CALLS).collect::<Vec<_>>().await {
+        for (name, is_mesh_node, response) in
+            calls.buffered(CONCURRENT_CALLS).collect::<Vec<_>>().await
+        {
             match response {
                 Ok(response) => responses.received.push((name, response)),
+                // A mesh node's connection is unreliable, and must not fail a change (ADR 101).
+                Err(error) if is_mesh_node && error.kind() == ErrorKind::Timeout => {
+                    responses.failed_nodes.push(name);
+                }
                 Err(error) => responses.errors.push((name, error)),
             }
         }

@@ -86,6 +86,9 @@ pub struct TokenArgs {
 ///
 /// An invitation includes the address of the node that created it. The join token needs the
 /// addresses of one or more nodes, which are tried in turn.
+///
+/// In a cluster that encrypts by default, a host behind NAT joins as a mesh node, which its peers
+/// reach only through WireGuard.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -106,6 +109,14 @@ pub struct JoinArgs {
     /// IP addresses or hostnames of nodes in the cluster; optional with an invitation
     #[arg(value_name = "ADDR[:PORT]")]
     pub seeds: Vec<Seed>,
+}
+
+// A doc comment would replace the help text of `weft join`.
+#[derive(Debug, Args)]
+pub(crate) struct JoinMesh {
+    /// Join as a mesh node, which needs no open port, and uses only encrypted networks
+    #[arg(long)]
+    pub(crate) mesh: bool,
 }
 
 /// Removes this node from the cluster permanently.

@@ -6,14 +6,17 @@ use std::time::Duration;
 use weft_agent_client::client::Client;
 use weft_agent_client::encryption::Encryption;
 use weft_agent_client::failure::Failure;
+use weft_agent_client::mesh::{Mesh, MeshJoinRequest};
 use weft_agent_client::progress::with_progress;
+use weft_agent_client::seed::Seed;
 use weft_agent_client::token::{TokenSource, read_credential};
 use weft_agent_client::{firewall, runtime_info};
 use weft_api::control::{
     ClusterResource, JoinRequest, MemberResource, MemberState, PingRequest, Secret,
 };
+use weft_api::mesh::is_mesh_address;
 
-use crate::cli::JoinArgs;
+use crate::cli::{JoinArgs, JoinMesh};
 use crate::commands::{advertised, output, plaintext};
 
 const RESTART_POLL: Duration = Duration::from_millis(50);
@@ -21,7 +24,7 @@ const USAGE: &str = "pass the output of `weft invite` to `weft join`, or the out
                      `weft token` to `weft join ADDR`";
 
 /// Joins a cluster.
-pub(crate) async fn exec(args: JoinArgs) -> Result<(), Failure> {
+pub(crate) async fn exec(args: JoinArgs, flags: JoinMesh) -> Result<(), Failure> {
     let source = TokenSource::given(args.token_file);
     if source == TokenSource::Stdin && io::stdin().is_terminal() {
         output::say("paste the invitation or token, then press Enter and Ctrl-D:");
@@ -45,7 +48,9 @@ pub(crate) async fn exec(args: JoinArgs) -> Result<(), Failure> {
     let request = JoinRequest { token: Secret::new(token.to_text()), seeds };
     let client = args.connection.client();
     let was_member = client.status().await.is_ok_and(|it| it.cluster == Some(token.cluster()));
-    let cluster = with_progress("joining the cluster", client.join(&request)).await?;
+    let names = args.seeds.iter().filter_map(Seed::name).map(str::to_owned).collect();
+    let request = MeshJoinRequest { join: request, mesh: flags.mesh, names };
+    let cluster = with_progress("joining the cluster", Mesh(&client).join(&request)).await?;
     // A node that was locked out restarts its agent. The marker expires, which bounds the wait.
     while runtime_info::is_expected(client.socket()) {
         tokio::time::sleep(RESTART_POLL).await;
@@ -55,13 +60,21 @@ pub(crate) async fn exec(args: JoinArgs) -> Result<(), Failure> {
         return output::json(&cluster);
     }
     output::line(&cluster.id.to_string())?;
-    let result = if was_member { "was already in this cluster" } else { "joined the cluster" };
+    let is_mesh_node = is_mesh_address(cluster.advertise.ip());
+    let result = match (was_member, is_mesh_node) {
+        (true, _) => "was already in this cluster",
+        (false, true) => "joined the cluster as a mesh node, which uses only encrypted networks",
+        (false, false) => "joined the cluster",
+    };
     output::say(&format!("`{}` {result}; `weft members` lists its nodes", cluster.name));
     advertised::print_if_ambiguous(cluster.advertise.ip());
     // Ignore a failure to list the members, because the join itself has already succeeded.
     let members = client.members().await.unwrap_or_default();
     members.iter().filter_map(|peer| name_warning(&cluster, peer)).for_each(output::warn);
-    check_tunnel(&client).await;
+    // A mesh node has joined through its tunnel.
+    if !is_mesh_node {
+        check_tunnel(&client).await;
+    }
     Ok(())
 }
 
@@ -73,7 +86,9 @@ pub(super) async fn check_tunnel(client: &Client) {
         return;
     }
     let members = client.members().await.unwrap_or_default();
-    let peer = members.iter().find(|member| !member.this && member.state == MemberState::Alive);
+    let peer = members.iter().find(|member| {
+        !member.this && member.state == MemberState::Alive && !is_mesh_address(member.address.ip())
+    });
     let Some(peer) = peer.map(|peer| peer.id.to_string()) else { return };
     let test = async {
         // Ping up to three times, because the peer may not know about this node yet.

@@ -1,9 +1,12 @@
 //! `weft members`.
 
+use std::net::IpAddr;
+
 use serde::Serialize;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::views::{PathView, Views};
 use weft_api::control::MemberResource;
+use weft_api::mesh::is_mesh_address;
 
 use crate::cli::{MemberAddresses, MembersArgs};
 use crate::commands::output::{self, or_dash, printable};
@@ -26,9 +29,9 @@ pub(crate) async fn exec(args: MembersArgs, flags: MemberAddresses) -> Result<()
         let all = members.iter().map(|member| MemberWithPath { member, path: path_to(member) });
         return output::json(&all.collect::<Vec<_>>());
     }
-    let mut shown = members.iter().filter(|member| args.all || !member.state.is_gone());
+    let shown = members.iter().filter(|member| args.all || !member.state.is_gone());
     if flags.addresses {
-        return shown.try_for_each(|member| output::line(&member.address.ip().to_string()));
+        return shown.filter_map(source).try_for_each(|address| output::line(&address.to_string()));
     }
     let mut header = vec!["NAME", "ID", "ADDRESS", "STATE", "STARTS"];
     header.extend((!paths.is_empty()).then_some("PATH"));
@@ -44,6 +47,15 @@ pub(crate) async fn exec(args: MembersArgs, flags: MemberAddresses) -> Result<()
         }
     }
     Ok(())
+}
+
+/// Returns the address from which a member sends. A mesh node has one while its tunnel works.
+fn source(member: &MemberResource) -> Option<IpAddr> {
+    if !is_mesh_address(member.address.ip()) {
+        return Some(member.address.ip());
+    }
+    let tunnel = member.encrypted.as_ref().filter(|tunnel| tunnel.last_handshake_s.is_some())?;
+    Some(tunnel.endpoint?.ip())
 }
 
 fn row(member: &MemberResource) -> Vec<String> {

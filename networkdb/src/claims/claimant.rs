@@ -445,6 +445,18 @@ impl Claims {
         let node = self.node;
         let missing =
             self.attempt(ticket).map(|(body, proposed)| proposed.unanswered(node, body, view));
+        if let Some((body, proposed)) = self.attempt(ticket) {
+            let (body, claim) = (body.clone(), ClaimId { node, number: proposed.number });
+            // A silent mesh node counts as failed, even if it keeps refuting that (ADR 101).
+            if !forget::needs_everyone(&body)
+                && missing.as_ref().is_some_and(|all| {
+                    !all.is_empty() && all.iter().all(|it| view.is_mesh_node(*it))
+                })
+                && self.fact_against(&body, view).is_none()
+            {
+                return self.complete(ticket, claim, body);
+            }
+        }
         self.withdraw(ticket);
         let Some(own) = self.own.remove(&ticket) else { return };
         let error = match (missing, own.phase) {

@@ -35,13 +35,16 @@ pub(super) fn names(body: &ClaimBody, node: NodeId) -> bool {
 
 /// Returns the nodes that must accept a proposal, according to the local member list.
 pub(super) fn asked(body: &ClaimBody, view: &dyn View) -> Vec<NodeId> {
+    if needs_everyone(body) { view.members() } else { view.live() }
+}
+
+/// Returns whether failed nodes must accept a proposal too.
+pub(super) fn needs_everyone(body: &ClaimBody) -> bool {
     match body {
-        ClaimBody::Forget { reach: Reach::Everyone, .. }
-        | ClaimBody::Rotate { reach: Reach::Everyone, .. } => view.members(),
-        ClaimBody::Define { .. }
-        | ClaimBody::Delete(_)
-        | ClaimBody::Forget { reach: Reach::Present, .. }
-        | ClaimBody::Rotate { reach: Reach::Present, .. } => view.live(),
+        ClaimBody::Forget { reach, .. } | ClaimBody::Rotate { reach, .. } => {
+            *reach == Reach::Everyone
+        }
+        ClaimBody::Define { .. } | ClaimBody::Delete(_) => false,
     }
 }
 

@@ -47,6 +47,9 @@ pub(crate) trait View {
     /// Returns the state of `node`.
     fn standing(&self, node: NodeId) -> Standing;
 
+    /// Returns whether a member is a mesh node.
+    fn is_mesh_node(&self, node: NodeId) -> bool;
+
     /// Lists the existing networks.
     fn definitions(&self) -> Box<dyn Iterator<Item = &Definition> + '_>;
 

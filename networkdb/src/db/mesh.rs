@@ -1,20 +1,43 @@
-//! The database's part of an introduction, which precedes a mesh node's handshake (ADR 101).
+//! The database's rules for mesh nodes (ADR 101), and its part of their introductions.
 //!
 //! A mesh node's streams run inside WireGuard, which needs the current cluster key and a peer
 //! entry. A node that lacks either must get the key ring, or learn of its removal, without them.
 
 use std::net::SocketAddr;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use weft_api::NodeId;
+use weft_api::mesh::{is_mesh_address, is_mesh_pair};
 
 use crate::db::{Joining, NetworkDb};
 use crate::keys::KeysMessage;
-use crate::output::RolledBackBy;
+use crate::output::{RolledBackBy, StreamId};
 use crate::wire::codec;
+
+/// How long a starting node waits for the records of a peer in a mesh pair.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[doc(hidden)]
 impl NetworkDb {
+    /// Returns whether this node becomes ready without a peer's records, as if the peer had failed.
+    /// Indirect probes can keep a peer alive that has no tunnel to this node.
+    pub(super) fn stops_awaiting(&self, node: NodeId, now: Instant) -> bool {
+        let own = self.config.advertise.ip();
+        let has_records = || {
+            let is_restored = !self.asked_to_join && !is_mesh_address(own);
+            is_restored || self.membership.alive().any(|it| self.sync.facts_synced(it.id))
+        };
+        now >= self.syncing_since + SYNC_TIMEOUT
+            && self.member(node).is_some_and(|peer| is_mesh_pair(own, peer.addr.ip()))
+            && has_records()
+    }
+
+    /// Returns whether a mesh node's hello has bypassed WireGuard. A node that became a member in
+    /// that way would be alive without receiving anything.
+    pub(super) fn bypasses_tunnel(&self, stream: StreamId, sender: SocketAddr) -> bool {
+        is_mesh_address(sender.ip()) && self.streams.source(stream) != Some(sender.ip())
+    }
+
     /// Returns whether an unfinished eviction forbids all communication with a node.
     pub fn is_excluded_by_eviction(&self, node: NodeId) -> bool {
         self.is_fenced(node)

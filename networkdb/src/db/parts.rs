@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
+use weft_api::mesh::is_mesh_address;
 use weft_api::{Definition, NetworkId, NodeId, Vni};
 
 use crate::claims::{self, Claims, Definitions, RotationStatus, Standing, View};
@@ -56,6 +57,10 @@ impl View for PartsView<'_> {
             Some(MemberState::Left | MemberState::Forgotten) => Standing::Gone,
             None => Standing::Unknown,
         }
+    }
+
+    fn is_mesh_node(&self, node: NodeId) -> bool {
+        self.membership.roster().get(node).is_some_and(|member| is_mesh_address(member.addr.ip()))
     }
 
     fn definitions(&self) -> Box<dyn Iterator<Item = &Definition> + '_> {
@@ -143,7 +148,7 @@ impl NetworkDb {
                 break;
             }
         }
-        self.check_ready();
+        self.check_ready(now);
         if self.learns_sources {
             let is_new = !self.sources.is_complete() && self.membership.roster().is_alone();
             self.writes.extend(self.sources.poll_write((is_new, self.is_ready()), now));
@@ -338,14 +343,17 @@ impl NetworkDb {
     /// Emits `Output::Ready` once the cluster-wide records are synchronised with every live peer.
     /// Peers that a pending proposal would remove are not waited for, because their records are
     /// ignored.
-    fn check_ready(&mut self) {
+    fn check_ready(&mut self, now: Instant) {
+        if self.ready != Readiness::Waiting || self.rolled_back || self.join != Joining::Idle {
+            self.syncing_since = now;
+            return;
+        }
         let is_synced = |node| self.sync.facts_synced(node) || self.claims.is_named(node);
-        let waits = self.ready != Readiness::Waiting
-            || self.rolled_back
-            || self.join != Joining::Idle
-            || self.membership.roster().unheard().next().is_some()
-            || !self.membership.alive().all(|member| is_synced(member.id));
-        if !waits {
+        let unsynced = self.membership.alive().map(|it| it.id).filter(|node| !is_synced(*node));
+        let mut awaited = unsynced.chain(self.membership.roster().unheard());
+        let is_done = awaited.all(|node| self.stops_awaiting(node, now));
+        drop(awaited);
+        if is_done {
             self.ready = Readiness::Ready;
             self.outputs.push_back(Output::Ready);
         }

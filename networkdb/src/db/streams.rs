@@ -137,7 +137,10 @@ impl NetworkDb {
     fn on_message(&mut self, stream: StreamId, phase: Phase, message: Message, now: Instant) {
         match (phase, message) {
             (Phase::Awaiting, Message::Join(JoinMessage::Hello { cluster, identity, members })) => {
-                if cluster == self.config.cluster {
+                if self.bypasses_tunnel(stream, identity.addr) {
+                    let reason = "a mesh node must connect through WireGuard".to_owned();
+                    self.refuse_hello(stream, JoinRefusal::Unreachable(reason));
+                } else if cluster == self.config.cluster {
                     self.on_hello(Hello { stream, identity, members }, now);
                 } else {
                     self.counters.foreign_cluster += 1;

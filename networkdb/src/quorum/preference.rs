@@ -11,6 +11,8 @@ use super::{Change, History, Members, VOTERS_MAX, VOTERS_MIN};
 /// How long a node is likely to last. Nodes of a higher rank vote first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rank {
+    /// A mesh node, whose connection is unreliable (ADR 101).
+    Mesh,
     /// The node has `forget_after_seconds`, or its declaration has not arrived.
     Disposable,
     /// A Swarm manager with `forget_after_seconds`.
@@ -31,6 +33,10 @@ impl Members {
             self.rank(*node) >= lowest && !voters.contains(node) && !history.is_removed(*node)
         });
         spares.shared_sort_by_key(|node| self.order(*node));
+        // Mesh nodes only fill the minimum, so that two direct nodes are a majority.
+        let direct = spares.iter().filter(|node| self.rank(**node) > Rank::Mesh).count();
+        let live = voters.iter().filter(|node| self.can_vote(**node)).count();
+        spares.truncate(direct.max(VOTERS_MIN.saturating_sub(live)));
         spares
     }
 
@@ -59,7 +65,11 @@ impl Members {
 
     /// Returns whether enough live nodes have a higher rank, so that a node should have no vote.
     pub(super) fn is_outranked(&self, node: NodeId) -> bool {
-        self.are_all_upgraded() && self.rank(node) < self.lowest_rank(|one| self.can_vote(one))
+        let is_before = |one: &NodeId| self.can_vote(*one) && self.order(*one) < self.order(node);
+        let is_surplus =
+            self.rank(node) == Rank::Mesh && self.current().filter(is_before).count() >= VOTERS_MIN;
+        self.are_all_upgraded()
+            && (is_surplus || self.rank(node) < self.lowest_rank(|one| self.can_vote(one)))
     }
 
     /// Returns the highest rank that [`VOTERS_MIN`] of the counted members reach. Permanent
@@ -69,8 +79,8 @@ impl Members {
             let nodes = self.current().filter(|node| self.rank(*node) >= *rank && counts(*node));
             nodes.take(VOTERS_MIN).count() == VOTERS_MIN
         };
-        let ranks = [Rank::Permanent, Rank::DisposableManager];
-        ranks.into_iter().find(has_enough).unwrap_or(Rank::Disposable)
+        let ranks = [Rank::Permanent, Rank::DisposableManager, Rank::Disposable];
+        ranks.into_iter().find(has_enough).unwrap_or(Rank::Mesh)
     }
 
     /// Ids are random, so the voters of one rank do not depend on the order of the joins.

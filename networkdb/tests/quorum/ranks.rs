@@ -15,7 +15,7 @@ const RANKS: [Rank; 4] =
 fn formed(nodes: impl IntoIterator<Item = (usize, Rank)>, has_ranks: bool) -> Cluster {
     let mut cluster = Cluster::default();
     for (position, (node, rank)) in nodes.into_iter().enumerate() {
-        let forget_after = (rank < Rank::Permanent).then_some(MINUTE);
+        let forget_after = (Rank::Disposable..Rank::Permanent).contains(&rank).then_some(MINUTE);
         *cluster.member(node) = Member { rank, has_ranks, forget_after, ..LIVE };
         cluster.start_without_changes(Host::new(id(node)));
         if position == 0 {
@@ -128,4 +128,20 @@ fn a_node_does_not_pause_while_an_unsupported_member_prevents_its_removal() {
     assert!(!cluster.members.may_expire(cluster.history(), id(0), |_| false));
     cluster.fail_together([0], MINUTE);
     assert!(!cluster.history().is_removed(id(0)));
+}
+
+#[test]
+fn mesh_nodes_vote_only_to_fill_the_minimum() {
+    for size in 1..=7 {
+        for mesh in 0..1_u32 << size {
+            let is_mesh = |node: usize| mesh & (1 << node) != 0;
+            let rank = |node| if is_mesh(node) { Rank::Mesh } else { Rank::Permanent };
+            let voters = formed((0..size).map(|node| (node, rank(node))), true).voters();
+            let direct = size - mesh.count_ones() as usize;
+            let expected = if size < 3 { 1 } else { 3_usize.saturating_sub(direct) };
+            let mesh_voters = voters.iter().filter(|node| is_mesh(**node)).count();
+            let case = format!("mesh nodes {mesh:b} of {size}, voters {voters:?}");
+            assert!(mesh_voters <= expected && (size < 3 || voters.len() >= 3), "{case}");
+        }
+    }
 }

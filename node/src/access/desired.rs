@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use weft_api::access::{PortMapping, Publication};
 use weft_api::cidr::unspecified;
+use weft_api::mesh::is_mesh_address;
 use weft_api::ranking::Ranking;
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SortedMap, SortedSet};
@@ -17,7 +18,7 @@ use super::port_conflicts::remove_losers;
 use super::requesters::{Origin, Requesters};
 use super::{Published, Revision, exposures, lost_ports, published, revision, service_of};
 use crate::catalog::{Catalog, Container, select_backends};
-use crate::{Node, conflicts};
+use crate::{Node, conflicts, mesh};
 
 /// The state from which [`desired`] has derived its result.
 #[derive(Debug)]
@@ -80,7 +81,10 @@ pub fn desired(node: &Node) -> Access {
     let exposed = networks.iter().filter(|(_, access)| access.is_exposed).map(|(id, _)| *id);
     let wanted: SortedSet<_> = exposed.chain(services.keys().map(|(id, _)| *id)).collect();
     for network in &wanted {
-        if !conflicts::can_forward(node, *network, |id| wanted.contains(&id)) {
+        let definition = node.db().definition(*network);
+        if !conflicts::can_forward(node, *network, |id| wanted.contains(&id))
+            || definition.is_some_and(|it| mesh::is_unusable(node, it))
+        {
             networks.remove(network);
             services.retain(|(id, _), _| id != network);
         }
@@ -95,6 +99,9 @@ pub fn desired(node: &Node) -> Access {
         service.publication.ports.retain(|port| !closed.contains(port));
     }
     for (id, access) in networks.iter_mut().filter(|(_, access)| access.forwards()) {
+        if node.db().definition(*id).is_some_and(|it| !mesh::can_carry(it)) {
+            access.hosts.retain(|_, address| !is_mesh_address(*address));
+        }
         add_backends(node, *id, &services, access);
     }
     let mut access = Access::default();

@@ -78,6 +78,7 @@ fn is_unused(node: &Node, network: &Definition) -> bool {
 fn can_expose(node: &Node, network: &Definition) -> bool {
     Definition::is_built_in(&network.driver)
         && !network.internal
+        && !crate::mesh::is_unusable(node, network)
         && network.subnets.iter().any(|subnet| subnet.gateway.is_some())
         && !is_removed(node, network.id)
         && !is_unused(node, network)

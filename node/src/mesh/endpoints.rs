@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
-use weft_api::mesh::is_mesh_address;
+use weft_api::mesh::{CONFIGURED_ENDPOINTS_MAX, HOST_BYTES_MAX, is_mesh_address};
 use weft_api::{NodeId, Space, Write};
 use weft_collections::SortedSet;
 
@@ -13,11 +13,7 @@ use super::{Candidate, CandidateKind, Contact, contacts, own_contact};
 use crate::{Effect, Node, tunnel_ends};
 
 /// The number of endpoints in a tunnel record.
-pub(crate) const ENDPOINTS_MAX: usize = CONFIGURED_MAX + DIALLED_MAX + LOCAL_MAX;
-/// The number of entries in the setting `endpoints`.
-pub const CONFIGURED_MAX: usize = 4;
-/// The length of a DNS name in bytes, with which one endpoint fits into any tunnel record.
-pub const HOST_BYTES_MAX: usize = 100;
+pub(crate) const ENDPOINTS_MAX: usize = CONFIGURED_ENDPOINTS_MAX + DIALLED_MAX + LOCAL_MAX;
 const DIALLED_MAX: usize = 2;
 const LOCAL_MAX: usize = 2;
 /// The number of addresses of each IP version that are kept for one name.
@@ -127,7 +123,7 @@ impl OwnEndpoints {
     }
 
     pub(super) fn set_configured(&mut self, endpoints: &[Endpoint]) {
-        self.configured = endpoints.iter().take(CONFIGURED_MAX).cloned().collect();
+        self.configured = endpoints.iter().take(CONFIGURED_ENDPOINTS_MAX).cloned().collect();
     }
 
     /// Lists the endpoints, the most important first. Without mesh nodes, the host's own addresses
@@ -159,7 +155,7 @@ impl Names {
 }
 
 /// Returns whether an address is outside of the ranges for private networks.
-fn is_global(address: IpAddr) -> bool {
+pub fn is_global(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => {
             let is_special = matches!(address.octets(), [0 | 224.., ..] | [100, 64..=127, ..]);
@@ -208,7 +204,7 @@ pub(super) fn candidates(contact: &Contact, names: &Names) -> Vec<Candidate> {
     all
 }
 
-/// Lists each peer of a mesh pair that has public endpoints, with its gossip ports there.
+/// Lists each peer of a mesh pair with the gossip ports at its public and advertised addresses.
 pub fn destinations(node: &Node) -> Vec<(NodeId, Vec<Destination>)> {
     let of = |contact: &Contact| (contact.node, destinations_of(contact, &node.mesh.names));
     contacts(node).iter().map(of).filter(|(_, all)| !all.is_empty()).collect()
@@ -218,7 +214,8 @@ fn destinations_of(contact: &Contact, names: &Names) -> Vec<Destination> {
     let mut all: Vec<Destination> = Vec::new();
     for (endpoint, ip, kind) in resolve(contact, names) {
         let address = SocketAddr::new(ip, endpoint.gossip_port);
-        if kind == CandidateKind::Public && all.iter().all(|known| known.address != address) {
+        let is_expected = kind == CandidateKind::Public || address == contact.address;
+        if is_expected && all.iter().all(|known| known.address != address) {
             all.push(Destination { address, name: endpoint.name().map(str::to_owned) });
         }
     }
@@ -235,6 +232,13 @@ pub fn names(node: &Node) -> Vec<String> {
     let all = Vec::from_iter(contacts(node).into_iter().chain(own_contact(node)));
     let names = all.iter().flat_map(|it| &it.endpoints).filter_map(Endpoint::name);
     SortedSet::from_iter(names.map(str::to_owned)).into_iter().collect()
+}
+
+/// Adds the address at which a name has just worked, unless the name has been resolved already.
+pub(super) fn note_name(node: &mut Node, Destination { address, name }: &Destination) {
+    if let Some(name) = name.as_ref().filter(|name| !node.mesh.names.0.contains_key(*name)) {
+        set_resolved(node, name, &[address.ip()]);
+    }
 }
 
 /// Stores the addresses of a name, and drops the names that no endpoint has any more.
@@ -265,15 +269,24 @@ pub fn set_local_addresses(node: &mut Node, addresses: &[IpAddr], now: Instant) 
     republish(node, now);
 }
 
-/// Records that a peer has reached this node at `dialled`. Returns the WireGuard port there.
-pub(super) fn note_dialled(node: &mut Node, dialled: &Destination, now: Instant) -> Option<u16> {
-    let own = own_contact(node)?;
+/// Returns the WireGuard port at the address where a peer has reached this node.
+pub(super) fn port_at(node: &Node, own: &Contact, dialled: &Destination) -> u16 {
+    configured_at(node, dialled).map_or(own.port, |configured| configured.port)
+}
+
+fn configured_at<'a>(node: &'a Node, dialled: &Destination) -> Option<&'a Endpoint> {
+    node.mesh.own.configured.iter().find(|known| {
+        dialled.name.as_ref() == Some(&known.host)
+            || node.mesh.names.addresses(known).contains(&dialled.address.ip().to_canonical())
+    })
+}
+
+/// Records that a peer has reached this node at `dialled`.
+pub(super) fn note_dialled(node: &mut Node, own: &Contact, dialled: &Destination, now: Instant) {
     let (ip, gossip_port) = (dialled.address.ip().to_canonical(), dialled.address.port());
     let host = dialled.name.clone().unwrap_or_else(|| ip.to_string());
-    let is_same =
-        |known: &&Endpoint| known.host == host || node.mesh.names.addresses(known).contains(&ip);
-    if let Some(configured) = node.mesh.own.configured.iter().find(is_same) {
-        return Some(configured.port);
+    if configured_at(node, dialled).is_some() {
+        return;
     }
     let new = Endpoint { origin: Origin::Dialled, host, port: own.port, gossip_port };
     let is_advertised = dialled.name.is_none() && dialled.address == own.address && is_global(ip);
@@ -287,7 +300,6 @@ pub(super) fn note_dialled(node: &mut Node, dialled: &Destination, now: Instant)
         }
         republish(node, now);
     }
-    Some(own.port)
 }
 
 fn republish(node: &mut Node, now: Instant) {

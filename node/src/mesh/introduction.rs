@@ -26,7 +26,7 @@ pub const STRANGERS_MAX: usize = 64;
 /// How long an introduced peer has to become a member.
 pub const LIFETIME: Duration = Duration::from_secs(60);
 /// The number of members that a refusal names.
-const NAMED_MAX: usize = 16;
+pub const NAMED_MAX: usize = 16;
 
 /// An encoded key ring.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,6 +90,8 @@ pub struct Reply {
     pub verdict: Result<u16, Refusal>,
     /// The responder's key ring, in case the sender has missed a rotation.
     pub keys: Option<Keys>,
+    /// Whether the cluster encrypts new networks by default. The caller sets it.
+    pub encrypts: bool,
 }
 
 /// Encodes a [`Request`] or a [`Reply`].
@@ -108,10 +110,17 @@ impl Request {
         Self { sender: None, dialled, keys: None, resets: false }
     }
 
-    /// Returns this node's request, or `None` until it has a WireGuard key.
-    pub fn of(node: &Node, dialled: Destination) -> Option<Self> {
+    /// Returns this node's request for a stream that `key` has authenticated. Returns `None` if
+    /// this node has no WireGuard key yet, or has retired `key` since the handshake.
+    pub fn of(node: &Node, dialled: Destination, key: Fingerprint) -> Option<Self> {
+        let sender = own_contact(node).filter(|_| has_key(node.db(), key))?;
         let keys = node.db().export_key_ring().map(Keys);
-        Some(Self { sender: Some(own_contact(node)?), dialled, keys, resets: false })
+        Some(Self { sender: Some(sender), dialled, keys, resets: false })
+    }
+
+    /// Returns the request of a node whose keys the cluster has retired.
+    pub fn of_locked_out(node: &Node, dialled: Destination) -> Option<Self> {
+        Some(Self { sender: Some(own_contact(node)?), dialled, keys: None, resets: true })
     }
 }
 
@@ -128,17 +137,22 @@ pub fn handle_request(
         Some(sender) => judge(node, &responder, sender),
         None => judge_new_node(node),
     };
-    let (Ok(()), Some(sender)) = (&verdict, &request.sender) else {
-        return Some(Reply { verdict: verdict.map(|()| responder.port), responder, keys: None });
+    let verdict = verdict.map(|()| endpoints::port_at(node, &responder, &request.dialled));
+    let (Ok(_), Some(sender)) = (&verdict, &request.sender) else {
+        return Some(Reply { responder, verdict, keys: None, encrypts: false });
     };
     if let Some(Keys(ring)) = request.keys.as_ref().filter(|_| is_member(node, sender.node)) {
         node.with_db(now, |db| db.import_key_ring(ring, now));
     }
     add(node, sender, key, now);
     node.mesh.links.entry(sender.node).or_default().epoch += u64::from(request.resets);
-    let port = endpoints::note_dialled(node, &request.dialled, now)?;
+    // Only an operator's choice of a private address shows that mesh nodes can depend on it.
+    let is_routine = request.dialled.address == responder.address && is_member(node, sender.node);
+    if !is_routine || request.dialled.name.is_some() {
+        endpoints::note_dialled(node, &responder, &request.dialled, now);
+    }
     let keys = node.db().export_key_ring().filter(|_| has_key(node.db(), key)).map(Keys);
-    Some(Reply { responder: own_contact(node)?, verdict: Ok(port), keys })
+    Some(Reply { responder: own_contact(node)?, verdict, keys, encrypts: false })
 }
 
 /// Handles the reply to `request`, from a stream that `key` has authenticated.
@@ -148,7 +162,7 @@ pub fn handle_request(
 pub fn handle_reply(
     node: &mut Node,
     request: &Request,
-    Reply { responder, verdict, keys }: &Reply,
+    Reply { responder, verdict, keys, .. }: &Reply,
     key: Fingerprint,
     now: Instant,
 ) -> Result<(), Refusal> {
@@ -167,6 +181,7 @@ pub fn handle_reply(
     }
     check_room(node, responder.node)?;
     add(node, responder, key, now);
+    endpoints::note_name(node, &request.dialled);
     let link = node.mesh.links.entry(responder.node).or_default();
     link.contact = Some(SocketAddr::new(request.dialled.address.ip(), port));
     link.epoch += u64::from(request.resets);
@@ -184,7 +199,7 @@ pub fn greet(node: &mut Node, peer: &Contact, now: Instant) {
     });
 }
 
-fn add(node: &mut Node, contact: &Contact, key: Fingerprint, now: Instant) {
+pub(super) fn add(node: &mut Node, contact: &Contact, key: Fingerprint, now: Instant) {
     let entry = Introduced { contact: contact.clone(), key, expires: now + LIFETIME };
     node.mesh.introduced.insert(contact.node, entry);
     node.outputs.push_back(Effect::TunnelEnds);

@@ -13,6 +13,7 @@ use weft_policy::{Identity, Member, Topology};
 use super::shared_addresses;
 use crate::catalog::{Container, Network};
 use crate::hostnames::NAMES_MAX;
+use crate::mesh::host_addresses::identifies_host;
 use crate::peers::HostState;
 use crate::{Node, access};
 
@@ -32,14 +33,17 @@ pub struct TopologySource {
 impl TopologySource {
     /// Takes a snapshot of a network.
     pub fn of(node: &Node, network: &Definition) -> Self {
-        let nodes = node.db().members().filter(|one| !one.state.is_gone()).map(|one| one.addr.ip());
-        let behind_nat = access::exposures(node).into_values().filter_map(|one| one.local_address);
+        let nodes = node.db().members().filter(|one| !one.state.is_gone());
+        let nodes = nodes.map(|one| (one.id, one.addr.ip()));
+        let exposures = access::exposures(node).into_iter();
+        let behind_nat = exposures.filter_map(|((_, id), one)| Some((id, one.local_address?)));
+        let hosts = nodes.chain(behind_nat).filter(|(id, ip)| identifies_host(node, *id, *ip));
         let gateways = network.subnets.iter().filter_map(|subnet| subnet.gateway);
         let live = node.db().members().filter(|one| one.state.is_live()).map(|one| one.id);
         Self {
             own: node.id(),
             pools: network.subnets.iter().map(|subnet| subnet.pool).collect(),
-            hosts: nodes.chain(behind_nat).chain(gateways).chain(HOST_LINK_ADDRESSES).collect(),
+            hosts: hosts.map(|(_, ip)| ip).chain(gateways).chain(HOST_LINK_ADDRESSES).collect(),
             current: live.filter(|id| !node.tracker.is_restored(network.id, *id)).collect(),
             network: node.catalog().network(network.id),
             suffix: format!(".{}", network.name),

@@ -16,6 +16,7 @@ use weft_policy::{Binding, Perimeter, Port, Protocol, PublishedPort, Publisher, 
 use super::TopologySource;
 use crate::Node;
 use crate::access::{self, BY_NAME, declarations, swarm_services};
+use crate::mesh::host_addresses::identifies_host;
 
 /// The key of a node's addresses is [`BY_NAME`], this byte, and the node's id.
 pub(crate) const ADDRESSES: u8 = b'a';
@@ -124,8 +125,10 @@ impl PerimeterSource {
     pub fn of(node: &Node, network: NetworkId, own: &HostAddresses) -> Self {
         let mut source = Self::default();
         for member in node.db().members().filter(|one| !one.state.is_gone()) {
-            let shared = addresses_of(node, member.id);
-            source.advertised.insert(member.id, member.addr.ip());
+            let is_host = |ip: &IpAddr| identifies_host(node, member.id, *ip);
+            let shared = addresses_of(node, member.id).into_iter().filter(is_host).collect();
+            let advertised = Some(member.addr.ip()).filter(is_host);
+            source.advertised.extend(advertised.map(|ip| (member.id, ip)));
             source.addresses.insert(member.id, HostAddresses { shared, ..Default::default() });
             source.ports.insert(member.id, ports_of(node, network, member.id));
         }

@@ -39,6 +39,7 @@ mod load_balancer;
 mod logging;
 mod many_networks;
 mod membership;
+mod mesh_nodes;
 mod names;
 mod networks;
 mod outages;

@@ -194,6 +194,8 @@ async fn an_invitation_in_place_of_a_path_is_not_printed() {
 }
 
 mod tier_ci {
+    use nix::sys::resource::{Resource, getrlimit, setrlimit};
+
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
@@ -201,6 +203,35 @@ mod tier_ci {
         let testbed = Testbed::cluster(1).await;
         let response = weft_tests::testbed::Page::of(&testbed.hosts[0]).post_without_body();
         assert!(response.starts_with("HTTP/1.1 408"), "{response}");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn replayed_hellos_get_short_replies_and_keep_no_host_from_joining() {
+        const HELLO_BYTES: usize = 70;
+        let mut testbed = Testbed::cluster(1).await;
+        let tap = Tap::on(&testbed.hosts[0].namespace);
+        for _ in 0..2 {
+            let host = testbed.add_host().await;
+            testbed.hosts[host].start(&[]);
+            testbed.hosts[host].answers().await;
+        }
+        testbed.join(1).await;
+        let (seed, outsider) = (gossip(&testbed.hosts[0]), testbed.add_host().await);
+        let hello = streams(&tap.end(), seed).remove(0)[..HELLO_BYTES].to_vec();
+        let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).expect("a limit");
+        setrlimit(Resource::RLIMIT_NOFILE, most, most).expect("a limit");
+        // This exceeds the number of streams that a node accepts.
+        let replay = |_| {
+            let mut stream = idle_connections(&testbed.hosts[outsider], seed, 1).remove(0);
+            stream.set_read_timeout(Some(weft_tests::testbed::PATIENCE)).expect("an option");
+            stream.write_all(&hello).expect("an open connection");
+            let length = stream.read(&mut [0; 1024]).expect("a reply");
+            assert!((2..=HELLO_BYTES).contains(&length), "{length} bytes");
+            stream
+        };
+        let _open = Vec::from_iter((0..1100).map(replay));
+        testbed.join(2).await;
+        assert_eq!(counter(&testbed.hosts[0], "overflow_IncomingStreams").await, 0);
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -38,7 +38,7 @@ pub fn explain(sources: &Sources, host: &dyn Host) -> Result<(Config, Vec<Settin
 }
 
 /// Returns the key, value and meaning of each setting in [`Limits`].
-fn limit_settings(limits: &Limits) -> [(&'static str, Value, String); 10] {
+fn limit_settings(limits: &Limits) -> [(&'static str, Value, String); 13] {
     let size = |key: &'static str, value: Option<u32>, meaning: &str| {
         let default = if value.is_none() { "; `weft status` shows the default" } else { "" };
         (key, Value::from(value), format!("{meaning}{default}"))
@@ -65,6 +65,10 @@ fn limit_settings(limits: &Limits) -> [(&'static str, Value, String); 10] {
     let accepts_blocks = limits.accept_firewall_blocks.unwrap_or(false);
     let verb = if accepts_blocks { "accepts" } else { "fails for" };
     let blocks = format!("`weft doctor` {verb} firewall rules that block its probes");
+    let (is_mesh, relays) = (limits.mesh.unwrap_or(false), limits.relay.unwrap_or(true));
+    let when = if is_mesh { "at its next start or join" } else { "if its join requires that" };
+    let endpoints = limits.endpoints.clone().unwrap_or_default();
+    let verb = if relays { "relays" } else { "does not relay" };
     [
         size("max_connections", limits.max_connections, "open TCP connections in each eBPF table"),
         size("max_flows", limits.max_flows, "other flows in each eBPF table"),
@@ -80,6 +84,9 @@ fn limit_settings(limits: &Limits) -> [(&'static str, Value, String); 10] {
         ("health_connect_interval_ms", interval_ms.into(), health.into()),
         ("observe_connections", observes.into(), outcomes),
         ("accept_firewall_blocks", accepts_blocks.into(), blocks),
+        ("mesh", is_mesh.into(), format!("this node becomes a mesh node {when}")),
+        ("endpoints", endpoints.into(), "mesh nodes also reach this host there".into()),
+        ("relay", relays.into(), format!("with a public address, this node {verb} for mesh nodes")),
     ]
 }
 

@@ -12,8 +12,8 @@ use weft_collections::SortedMap;
 
 use super::file;
 use super::raw_value::{
-    RawValue, address, addresses, between, duration_between, format, list, listen_address, network,
-    parse, path, paths, scope, seconds, switch,
+    RawValue, address, addresses, between, duration_between, endpoints, format, list,
+    listen_address, network, parse, path, paths, scope, seconds, switch,
 };
 use crate::config::{ConfigError, LogFormat, MetricsAt};
 use crate::text::{bare, names_interface, nearest};
@@ -99,6 +99,12 @@ layer! {
     observe_connections: bool = switch, "true or false";
     /// Do not report the firewall rules that block doctor's probes.
     accept_firewall_blocks: bool = switch, "true or false";
+    /// Join as a mesh node, or become one.
+    mesh: bool = switch, "true or false";
+    /// Further addresses and DNS names at which mesh nodes reach this host.
+    endpoints: Vec<String> = endpoints, "addresses or names separated by commas";
+    /// Forward packets between mesh pairs that have no direct path.
+    relay: bool = switch, "true or false";
 }
 
 impl Limits {

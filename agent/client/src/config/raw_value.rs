@@ -147,3 +147,9 @@ pub(super) fn addresses(given: &RawValue) -> Result<Vec<IpAddr>, InvalidReason> 
 pub(super) fn paths(given: &RawValue) -> Result<Vec<PathBuf>, InvalidReason> {
     Ok(list(given)?.into_iter().map(PathBuf::from).collect())
 }
+
+/// Parses a list of `HOST[:PORT]`.
+pub(super) fn endpoints(given: &RawValue) -> Result<Vec<String>, InvalidReason> {
+    let entries = list(given)?;
+    crate::mesh::check_endpoints(&entries).map(|()| entries).map_err(Some)
+}

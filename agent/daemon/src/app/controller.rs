@@ -16,6 +16,7 @@ use crate::app::dispatch::EventRouter;
 use crate::app::operations::Operations;
 use crate::app::restore::Restorer;
 use crate::cluster::Cluster;
+use crate::cluster::mesh::Mesh;
 use crate::control::metrics::Calls;
 use crate::core::CoreHandle;
 use crate::core::definitions::Definitions;
@@ -131,8 +132,9 @@ impl Controller {
             support: Default::default(), peers_changed: Default::default(),
             updating: Default::default()
         }));
+        let mesh = Arc::new(cloned!(Mesh { core, wireguard; }));
         let cluster = Arc::new(cloned!(Cluster {
-            core, settings, overlay, definitions, wireguard;
+            core, settings, overlay, definitions, wireguard, mesh;
             accept_plaintext: false.into(),
             started: now, evicting: Default::default(), redeeming: Default::default()
         }));

@@ -115,6 +115,7 @@ impl EventRouter {
             // The node's cluster membership has ended. The drivers' state is not cleared here, but
             // by `Task::Clear` in the operation queue.
             CoreEvent::Ended => {
+                self.wireguard.wake();
                 self.third_party.wake();
                 self.definitions.notify_changed();
             }

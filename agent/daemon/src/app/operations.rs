@@ -19,7 +19,7 @@ use weft_planner::{Addresses, ContainerEnd, DefaultRoute, HandOver, PEER_TABLE, 
 
 use crate::control::Answer;
 use crate::core::subscriptions::Subscriptions;
-use crate::core::{CoreHandle, Task};
+use crate::core::{CoreHandle, Task, mesh};
 use crate::drivers::overlay_driver::options::limits_of;
 use crate::drivers::overlay_driver::{OverlayDriver, portmap};
 use crate::drivers::third_party::{AllocationError, ThirdParty};
@@ -162,6 +162,8 @@ impl Operations {
     async fn create_network(&self, definition: Box<Definition>) -> Answer<()> {
         let (id, name) = (definition.id, definition.driver.clone());
         let tables = if Definition::is_built_in(&definition.driver) {
+            let network = definition.clone();
+            self.core.with_node(move |node, _| mesh::check_network(node, &network)).await??;
             // The policies must be in force before the network has its first device.
             self.enforcer.update().await;
             self.overlay.make_network(definition).await.map_err(driver_error)?;

@@ -13,11 +13,14 @@ use weft_agent_client::config::StartUp;
 use weft_agent_client::error::AgentError;
 use weft_agent_client::token::{TokenSource, read_credential};
 use weft_api::control::{InitRequest, JoinRequest, Secret};
+use weft_node::Node;
+use weft_node::mesh::is_mesh_node;
 
+use super::mesh::JoinOptions;
 use super::{Cluster, invalid_credential};
 use crate::control::ErrorKind;
 use crate::core::Core;
-use crate::core::cluster::{is_unknown_address, misses_peers};
+use crate::core::cluster::{is_isolated, is_unknown_address, misses_peers};
 
 /// The delays between join attempts at start-up.
 const JOIN_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
@@ -65,14 +68,24 @@ pub(crate) async fn redial_seeds(cluster: Arc<Cluster>, bootstrap: Bootstrap) {
         while cluster.core.with_node(|node, _| misses_peers(node)).await.unwrap_or(false) {
             let (mut addresses, errors) = bootstrap.resolve(seeds).await;
             tracing::debug!(seeds = addresses.len(), errors = errors.join("; "), "dialling seeds");
+            if cluster.core.with_node(|node, _| lacks_entry(node)).await == Ok(true) {
+                cluster.mesh.try_addresses(&addresses).await;
+                backoff.wait().await;
+                continue;
+            }
             let dialled = cluster.core.notify_node(move |node, now| {
-                addresses.retain(|seed| is_unknown_address(node, *seed));
+                addresses.retain(|seed| !is_mesh_node(node) && is_unknown_address(node, *seed));
                 node.with_db(now, |db| db.dial_seeds(&addresses, now));
             });
             dialled.await;
             backoff.wait().await;
         }
     }
+}
+
+/// Returns whether this is a mesh node without a live peer.
+fn lacks_entry(node: &Node) -> bool {
+    is_mesh_node(node) && is_isolated(node)
 }
 
 /// Creates or joins a cluster as configured. Does nothing if the node is already in a cluster.
@@ -141,5 +154,7 @@ async fn join_at_start(
             ));
     }
     let token = Secret::new(credential.map_err(invalid_credential)?.0.to_text());
-    cluster.join(JoinRequest { token, seeds: addresses }).await
+    let names = seeds.iter().filter_map(|seed| seed.name()).map(str::to_owned).collect();
+    let options = JoinOptions { is_requested: false, names };
+    cluster.join_with(JoinRequest { token, seeds: addresses }, options).await
 }

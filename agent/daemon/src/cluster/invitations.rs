@@ -26,6 +26,7 @@ use weft_collections::SortedMap;
 use weft_networkdb::Key;
 
 use super::both_ways::public_addresses_hint;
+use super::mesh::JoinOptions;
 use super::{Cluster, is_connected, membership_error, state_of};
 use crate::control::Answer;
 use crate::core::Core;
@@ -38,6 +39,7 @@ use crate::core::gossip::redemption::{
 use crate::core::gossip::streams::Issuer;
 use crate::core::identity::random_id;
 use crate::core::invitations::{Conditions, Nonce, Refusal};
+use crate::core::mesh::outer_address;
 use crate::runtime::clock::now_s;
 use crate::runtime::errors::no_cluster;
 
@@ -94,6 +96,7 @@ impl Cluster {
         &self,
         invitation: &Invitation,
         mut seeds: Vec<SocketAddr>,
+        options: &JoinOptions,
     ) -> Answer<()> {
         let _exclusive = self.redeeming.lock().await;
         seeds.retain(|seed| *seed != invitation.issuer);
@@ -124,7 +127,7 @@ impl Cluster {
             }
         }
         let key = key?;
-        self.join_with_token(Token { cluster, key: *key.as_bytes() }, seeds).await?;
+        self.join_with_token(Token { cluster, key: *key.as_bytes() }, seeds, options).await?;
         if let Err(error) = fs::remove_dir_all(&directory) {
             tracing::warn!(%error, "cannot remove the nonce of a completed join");
         }
@@ -144,7 +147,7 @@ impl Cluster {
             let key = available_key(core).map_err(|refusal| {
                 AgentError::unavailable(format!("cannot create an invitation: {refusal}"))
             })?;
-            let invitation = Invitation { cluster, id, secret, issuer: core.settings().advertise };
+            let invitation = Invitation { cluster, id, secret, issuer: outer_address(core) };
             Ok(InviteResponse {
                 token: Secret::new(invitation.to_text()),
                 invitation: core.invitations.issue(&invitation, request, conditions(&key))?,

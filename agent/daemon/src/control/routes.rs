@@ -36,7 +36,7 @@ const INTERNAL_PATHS: &str = "/cluster/quorum /cluster/invitations /cluster/invi
     /networks/{network}/services/{service}/locality /networks/{network}/policies/{name} \
     /networks/{network}/policy-check /networks/{network}/policy-audit \
     /networks/{network}/policies/{name}/removal /networks/{network}/policy-learn \
-    /cluster/task-containers /paths";
+    /cluster/task-containers /paths /cluster/join-mesh";
 
 /// The query parameters of `/attachments` and `/attachments/status`.
 #[derive(Debug, Deserialize)]

@@ -14,7 +14,7 @@ use weft_networkdb::{JoinRefusal, Key, KeyRing, MemberState, NetworkDb, RolledBa
 use weft_node::policies::waiting::end_after_rollback;
 use weft_node::{Effect, Node, NodeConfig, release};
 
-use super::{Core, CoreEvent, Settings, quorum};
+use super::{Core, CoreEvent, Settings, mesh, quorum};
 use crate::core::gossip::noise::Secrets;
 use crate::core::identity::{self, Identity};
 use crate::core::invitations::Ledger;
@@ -23,6 +23,9 @@ use crate::core::tunnel_keys::TunnelKeys;
 
 /// The key spaces of the state file that are wiped when the node's cluster membership ends.
 const CLUSTER_SPACES: [Space; 8] = Space::ALL;
+
+/// The reason for a join that has timed out inside WireGuard.
+pub(crate) const NO_ANSWER: &str = "the member's agent does not complete a handshake in the tunnel";
 
 /// The reason why a membership change failed.
 #[derive(Debug, thiserror::Error)]
@@ -140,6 +143,7 @@ impl Core {
     }
 
     fn start_node(&mut self, identity: Identity, now: Instant) -> anyhow::Result<()> {
+        mesh::choose_address(self, identity.node);
         let node = restore_node(&self.store, &identity, &self.settings, now)?;
         self.run_node(node, identity, now)
     }
@@ -165,6 +169,7 @@ impl Core {
         let Identity { node, cluster, boot, .. } = &identity;
         tracing::info!(%node, %cluster, boot = boot.counter, "node started");
         self.identity = Some(identity);
+        mesh::declare(self);
         quorum::declare(self, now);
         Ok(())
     }
@@ -311,6 +316,7 @@ impl Core {
             node.with_db(now, |db| db.end_join(now));
         }
         quorum::publish(self, Instant::now());
+        self.mesh.join = None;
         self.other_seeds.clear();
         if let Some(answer) = self.joining.take() {
             drop(answer.send(Ok(())));
@@ -318,6 +324,21 @@ impl Core {
     }
 
     pub(super) fn join_failed(&mut self, refusal: JoinRefusal) {
+        // The first dial of a mesh join can precede its tunnel. The caller ends such a join.
+        if self.mesh.join.is_some() && self.joining.is_some() && is_transient(&refusal) {
+            return tracing::debug!(%refusal, "join failed; retrying");
+        }
+        self.end_failed_join(refusal);
+    }
+
+    /// Ends a mesh join that has not succeeded in time.
+    pub(crate) fn abandon_join(&mut self) {
+        if self.joining.is_some() {
+            self.end_failed_join(JoinRefusal::Unreachable(NO_ANSWER.to_owned()));
+        }
+    }
+
+    fn end_failed_join(&mut self, refusal: JoinRefusal) {
         tracing::warn!(%refusal, "join failed");
         let others = std::mem::take(&mut self.other_seeds);
         if let Some(node) = self.node.as_mut().filter(|_| !others.is_empty()) {
@@ -378,7 +399,9 @@ impl Core {
         // have removed the other known peers too, without their knowledge.
         let told_by = self.node.as_ref().and_then(|node| node.db().told_by());
         let seeds = told_by.map_or_else(|| others.clone(), |seed| vec![seed]);
+        let mesh_join = mesh::next_join(self);
         self.end_membership();
+        self.mesh.join = mesh_join;
         self.other_seeds = others;
         let became = rollback_explanation(&self.settings.name, identity.node, reason);
         let removals = std::mem::take(&mut self.writes);
@@ -426,6 +449,7 @@ impl Core {
     fn end_membership(&mut self) {
         drop_node(self);
         self.identity = None;
+        mesh::reset(self);
         self.invitations = Ledger::default();
         self.secrets.set(None);
         self.operations.clear();
@@ -469,6 +493,10 @@ pub(super) fn report_failed_dial_back(core: &mut Core) {
 pub(crate) fn stream_secrets(core: &Core) -> Option<Secrets> {
     let keys = core.node()?.db().key_ring().clone();
     Some(Secrets { cluster: core.identity()?.cluster, keys })
+}
+
+const fn is_transient(refusal: &JoinRefusal) -> bool {
+    matches!(refusal, JoinRefusal::Unreachable(_))
 }
 
 /// Drops the `Node` with its streams and pending requests. The data path stays unchanged.

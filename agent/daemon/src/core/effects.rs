@@ -24,7 +24,7 @@ impl Core {
             Effect::Persist(write) => self.writes.push(write),
             Effect::Datagram { to, bytes } => {
                 // A datagram is dropped if the socket cannot accept it now.
-                if send_from(&self.udp, self.streams.source, &bytes, to).is_err() {
+                if self.send_datagram(&bytes, to).is_err() {
                     self.count("datagrams_not_sent");
                 }
             }
@@ -94,6 +94,16 @@ impl Core {
             }
             _ => unreachable!("clippy checks that this match names every effect"),
         }
+    }
+
+    fn send_datagram(&self, bytes: &[u8], to: SocketAddr) -> io::Result<usize> {
+        let routes = &self.streams.routes;
+        if !routes.is_tunnelled(to.ip()) {
+            return send_from(&self.udp, routes.source, bytes, to);
+        }
+        let tunnel = routes.tunnel.borrow();
+        let port = tunnel.as_ref().ok_or(io::ErrorKind::NetworkUnreachable)?;
+        send_from(&port.udp, Some(port.address), bytes, to)
     }
 
     fn start_operation(&mut self, id: OperationId, operation: Box<Operation>) {

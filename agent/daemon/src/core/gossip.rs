@@ -3,4 +3,5 @@
 pub(crate) mod address_probe;
 pub mod noise;
 pub mod redemption;
+pub(crate) mod routes;
 pub mod streams;

@@ -144,6 +144,12 @@ impl Ledger {
         Ok(resource)
     }
 
+    /// Returns whether a host may still redeem an invitation, or repeat its redemption.
+    pub(crate) fn has_open(&self) -> bool {
+        let now_s = crate::runtime::clock::now_s;
+        self.records.values().any(|record| !record.is_final() && now_s() < record.expires_s)
+    }
+
     fn drop_oldest_inactive(&mut self) -> Answer<()> {
         let inactive = self.records.values().filter(|one| one.state != InvitationState::Active);
         let oldest = inactive.min_by_key(|one| (!one.is_final(), one.created_s));

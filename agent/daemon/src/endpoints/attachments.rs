@@ -453,6 +453,7 @@ fn of_network(core: &Core, network: Option<&str>) -> Result<bool, AttachmentStat
             "network `{name}` is frozen on this host: it conflicts with another network"
         )));
     }
+    crate::core::mesh::check_network(node, definition).map_err(|error| unready(error.message))?;
     if is_full(definition, &node.ipam().holdings()) {
         return Err(unready(format!("network `{name}` has no address left")));
     }

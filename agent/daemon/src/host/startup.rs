@@ -53,7 +53,9 @@ impl Membership {
         let records = store.load(Space::Members)?;
         let own = weft_networkdb::stored_member(identity.node, records)
             .map_err(|error| StoreError::Commit(error.to_string()))?;
-        Ok(own.map(|member| Self { name: member.name, address: member.addr }))
+        // A mesh address is on no interface. The host's last address takes its place.
+        let host = crate::core::mesh::stored_host_address(store)?;
+        Ok(own.map(|member| Self { name: member.name, address: host.unwrap_or(member.addr) }))
     }
 
     fn read(

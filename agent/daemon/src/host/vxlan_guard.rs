@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use weft_api::mesh::is_mesh_address;
 use weft_api::{Definition, Vni};
 use weft_collections::SortedSet;
 use weft_datapath::firewall::senders::Senders;
@@ -78,7 +79,8 @@ impl Rules {
 
 fn addresses(db: &NetworkDb, is_wanted: impl Fn(&Member) -> bool) -> BTreeSet<IpAddr> {
     let all = db.members().filter(|it| is_wanted(it)).flat_map(|it| db.source_addresses(it));
-    all.filter(|address| !address.is_unspecified()).collect()
+    // A packet with a mesh address can reach the host's namespace only if that source is forged.
+    all.filter(|address| !address.is_unspecified() && !is_mesh_address(*address)).collect()
 }
 
 fn uses_host_vxlan(network: &Definition) -> bool {

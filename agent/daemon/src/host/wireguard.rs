@@ -109,12 +109,17 @@ impl WireGuard {
         let read = self.core.with_core(move |core, _| {
             let (private, node) = (core.tunnel_keys()?.private.clone(), core.node()?);
             let peers = ends::encrypted_peers(node);
-            Some((Encryption { private, port, peers }, Topology::of(node)))
+            Some((
+                Encryption { private, port, peers },
+                Topology::of(node),
+                core.settings().advertise.ip(),
+            ))
         });
-        let Some((encryption, topology)) = read.await? else {
+        let Some((encryption, topology, address)) = read.await? else {
             self.paths.set_topology(None);
             return Err(no_cluster());
         };
+        self.overlay.set_address(address).await;
         let layout = topology.as_ref().map(|topology| topology.layout().clone());
         let applied = self.overlay.set_tunnels(encryption, layout).await;
         // The overlay task reports its failures. Only gossip with mesh nodes cannot wait for a repair.

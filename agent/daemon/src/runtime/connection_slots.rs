@@ -5,7 +5,7 @@
 //! served, and replaces the oldest one of the address that has the most.
 
 use std::cmp::Reverse;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex};
 
 use tokio_util::sync::CancellationToken;
@@ -61,7 +61,7 @@ impl ConnectionSlots {
         client: IpAddr,
         serve: F,
     ) -> impl Future<Output = ()> + use<F> {
-        let mut table = locked(&self.table);
+        let (mut table, client) = (locked(&self.table), subscriber(client));
         if table.open >= self.limit {
             table.evict();
         }
@@ -74,6 +74,14 @@ impl ConnectionSlots {
             let _slot = slot;
             token.run_until_cancelled(serve).await;
         }
+    }
+}
+
+/// One subscriber has a whole /64 of IPv6 addresses.
+fn subscriber(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        address @ IpAddr::V4(_) => address,
     }
 }
 
@@ -104,5 +112,14 @@ mod tests {
         assert_eq!(ended, [false, true, true, false, false]);
         let table = locked(&slots.table);
         assert!(table.open == 0 && table.clients.is_empty());
+    }
+
+    #[test]
+    fn the_addresses_of_one_ipv6_prefix_replace_only_each_other() {
+        let slots = ConnectionSlots::new(3);
+        let admit = |ip: &str| slots.admit(ip.parse().unwrap(), std::future::pending::<()>());
+        let connections = ["2001:db8:1::1", "2001:db8::1", "2001:db8::2", "2001:db8::3"].map(admit);
+        let ended = connections.map(|connection| connection.now_or_never().is_some());
+        assert_eq!(ended, [false, true, false, false]);
     }
 }

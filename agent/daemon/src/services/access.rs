@@ -25,8 +25,8 @@ use weft_collections::SharedSort;
 use weft_node::access::{self, Exposure, Published};
 
 use crate::control::{Answer, NetworkRef};
-use crate::core::CoreHandle;
 use crate::core::definitions::Definitions;
+use crate::core::{CoreHandle, mesh};
 use crate::engine::EngineState;
 use crate::peer_calls::{NODES_LISTED_MAX, PeerCalls, Timeouts, combine};
 use crate::runtime::errors::record_error;
@@ -123,6 +123,8 @@ impl HostAccess {
     ) -> Answer<ExposureResource> {
         let definition = self.definitions.resolve(&network).await?;
         check_gateway(&definition)?;
+        let network = definition.clone();
+        self.core.with_node(move |node, _| mesh::check_network(node, &network)).await??;
         let before = self.exposure(definition.id).await?;
         let kubernetes = request.kubernetes || before.is_some_and(|before| before.kubernetes);
         let exposure = Exposure { kubernetes, local_address: self.sync.address_behind_nat() };

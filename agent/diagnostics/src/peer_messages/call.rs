@@ -58,6 +58,8 @@ pub enum Call {
     /// supports the eBPF programs that route replies back through the host that forwarded a
     /// request. The response is empty.
     CheckAccess(Vec<weft_api::access::PortRange>),
+    /// Checks that the receiver can create a WireGuard device. The response is empty.
+    CheckWireguard,
     /// Reports the receiver's containers in a network, for a policy request. The response is a
     /// [`Survey`](super::Survey).
     Survey(NetworkId, SurveyDepth),

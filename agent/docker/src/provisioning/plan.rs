@@ -56,6 +56,9 @@ fn step_towards<'a>(
 ) -> Step<'a> {
     let unavailable = |reason: &str| Step::Report(Unavailable(reason.to_owned()));
     let pending = |reason: &str| Step::Report(Pending(reason.to_owned()));
+    if cluster.unusable.contains(&wanted.id) {
+        return unavailable(&weft_agent_client::mesh::unencrypted_network(&wanted.name));
+    }
     let role = match (wanted.options.get(SWARM_OPTION), &engine.swarm) {
         (None, _) if engine.has_local_driver => None,
         (None, _) => return unavailable("its plugin serves only Swarm networks"),

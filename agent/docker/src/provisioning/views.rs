@@ -8,7 +8,7 @@ use weft_agent_client::docker_networks::{SWARM_OPTION, is_provisioned};
 use weft_api::{Definition, NetworkId};
 use weft_collections::SortedMap;
 use weft_node::endpoints::AttachedFor;
-use weft_node::{Node, access, conflicts, policies, release};
+use weft_node::{Node, access, conflicts, mesh, policies, release};
 
 use super::{has_docker_flag, is_created_by_docker, with_docker_flag};
 use crate::engine::{Failure, Network, Snapshot};
@@ -27,6 +27,8 @@ pub struct Drivers {
 pub struct ClusterView {
     /// The networks with `--docker`.
     pub(super) wanted: Vec<Definition>,
+    /// Those of them that this mesh node cannot use.
+    pub(super) unusable: BTreeSet<NetworkId>,
     /// Those of them whose deletion is proposed.
     pub(super) ending: BTreeSet<NetworkId>,
     /// Those of them in which a live node may have a container or a published port.
@@ -104,6 +106,7 @@ impl ClusterView {
                 db.member(host).is_some_and(|member| member.state.is_live())
                     && !(is_empty && exposures.contains_key(&(id, host)))
             });
+            view.unusable.extend(mesh::is_unusable(node, network).then_some(id));
             view.used.extend(is_used.then_some(id));
             view.ending.extend(db.is_barred(id).then_some(id));
             view.wanted.push(with_docker_flag(node, network));

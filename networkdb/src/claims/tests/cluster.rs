@@ -23,6 +23,7 @@ type FactKey = (FactKind, Vec<u8>);
 #[derive(Default)]
 pub(super) struct TestView {
     pub(super) members: SortedMap<NodeId, Standing>,
+    pub(super) mesh_nodes: SortedSet<NodeId>,
     pub(super) definitions: Definitions,
     pub(super) attached: SortedMap<NetworkId, BTreeSet<NodeId>>,
     facts: SortedMap<FactKey, Vec<u8>>,
@@ -42,6 +43,10 @@ impl View for TestView {
     fn members(&self) -> Vec<NodeId> {
         let gone = |standing: &Standing| *standing == Standing::Gone;
         self.members.iter().filter(|(_, s)| !gone(s)).map(|(node, _)| *node).collect()
+    }
+
+    fn is_mesh_node(&self, node: NodeId) -> bool {
+        self.mesh_nodes.contains(&node)
     }
 
     fn standing(&self, node: NodeId) -> Standing {

@@ -9,6 +9,7 @@ use std::os::fd::OwnedFd;
 
 use nix::errno::Errno;
 use weft_api::access::PortMapping;
+use weft_api::mesh::is_mesh_address;
 use weft_collections::map::Entry;
 use weft_collections::{SortedMap, SortedSet};
 use weft_planner::Planner;
@@ -223,6 +224,7 @@ impl HostAccess {
         let (host_address, networks) = (planner.local_address(), networks.collect());
         let mut rules = AccessRules {
             host: host_address,
+            mesh_address: Some(planner.host().vtep).filter(|vtep| is_mesh_address(*vtep)),
             networks,
             peers,
             uplink: None,

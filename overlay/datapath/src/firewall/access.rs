@@ -70,6 +70,8 @@ const FAMILIES: [Family; 2] = [Family::Ip, Family::Ip6];
 pub(crate) struct AccessRules {
     /// The host's address on the underlay.
     pub(crate) host: IpAddr,
+    /// On a mesh node, the address that replaces `host`, which another site may use too.
+    pub(crate) mesh_address: Option<IpAddr>,
     /// Each network's pools and access settings, keyed by the name of its egress link.
     pub(crate) networks: SortedMap<String, (Vec<IpNetwork>, NetworkAccess)>,
     /// The peers' tunnel addresses, if a UDP port is published.
@@ -242,13 +244,19 @@ fn marked(matching: Expressions, more_bits: u32) -> Expressions {
 /// Builds the table of one address family.
 struct Builder {
     family: Family,
+    /// The source of the host's connections, as containers see it.
     host: IpAddr,
+    /// The host's address on the underlay, if `host` replaces it.
+    replaced: Option<IpAddr>,
     table: Table,
 }
 
 impl Builder {
     fn build(family: Family, rules: &AccessRules) -> Table {
-        let mut builder = Self { family, host: rules.host, table: Table::new(family, TABLE) };
+        let mesh_address = rules.mesh_address.filter(|address| Family::of(*address) == family);
+        let replaced = mesh_address.map(|_| rules.host).filter(|it| Family::of(*it) == family);
+        let host = mesh_address.unwrap_or(rules.host);
+        let mut builder = Self { family, host, replaced, table: Table::new(family, TABLE) };
         let networks = rules
             .networks
             .iter()
@@ -378,7 +386,9 @@ impl Builder {
         let (new, key) = (Expressions::default, || Key::Link(link));
         if self.family == Family::Ip {
             let transit = IpAddr::from(HOST_V4).into();
-            for source in [transit, ipv4_loopback()] {
+            for source in
+                [transit, ipv4_loopback()].into_iter().chain(self.replaced.map(IpNetwork::from))
+            {
                 let from = new().own_address(Side::Source, Is::Equal, source);
                 let from = if access.is_exposed { from } else { from.redirected() };
                 self.table.keyed_rule(LEAVING, key(), "weft from this host", self.snat(from));

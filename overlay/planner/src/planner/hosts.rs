@@ -19,6 +19,12 @@ impl Planner {
         self.plan_all_hosts();
     }
 
+    /// Sets this host's tunnel address, for the networks and the keys that are added from now on.
+    #[doc(hidden)]
+    pub fn set_address(&mut self, vtep: IpAddr) {
+        self.host.vtep = vtep;
+    }
+
     /// The state from [`Self::set_access`].
     pub fn access(&self) -> &Access {
         &self.access

@@ -67,6 +67,10 @@ impl Handler for Handlers {
                 json(self.core.with_node(read).await)
             }
             Call::SharedEndpoints(name) => json(local_endpoints(&self.tracer, &name).await),
+            Call::CheckWireguard => {
+                let error = self.wireguard.support_error().await;
+                json(error.map_or(Ok(()), |error| Err(AgentError::forbidden(error.text))))
+            }
             Call::CheckAccess(ports) => json(self.access.check_own(ports).await),
         }
     }

@@ -4,12 +4,14 @@
 use std::sync::Arc;
 
 use axum::Router;
+use weft_agent_client::mesh::MeshJoinRequest;
 use weft_agent_client::names::{NameModeRequest, NetworkNames};
 use weft_agent_client::views::{DoctorQuery, Event};
 use weft_agent_diagnostics::doctor::paths;
 use weft_names::NameMode;
 
 use super::{HandlerSource, Handlers, singles};
+use crate::cluster::mesh::JoinOptions;
 use crate::control::NetworkRef;
 use crate::control::extract::{Body, PathParams as Path, QueryParams as Query};
 use crate::control::routes::routes;
@@ -23,6 +25,10 @@ pub(super) fn cluster(api: &Arc<Handlers>) -> Router<Context> {
     routes! { api;
         POST "/cluster/init-encrypted" (Body(body))
             => created(api.run(|it| async move { it.cluster.init(body, true).await }));
+        POST "/cluster/join-mesh" (Body(MeshJoinRequest { join, mesh: is_requested, names }))
+            => created(api.run(|it| async move {
+                it.cluster.join_with(join, JoinOptions { is_requested, names }).await
+            }));
         GET "/cluster/encryption" () => found(api.cluster.encryption_status());
         GET "/cluster/quorum" () => found(api.cluster.quorum_status());
         POST "/cluster/quorum" () => found(api.cluster.enable_quorum());

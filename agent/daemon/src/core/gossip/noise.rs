@@ -9,6 +9,8 @@
 //! A rejection is one byte, shorter than any hello, so it gives an unauthenticated sender no
 //! amplification.
 //!
+//! The version is 3 on a stream that carries an introduction (ADR 101), which older releases refuse.
+//!
 //! The hello's key id selects the key to try first. A join token has no key id, so a joining node
 //! guesses it, and the ring's other keys are tried as well.
 
@@ -44,6 +46,20 @@ pub(crate) const OK: u8 = 0;
 const FOREIGN_CLUSTER: u8 = 1;
 const OTHER_VERSION: u8 = 2;
 pub(crate) const UNKNOWN_KEY: u8 = 3;
+
+/// What a stream carries. The value is the version in its hello.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+pub(crate) enum Purpose {
+    Gossip = VERSION,
+    Introduction = 3,
+}
+
+impl Purpose {
+    pub(crate) const fn of(hello: &[u8; HELLO_BYTES]) -> Self {
+        if hello[4] == Self::Introduction as u8 { Self::Introduction } else { Self::Gossip }
+    }
+}
 
 /// A handshake or stream error. Neither node's state was changed.
 #[derive(Debug, thiserror::Error)]
@@ -90,10 +106,10 @@ impl std::fmt::Debug for Secrets {
 }
 
 impl Secrets {
-    fn preamble(&self, key_id: u8) -> [u8; PREAMBLE_BYTES] {
+    fn preamble(&self, key_id: u8, purpose: Purpose) -> [u8; PREAMBLE_BYTES] {
         let mut bytes = [0; PREAMBLE_BYTES];
         bytes[..4].copy_from_slice(MAGIC);
-        bytes[4] = VERSION;
+        bytes[4] = purpose as u8;
         bytes[5..21].copy_from_slice(self.cluster.as_bytes());
         bytes[21] = key_id;
         bytes
@@ -116,7 +132,7 @@ pub async fn connect(
     secrets: &Secrets,
     key: (u8, &Key),
 ) -> Result<(Reader, Writer), NoiseError> {
-    within(HANDSHAKE_TIMEOUT, initiate(tcp, secrets, key)).await
+    within(HANDSHAKE_TIMEOUT, initiate(tcp, secrets, key, Purpose::Gossip)).await
 }
 
 /// Performs the handshake as responder.
@@ -126,7 +142,7 @@ pub async fn connect(
 pub async fn accept(mut tcp: TcpStream, secrets: &Secrets) -> Result<(Reader, Writer), NoiseError> {
     within(HANDSHAKE_TIMEOUT, async {
         let hello = read_hello(&mut tcp).await?;
-        respond(tcp, &hello, secrets, |_| {}).await
+        respond(tcp, &hello, secrets, Purpose::Gossip, |_| {}).await
     })
     .await
 }
@@ -138,13 +154,14 @@ pub(crate) async fn within<T>(
     tokio::time::timeout(limit, work).await.unwrap_or(Err(NoiseError::Timeout(limit)))
 }
 
-async fn initiate(
+pub(super) async fn initiate(
     mut tcp: TcpStream,
     secrets: &Secrets,
     (key_id, key): (u8, &Key),
+    purpose: Purpose,
 ) -> Result<(Reader, Writer), NoiseError> {
     tcp.set_nodelay(true)?;
-    let preamble = secrets.preamble(key_id);
+    let preamble = secrets.preamble(key_id, purpose);
     let mut noise = handshake(&preamble, key, Builder::build_initiator)?;
     let mut hello = [0; HELLO_BYTES];
     hello[..PREAMBLE_BYTES].copy_from_slice(&preamble);
@@ -181,12 +198,13 @@ pub(super) async fn respond(
     mut tcp: TcpStream,
     hello: &[u8; HELLO_BYTES],
     secrets: &Secrets,
+    purpose: Purpose,
     on_foreign: impl FnOnce(ClusterId),
 ) -> Result<(Reader, Writer), NoiseError> {
     let (preamble, message) = hello.split_at(PREAMBLE_BYTES);
     let (refusal, error) = if &preamble[..4] != MAGIC {
         return Err(NoiseError::NotWeft);
-    } else if preamble[4] != VERSION {
+    } else if preamble[4] != purpose as u8 {
         (OTHER_VERSION, NoiseError::OtherVersion)
     } else if preamble[5..21] != *secrets.cluster.as_bytes() {
         on_foreign(ClusterId::from_bytes(std::array::from_fn(|at| preamble[5 + at])));
@@ -279,7 +297,9 @@ impl Reader {
     }
 
     /// Reads one Noise message. Returns false at a clean end of stream.
-    async fn read_message(&mut self) -> Result<bool, NoiseError> {
+    ///
+    /// A hello can be replayed, so only the first message proves that the initiator has the key.
+    pub(super) async fn read_message(&mut self) -> Result<bool, NoiseError> {
         let length = match self.tcp.read_u16().await {
             Ok(length) => usize::from(length),
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(false),

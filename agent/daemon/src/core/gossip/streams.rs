@@ -11,12 +11,12 @@ use tokio::task::JoinSet;
 use weft_agent_client::backoff::Backoff;
 use weft_agent_client::token::InvitationId;
 use weft_agent_diagnostics::other_clusters::{ForeignHost, ForeignHosts};
-use weft_agent_prober::host_probe::connect_from;
 use weft_collections::SortedMap;
 use weft_networkdb::{Fingerprint, StreamId, StreamInput};
 
-use super::noise::{self, NoiseError, Reader, Secrets, Writer};
+use super::noise::{self, NoiseError, Purpose, Reader, Secrets, Writer};
 use super::redemption::{Hello, invitation_id};
+use super::routes::Routes;
 use crate::runtime::connection_slots::ConnectionSlots;
 
 /// Maximum number of concurrent handshakes. It is high, so that a flood of connections cannot
@@ -30,12 +30,13 @@ const HANDSHAKES_MAX: usize = 1024;
 const FRAMES_QUEUED_MAX: usize = 1024;
 /// Timeout of a connection attempt.
 const DIAL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
+/// How long the first message after a handshake may take, and the reply to an introduction.
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// All streams of the agent.
 #[derive(Debug)]
 pub struct Streams {
-    /// The source address of packets to peers. With `None`, the routes select it.
-    pub(crate) source: Option<IpAddr>,
+    pub(crate) routes: Routes,
     secrets: SharedSecrets,
     events: Events,
     writers: SortedMap<StreamId, mpsc::Sender<Vec<u8>>>,
@@ -113,7 +114,8 @@ impl Streams {
     /// Creates an empty set of streams that sends its events to `sender`.
     pub fn new(secrets: SharedSecrets, sender: mpsc::Sender<(Generation, StreamInput)>) -> Self {
         let events = Events { life: 0, sender };
-        Self { source: None, secrets, events, writers: SortedMap::new(), tasks: JoinSet::new() }
+        let routes = Routes::default();
+        Self { routes, secrets, events, writers: SortedMap::new(), tasks: JoinSet::new() }
     }
 
     /// Advances the [`Generation`], because the agent has replaced its `Node`. Existing streams
@@ -133,9 +135,10 @@ impl Streams {
     pub fn open(&mut self, stream: StreamId, to: SocketAddr) {
         let (sender, frames) = mpsc::channel(FRAMES_QUEUED_MAX);
         self.writers.insert(stream, sender);
-        let (shared, events, source) = (self.secrets.clone(), self.events.clone(), self.source);
+        let (shared, events) = (self.secrets.clone(), self.events.clone());
+        let routes = self.routes.clone();
         self.tasks.spawn(async move {
-            match dial(source, to, shared.get()).await {
+            match dial_with(&routes, to, shared.get(), Purpose::Gossip).await {
                 Ok((reader, writer)) => {
                     if events.send(StreamInput::Connected { stream }).await {
                         relay(stream, (reader, writer), frames, &events, &shared).await;
@@ -210,7 +213,7 @@ pub async fn listen(
     secrets: SharedSecrets,
     accepted: mpsc::Sender<Incoming>,
 ) {
-    listen_with(listener, secrets, accepted, None).await;
+    Listener { secrets, accepted, issuer: None, introductions: None }.run(listener).await;
 }
 
 /// Serves the connections of hosts that have an invitation instead of the cluster key.
@@ -220,73 +223,109 @@ pub(crate) trait Issuer: Send + Sync {
     -> Result<(), NoiseError>;
 }
 
-/// Like [`listen`]. The whole exchange with an invited host counts as one handshake for the limits.
-pub(crate) async fn listen_with(
-    listener: TcpListener,
-    secrets: SharedSecrets,
-    accepted: mpsc::Sender<Incoming>,
-    issuer: Option<Arc<dyn Issuer>>,
-) {
-    let slots = ConnectionSlots::new(HANDSHAKES_MAX);
-    let mut handshakes = JoinSet::new();
-    let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(500));
-    loop {
-        // A replaced connection keeps its descriptor until its task has run.
-        if handshakes.len() > HANDSHAKES_MAX {
-            handshakes.join_next().await;
-        }
-        let (mut tcp, from) = tokio::select! {
-            caller = listener.accept() => match caller {
-                Ok(caller) => caller,
-                Err(error) => {
-                    // Out of file descriptors, or the client disconnected. The next accept may
-                    // succeed.
-                    tracing::warn!(%error, "accept failed");
-                    backoff.wait().await;
-                    continue;
+/// Serves the streams that carry an introduction.
+#[async_trait]
+pub(crate) trait Introductions: Send + Sync {
+    async fn serve(&self, reader: Reader, writer: Writer) -> Result<(), NoiseError>;
+}
+
+/// The receivers of a gossip port's connections.
+#[derive(Clone)]
+pub(crate) struct Listener {
+    pub(crate) secrets: SharedSecrets,
+    pub(crate) accepted: mpsc::Sender<Incoming>,
+    pub(crate) issuer: Option<Arc<dyn Issuer>>,
+    pub(crate) introductions: Option<Arc<dyn Introductions>>,
+}
+
+impl Listener {
+    /// Like [`listen`]. A whole invitation or introduction counts as one handshake for the limits.
+    pub(crate) async fn run(self, listener: TcpListener) {
+        let slots = ConnectionSlots::new(HANDSHAKES_MAX);
+        let mut handshakes = JoinSet::new();
+        let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(500));
+        loop {
+            // A replaced connection keeps its descriptor until its task has run.
+            if handshakes.len() > HANDSHAKES_MAX {
+                handshakes.join_next().await;
+            }
+            let (tcp, from) = tokio::select! {
+                caller = listener.accept() => match caller {
+                    Ok(caller) => caller,
+                    Err(error) => {
+                        // Out of file descriptors, or the client disconnected. The next accept may
+                        // succeed.
+                        tracing::warn!(%error, "accept failed");
+                        backoff.wait().await;
+                        continue;
+                    }
+                },
+                () = self.accepted.closed() => return,
+            };
+            backoff.reset();
+            while handshakes.try_join_next().is_some() {}
+            let this = self.clone();
+            handshakes.spawn(slots.admit(from.ip(), async move {
+                if let Err(error) = this.serve(tcp, from).await {
+                    tracing::debug!(%from, %error, "incoming handshake failed");
                 }
-            },
-            () = accepted.closed() => return,
-        };
-        backoff.reset();
-        while handshakes.try_join_next().is_some() {}
-        let (foreign, secrets, accepted) = (secrets.1.clone(), secrets.get(), accepted.clone());
-        let issuer = issuer.clone();
-        let handshake = async move {
+            }));
+        }
+    }
+
+    async fn serve(self, mut tcp: TcpStream, from: SocketAddr) -> Result<(), NoiseError> {
+        let handshake = async {
             let hello = noise::read_hello(&mut tcp).await?;
-            if let Some((issuer, id)) = issuer.zip(invitation_id(&hello)) {
+            if let Some((issuer, id)) = self.issuer.as_ref().zip(invitation_id(&hello)) {
                 return issuer.serve(tcp, id, hello).await.map(|()| None);
             }
-            let Some(secrets) = secrets else { return Ok(None) };
-            let on_foreign = |cluster| foreign.record(from.ip(), Some(cluster));
-            noise::respond(tcp, &hello, &secrets, on_foreign).await.map(Some)
+            let Some(secrets) = self.secrets.get() else { return Ok(None) };
+            let purpose =
+                self.introductions.as_ref().map_or(Purpose::Gossip, |_| Purpose::of(&hello));
+            let on_foreign = |cluster| self.secrets.1.record(from.ip(), Some(cluster));
+            Ok(Some((purpose, noise::respond(tcp, &hello, &secrets, purpose, on_foreign).await?)))
         };
-        handshakes.spawn(slots.admit(from.ip(), async move {
-            match noise::within(noise::HANDSHAKE_TIMEOUT, handshake).await {
-                Ok(None) => {}
-                Ok(Some((reader, writer))) => {
-                    // The receiver is gone only if the agent is stopping.
-                    let _ = accepted.send(Incoming { from, reader, writer }).await;
-                }
-                Err(error) => tracing::debug!(%from, %error, "incoming handshake failed"),
-            }
-        }));
+        let Some((purpose, (mut reader, writer))) =
+            noise::within(noise::HANDSHAKE_TIMEOUT, handshake).await?
+        else {
+            return Ok(());
+        };
+        if let Some(server) = self.introductions.filter(|_| purpose == Purpose::Introduction) {
+            return noise::within(RESPONSE_TIMEOUT, server.serve(reader, writer)).await;
+        }
+        // Replayed hellos must not fill the node's table of streams, which refuses when it is full.
+        if noise::within(RESPONSE_TIMEOUT, reader.read_message()).await? {
+            // The receiver is gone only if the agent is stopping.
+            let _ = self.accepted.send(Incoming { from, reader, writer }).await;
+        }
+        Ok(())
     }
 }
 
+/// Opens a gossip stream from the host's namespace.
 pub(crate) async fn dial(
     source: Option<IpAddr>,
     to: SocketAddr,
     secrets: Option<Secrets>,
 ) -> Result<(Reader, Writer), NoiseError> {
+    dial_with(&Routes::of_host(source), to, secrets, Purpose::Gossip).await
+}
+
+pub(crate) async fn dial_with(
+    routes: &Routes,
+    to: SocketAddr,
+    secrets: Option<Secrets>,
+    purpose: Purpose,
+) -> Result<(Reader, Writer), NoiseError> {
     let secrets = secrets.ok_or(NoiseError::WrongKey)?;
     // Try each key in turn. If keys were rotated while either node was unreachable, the two nodes
     // may share only an older key.
     for key in secrets.keys.to_call_with() {
-        let tcp = tokio::time::timeout(DIAL_TIMEOUT, connect_from(source, to))
+        let tcp = tokio::time::timeout(DIAL_TIMEOUT, routes.connect(to))
             .await
             .map_err(|_| NoiseError::Timeout(DIAL_TIMEOUT))??;
-        match noise::connect(tcp, &secrets, key).await {
+        let handshake = noise::initiate(tcp, &secrets, key, purpose);
+        match noise::within(noise::HANDSHAKE_TIMEOUT, handshake).await {
             Err(NoiseError::WrongKey) => {}
             made => return made,
         }

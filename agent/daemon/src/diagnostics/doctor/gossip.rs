@@ -11,21 +11,25 @@ use tokio::time::{sleep, timeout};
 use weft_agent_client::views::{BlockedProtocols, Finding};
 use weft_agent_diagnostics::doctor::membership::{self, FlappingPeer};
 use weft_agent_diagnostics::peer_messages::{Call, DoctorDepth, PeerMessage};
-use weft_agent_prober::host_probe::connect_from;
 use weft_collections::SharedSort;
 use weft_networkdb::{Member, MemberState, Symptoms};
 use weft_node::Node;
+use weft_node::mesh::{is_mesh_member, is_mesh_node};
 
 use super::Doctor;
 use crate::control::Answer;
 use crate::core::cluster::stream_secrets;
 use crate::core::gossip::address_probe::probe;
+use crate::core::gossip::routes::Routes;
+use crate::core::mesh;
 use crate::diagnostics::tunnels::{CONCURRENT_PROBES_MAX, PROBE_TIMEOUT, QUICK_PROBES_MAX};
 use crate::peer_calls::{RequestError, Timeouts};
 
 const TIMEOUTS: Timeouts = Timeouts::from_millis(3000, 3000);
 /// Connections overlap, because TCP retransmits too slowly to tell packet loss from a firewall.
 const CONNECTIONS: u32 = 6;
+const TUNNEL_HINT: &str = "gossip with a mesh node runs inside WireGuard; `weft members` shows the \
+    tunnel's path, which needs the WireGuard port (UDP 51820) of one end or of a relay";
 
 /// The number of peers that an isolated node asks for its own address, and how long it waits.
 const OBSERVERS_MAX: usize = 3;
@@ -81,8 +85,9 @@ impl Doctor {
             peers.truncate(QUICK_PROBES_MAX);
         }
         let is_reached = &AtomicBool::new(false);
+        let routes = &self.core.with_core(|core, _| mesh::routes(core)).await?;
         let probes = stream::iter(peers).map(|peer| async move {
-            let tcp = connects(self.settings.local_address, peer.addr);
+            let tcp = connects(routes, peer.addr);
             let (tcp, udp) = tokio::join!(tcp, self.answers_datagrams(&peer));
             is_reached.fetch_or(udp, Ordering::Relaxed);
             let blocked = match (tcp, udp) {
@@ -91,7 +96,11 @@ impl Doctor {
                 (false, true) => BlockedProtocols::Tcp,
                 (false, false) => BlockedProtocols::Both,
             };
-            Some((peer.id, membership::indirect_peer(&peer.name, peer.addr, blocked)))
+            let mut finding = membership::indirect_peer(&peer.name, peer.addr, blocked);
+            if routes.is_tunnelled(peer.addr.ip()) {
+                finding.hint = Some(TUNNEL_HINT.to_owned());
+            }
+            Some((peer.id, finding))
         });
         let probes = probes.buffer_unordered(CONCURRENT_PROBES_MAX);
         let found: Vec<_> = probes.take_until(sleep(PROBE_TIMEOUT)).collect().await;
@@ -113,6 +122,8 @@ impl Doctor {
         let peers = self.core.with_node(|node, _| {
             let mut peers: Vec<Member> = node.db().members().cloned().collect();
             peers.retain(|peer| peer.id != node.id() && !peer.state.is_gone());
+            // No address of a mesh pair's hosts can become outdated.
+            peers.retain(|peer| !is_mesh_node(node) && !is_mesh_member(node, peer.id));
             peers.shared_sort_by_key(|peer| (!peer.state.is_live(), peer.id));
             peers
         });
@@ -134,11 +145,11 @@ impl Doctor {
     }
 }
 
-async fn connects(source: IpAddr, address: SocketAddr) -> bool {
+async fn connects(routes: &Routes, address: SocketAddr) -> bool {
     let attempts = (0..CONNECTIONS).map(|attempt| {
         Box::pin(async move {
             sleep(TIMEOUTS.ack * attempt / CONNECTIONS).await;
-            connect_from(Some(source), address).await
+            routes.connect(address).await
         })
     });
     matches!(timeout(TIMEOUTS.ack, select_ok(attempts)).await, Ok(Ok(_)))

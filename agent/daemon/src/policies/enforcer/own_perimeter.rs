@@ -17,7 +17,7 @@ use weft_planner::access::HOST_LINK_ADDRESSES;
 use weft_planner::publish::PublishedPort;
 use weft_policy::{Binding, Port, Protocol, Publisher};
 
-use crate::core::CoreHandle;
+use crate::core::{CoreHandle, mesh};
 use crate::drivers::overlay_driver::OverlayDriver;
 use crate::engine::EngineState;
 
@@ -86,7 +86,7 @@ impl OwnPerimeter {
     /// Reads the addresses from the kernel.
     pub(crate) async fn read_addresses(&self) -> HostAddresses {
         let mut known = self.addresses.lock().await;
-        let own = self.core.with_node(|node, _| Some(node.db().member(node.id())?.addr.ip()));
+        let own = self.core.with_core(|core, _| core.node().map(|_| mesh::host_address(core).ip()));
         match read_addresses(own.await.ok().flatten()).await {
             Ok(addresses) => *known = (addresses, true),
             Err(error) => {

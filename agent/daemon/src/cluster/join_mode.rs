@@ -1,0 +1,72 @@
+//! Decides whether a host joins as a direct node or as a mesh node (ADR 101).
+
+use std::net::SocketAddr;
+
+use weft_agent_client::error::AgentError;
+use weft_agent_client::token::{Credential, Token};
+
+use super::Cluster;
+use super::mesh::{JoinOptions, Offer};
+use crate::control::Answer;
+use crate::core::Core;
+
+impl Cluster {
+    /// Returns whether this is a mesh node that has reached its cluster with its own keys, and so
+    /// does not need the credential.
+    pub(super) async fn reconnects_mesh_node(
+        &self,
+        credential: &Credential,
+        seeds: &[SocketAddr],
+        options: &JoinOptions,
+    ) -> Answer<bool> {
+        if !self.mesh.is_member_of(credential.cluster()).await? {
+            return Ok(false);
+        }
+        let issuer = match credential {
+            Credential::Invitation(invitation) => Some(invitation.issuer),
+            Credential::Token(_) => None,
+        };
+        self.mesh.reconnect(&Vec::from_iter(seeds.iter().copied().chain(issuer)), options).await
+    }
+
+    pub(super) async fn join_with_token(
+        &self,
+        token: Token,
+        seeds: Vec<SocketAddr>,
+        options: &JoinOptions,
+    ) -> Answer<()> {
+        if self.mesh.is_member_of(token.cluster).await? {
+            return self.mesh.readmit(&token, &seeds, options).await;
+        }
+        let is_configured = |core: &mut Core, _| core.mesh.options.iter().any(|it| it.is_requested);
+        let is_requested = options.is_requested || self.core.with_core(is_configured).await?;
+        if is_requested && !seeds.is_empty() && !self.core.is_member().await {
+            return self.accept(&token, self.mesh.inquire(&token, &seeds, options).await?).await;
+        }
+        let Err(one_way) = self.try_join(&token, seeds.clone()).await? else { return Ok(()) };
+        let error = one_way.into_error(token.cluster);
+        if self.core.is_member().await {
+            return Err(error);
+        }
+        match self.mesh.inquire(&token, &seeds, options).await {
+            Ok(offer) if offer.is_encrypted() => self.accept(&token, offer).await,
+            Ok(_) => Err(suggest_mesh(error)),
+            // A member of an older release leaves only the remedies for a direct node.
+            Err(_) => Err(error),
+        }
+    }
+
+    async fn accept(&self, token: &Token, offer: Offer) -> Answer<()> {
+        self.require_wireguard("join").await?;
+        self.mesh.join(token, offer).await
+    }
+}
+
+fn suggest_mesh(error: AgentError) -> AgentError {
+    let hint = format!(
+        "`weft join --mesh` needs no open port on this host, which then uses only encrypted \
+         networks; otherwise, {}",
+        error.hint.as_deref().unwrap_or_default()
+    );
+    error.with_hint(hint)
+}

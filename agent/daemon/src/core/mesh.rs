@@ -1,0 +1,283 @@
+//! The core's state for mesh nodes (ADR 101): this node's address, and its further gossip sockets.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Instant;
+
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use weft_agent_client::Answer;
+use weft_agent_client::config::{Config, Limits, SystemHost};
+use weft_agent_client::error::AgentError;
+use weft_agent_client::mesh::{parse_endpoint, unencrypted_network};
+use weft_agent_client::text::listed;
+use weft_api::mesh::{Family, is_mesh_address, mesh_address};
+use weft_api::{Definition, NodeId, Space, Write};
+use weft_datapath::kernel::namespace::Namespace;
+use weft_node::capabilities::{Capability, members_without};
+use weft_node::mesh::endpoints::{self, Destination, Endpoint};
+use weft_node::{Node, mesh};
+use weft_planner::wireguard::NAMESPACE;
+
+use super::cluster::restore_node;
+use super::gossip::routes::{Routes, TunnelPort};
+use super::gossip::streams::{Incoming, listen};
+use super::identity::Identity;
+use super::store::{Store, StoreError};
+use super::{Core, Settings};
+
+/// The key in [`Space::Node`] of the address that a mesh node's host had at the last start.
+const HOST_ADDRESS_KEY: &[u8] = b"mesh host address";
+
+/// The agent's settings for mesh pairs.
+#[derive(Debug, Clone)]
+pub(crate) struct Options {
+    /// The gossip address that this node would advertise as a direct node.
+    pub(crate) host_address: SocketAddr,
+    /// The setting `mesh`.
+    pub(crate) is_requested: bool,
+    /// The node's settings, without the key.
+    pub(crate) node: mesh::Settings,
+    /// The path of the WireGuard namespace.
+    pub(crate) namespace: PathBuf,
+    pub(crate) incoming: mpsc::Sender<Incoming>,
+}
+
+impl Options {
+    pub(crate) fn new(config: &Config, limits: &Limits, incoming: mpsc::Sender<Incoming>) -> Self {
+        let endpoint = |(host, port): (String, Option<u16>)| Endpoint {
+            origin: endpoints::Origin::Configured,
+            host,
+            port: port.unwrap_or(config.wireguard_port),
+            gossip_port: config.port,
+        };
+        // The configuration has validated the entries.
+        let entries = limits.endpoints.iter().flatten().flat_map(|entry| parse_endpoint(entry));
+        Self {
+            host_address: config.advertise_addr(),
+            is_requested: limits.mesh.unwrap_or(false),
+            node: mesh::Settings {
+                port: config.wireguard_port,
+                endpoints: entries.map(endpoint).collect(),
+                no_relay: limits.relay == Some(false),
+                ..mesh::Settings::default()
+            },
+            namespace: config.run_dir.join("netns").join(NAMESPACE),
+            incoming,
+        }
+    }
+}
+
+/// A join that runs inside WireGuard.
+#[derive(Debug, Clone)]
+pub(crate) struct Join {
+    pub(crate) family: Family,
+    /// Where the node introduces itself until it is admitted.
+    pub(crate) destinations: Vec<Destination>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct State {
+    /// `None` until [`configure`].
+    pub(crate) options: Option<Options>,
+    /// Makes the next identity a mesh node.
+    pub(crate) join: Option<Join>,
+    /// Accepts streams in the WireGuard namespace.
+    listener: JoinSet<()>,
+}
+
+/// The address with which the agent starts.
+#[derive(Debug)]
+pub(crate) struct StartAddress {
+    pub(crate) advertise: SocketAddr,
+    /// Why the setting `mesh` has no effect.
+    obstacle: Option<String>,
+}
+
+/// Returns a mesh node's stored address, or converts a member if `is_requested`. Any other node
+/// keeps `settings.advertise`.
+pub(crate) fn start_address(
+    store: &Store,
+    settings: &Settings,
+    is_requested: bool,
+) -> anyhow::Result<StartAddress> {
+    let direct = |obstacle| Ok(StartAddress { advertise: settings.advertise, obstacle });
+    let Some(identity) = Identity::load(store)?.filter(|identity| identity.joined) else {
+        return direct(None);
+    };
+    let stored = weft_networkdb::stored_member(identity.node, store.load(Space::Members)?)?;
+    let stored = stored.map_or(settings.advertise, |member| member.addr).ip();
+    if !is_mesh_address(stored) {
+        if !is_requested {
+            return direct(None);
+        }
+        let node = restore_node(store, &identity, settings, Instant::now())?;
+        if let Some(obstacle) = conversion_obstacle(&node) {
+            return direct(Some(obstacle));
+        }
+    }
+    let address = mesh_address(identity.node, Family::of(stored));
+    let advertise = SocketAddr::new(address, settings.advertise.port());
+    Ok(StartAddress { advertise, obstacle: None })
+}
+
+/// Returns why a member would lose peers or containers as a mesh node.
+fn conversion_obstacle(node: &Node) -> Option<String> {
+    let older = members_without(node, Capability::Mesh).map(|it| node.member_name(it.id));
+    let older = Vec::from_iter(older.map(|name| format!("`{name}`")));
+    if !older.is_empty() {
+        return Some(format!("{} must be upgraded first", listed(older)));
+    }
+    let mut used = node.endpoints().all().filter_map(|it| node.db().definition(it.network));
+    if let Some(network) = used.find(|network| !mesh::can_carry(network)) {
+        let name = &network.name;
+        return Some(format!(
+            "it has containers in the unencrypted network `{name}`; run `weft network encrypt \
+             {name}`"
+        ));
+    }
+    let is_reachable = |it: &mesh::MeshPeer| !is_mesh_address(it.address) || it.relays;
+    let has_entry = mesh::nodes(node).iter().any(is_reachable);
+    (!has_entry).then(|| "no other member accepts connections".to_owned())
+}
+
+/// Returns the address that a mesh node's host had when the agent last ran.
+pub(crate) fn stored_host_address(store: &Store) -> Result<Option<SocketAddr>, StoreError> {
+    let stored = store.load(Space::Node)?.into_iter().find(|(key, _)| key == HOST_ADDRESS_KEY);
+    let decode = |(_, value): (_, Vec<u8>)| {
+        let address = String::from_utf8(value).ok().and_then(|text| text.parse().ok());
+        address.ok_or_else(|| StoreError::Commit("cannot decode the host's address".to_owned()))
+    };
+    stored.map(decode).transpose()
+}
+
+/// Applies the settings to the current and all later memberships.
+pub(crate) fn configure(core: &mut Core, options: Options, start: StartAddress) {
+    if let Some(obstacle) = start.obstacle {
+        let text = format!("this node ignores `mesh = true` until its next start: {obstacle}");
+        tracing::warn!("{text}");
+        core.alarms.insert(text, 1);
+    }
+    core.mesh.options = Some(options);
+    declare(core);
+}
+
+/// Passes the settings to a new `Node`.
+pub(super) fn declare(core: &mut Core) {
+    core.streams.routes.own = Some(core.settings.advertise.ip());
+    let (Some(node), Some(options), Some(keys)) =
+        (&mut core.node, &core.mesh.options, &core.tunnel_keys)
+    else {
+        return;
+    };
+    mesh::configure(node, mesh::Settings { key: *keys.public.as_bytes(), ..options.node.clone() });
+    if mesh::is_mesh_node(node) {
+        read_subnets(node);
+        let value = Some(options.host_address.to_string().into_bytes());
+        core.writes.push(Write { space: Space::Node, key: HOST_ADDRESS_KEY.to_vec(), value });
+    }
+}
+
+/// Passes the host's subnets to the node. After a failed read, the node keeps the last ones.
+pub(crate) fn read_subnets(node: &mut Node) {
+    match SystemHost::subnets() {
+        Ok(subnets) => mesh::host_addresses::set_subnets(node, subnets),
+        Err(error) => tracing::warn!(%error, "cannot read the host's subnets"),
+    }
+}
+
+/// Selects the address of a new identity.
+pub(super) fn choose_address(core: &mut Core, node: NodeId) {
+    if let Some(join) = &core.mesh.join {
+        core.settings.advertise.set_ip(mesh_address(node, join.family));
+    }
+}
+
+/// Returns how a mesh node joins again if it must take a new identity.
+pub(super) fn next_join(core: &Core) -> Option<Join> {
+    let node = core.node().filter(|node| mesh::is_mesh_node(node))?;
+    let known = endpoints::destinations(node).into_iter().flat_map(|(_, all)| all);
+    let given = core.mesh.join.iter().flat_map(|join| join.destinations.clone());
+    let family = Family::of(core.settings.advertise.ip());
+    Some(Join { family, destinations: given.chain(known).collect() })
+}
+
+/// Returns to the host's address at the end of a membership.
+pub(super) fn reset(core: &mut Core) {
+    core.mesh.join = None;
+    if let Some(options) = &core.mesh.options {
+        core.settings.advertise = options.host_address;
+    }
+    close_tunnel_port(core);
+}
+
+fn close_tunnel_port(core: &mut Core) {
+    core.mesh.listener = JoinSet::new();
+    core.streams.routes.tunnel.send_replace(None);
+}
+
+/// Keeps the gossip port open in the WireGuard namespace while the cluster has mesh nodes. Call it
+/// once the WireGuard device has this node's address, and periodically, because an open socket
+/// would keep a deleted namespace and its device alive.
+pub(crate) fn update_tunnel_port(core: &mut Core) -> std::io::Result<()> {
+    let is_needed = core.node().is_some_and(mesh::is_active);
+    let Some(options) = core.mesh.options.clone().filter(|_| is_needed) else {
+        close_tunnel_port(core);
+        return Ok(());
+    };
+    let (own, tunnel) = (core.settings.advertise, core.streams.routes.tunnel.clone());
+    let (namespace, open) = (Namespace::open(&options.namespace), tunnel.borrow().clone());
+    let inode = namespace.as_ref().map(Namespace::inode).ok();
+    match open {
+        Some(port) if Some(port.namespace.inode()) == inode => {
+            tunnel.send_replace(Some(TunnelPort { address: own.ip(), ..port }));
+        }
+        Some(_) | None => {
+            close_tunnel_port(core);
+            let (port, listener) =
+                TunnelPort::bind(namespace.map_err(std::io::Error::other)?, own)?;
+            core.mesh.listener.spawn(listen(listener, core.secrets.clone(), options.incoming));
+            tunnel.send_replace(Some(port));
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether the gossip port is open in the current WireGuard namespace, at this node's
+/// address.
+pub(crate) fn is_tunnel_port_current(core: &Core) -> bool {
+    let path = core.mesh.options.as_ref().map(|options| &options.namespace);
+    let inode = path.and_then(|path| Namespace::open(path).ok()).map(|it| it.inode());
+    let port = core.streams.routes.tunnel.borrow();
+    port.as_ref().is_some_and(|port| {
+        Some(port.namespace.inode()) == inode && port.address == core.settings.advertise.ip()
+    })
+}
+
+/// Fails for a network that does not work on this node, because this is a mesh node.
+pub(crate) fn check_network(node: &Node, network: &Definition) -> Answer<()> {
+    if mesh::is_unusable(node, network) {
+        // Docker shows no hint, so the message has the command.
+        return Err(AgentError::forbidden(unencrypted_network(&network.name)));
+    }
+    Ok(())
+}
+
+/// Returns how gossip reaches this node's peers.
+pub(crate) fn routes(core: &Core) -> Routes {
+    core.streams.routes.clone()
+}
+
+/// Returns the address at which other hosts can try to reach this agent outside of WireGuard.
+pub(crate) fn outer_address(core: &Core) -> SocketAddr {
+    let Some(node) = core.node().filter(|node| mesh::is_mesh_node(node)) else {
+        return core.settings.advertise;
+    };
+    let public = endpoints::own_destinations(node).first().map(|it| it.address);
+    public.unwrap_or_else(|| host_address(core))
+}
+
+/// Returns the address that this node would advertise as a direct node.
+pub(crate) fn host_address(core: &Core) -> SocketAddr {
+    core.mesh.options.as_ref().map_or(core.settings.advertise, |it| it.host_address)
+}

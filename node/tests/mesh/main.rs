@@ -1,0 +1,268 @@
+//! Introductions between real nodes, in the orders that outages and evictions cause (ADR 101).
+
+mod cluster;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use cluster::{Cluster, destination, id};
+use weft_api::mesh::{Family, mesh_address};
+use weft_api::{Boot, NodeId};
+use weft_networkdb::{EvictionStep, Key, MemberState, Outcome, Reach, RolledBackBy};
+use weft_node::Effect;
+use weft_node::mesh::introduction::{LIFETIME, Refusal, Request, STRANGERS_MAX};
+use weft_node::mesh::schedule::{CONCURRENT_MAX, Schedule};
+use weft_node::mesh::{self, CandidateKind, Contact, endpoints};
+
+fn state(cluster: &Cluster, observer: usize, host: usize) -> Option<MemberState> {
+    cluster.hosts[observer].node.db().standing(id(host))
+}
+
+fn take_offline(cluster: &mut Cluster, host: usize) {
+    cluster.hosts[host].is_offline = true;
+    cluster.run_for(20);
+}
+
+/// Rotates the key with the nodes that answer. Returns whether that has succeeded within 15 s.
+fn rotate(cluster: &mut Cluster, host: usize, reach: Reach) -> bool {
+    let now = cluster.now;
+    let node = &mut cluster.hosts[host].node;
+    node.with_db(now, |db| db.rotate_key(Key::from_bytes([9; 32]), reach, now));
+    cluster.run_for(15);
+    let is_rotation =
+        |it: &Effect| matches!(it, Effect::Claim { outcome: Outcome::Rotated(_), .. });
+    cluster.hosts[host].effects.iter().any(is_rotation)
+}
+
+fn with_sender(request: &Request, change: impl FnOnce(&mut Contact)) -> Request {
+    let mut request = request.clone();
+    change(request.sender.as_mut().unwrap());
+    request
+}
+
+#[test]
+fn one_introduction_connects_a_mesh_node_to_every_member() {
+    let mut cluster = Cluster::of(3);
+    assert!(!mesh::is_active(&cluster.hosts[0].node));
+    let homes = [cluster.join_mesh_node(), cluster.join_mesh_node()];
+    for home in homes {
+        assert!(cluster.hosts[home].node.db().is_ready());
+        for other in (0..5).filter(|other| *other != home) {
+            assert!(cluster.has_tunnel(home, other), "{home} and {other}");
+            assert_eq!(state(&cluster, other, home), Some(MemberState::Alive));
+        }
+    }
+    assert_eq!(mesh::peers(&cluster.hosts[1].node).len(), 2, "direct pairs stay direct");
+}
+
+#[test]
+fn a_node_without_a_tunnel_never_becomes_a_member_and_expires() {
+    let mut cluster = Cluster::of(2);
+    let home = cluster.add_mesh_node();
+    cluster.cuts.push([0, home]);
+    cluster.join(home);
+    cluster.introduce(home, 0).unwrap();
+    assert!(mesh::is_active(&cluster.hosts[0].node));
+    cluster.run_for(LIFETIME.as_secs() + 1);
+    assert!((0..2).all(|host| state(&cluster, host, home).is_none()));
+    assert!(!mesh::is_active(&cluster.hosts[0].node));
+}
+
+#[test]
+fn an_introduction_repairs_a_rotation_that_either_end_has_missed() {
+    for (absent, rotator) in [(2, 1), (0, 2)] {
+        let mut cluster = Cluster::of(2);
+        let home = cluster.join_mesh_node();
+        take_offline(&mut cluster, absent);
+        assert!(rotate(&mut cluster, rotator, Reach::Present));
+        cluster.hosts[absent].is_offline = false;
+        cluster.cuts.push([0, 1]);
+        cluster.run_for(10);
+        assert!(!cluster.has_tunnel(0, home));
+        // The stream uses the key that both ends have.
+        let (sender, receiver) = (absent, 2 - absent);
+        cluster.introduce(sender, receiver).unwrap();
+        cluster.run_for(10);
+        assert!(cluster.has_tunnel(0, home));
+        assert_eq!(state(&cluster, 0, home), Some(MemberState::Alive));
+    }
+}
+
+#[test]
+fn a_removed_node_learns_of_its_removal_and_gets_no_tunnel() {
+    let mut cluster = Cluster::of(2);
+    let home = cluster.join_mesh_node();
+    take_offline(&mut cluster, home);
+    let now = cluster.now;
+    cluster.hosts[0].node.with_db(now, |db| db.record_removal(id(home), now));
+    assert_eq!(cluster.introduce(home, 0), Err(Refusal::Forgotten));
+    cluster.run_for(1);
+    assert!(cluster.hosts[home].effects.contains(&Effect::RolledBack(RolledBackBy::Forgotten)));
+    assert!(!cluster.has_tunnel(0, home));
+}
+
+#[test]
+fn an_evicted_host_gets_no_key_and_no_tunnel_under_any_id() {
+    let mut cluster = Cluster::of(2);
+    let [evicted, remaining] = [cluster.join_mesh_node(), cluster.join_mesh_node()];
+    let [before, during] = [cluster.add_mesh_node(), cluster.add_mesh_node()];
+    cluster.introduce(before, 0).unwrap();
+    let now = cluster.now;
+    cluster.hosts[0].node.with_db(now, |db| {
+        let plan = db.plan_eviction(BTreeSet::from([id(evicted)]));
+        db.drive_eviction(&plan, EvictionStep::Fence, now);
+    });
+    cluster.run_for(1);
+    take_offline(&mut cluster, evicted);
+    assert!(rotate(&mut cluster, 0, Reach::Present));
+    assert!(mesh::peers(&cluster.hosts[0].node).iter().all(|peer| peer.node != id(before)));
+    for host in [evicted, before, during] {
+        assert_eq!(cluster.introduce(host, 0), Err(Refusal::Evicting));
+    }
+    // The evicted host knows the public record of a node that remains.
+    let forged = cluster.request(remaining, 0);
+    let old_key = Key::from_bytes([3; 32]).fingerprint();
+    let node = &mut cluster.hosts[0].node;
+    let reply = mesh::introduction::handle_request(node, &forged, old_key, cluster.now).unwrap();
+    assert_eq!(reply.keys, None);
+
+    let now = cluster.now;
+    cluster.hosts[0].node.with_db(now, |db| db.retire_key(old_key, Reach::Present, now)).unwrap();
+    assert_eq!(cluster.exchange(evicted, 0, &cluster.request(evicted, 0)), None);
+}
+
+#[test]
+fn an_introduction_takes_no_address_and_no_key_from_another_node() {
+    let mut cluster = Cluster::of(2);
+    let (member, new) = (cluster.join_mesh_node(), cluster.add_mesh_node());
+    let (request, before) = (cluster.request(new, 0), mesh::nodes(&cluster.hosts[0].node));
+    let victim = cluster.request(member, 0).sender.unwrap();
+    let later = Boot { counter: 9, nonce: 0 };
+    let cases: [(&dyn Fn(&mut Contact), Refusal); 6] = [
+        (&|it| it.key = victim.key, Refusal::Conflict),
+        (&|it| it.address = victim.address, Refusal::Invalid),
+        (&|it| it.address = destination("198.51.100.2").address, Refusal::Invalid),
+        (&|it| *it = Contact { key: [77; 32], boot: later, ..victim.clone() }, Refusal::Conflict),
+        // Another id can have the same mesh address.
+        (
+            &|it| {
+                let mut bytes = *victim.node.as_bytes();
+                bytes[0] ^= 1;
+                (it.node, it.address) = (NodeId::from_bytes(bytes), victim.address);
+            },
+            Refusal::Conflict,
+        ),
+        (&|it| it.port = 0, Refusal::Invalid),
+    ];
+    let key = Key::from_bytes([3; 32]).fingerprint();
+    for (change, refusal) in cases {
+        let (node, forged) = (&mut cluster.hosts[0].node, with_sender(&request, change));
+        let reply = mesh::introduction::handle_request(node, &forged, key, cluster.now).unwrap();
+        assert_eq!(reply.verdict, Err(refusal));
+        assert_eq!(mesh::nodes(node), before);
+    }
+}
+
+#[test]
+fn strangers_are_limited_and_do_not_displace_a_member() {
+    let mut cluster = Cluster::of(1);
+    let member = cluster.join_mesh_node();
+    let (request, key) = (cluster.request(member, 0), Key::from_bytes([3; 32]).fingerprint());
+    for byte in 100..=255 {
+        let stranger = with_sender(&request, |it| {
+            (it.node, it.key) = (NodeId::from_bytes([byte; 16]), [byte; 32]);
+            it.address.set_ip(mesh_address(it.node, Family::V4));
+        });
+        mesh::introduction::handle_request(&mut cluster.hosts[0].node, &stranger, key, cluster.now);
+    }
+    assert_eq!(mesh::peers(&cluster.hosts[0].node).len(), STRANGERS_MAX + 1);
+    assert_eq!(cluster.introduce(member, 0), Ok(()));
+}
+
+#[test]
+fn a_member_publishes_the_public_address_at_which_it_was_dialled() {
+    let mut cluster = Cluster::of(2);
+    let home = cluster.join_mesh_node();
+    for address in ["203.0.113.9", "192.168.1.2", "192.168.1.3", "192.168.1.4"] {
+        let request = Request { dialled: destination(address), ..cluster.request(home, 0) };
+        cluster.exchange(home, 0, &request).unwrap().unwrap();
+    }
+    let other = cluster.join_mesh_node();
+    let seen = mesh::peers(&cluster.hosts[other].node).remove(0);
+    let public = seen.candidates.iter().find(|it| it.endpoint.to_string() == "203.0.113.9:51820");
+    assert_eq!(public.map(|it| it.kind), Some(CandidateKind::Public), "{seen:?}");
+    assert_eq!(seen.candidates.len(), 3, "two dialled addresses, and the advertised one");
+}
+
+#[test]
+fn a_name_keeps_its_last_address_while_dns_fails() {
+    let mut cluster = Cluster::of(1);
+    let home = cluster.join_mesh_node();
+    let mut request = cluster.request(home, 0);
+    request.dialled.name = Some("a.example".to_owned());
+    cluster.exchange(home, 0, &request).unwrap().unwrap();
+    cluster.run_for(5);
+    let node = &mut cluster.hosts[home].node;
+    assert_eq!(endpoints::names(node), ["a.example"]);
+    let moved = destination("203.0.113.7").address;
+    for found in [&[moved.ip()][..], &[]] {
+        endpoints::set_resolved(node, "a.example", found);
+        assert_eq!(endpoints::destinations(node)[0].1[0].address, moved);
+    }
+}
+
+#[test]
+fn a_reset_changes_the_epoch_at_both_ends() {
+    let mut cluster = Cluster::of(1);
+    let home = cluster.join_mesh_node();
+    let epochs = |it: &Cluster| [0, home].map(|host| mesh::peers(&it.hosts[host].node)[0].epoch);
+    cluster.introduce(home, 0).unwrap();
+    assert_eq!(epochs(&cluster), [0, 0]);
+    let request = Request { resets: true, ..cluster.request(home, 0) };
+    cluster.exchange(home, 0, &request).unwrap().unwrap();
+    assert_eq!(epochs(&cluster), [1, 1]);
+}
+
+#[test]
+fn a_mesh_node_that_is_alive_but_unreachable_delays_only_changes_that_need_everyone() {
+    for (reach, succeeds) in [(Reach::Present, true), (Reach::Everyone, false)] {
+        let mut cluster = Cluster::of(3);
+        let home = cluster.join_mesh_node();
+        cluster.cuts.push([1, home]);
+        cluster.run_for(10);
+        assert!(state(&cluster, 0, home).unwrap().is_live());
+        assert_eq!(rotate(&mut cluster, 1, reach), succeeds);
+    }
+    let mut cluster = Cluster::of(3);
+    cluster.cuts.push([1, 2]);
+    assert!(!rotate(&mut cluster, 1, Reach::Present), "a direct node is still needed");
+}
+
+#[test]
+fn a_node_becomes_ready_without_a_mesh_peer_that_it_cannot_reach() {
+    let mut cluster = Cluster::of(3);
+    let first = cluster.join_mesh_node();
+    cluster.cuts.push([first, first + 1]);
+    let second = cluster.join_mesh_node();
+    assert!(cluster.hosts[second].node.db().is_ready());
+}
+
+#[test]
+fn introductions_wait_back_off_and_reset_only_after_one_that_did_not_help() {
+    let (mut schedule, start) = (Schedule::default(), Cluster::of(1).now);
+    let mut attempts = Vec::new();
+    for second in 0..60 {
+        let now = start + Duration::from_secs(second);
+        schedule.set_silent(&[id(0)], now);
+        if let Some(attempt) = schedule.poll_attempt(now) {
+            attempts.push((second, attempt.resets));
+            schedule.handle_result(attempt.node, second > 30, now);
+        }
+    }
+    let expected = [(2, false), (8, false), (20, false), (35, false), (41, true), (53, true)];
+    assert_eq!(attempts, expected);
+
+    let later = start + Duration::from_secs(100);
+    schedule.set_silent(&Vec::from_iter((1..100).map(id)), start);
+    assert_eq!(std::iter::from_fn(|| schedule.poll_attempt(later)).count(), CONCURRENT_MAX);
+}

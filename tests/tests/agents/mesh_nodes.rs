@@ -1,0 +1,7 @@
+//! Hosts behind NAT, whose addresses exist only inside WireGuard (ADR 101).
+
+mod fixture;
+mod joins;
+mod outages;
+mod removal;
+mod same_lan;

@@ -1,0 +1,186 @@
+//! `weft join` on a host that the members cannot reach.
+
+use weft_tests::testbed::lookup::resolve;
+use weft_tests::testbed::{Fault, Internet, Nat, Site, eventually, knows};
+
+use super::fixture::{
+    NETWORK, advertised, cluster, connect, found, has_silent_doctor, home, is_mesh_node, set, start,
+};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_host_behind_nat_joins_an_encrypted_cluster_with_one_command() {
+    let (mut testbed, _internet) = Internet::build(&[Site::public(), Site::public(), home()]).await;
+    found(&mut testbed).await;
+    testbed.invite_and_join(0, 1, &[]).done();
+    let joined = testbed.invite_and_join(0, 2, &[]);
+    assert!(joined.code == 0 && joined.stderr.contains("as a mesh node"), "{joined:?}");
+    assert!(is_mesh_node(&testbed.hosts[2]).await && !is_mesh_node(&testbed.hosts[1]).await);
+    testbed.settled().await;
+
+    let [at_home, public] = connect(&testbed, [2, 1], "web").await;
+    let found =
+        eventually("the name resolves", async || resolve(at_home.sandbox.namespace(), "web-b"));
+    assert_eq!(found.await, public.address);
+    testbed.hosts[2].weft(&["network", "create", "green"]).done();
+    knows(&testbed.hosts[1].client, "green").await;
+    for (host, ends) in [(2, ["web-a", "web-b"]), (1, ["web-b", "web-a"])] {
+        has_silent_doctor(&testbed.hosts[host]).await;
+        testbed.hosts[host].weft(&["trace", ends[0], ends[1]]).done();
+    }
+    let listed = testbed.hosts[1].weft(&["members", "--addresses"]).stdout;
+    let mesh_address = advertised(&testbed.hosts[2]).await.to_string();
+    assert!(!listed.contains(&mesh_address), "{listed}");
+
+    let pings = public.sandbox.stream_to(at_home.address);
+    testbed.hosts[2].stop();
+    start(&mut testbed.hosts[2]).await;
+    testbed.settled().await;
+    pings.lost_nothing().await;
+    assert_eq!(advertised(&testbed.hosts[2]).await.to_string(), mesh_address);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unencrypted_cluster_admits_a_mesh_node_only_on_request() {
+    let (mut testbed, _internet) = Internet::build(&[Site::public(), home()]).await;
+    testbed.start_agents(&[]).await;
+    let [public, at_home] = &testbed.hosts[..] else { panic!("two hosts") };
+    public.weft(&["init"]).done();
+    public.weft(&["network", "create", "plain"]).done();
+    testbed.invite_and_join(0, 1, &[]).refuses(&["weft join --mesh"]);
+
+    testbed.invite_and_join(0, 1, &["--mesh"]).done();
+    let sandbox = testbed.sandbox("refused");
+    let attach = ["attach", "plain", "--netns", sandbox.text(), "--name", "refused"];
+    for command in [&attach[..], &["expose", "plain"]] {
+        at_home.weft(command).refuses(&["weft network encrypt plain"]);
+    }
+    public.weft(&["service", "create", "web", "--network", "plain", "--publish", "8080:80"]).done();
+    at_home.weft(&["network", "create", NETWORK, "--encrypted"]).done();
+    connect(&testbed, [0, 1], "web").await;
+    assert_eq!(at_home.kernel().await.pins.len(), 2, "WireGuard and the encrypted network");
+
+    at_home.weft(&["leave", "--force"]).done();
+    assert_eq!(advertised(at_home).await, at_home.address());
+    eventually("the host is clean", async || at_home.kernel().await.pins.is_empty().then_some(()))
+        .await;
+}
+
+mod tier_ci {
+    use weft_tests::testbed::Release;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_join_without_udp_names_the_port_and_leaves_no_member() {
+        let (mut testbed, internet) = Internet::build(&[Site::public(), home()]).await;
+        found(&mut testbed).await;
+        internet.set_faults(&[Fault::BlockUdp(1)]);
+        let endpoint = format!("{}:51820", internet.public_address(0));
+        testbed.invite_and_join(0, 1, &["--mesh"]).refuses(&[&endpoint, "UDP"]);
+        assert_eq!(testbed.hosts[0].client.members().await.unwrap().len(), 1);
+        assert_eq!(testbed.hosts[1].client.status().await.unwrap().cluster, None);
+        testbed.hosts[0].weft(&["network", "create", "green"]).done();
+
+        internet.set_faults(&[]);
+        testbed.invite_and_join(0, 1, &["--mesh"]).done();
+        connect(&testbed, [0, 1], "web").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_member_of_the_last_release_is_named_in_the_refusal() {
+        let (mut testbed, _internet) =
+            Internet::build(&[Site::public(), Site::public(), home()]).await;
+        testbed.hosts[1].install(&Release::Last.binary());
+        testbed.start_agents(&[]).await;
+        testbed.hosts[0].weft(&["init"]).done();
+        testbed.invite_and_join(0, 1, &[]).done();
+        testbed.invite_and_join(0, 2, &["--mesh"]).refuses(&["older release", "`h2`"]);
+        testbed.invite_and_join(1, 2, &["--mesh"]).refuses(&["runs an older release"]);
+        assert_eq!(testbed.hosts[0].client.members().await.unwrap().len(), 2);
+    }
+}
+
+mod tier_long {
+    use weft_tests::testbed::{Stack, kernel_has_wireguard};
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_member_behind_one_to_one_nat_admits_a_host_with_its_own_private_address() {
+        let (mut testbed, internet) = Internet::build(&[Site::behind(Nat::OneToOne), home()]).await;
+        assert_eq!(testbed.hosts[0].address(), testbed.hosts[1].address());
+        found(&mut testbed).await;
+        testbed.invite_and_join(0, 1, &[&internet.public_address(0).to_string()]).done();
+        connect(&testbed, [0, 1], "web").await;
+        for host in &testbed.hosts {
+            has_silent_doctor(host).await;
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_forwarded_port_with_another_number_is_used() {
+        let (mut testbed, mut internet) = Internet::build(&[home(), home().lan(2)]).await;
+        internet.forward_port(0, 7950, 7950);
+        internet.forward_port(0, 4000, 51820);
+        internet.set_name("a.example", &[internet.public_address(0)]);
+        set(&mut testbed.hosts[0], "endpoints", "a.example:4000");
+        found(&mut testbed).await;
+        testbed.invite_and_join(0, 1, &["a.example"]).done();
+        connect(&testbed, [0, 1], "web").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_ipv6_only_host_joins_an_ipv4_cluster() {
+        let sites = [Site::public().stack(Stack::Dual), home().stack(Stack::V6)];
+        let (mut testbed, internet) = Internet::build(&sites).await;
+        found(&mut testbed).await;
+        testbed.invite_and_join(0, 1, &[&internet.public_ipv6(0).to_string()]).done();
+        assert!(advertised(&testbed.hosts[1]).await.is_ipv4());
+        connect(&testbed, [0, 1], "web").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_ipv6_cluster_gives_a_mesh_node_an_ipv6_address() {
+        let sites = [Site::public().stack(Stack::V6), home().stack(Stack::V6)];
+        let (testbed, _internet) = cluster(&sites).await;
+        assert!(is_mesh_node(&testbed.hosts[1]).await);
+        assert!(advertised(&testbed.hosts[1]).await.is_ipv6());
+        connect(&testbed, [0, 1], "web").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_member_without_wireguard_is_named_in_the_refusal() {
+        let (mut testbed, _internet) =
+            Internet::build(&[Site::public(), Site::public(), home()]).await;
+        testbed.hosts[1].hide_wireguard_go();
+        testbed.start_agents(&[]).await;
+        testbed.hosts[0].weft(&["init"]).done();
+        testbed.invite_and_join(0, 1, &[]).done();
+        let joined = testbed.invite_and_join(0, 2, &["--mesh"]);
+        if kernel_has_wireguard() {
+            joined.done();
+        } else {
+            joined.refuses(&["WireGuard is unavailable on `h2`"]);
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_setting_converts_a_member_and_keeps_its_containers() {
+        let (mut testbed, _internet) = cluster(&[Site::public(), Site::public()]).await;
+        let [one, other] = connect(&testbed, [0, 1], "web").await;
+        testbed.hosts[1].weft(&["network", "create", "plain", "--encrypted=false"]).done();
+        let _plain = testbed.attach(1, "plain", "old").await;
+        set(&mut testbed.hosts[1], "mesh", "true");
+        for is_possible in [false, true] {
+            testbed.hosts[1].stop();
+            start(&mut testbed.hosts[1]).await;
+            testbed.settled().await;
+            assert_eq!(is_mesh_node(&testbed.hosts[1]).await, is_possible);
+            one.exchanges_with(&other).await;
+            if !is_possible {
+                testbed.hosts[1].finds("alarm", "weft network encrypt plain").await;
+                testbed.hosts[1].detach("old").await;
+            }
+        }
+    }
+}
