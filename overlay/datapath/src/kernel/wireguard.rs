@@ -173,7 +173,8 @@ pub(crate) async fn ensure_path_addresses(
     place: &mut Place,
     layout: &Layout,
 ) -> Result<(), NetlinkError> {
-    let device = link::get(&mut place.connection, DEVICE).await?;
+    let device = device::find(place, DEVICE).await?;
+    let device = device.ok_or_else(|| NetlinkError::NoLink(DEVICE.to_owned()))?;
     let mut configurator = Configurator::open(&place.namespace, &device).await?;
     let there = configurator.read().await?;
     let changes = there.peers.iter().filter_map(|(key, known)| {
