@@ -187,9 +187,15 @@ impl Tracer {
         if let Err(error) = &kernel {
             tracing::debug!(%error, "cannot read the kernel state for a trace");
         }
+        // Containers learn a mesh path's lower MTU from ICMP, so larger packets are no fault.
+        let path_mtu = if let Location::Elsewhere(far) = &plan.far {
+            self.prober.mesh_path(far.node).await.and_then(|path| path.mtu)
+        } else {
+            None
+        };
         let context = HostContext {
             run_dir: &self.settings.run_dir,
-            size: self.size_of(&plan.walk.definition),
+            size: self.size_of(&plan.walk.definition).min(path_mtu.unwrap_or(u32::MAX)),
             kernel: kernel.ok(),
             pace: if question.again { SLOW } else { QUICK },
         };
