@@ -22,6 +22,8 @@ pub enum Capability {
     EngineStatus,
     /// Answers the probes of unencrypted tunnels in the kernel, also while its agent is down.
     KernelProbeReplies,
+    /// Encrypts a running network, and the later networks of its name (ADR 99).
+    LiveEncryption,
     /// Gossips with mesh nodes through WireGuard (ADR 101).
     Mesh,
     /// Opens the ports of a service that publishes more than 64 (ADR 97).
@@ -38,12 +40,13 @@ pub enum Capability {
 
 impl Capability {
     /// The capabilities of this release.
-    const ALL: [Self; 11] = [
+    const ALL: [Self; 12] = [
         Self::Archive,
         Self::AddedDockerFlag,
         Self::EncryptionDefault,
         Self::EngineStatus,
         Self::KernelProbeReplies,
+        Self::LiveEncryption,
         Self::Mesh,
         Self::PortRanges,
         Self::ProjectNames,
@@ -60,6 +63,7 @@ impl Capability {
             Self::EncryptionDefault => "encryption_default",
             Self::EngineStatus => "engine_status",
             Self::KernelProbeReplies => "kernel_probe_replies",
+            Self::LiveEncryption => "live_encryption",
             Self::Mesh => "mesh",
             Self::PortRanges => "port_ranges",
             Self::ProjectNames => "project_names",
@@ -91,7 +95,12 @@ pub fn members_without(node: &Node, capability: Capability) -> impl Iterator<Ite
 
 /// Lists the members whose record of their current boot has arrived, and lacks a capability.
 pub fn members_lacking(node: &Node, capability: Capability) -> impl Iterator<Item = &Member> {
-    members_without(node, capability).filter(|it| tunnel_ends::extension(node.db(), it).is_some())
+    members_without(node, capability).filter(move |member| lacks(node, member, capability))
+}
+
+/// Returns whether a member's record of its current boot has arrived, and lacks a capability.
+pub(crate) fn lacks(node: &Node, member: &Member, capability: Capability) -> bool {
+    tunnel_ends::extension(node.db(), member).is_some() && !supports(node, member, capability)
 }
 
 /// Lists this release's capabilities for its tunnel record.

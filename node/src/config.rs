@@ -1,4 +1,4 @@
-//! What a node starts with, and why it may fail to start.
+//! The settings with which a node starts, and the reasons why it cannot.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -32,6 +32,8 @@ mod counters;
 mod definitions;
 mod descriptions;
 mod effect;
+#[doc(hidden)]
+pub mod encryption;
 pub mod endpoints;
 pub mod holders;
 pub mod host_routes;

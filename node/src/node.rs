@@ -16,6 +16,7 @@ use crate::catalog::{Catalog, Tracker};
 use crate::config::{NodeConfig, RestoreError};
 use crate::definitions::Draft;
 use crate::effect::Effect;
+use crate::encryption::{self, Encryption};
 use crate::endpoints::{Due, Endpoints, Requester, is_own};
 use crate::limits::{self, RecordLimit};
 use crate::peers::{PeerTable, Verdicts};
@@ -45,6 +46,7 @@ pub struct Node {
     pub(crate) tracker: Tracker,
     pub(crate) voting: Voting,
     pub(crate) mesh: mesh::Mesh,
+    pub(crate) encryption: Encryption,
     /// See [`tunnel_ends::report_swarm_nodes_down`].
     pub(crate) swarm_nodes_down: Vec<String>,
     pub(crate) readmission: Option<Readmission>,
@@ -86,10 +88,12 @@ impl Node {
         let endpoints = Endpoints::restore(kept)?;
         let quorum = voting::restore(id, &restored)?;
         let is_readmitted = of(Space::Node).any(|(_, key, _)| key == readmission::UNCHECKED);
+        let encryption = Encryption::restore(config.boot, &restored);
         let mut mesh = mesh::Mesh::restore(&restored);
         let mut db = NetworkDb::new(joins::db_config(config), restored, now)?;
         db.history().enable();
         crate::release::require_archive(&mut db);
+        encryption::add_rules(&mut db);
         mesh.read_own_record(&db, id);
         let voting = Voting::new(id, quorum, &mut db, now);
         let facts: Vec<_> = joins::IPAM_KINDS
@@ -114,6 +118,7 @@ impl Node {
             tracker,
             voting,
             mesh,
+            encryption,
             swarm_nodes_down,
             readmission: None,
             is_readmitted,
@@ -280,6 +285,7 @@ impl Node {
                 Due::RetryRestore(id) => self.retry_restore(id),
             }
         }
+        encryption::advance(self, now);
         self.settle(now);
     }
 
@@ -290,8 +296,9 @@ impl Node {
         let endpoints = self.endpoints.due.first().map(|(due, _)| *due);
         let (tracker, voting) = (self.tracker.poll_timeout(), self.voting.poll_timeout());
         let readmission = self.readmission.as_ref().and_then(|one| one.deadline);
-        let mesh = self.mesh.poll_timeout();
-        [db, ipam, endpoints, tracker, voting, readmission, mesh].into_iter().flatten().min()
+        let (encryption, mesh) = (self.encryption.poll_timeout(), self.mesh.poll_timeout());
+        let all = [db, ipam, endpoints, tracker, voting, readmission, encryption, mesh];
+        all.into_iter().flatten().min()
     }
 
     /// Returns the next effect, or `None` when all are drained.
@@ -304,6 +311,9 @@ impl Node {
     pub(crate) fn settle(&mut self, now: Instant) {
         loop {
             self.exchange(now);
+            if encryption::follow_records(self, now) {
+                continue;
+            }
             if let Some(id) = self.endpoints.runnable.pop_front() {
                 self.advance(id, now);
             } else if !self.withdraw_lost(now)
@@ -370,6 +380,7 @@ impl Node {
                 self.update_catalog(&output, now);
                 self.update_voting(&output, now);
                 self.record_limit.observe(&output);
+                encryption::observe(self, &output);
                 self.handle_db_output(output, now);
             }
             while let Some(output) = self.ipam.poll_output() {
@@ -459,6 +470,7 @@ impl Node {
                 match channel {
                     IPAM_CHANNEL => self.ipam.handle_message(from, &bytes, now),
                     AGENTS_CHANNEL => self.outputs.push_back(Effect::PeerMessage { from, bytes }),
+                    encryption::CHANNEL => encryption::handle_message(self, from, &bytes, now),
                     voting::CHANNEL => self.handle_voting_message(from, &bytes, now),
                     _ => {}
                 }

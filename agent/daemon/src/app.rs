@@ -5,6 +5,7 @@ pub mod controller;
 pub(crate) mod dispatch;
 mod gossip;
 pub(crate) mod operations;
+mod pools;
 pub(crate) mod restore;
 
 use std::collections::BTreeSet;
@@ -19,7 +20,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
-use weft_agent_client::config::{Config, Limits, MetricsAt, Pools, StartUp};
+use weft_agent_client::config::{Config, Limits, MetricsAt, StartUp};
 use weft_agent_client::docker_names::relay_socket;
 use weft_agent_client::exit_reason::ExitReason;
 use weft_agent_client::failure::Failure;
@@ -33,7 +34,6 @@ use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_datapath::programs::fast_path::LocalVtep;
 use weft_datapath::routing::uplink;
-use weft_ipam::{BlockPool, ClusterPools};
 use weft_planner::{Host, Planner};
 
 use crate::app::api::Handlers;
@@ -49,9 +49,11 @@ use crate::core::{mesh, quorum, release_check, state_guard};
 use crate::diagnostics::MetricsServer;
 use crate::docker::{Plugin, PluginServer};
 use crate::drivers::ipam_driver::{self, WeftIpam};
+use crate::drivers::overlay_driver::encryption::EncryptionDriver;
 use crate::drivers::overlay_driver::{OverlayDriver, OverlayTask, Vanished};
 use crate::drivers::plugins::{PluginTimeouts, Plugins};
 use crate::drivers::registry::Registry;
+use crate::host::encryption::EncryptionTasks;
 use crate::host::startup::{self, Membership};
 use crate::host::vxlan_guard::VxlanGuard;
 use crate::networks::addresses::{Addresses, LINGERING_S_MAX};
@@ -230,7 +232,7 @@ impl App {
                 name: config.name.clone(),
                 advertise: config.advertise_addr(),
                 local_address: config.local_address,
-                pools: cluster_pools(&config.pools)?,
+                pools: pools::cluster_pools(&config.pools)?,
                 vxlan_port: config.vxlan_port,
                 wireguard_port: config.wireguard_port,
                 encrypted: config.encrypted,
@@ -440,6 +442,9 @@ async fn start_maintenance(controller: &Controller, catalog: CatalogHandle, task
     tasks.supervise("WireGuard", wireguard, |this, _| this.maintain());
     tasks.supervise("mesh paths", &wireguard.paths, |this, _| this.run());
     gossip::start_mesh(&controller.cluster.mesh, tasks);
+    let overlay = EncryptionDriver(controller.overlay.clone());
+    let encryption = cloned!(controller => EncryptionTasks { core, uplink, wireguard; overlay });
+    tasks.supervise("encryption", &encryption, |this, _| this.run());
     let parts = (enforcer.clone(), controller.access_changes.clone(), catalog);
     tasks.supervise("policies", &parts, |(this, changes, catalog), _| async move {
         this.run(changes.subscribe(), catalog).await
@@ -574,24 +579,4 @@ fn register(registry: &Registry, driver: OverlayDriver, ipam: WeftIpam) -> Resul
     registry
         .register_ipam_driver(ipam_driver::NAME, Arc::new(ipam))
         .map_err(|error| Failure::failed(error.to_string()))
-}
-
-fn cluster_pools(pools: &Pools) -> Result<ClusterPools, Failure> {
-    let default6 = match pools.default6 {
-        Some(pool) => pool,
-        None => random_ula().map_err(|error| Failure::failed(error.to_string()))?,
-    };
-    Ok(ClusterPools {
-        vnis: pools.vni_first.get()..=pools.vni_last.get(),
-        default4: BlockPool { pool: pools.default4.into(), block_prefix: pools.default4_prefix },
-        default6: BlockPool { pool: default6.into(), block_prefix: pools.default6_prefix },
-    })
-}
-
-/// Generates a random unique local /48 prefix (RFC 4193).
-fn random_ula() -> anyhow::Result<ipnetwork::Ipv6Network> {
-    let mut octets = [0; 16];
-    octets[0] = 0xfd;
-    octets[1..6].copy_from_slice(&crate::core::identity::random::<5>()?);
-    Ok(ipnetwork::Ipv6Network::new(octets.into(), 48)?)
 }

@@ -1,5 +1,6 @@
 //! The planner, which turns networks, endpoints and peers into kernel operations.
 
+pub(crate) mod encryption;
 mod hosts;
 mod mesh;
 pub(crate) mod presence;
@@ -106,6 +107,7 @@ pub struct Planner {
     /// The WireGuard device was created.
     has_wireguard: bool,
     has_mesh: bool,
+    switch: encryption::Switch,
     /// The host's own address, if peers reach the host at a different address through NAT.
     local: Option<IpAddr>,
     access: Access,
@@ -128,6 +130,7 @@ impl Planner {
             encryption: None,
             has_wireguard: false,
             has_mesh: false,
+            switch: encryption::Switch::default(),
             local: None,
             access: Access::default(),
             failed_hosts: presence::FailedHosts::default(),
@@ -197,7 +200,7 @@ impl Planner {
         if let Some(by) = self.networks.keys().find(|other| names::networks_collide(id, **other)) {
             return Err(PlanError::NameTaken(id, *by));
         }
-        let mut network = Network::new(definition, &self.host)?;
+        let mut network = Network::new(&self.switch.applied_to(definition), &self.host)?;
         if let Some(local) = self.local {
             network.send_from(local);
         }
@@ -233,6 +236,7 @@ impl Planner {
     /// Removes all networks and endpoints, and their kernel objects.
     pub fn clear(&mut self) {
         self.access = Access::default();
+        self.set_encryption_plan(encryption::EncryptionPlan::default());
         let ids: Vec<_> = self.networks.keys().copied().collect();
         for id in ids {
             let joined = self.networks.get(&id).into_iter().flat_map(Network::joined);

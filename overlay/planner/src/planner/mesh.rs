@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use super::Planner;
-use crate::op::KernelOp;
 
 impl Planner {
     /// Sets whether the cluster has a mesh node, and plans the device again. Call it whenever the
@@ -20,12 +19,5 @@ impl Planner {
     #[doc(hidden)]
     pub const fn has_mesh(&self) -> bool {
         self.has_mesh
-    }
-
-    pub(super) fn release_wireguard(&mut self) {
-        if self.has_wireguard && !self.has_mesh && !self.networks.values().any(|it| it.encrypted) {
-            self.has_wireguard = false;
-            self.ops.push_back(KernelOp::RemoveWireguard);
-        }
     }
 }
