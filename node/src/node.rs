@@ -94,6 +94,7 @@ impl Node {
         db.history().enable();
         crate::release::require_archive(&mut db);
         encryption::add_rules(&mut db);
+        crate::release::require_mesh_support(&mut db);
         mesh.read_own_record(&db, id);
         let voting = Voting::new(id, quorum, &mut db, now);
         let facts: Vec<_> = joins::IPAM_KINDS

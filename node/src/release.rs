@@ -11,6 +11,7 @@
 //! | The renewal number starts at [`FIRST_RENEWAL_SINCE_0_6`] | 0.6.0 |
 
 use weft_api::Boot;
+use weft_api::mesh::is_mesh_address;
 use weft_networkdb::{FIRST_RENEWAL, FIRST_RENEWAL_SINCE_0_6, Markers, Member, NetworkDb};
 
 use crate::capabilities::Capability;
@@ -28,6 +29,8 @@ const REFUSAL_BY_ARCHIVE: &str = "the cluster has archived its old records, and 
     or later on every node; upgrade this host, then join again";
 const REFUSAL_BY_ENCRYPTION: &str = "the cluster was created with `weft init --encrypted`, and \
     needs Weft 0.5.0 or later on every node; upgrade this host, then join again";
+const REFUSAL_BY_MESH: &str = "the cluster has mesh nodes, which need Weft 0.6.0 or later; \
+    upgrade this host, or run `weft leave` on the mesh nodes";
 const REFUSAL_BY_ENCRYPT_ALL: &str = "the cluster was encrypted with `weft network encrypt --all`, \
     and needs Weft 0.6.0 or later on every node; upgrade this host, then join again";
 
@@ -137,6 +140,16 @@ pub(crate) fn require_live_encryption(db: &mut NetworkDb) {
     db.add_handshake_rule(|db, peer| {
         let is_capable = peer.renewal >= FIRST_RENEWAL_SINCE_0_6;
         (!is_capable && encryption::has_default(db.records())).then_some(REFUSAL_BY_ENCRYPT_ALL)
+    });
+}
+
+/// Refuses the nodes that lack [`Capability::Mesh`] while a mesh node is a member. They could not
+/// reach it, and so could make no cluster-wide change.
+pub(crate) fn require_mesh_support(db: &mut NetworkDb) {
+    db.add_handshake_rule(|db, peer| {
+        let is_mesh_node = |it: &Member| is_mesh_address(it.addr.ip()) && !it.state.is_gone();
+        (peer.renewal < FIRST_RENEWAL_SINCE_0_6 && db.members().any(is_mesh_node))
+            .then_some(REFUSAL_BY_MESH)
     });
 }
 

@@ -1,5 +1,6 @@
 //! Hosts behind NAT, whose addresses exist only inside WireGuard (ADR 101).
 
+mod clock;
 mod fixture;
 mod joins;
 mod outages;

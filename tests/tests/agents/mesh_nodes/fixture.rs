@@ -3,11 +3,13 @@
 use std::net::IpAddr;
 use std::path::Path;
 
+use weft_agent_client::mesh::{Mesh, MeshJoinRequest};
 use weft_api::NodeId;
-use weft_api::control::{CheckStatus, MemberState};
+use weft_api::control::{CheckStatus, JoinRequest, MemberState};
 use weft_api::mesh::is_mesh_address;
 use weft_tests::testbed::{
-    Host, Internet, Nat, PATIENCE, Sandbox, Site, Testbed, addresses, eventually, knows, transfer,
+    GOSSIP_PORT, Host, Internet, Nat, PATIENCE, Sandbox, Site, Testbed, addresses, eventually,
+    knows, transfer,
 };
 
 pub(super) const NETWORK: &str = "blue";
@@ -33,6 +35,14 @@ pub(super) async fn cluster(sites: &[Site]) -> (Testbed, Internet) {
     }
     testbed.settled().await;
     (testbed, internet)
+}
+
+/// Runs `weft join NAME` through the API, because only the host's own programs resolve the name.
+pub(super) async fn join_by_name(testbed: &Testbed, host: usize, name: &str, address: IpAddr) {
+    let seeds = vec![(address, GOSSIP_PORT).into()];
+    let join = JoinRequest { seeds, ..testbed.invitation().await };
+    let request = MeshJoinRequest { join, mesh: true, names: vec![name.to_owned()] };
+    Mesh(&testbed.hosts[host].client).join(&request).await.expect("a join");
 }
 
 pub(super) fn set(host: &mut Host, key: &str, value: &str) {
@@ -68,7 +78,7 @@ pub(super) async fn has_silent_doctor(host: &Host) {
     eventually(&format!("`weft doctor` on {} is silent", host.name), async || {
         let mut problems = host.doctor().checks;
         problems.retain(|check| check.status != CheckStatus::Ok);
-        eprintln!("{}: {problems:?}", host.name);
+        problems.iter().for_each(|problem| eprintln!("{}: {problem:?}", host.name));
         problems.is_empty().then_some(())
     })
     .await;

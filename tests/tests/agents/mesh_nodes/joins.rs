@@ -1,10 +1,11 @@
 //! `weft join` on a host that the members cannot reach.
 
 use weft_tests::testbed::lookup::resolve;
-use weft_tests::testbed::{Fault, Internet, Nat, Site, eventually, knows};
+use weft_tests::testbed::{Fault, Internet, Nat, Sandbox, Site, eventually, knows};
 
 use super::fixture::{
-    NETWORK, advertised, cluster, connect, found, has_silent_doctor, home, is_mesh_node, set, start,
+    NETWORK, advertised, cluster, connect, found, has_silent_doctor, home, is_mesh_node,
+    join_by_name, set, start,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -49,7 +50,7 @@ async fn an_unencrypted_cluster_admits_a_mesh_node_only_on_request() {
     testbed.invite_and_join(0, 1, &[]).refuses(&["weft join --mesh"]);
 
     testbed.invite_and_join(0, 1, &["--mesh"]).done();
-    let sandbox = testbed.sandbox("refused");
+    let sandbox = Sandbox::make(at_home.run_dir().with_file_name("ns-refused"));
     let attach = ["attach", "plain", "--netns", sandbox.text(), "--name", "refused"];
     for command in [&attach[..], &["expose", "plain"]] {
         at_home.weft(command).refuses(&["weft network encrypt plain"]);
@@ -57,7 +58,13 @@ async fn an_unencrypted_cluster_admits_a_mesh_node_only_on_request() {
     public.weft(&["service", "create", "web", "--network", "plain", "--publish", "8080:80"]).done();
     at_home.weft(&["network", "create", NETWORK, "--encrypted"]).done();
     connect(&testbed, [0, 1], "web").await;
-    assert_eq!(at_home.kernel().await.pins.len(), 2, "WireGuard and the encrypted network");
+    assert!(!at_home.nft("list ruleset").stdout.contains("8080"));
+
+    public.weft(&["network", "encrypt", "plain"]).done();
+    at_home.weft(&attach).done();
+    let (_server, endpoint) = testbed.attach(0, "plain", "web").await;
+    sandbox.reaches(&weft_tests::testbed::addresses(&endpoint)).await;
+    assert!(at_home.nft("list ruleset").stdout.contains("weft-access"));
 
     at_home.weft(&["leave", "--force"]).done();
     assert_eq!(advertised(at_home).await, at_home.address());
@@ -97,11 +104,15 @@ mod tier_ci {
         testbed.invite_and_join(0, 2, &["--mesh"]).refuses(&["older release", "`h2`"]);
         testbed.invite_and_join(1, 2, &["--mesh"]).refuses(&["runs an older release"]);
         assert_eq!(testbed.hosts[0].client.members().await.unwrap().len(), 2);
+
+        testbed.hosts[1].weft(&["leave"]).done();
+        testbed.invite_and_join(0, 2, &["--mesh"]).done();
+        testbed.invite_and_join(0, 1, &[]).refuses(&["the cluster has mesh nodes"]);
     }
 }
 
 mod tier_long {
-    use weft_tests::testbed::{Stack, kernel_has_wireguard};
+    use weft_tests::testbed::{Stack, Testbed, Underlay, kernel_has_wireguard};
 
     use super::*;
 
@@ -125,7 +136,7 @@ mod tier_long {
         internet.set_name("a.example", &[internet.public_address(0)]);
         set(&mut testbed.hosts[0], "endpoints", "a.example:4000");
         found(&mut testbed).await;
-        testbed.invite_and_join(0, 1, &["a.example"]).done();
+        join_by_name(&testbed, 1, "a.example", internet.public_address(0)).await;
         connect(&testbed, [0, 1], "web").await;
     }
 
@@ -150,8 +161,10 @@ mod tier_long {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_member_without_wireguard_is_named_in_the_refusal() {
-        let (mut testbed, _internet) =
-            Internet::build(&[Site::public(), Site::public(), home()]).await;
+        let mut testbed = Testbed::new(Underlay::V4).await;
+        while testbed.hosts.len() < 3 {
+            testbed.add_host().await;
+        }
         testbed.hosts[1].hide_wireguard_go();
         testbed.start_agents(&[]).await;
         testbed.hosts[0].weft(&["init"]).done();

@@ -2,7 +2,7 @@
 
 use weft_tests::testbed::{Fault, Internet, Site, knows};
 
-use super::fixture::{cluster, connect, found, home, node_id, sees_failed, start};
+use super::fixture::{cluster, connect, found, home, join_by_name, node_id, sees_failed, start};
 
 mod tier_ci {
     use super::*;
@@ -49,7 +49,7 @@ mod tier_long {
         let (mut testbed, mut internet) = Internet::build(&sites).await;
         internet.set_name("a.example", &[internet.public_address(0)]);
         found(&mut testbed).await;
-        testbed.invite_and_join(0, 1, &["--mesh", "a.example"]).done();
+        join_by_name(&testbed, 1, "a.example", internet.public_address(0)).await;
         let [one, other] = connect(&testbed, [0, 1], "web").await;
 
         let moved = internet.renumber(0);

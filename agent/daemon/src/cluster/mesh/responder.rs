@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use weft_agent_client::encryption::is_encrypted_cluster;
 use weft_agent_diagnostics::peer_messages::Call;
 use weft_node::mesh::introduction::{self, Refusal, Reply, Request};
 
 use super::Mesh;
 use crate::control::ErrorKind;
+use crate::core::cluster::cluster_encrypts;
 use crate::core::gossip::noise::{NoiseError, Reader, Writer};
 use crate::core::gossip::streams::Introductions;
 use crate::peer_calls::PeerCalls;
@@ -31,7 +31,7 @@ impl Introductions for Responder {
         let request: Request = introduction::decode(&frame).ok_or(NoiseError::Damaged)?;
         let (key, is_inquiry) = (writer.key(), request.sender.is_none());
         let reply = self.mesh.core.with_core(move |core, now| {
-            let encrypts = is_encrypted_cluster(core.identity()?.cluster);
+            let encrypts = cluster_encrypts(core);
             let reply = introduction::handle_request(core.node_mut()?, &request, key, now)?;
             Some(Reply { encrypts, ..reply })
         });
