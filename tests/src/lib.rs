@@ -7,6 +7,7 @@ pub mod fuzz;
 pub mod junk;
 pub mod live_encryption;
 pub mod policy_suite;
+pub mod seeds;
 pub mod testbed;
 pub mod third_party;
 pub mod transcript;

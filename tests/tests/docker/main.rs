@@ -21,7 +21,6 @@ mod provisioning;
 mod published_service;
 mod recovery;
 mod routing_mesh;
-mod seeds;
 mod services;
 mod standalone;
 mod swarm;
@@ -29,3 +28,5 @@ mod swarm_dns;
 mod swarm_scale;
 mod testbed;
 mod turnover;
+
+use weft_tests::seeds;

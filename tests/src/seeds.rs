@@ -13,7 +13,8 @@ fn worker_count(most: usize) -> usize {
     if thread::available_parallelism().is_ok_and(|cpus| cpus.get() == 1) { 1 } else { most }
 }
 
-pub(crate) fn selected(default: Range<u64>) -> Range<u64> {
+/// Returns the seeds of `WEFT_SEEDS`, or else `default`.
+pub fn selected(default: Range<u64>) -> Range<u64> {
     let Ok(text) = std::env::var("WEFT_SEEDS") else { return default };
     let range = text.split_once("..").and_then(|(a, b)| Some(a.parse().ok()?..b.parse().ok()?));
     range.filter(|range| !range.is_empty()).expect("WEFT_SEEDS is a range such as 0..30")
@@ -21,7 +22,7 @@ pub(crate) fn selected(default: Range<u64>) -> Range<u64> {
 
 /// Whether a seed's networks are encrypted. The choice draws no random number, and its period is
 /// coprime to those of the suites' other choices.
-pub(crate) fn is_encrypted(seed: u64) -> bool {
+pub fn is_encrypted(seed: u64) -> bool {
     match std::env::var("WEFT_ENCRYPT") {
         Ok(text) => text.parse().expect("WEFT_ENCRYPT is true or false"),
         Err(_) => matches!(seed % 7, 3 | 6),
@@ -29,7 +30,7 @@ pub(crate) fn is_encrypted(seed: u64) -> bool {
 }
 
 /// Runs every seed, and then fails with the seed and the steps of each run that panicked.
-pub(crate) fn run_all<Step: Serialize + Sync>(
+pub fn run_all<Step: Serialize + Sync>(
     default: Range<u64>,
     steps_of: impl Fn(u64) -> Vec<Step> + Sync,
     run: impl Fn(u64, &[Step]) + Sync,
@@ -38,7 +39,7 @@ pub(crate) fn run_all<Step: Serialize + Sync>(
 }
 
 /// As [`run_all`], with another limit on the seeds that run at the same time.
-pub(crate) fn run_all_on<Step: Serialize + Sync>(
+pub fn run_all_on<Step: Serialize + Sync>(
     workers: usize,
     default: Range<u64>,
     steps_of: impl Fn(u64) -> Vec<Step> + Sync,
