@@ -42,6 +42,7 @@ mod many_networks;
 mod membership;
 mod mesh_nodes;
 mod names;
+mod nat_topologies;
 mod networks;
 mod outages;
 mod plugin_client;

@@ -21,7 +21,7 @@ for _ in {1..100}; do
   for ((i = ${#mounts[@]} - 1; i >= 0; i--)); do
     read -r _ _ _ _ point _ <<<"${mounts[i]}"
     case $point in
-      /run/* | /var/lib/docker/* | "$dir"/host-run/*) left=1 && umount --lazy "$point" ;;
+      /run/* | /var/lib/docker/* | "$dir"/host-run/*) left=1 && umount --quiet --lazy "$point" ;;
     esac
   done
   [[ $left ]] || break
