@@ -19,6 +19,7 @@ mod kernel_watch;
 mod maps;
 mod metrics;
 mod names;
+mod nat;
 mod networks;
 mod page;
 mod peers;
@@ -48,7 +49,7 @@ usage: bench --weft PROGRAM [--baseline PROGRAM] [--markdown FILE] [--only PART]
        bench --weft PROGRAM --path NAME,CLIENT_NETNS,SERVER_NETNS,ADDRESS:PORT...
 parts: entries attach peers addresses race paths policy idle metrics insight background trace
        networks page strangers docker names forwarding maps services cni repair failover
-       half-failures probing observation projects scale";
+       half-failures nat probing observation projects scale";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Part {
@@ -76,6 +77,7 @@ enum Part {
     Repair,
     Failover,
     HalfFailures,
+    Nat,
     Probing,
     Observation,
     Projects,
@@ -83,7 +85,7 @@ enum Part {
 }
 
 /// The parts of the benchmark and their names, in the order of the result table.
-const PARTS: [(&str, Part); 28] = [
+const PARTS: [(&str, Part); 29] = [
     ("entries", Part::Entries),
     ("attach", Part::Attach),
     ("peers", Part::Peers),
@@ -108,6 +110,7 @@ const PARTS: [(&str, Part); 28] = [
     ("repair", Part::Repair),
     ("failover", Part::Failover),
     ("half-failures", Part::HalfFailures),
+    ("nat", Part::Nat),
     ("probing", Part::Probing),
     ("observation", Part::Observation),
     ("projects", Part::Projects),
@@ -247,6 +250,7 @@ async fn one(part: Part, beds: Fixtures, baseline: Option<PathBuf>) -> anyhow::R
         Part::Repair => repair::measure().await,
         Part::Failover => failover::measure().await,
         Part::HalfFailures => failover::half_failures::measure().await,
+        Part::Nat => nat::measure().await,
         Part::Probing => background::measure_probing().await,
         Part::Observation => race::observation::measure().await,
         Part::Projects => race::projects::measure(baseline).await,
