@@ -39,6 +39,12 @@ impl Machines {
         Self::boot_release(count, root_of("28"), vec![Self::packages(), CACHE.into()]).await
     }
 
+    /// As [`Self::boot`], on all hosts of an [`Internet`](super::Internet). There is no client.
+    pub async fn boot_on(testbed: Testbed) -> Self {
+        let (count, shared) = (testbed.hosts.len(), vec![Self::packages(), CACHE.into()]);
+        Self::boot_first(testbed, count, root_of("28"), shared).await
+    }
+
     /// Boots machines of the Debian release that has this engine version. The binary under test and
     /// its unit are installed, but not started.
     ///
@@ -67,10 +73,21 @@ impl Machines {
             testbed.add_host().await;
         }
         let router = testbed.hosts[count].address().to_string();
+        for host in &testbed.hosts[..count] {
+            host.run("ip", &["route", "add", "default", "via", &router]);
+        }
+        Self::boot_first(testbed, count, release, shared).await
+    }
+
+    async fn boot_first(
+        testbed: Testbed,
+        count: usize,
+        release: PathBuf,
+        shared: Vec<PathBuf>,
+    ) -> Self {
         let systems = (0..count).map(|_| None).collect();
         let mut machines = Self { systems, release, shared, testbed };
         for machine in 0..count {
-            machines.testbed.hosts[machine].run("ip", &["route", "add", "default", "via", &router]);
             machines.power_on(machine).await;
             machines.sh(machine, IMAGE).done();
         }

@@ -5,6 +5,7 @@ mod compose;
 mod dns;
 mod docker;
 mod getting_started;
+mod nat;
 mod page;
 mod policy;
 mod purge;

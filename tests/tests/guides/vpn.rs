@@ -2,41 +2,31 @@
 
 use std::time::Duration;
 
-use weft_overlay::netlink::{Connection, veth};
-use weft_tests::testbed::{Machines, eventually_within};
+use weft_tests::testbed::{Internet, Machines, Nat, Site, eventually_within};
 
 use crate::page::{blocks, install};
 
 const GUIDE: &str = "docs/guides/vpn.md";
 const PUBLIC: usize = 0;
-const PRIVATE: [usize; 2] = [1, 2];
 const ALL: [usize; 3] = [0, 1, 2];
-/// The timeout for a VPN to replace a dead tunnel, and for a Swarm to start a task.
+/// The timeout for a VPN to replace a dead tunnel.
 const RECOVERY: Duration = Duration::from_secs(180);
-/// A router that gives each connection a random port, and accepts no connection from outside.
-const ROUTER: &str = "ip address add 192.168.1.1/24 dev lan; ip link set lan up
-    echo 1 >/proc/sys/net/ipv4/ip_forward
-    nft 'table ip router {
-        chain source { type nat hook postrouting priority 100; oif eth0 masquerade fully-random; }
-        chain inbound { type filter hook prerouting priority 0; iif eth0 ct state new drop; }
-    }'";
-
-/// A row of the guide's first table.
-struct Vpn {
-    interface: &'static str,
-    unit: &'static str,
-    container_mtu: &'static str,
-}
+const UNIT: &str = "nebula@config";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hosts_behind_nat_are_connected_over_nebula() {
-    let machines = boot_behind_nat().await;
+    let home = Site::behind(Nat::Symmetric);
+    let (testbed, _internet) = Internet::build(&[Site::public(), home, home]).await;
+    let machines = Machines::boot_on(testbed).await;
     let public = machines.testbed.hosts[PUBLIC].address();
     // Only the ports that the guide lists are open.
-    let rules = |protocol: &str, ports: [u16; 3]| {
-        ports.map(|port| format!("{{proto: {protocol}, port: {port}, host: any}}")).join(", ")
+    let rules = |protocol: &str, ports: &[u16]| {
+        Vec::from_iter(
+            ports.iter().map(|it| format!("{{proto: {protocol}, port: {it}, host: any}}")),
+        )
+        .join(", ")
     };
-    let (tcp, udp) = (rules("tcp", [7950, 2377, 7946]), rules("udp", [7950, 4789, 7946]));
+    let (tcp, udp) = (rules("tcp", &[7950]), rules("udp", &[7950, 4789]));
     machines.sh(PUBLIC, "nebula-cert ca -name test").done();
     for machine in ALL {
         let own = address(machine);
@@ -65,33 +55,7 @@ async fn hosts_behind_nat_are_connected_over_nebula() {
         );
         machines.sh(machine, &script).done();
     }
-    let vpn = Vpn { interface: "nebula1", unit: "nebula@config", container_mtu: "1250" };
-    follow_the_guide(machines, &vpn).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn hosts_behind_nat_are_connected_over_wireguard() {
-    let machines = boot_behind_nat().await;
-    let public = machines.testbed.hosts[PUBLIC].address();
-    let keys = ALL.map(|machine| machines.sh(machine, "wg genkey | tee key | wg pubkey").line());
-    let peer = |machine: usize, allowed: &str| {
-        format!("[Peer]\nPublicKey = {}\nAllowedIPs = {allowed}\n", keys[machine])
-    };
-    let [forwarding] = blocks(GUIDE, "Prepare the VPN", "ini");
-    let spokes = PRIVATE.map(|machine| peer(machine, &address(machine))).concat();
-    let hub = peer(PUBLIC, "10.8.0.0/24");
-    for machine in ALL {
-        let role = if machine == PUBLIC {
-            format!("ListenPort = 51820\n{forwarding}{spokes}")
-        } else {
-            format!("{hub}Endpoint = {public}:51820\nPersistentKeepalive = 25")
-        };
-        let own = address(machine);
-        let file = format!("[Interface]\nPrivateKey = $(<key)\nAddress = {own}/24\n{role}");
-        machines.sh(machine, &format!("echo \"{file}\" >/etc/wireguard/wg0.conf")).done();
-    }
-    let vpn = Vpn { interface: "wg0", unit: "wg-quick@wg0", container_mtu: "1370" };
-    follow_the_guide(machines, &vpn).await;
+    follow_the_guide(machines).await;
 }
 
 /// A machine's address in the VPN.
@@ -99,31 +63,13 @@ fn address(machine: usize) -> String {
     format!("10.8.0.{}", machine + 1)
 }
 
-/// Boots the machines, and moves each private one behind its own router.
-async fn boot_behind_nat() -> Machines {
-    let mut machines = Machines::boot(ALL.len()).await;
-    for machine in PRIVATE {
-        machines.testbed.cut_off(machine).await;
-        let router = machines.testbed.add_host().await;
-        let (router, host) = (&machines.testbed.hosts[router], &machines.testbed.hosts[machine]);
-        let mut connection = Connection::open(&router.namespace).await.expect("netlink");
-        let (lan, uplink) = (veth::End::named("lan"), veth::End::named("eth0"));
-        veth::create(&mut connection, &lan, &uplink, &host.namespace, 1500).await.expect("a link");
-        router.run("bash", &["-ec", ROUTER]);
-        let connect = "ip address add 192.168.1.2/24 dev eth0; ip link set eth0 up
-            ip route add default via 192.168.1.1";
-        machines.sh(machine, connect).done();
-    }
-    machines
-}
-
-async fn follow_the_guide(mut machines: Machines, vpn: &Vpn) {
+async fn follow_the_guide(mut machines: Machines) {
     for machine in ALL {
-        machines.sh(machine, &format!("systemctl enable --now {}", vpn.unit)).done();
+        machines.sh(machine, &format!("systemctl enable --now {UNIT}")).done();
         install(&machines, machine);
     }
     succeeds(&machines, 2, "the VPN works", "busybox ping -c 1 -W 1 10.8.0.2").await;
-    create_cluster(&machines, vpn);
+    create_cluster(&machines);
 
     let [create, _, _] = blocks("docs/guides/docker.md", "Create a network", "sh");
     machines.sh(PUBLIC, &create).done();
@@ -131,55 +77,32 @@ async fn follow_the_guide(mut machines: Machines, vpn: &Vpn) {
         let run = format!("docker run -d --restart always --network blue --name web{machine}");
         machines.sh(machine, &format!("{run} busybox httpd -f -h /bin")).done();
         let mtu = format!("docker exec web{machine} cat /sys/class/net/eth0/mtu");
-        assert_eq!(machines.sh(machine, &mtu).line(), vpn.container_mtu);
+        assert_eq!(machines.sh(machine, &mtu).line(), "1250");
     }
     all_pairs_transfer(&machines, "after the setup").await;
     for machine in ALL {
         machines.sh(machine, "weft doctor").done();
     }
-    machines.sh(1, &format!("systemctl restart {}", vpn.unit)).done();
+    machines.sh(1, &format!("systemctl restart {UNIT}")).done();
     all_pairs_transfer(&machines, "after the VPN restarted").await;
     machines.power_off(2);
     machines.power_on(2).await;
     all_pairs_transfer(&machines, "after a reboot").await;
-    run_swarm(&machines).await;
 }
 
-fn create_cluster(machines: &Machines, vpn: &Vpn) {
+fn create_cluster(machines: &Machines) {
     let [advertise] = blocks(GUIDE, "Advertise the VPN address", "sh");
-    let [init, join] = blocks(GUIDE, "Create the cluster", "sh");
-    let [note] = blocks(GUIDE, "Create the cluster", "text");
     for machine in ALL {
-        let adapt = |text: &str| {
-            let text = text.replace("10.8.0.1", &address(machine));
-            text.replace("wg-quick@wg0", vpn.unit).replace("wg0", vpn.interface)
-        };
-        machines.sh(machine, &adapt(&advertise)).done();
-        if machine != PUBLIC {
+        let script = advertise.replace("10.8.0.1", &address(machine)).replace("wg-quick@wg0", UNIT);
+        machines.sh(machine, &script).done();
+        let ran = if machine == PUBLIC {
+            machines.sh(machine, "weft init; weft invite --uses 2 -o invitation")
+        } else {
             machines.copy("invitation", PUBLIC, machine);
-        }
-        let ran = machines.sh(machine, if machine == PUBLIC { &init } else { &join });
-        ran.done();
-        assert!(ran.stderr.contains(&adapt(&note)) && !ran.stderr.contains("warning"), "{ran:?}");
+            machines.sh(machine, "weft join --token-file invitation")
+        };
+        assert!(ran.code == 0 && !ran.stderr.contains("warning"), "{ran:?}");
     }
-}
-
-/// Creates a Swarm, and connects from one private machine to a service on the other.
-async fn run_swarm(machines: &Machines) {
-    let [init, join] = blocks(GUIDE, "Docker Swarm", "sh");
-    machines.sh(PUBLIC, &format!("address={}\n{init}", address(PUBLIC))).done();
-    for machine in PRIVATE {
-        machines.copy("swarm-token", PUBLIC, machine);
-        machines.sh(machine, &format!("address={}\n{join}", address(machine))).done();
-    }
-    let services = "docker network create -d weft:latest --scope swarm shop
-        for node in h2 h3; do
-            docker service create --detach --no-resolve-image --network shop --name shop-$node \
-                --constraint node.hostname==$node busybox httpd -f -h /bin
-        done";
-    machines.sh(PUBLIC, services).done();
-    let script = transfer("$(docker ps --quiet --filter name=shop-h2)", "shop-h3");
-    succeeds(machines, 1, "a task reaches a service", &script).await;
 }
 
 async fn all_pairs_transfer(machines: &Machines, when: &str) {
