@@ -24,6 +24,8 @@ pub enum Capability {
     KernelProbeReplies,
     /// Encrypts a running network, and the later networks of its name (ADR 99).
     LiveEncryption,
+    /// Gossips with mesh nodes through WireGuard (ADR 101).
+    Mesh,
     /// Opens the ports of a service that publishes more than 64 (ADR 97).
     PortRanges,
     /// Resolves names within projects (ADR 93).
@@ -38,13 +40,14 @@ pub enum Capability {
 
 impl Capability {
     /// The capabilities of this release.
-    const ALL: [Self; 11] = [
+    const ALL: [Self; 12] = [
         Self::Archive,
         Self::AddedDockerFlag,
         Self::EncryptionDefault,
         Self::EngineStatus,
         Self::KernelProbeReplies,
         Self::LiveEncryption,
+        Self::Mesh,
         Self::PortRanges,
         Self::ProjectNames,
         Self::ProjectPolicies,
@@ -61,6 +64,7 @@ impl Capability {
             Self::EngineStatus => "engine_status",
             Self::KernelProbeReplies => "kernel_probe_replies",
             Self::LiveEncryption => "live_encryption",
+            Self::Mesh => "mesh",
             Self::PortRanges => "port_ranges",
             Self::ProjectNames => "project_names",
             Self::ProjectPolicies => "project_policies",

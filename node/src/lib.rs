@@ -41,8 +41,12 @@ mod hostnames;
 mod joins;
 #[doc(hidden)]
 pub mod limits;
+#[doc(hidden)]
+pub mod mesh;
 mod node;
 mod orphans;
+#[doc(hidden)]
+pub mod paths;
 #[doc(hidden)]
 pub mod peers;
 #[doc(hidden)]

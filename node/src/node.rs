@@ -21,9 +21,9 @@ use crate::endpoints::{Due, Endpoints, Requester, is_own};
 use crate::limits::{self, RecordLimit};
 use crate::peers::{PeerTable, Verdicts};
 use crate::readmission::{self, Readmission};
-use crate::tunnel_ends;
 use crate::voting::{self, Voting};
-use crate::{address_reuse, counters, descriptions, joins, policies, projects, services};
+use crate::{address_reuse, counters, descriptions, joins, mesh, policies, projects};
+use crate::{services, tunnel_ends};
 
 /// The channel number that marks messages between the address allocators of different nodes.
 const IPAM_CHANNEL: u8 = 1;
@@ -45,6 +45,7 @@ pub struct Node {
     pub(crate) can_enforce: bool,
     pub(crate) tracker: Tracker,
     pub(crate) voting: Voting,
+    pub(crate) mesh: mesh::Mesh,
     pub(crate) encryption: Encryption,
     /// See [`tunnel_ends::report_swarm_nodes_down`].
     pub(crate) swarm_nodes_down: Vec<String>,
@@ -88,10 +89,13 @@ impl Node {
         let quorum = voting::restore(id, &restored)?;
         let is_readmitted = of(Space::Node).any(|(_, key, _)| key == readmission::UNCHECKED);
         let encryption = Encryption::restore(config.boot, &restored);
+        let mut mesh = mesh::Mesh::restore(&restored);
         let mut db = NetworkDb::new(joins::db_config(config), restored, now)?;
         db.history().enable();
         crate::release::require_archive(&mut db);
         encryption::add_rules(&mut db);
+        crate::release::require_mesh_support(&mut db);
+        mesh.read_own_record(&db, id);
         let voting = Voting::new(id, quorum, &mut db, now);
         let facts: Vec<_> = joins::IPAM_KINDS
             .into_iter()
@@ -114,6 +118,7 @@ impl Node {
             can_enforce: true,
             tracker,
             voting,
+            mesh,
             encryption,
             swarm_nodes_down,
             readmission: None,
@@ -262,6 +267,7 @@ impl Node {
     /// Handles all expired timers.
     pub fn handle_timeout(&mut self, now: Instant) {
         readmission::handle_timeout(self, now);
+        mesh::handle_timeout(self, now);
         if self.db.poll_timeout().is_some_and(|(due, _)| due <= now) {
             self.db.handle_timeout(now);
         }
@@ -291,8 +297,9 @@ impl Node {
         let endpoints = self.endpoints.due.first().map(|(due, _)| *due);
         let (tracker, voting) = (self.tracker.poll_timeout(), self.voting.poll_timeout());
         let readmission = self.readmission.as_ref().and_then(|one| one.deadline);
-        let encryption = self.encryption.poll_timeout();
-        [db, ipam, endpoints, tracker, voting, readmission, encryption].into_iter().flatten().min()
+        let (encryption, mesh) = (self.encryption.poll_timeout(), self.mesh.poll_timeout());
+        let all = [db, ipam, endpoints, tracker, voting, readmission, encryption, mesh];
+        all.into_iter().flatten().min()
     }
 
     /// Returns the next effect, or `None` when all are drained.

@@ -7,6 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
+use weft_api::mesh::is_mesh_pair;
 use weft_api::{Boot, NodeId};
 use weft_collections::SortedMap;
 use weft_networkdb::{
@@ -14,13 +15,17 @@ use weft_networkdb::{
 };
 use weft_planner::wireguard::{Peer, PublicKey, Secret};
 
+use crate::mesh::MeshPeer;
+use crate::mesh::endpoints::{ENDPOINTS_MAX, Endpoint};
 use crate::peers::Transport;
 use crate::voting::{Declaration, EngineRole, EngineStatus};
-use crate::{Effect, Node, capabilities, codec};
+use crate::{Effect, Node, capabilities, codec, mesh};
 
 /// The maximum size of a host's encoded tunnel record, in bytes. It leaves room for later releases
 /// to add fields.
 const FACT_BYTES_MAX: usize = 1024;
+/// The maximum size of the versions, ports, key and boot in a record, in bytes.
+const FIXED_BYTES_MAX: usize = 74;
 /// The most nodes that a Swarm manager reports as down, so that they fit in its record.
 const SWARM_NODES_DOWN_MAX: usize = 32;
 
@@ -87,6 +92,12 @@ pub(crate) struct Extension {
     /// The short ids of the members whose nodes the writer's Swarm reports as down.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     swarm_nodes_down: Vec<String>,
+    /// Where the writer can be reached, besides its advertised address (ADR 101).
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    endpoints: Vec<Endpoint>,
+    /// The writer does not relay for mesh pairs.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    no_relay: bool,
 }
 
 impl Extension {
@@ -94,6 +105,28 @@ impl Extension {
     pub(crate) fn decode(bytes: &[u8]) -> Self {
         serde_json::from_slice(bytes).unwrap_or_default()
     }
+
+    /// Omits the last endpoints if the result would exceed `room` bytes.
+    fn encode(mut self, room: usize) -> Vec<u8> {
+        loop {
+            let bytes = serde_json::to_vec(&self).expect("strings can be encoded");
+            if bytes.len() <= room || self.endpoints.pop().is_none() {
+                return bytes;
+            }
+        }
+    }
+}
+
+/// Returns a node's WireGuard key and port.
+pub(crate) fn end_of(db: &NetworkDb, node: NodeId) -> Option<EncryptedEnd> {
+    db.fact(FactKind::TUNNEL_END, node.as_bytes()).and_then(encrypted)
+}
+
+/// Returns the endpoints and the flag `no_relay` from a node's last record.
+pub(crate) fn mesh_fields(db: &NetworkDb, node: NodeId) -> (Vec<Endpoint>, bool) {
+    let extension = last_extension(db, node).map(Extension::decode).unwrap_or_default();
+    let valid = extension.endpoints.into_iter().filter(Endpoint::is_valid);
+    (valid.take(ENDPOINTS_MAX).collect(), extension.no_relay)
 }
 
 /// Returns a node's declaration, or `None` if its record has not arrived or is older than 0.4.0.
@@ -171,11 +204,16 @@ pub fn publish(
     let current = node.db().fact(FactKind::TUNNEL_END, &subject);
     let declaration = node.voting.declaration.clone();
     let boot = node.db().member(node.id()).map(|own| own.boot).unwrap_or_default();
+    let (endpoints, no_relay) = mesh::published(node);
     let extension = Extension {
         capabilities: capabilities::announcement(),
         swarm_nodes_down: node.swarm_nodes_down.clone(),
+        endpoints,
+        no_relay,
     };
-    let announcement = serde_json::to_vec(&extension).expect("strings can be encoded");
+    let declared_bytes = codec::encode(&(&declaration, &declaration.engine)).len();
+    let announcement =
+        extension.encode(FACT_BYTES_MAX.saturating_sub(FIXED_BYTES_MAX + declared_bytes));
     let is_known = declared(node.db(), node.id()).as_ref() == Some(&declaration)
         && extended(node.db(), node.id()) == Some((boot, announcement.as_slice()))
         && current
@@ -221,7 +259,8 @@ pub fn encrypted_ends(node: &Node) -> BTreeMap<NodeId, EncryptedEnd> {
     facts.filter_map(end).collect()
 }
 
-/// Returns the members that support encryption, by public key, for the data path planner.
+/// Returns the members that support encryption and the introduced peers, by public key, for the
+/// data path planner.
 ///
 /// A host that lost its disk and rejoined appears as two members with the same address. Only one is
 /// returned: alive is preferred to suspect, and suspect to failed. In a tie, the member that
@@ -234,10 +273,11 @@ pub fn encrypted_peers(node: &Node) -> BTreeMap<PublicKey, Peer> {
         MemberState::Left | MemberState::Forgotten => None,
     };
     let own = node.db().member(node.id()).map(|own| own.addr.ip());
-    let preshared = Secret::from_bytes(node.db().key_ring().primary().1.tunnel_secret());
+    let preshared = Secret::from_bytes(mesh::preshared_key(node));
     let mut ends: SortedMap<IpAddr, (u8, EncryptedEnd, SocketAddr)> = SortedMap::new();
     let rank = |(absence, end, _): &(u8, EncryptedEnd, SocketAddr)| (*absence, Reverse(end.told));
-    for member in node.db().members().filter(|member| Some(member.addr.ip()) != own) {
+    let is_direct = |ip| own.is_none_or(|own| own != ip && !is_mesh_pair(own, ip));
+    for member in node.db().members().filter(|member| is_direct(member.addr.ip())) {
         let end = node.db().fact(FactKind::TUNNEL_END, member.id.as_bytes()).and_then(encrypted);
         let path =
             node.peers().get(member.id).and_then(|it| it.selected_path(Transport::WireGuard));
@@ -253,7 +293,12 @@ pub fn encrypted_peers(node: &Node) -> BTreeMap<PublicKey, Peer> {
     let peer = |(vtep, (_, end, endpoint)): (IpAddr, (u8, EncryptedEnd, SocketAddr))| {
         (PublicKey::from_bytes(end.key), Peer { vtep, endpoint, preshared: preshared.clone() })
     };
-    ends.into_iter().map(peer).collect()
+    let paired = mesh::peers(node).into_iter().map(|MeshPeer { key, address, port, .. }| {
+        let (endpoint, preshared) = (SocketAddr::new(address, port), preshared.clone());
+        (PublicKey::from_bytes(key), Peer { vtep: address, endpoint, preshared })
+    });
+    // A node that has become a mesh node is introduced before its member record changes.
+    ends.into_iter().map(peer).chain(paired).collect()
 }
 
 #[cfg(test)]

@@ -3,7 +3,9 @@
 pub(crate) mod api;
 pub mod controller;
 pub(crate) mod dispatch;
+mod gossip;
 pub(crate) mod operations;
+mod pools;
 pub(crate) mod restore;
 
 use std::collections::BTreeSet;
@@ -18,7 +20,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
-use weft_agent_client::config::{Config, Limits, MetricsAt, Pools, StartUp};
+use weft_agent_client::config::{Config, Limits, MetricsAt, StartUp};
 use weft_agent_client::docker_names::relay_socket;
 use weft_agent_client::exit_reason::ExitReason;
 use weft_agent_client::failure::Failure;
@@ -32,7 +34,6 @@ use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_datapath::programs::fast_path::LocalVtep;
 use weft_datapath::routing::uplink;
-use weft_ipam::{BlockPool, ClusterPools};
 use weft_planner::{Host, Planner};
 
 use crate::app::api::Handlers;
@@ -43,7 +44,8 @@ use crate::control::{Server, ServerLimits};
 use crate::core::catalog::CatalogHandle;
 use crate::core::gossip::streams::{self, SharedSecrets};
 use crate::core::store::Store;
-use crate::core::{Channels, Core, CoreEvent, Inputs, Task, quorum, release_check, state_guard};
+use crate::core::{Channels, Core, CoreEvent, Inputs, Task};
+use crate::core::{mesh, quorum, release_check, state_guard};
 use crate::diagnostics::MetricsServer;
 use crate::docker::{Plugin, PluginServer};
 use crate::drivers::ipam_driver::{self, WeftIpam};
@@ -156,7 +158,7 @@ impl App {
         if is_new {
             capacities::scale_defaults(&config.data_dir);
         }
-        let settings = crate::core::Settings {
+        let mut settings = crate::core::Settings {
             name: config.name.clone(),
             advertise: config.advertise_addr(),
             rest: config.rest,
@@ -167,6 +169,9 @@ impl App {
         if let Some(refusal) = refusal {
             return Err(refusal);
         }
+        let start = mesh::start_address(&store, &settings, limits.mesh.unwrap_or(false))
+            .map_err(|error| state_guard::load_failure(error, &config.data_dir))?;
+        settings.advertise = start.advertise;
         let (udp, listener) = startup::bind_gossip(&config).await?;
         let uplink_mtu = uplink_mtu(&config, &store).await?;
         let secrets = SharedSecrets::default();
@@ -176,10 +181,11 @@ impl App {
             Core::open(settings, store, udp, secrets.clone(), taken, now)
                 .map_err(|error| state_guard::load_failure(error, &config.data_dir))?;
         core.send_from(config.local_address);
+        mesh::configure(&mut core, mesh::Options::new(&config, &limits, incoming.clone()), start);
         let catalog = core.open_catalog(&config.run_dir, now);
         let planner = Planner::new(Host {
             node: core.identity().map(|identity| identity.node).unwrap_or_default(),
-            vtep: config.advertise,
+            vtep: core.settings().advertise.ip(),
             vxlan_port: config.vxlan_port,
             uplink_mtu,
         })
@@ -226,7 +232,7 @@ impl App {
                 name: config.name.clone(),
                 advertise: config.advertise_addr(),
                 local_address: config.local_address,
-                pools: cluster_pools(&config.pools)?,
+                pools: pools::cluster_pools(&config.pools)?,
                 vxlan_port: config.vxlan_port,
                 wireguard_port: config.wireguard_port,
                 encrypted: config.encrypted,
@@ -305,9 +311,7 @@ impl App {
         let background = &mut tasks.background;
         background.essential("events", |stop| events.clone().run(self.events, self.vanished, stop));
         background.essential("operations", |_| operations.clone().run(self.operations));
-        background.essential("gossip listener", |_| {
-            streams::listen_with(self.listener, self.secrets, self.incoming, Some(cluster.clone()))
-        });
+        gossip::start(&api, (self.listener, self.secrets, self.incoming), background);
         let (started, starting) = watch::channel(false);
         let control = Arc::new(api.clone());
         tasks.servers.essential("control API", |stop| self.server.run(control, starting, stop));
@@ -372,8 +376,7 @@ async fn restore(controller: &Controller) -> crate::control::Answer<()> {
     // If this host's address has changed, first find out whether the host moved or is a clone of
     // another host. A clone must not bring up the original's endpoints or use its WireGuard key.
     controller.cluster.move_verified().await;
-    // Fails outside a cluster, where there are no peers to encrypt for.
-    drop(controller.wireguard.update_peers().await);
+    controller.cluster.mesh.apply().await;
     match controller.restore().await {
         Ok(RestoreOutcome { endpoints, stale }) => {
             tracing::info!(endpoints, stale, "endpoints restored");
@@ -437,6 +440,8 @@ async fn start_maintenance(controller: &Controller, catalog: CatalogHandle, task
     tasks.supervise("firewalld", &(), |(), _| crate::host::firewalld::maintain_zone());
     tasks.supervise("uplink", uplink, |this, _| this.monitor());
     tasks.supervise("WireGuard", wireguard, |this, _| this.maintain());
+    tasks.supervise("mesh paths", &wireguard.paths, |this, _| this.run());
+    gossip::start_mesh(&controller.cluster.mesh, tasks);
     let overlay = EncryptionDriver(controller.overlay.clone());
     let encryption = cloned!(controller => EncryptionTasks { core, uplink, wireguard; overlay });
     tasks.supervise("encryption", &encryption, |this, _| this.run());
@@ -574,24 +579,4 @@ fn register(registry: &Registry, driver: OverlayDriver, ipam: WeftIpam) -> Resul
     registry
         .register_ipam_driver(ipam_driver::NAME, Arc::new(ipam))
         .map_err(|error| Failure::failed(error.to_string()))
-}
-
-fn cluster_pools(pools: &Pools) -> Result<ClusterPools, Failure> {
-    let default6 = match pools.default6 {
-        Some(pool) => pool,
-        None => random_ula().map_err(|error| Failure::failed(error.to_string()))?,
-    };
-    Ok(ClusterPools {
-        vnis: pools.vni_first.get()..=pools.vni_last.get(),
-        default4: BlockPool { pool: pools.default4.into(), block_prefix: pools.default4_prefix },
-        default6: BlockPool { pool: default6.into(), block_prefix: pools.default6_prefix },
-    })
-}
-
-/// Generates a random unique local /48 prefix (RFC 4193).
-fn random_ula() -> anyhow::Result<ipnetwork::Ipv6Network> {
-    let mut octets = [0; 16];
-    octets[0] = 0xfd;
-    octets[1..6].copy_from_slice(&crate::core::identity::random::<5>()?);
-    Ok(ipnetwork::Ipv6Network::new(octets.into(), 48)?)
 }

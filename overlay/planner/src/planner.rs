@@ -2,6 +2,7 @@
 
 pub(crate) mod encryption;
 mod hosts;
+mod mesh;
 pub(crate) mod presence;
 mod succession;
 mod view;
@@ -105,6 +106,7 @@ pub struct Planner {
     encryption: Option<Encryption>,
     /// The WireGuard device was created.
     has_wireguard: bool,
+    has_mesh: bool,
     switch: encryption::Switch,
     /// The host's own address, if peers reach the host at a different address through NAT.
     local: Option<IpAddr>,
@@ -127,6 +129,7 @@ impl Planner {
             counters: Counters::default(),
             encryption: None,
             has_wireguard: false,
+            has_mesh: false,
             switch: encryption::Switch::default(),
             local: None,
             access: Access::default(),
@@ -246,6 +249,7 @@ impl Planner {
             }
             self.delete_network(id).expect("it is known and has no endpoints");
         }
+        self.set_mesh(false);
     }
 
     /// Keeps a network's namespace and peer entries after its last endpoint leaves, because another

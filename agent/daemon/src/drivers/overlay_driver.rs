@@ -31,6 +31,7 @@ mod compat;
 mod contract;
 pub(crate) mod encryption;
 mod error;
+mod mesh;
 pub mod options;
 pub mod portmap;
 mod programs;
@@ -151,6 +152,11 @@ impl OverlayDriver {
     /// Updates the uplink's MTU, in bytes.
     pub async fn set_uplink_mtu(&self, mtu: u32) {
         self.submit(move |task| task.planner.set_uplink_mtu(mtu)).await;
+    }
+
+    /// Sets this node's advertised address, which changes when it joins or leaves as a mesh node.
+    pub(crate) async fn set_address(&self, address: IpAddr) {
+        self.submit(move |task| task.planner.set_address(address)).await;
     }
 
     /// Guards the VXLAN port, and accepts packets for `vnis` only from `senders`. With `None`, the

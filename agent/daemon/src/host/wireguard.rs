@@ -10,6 +10,7 @@ use weft_agent_client::encryption::WireguardKind;
 use weft_agent_client::error::AgentError;
 use weft_agent_client::views::Finding;
 use weft_agent_diagnostics::doctor::encryption::{self as rules, Obstacle, Unsupported};
+use weft_agent_diagnostics::doctor::paths;
 use weft_agent_diagnostics::peer_messages::DoctorDepth;
 use weft_agent_prober::tunnels::ends::{self, EncryptedEnd};
 use weft_api::NodeId;
@@ -18,8 +19,10 @@ use weft_collections::SortedMap;
 use weft_datapath::kernel::namespace::{self, Namespace};
 use weft_datapath::kernel::wireguard::{self, Implementation};
 use weft_node::Node;
+use weft_node::paths::Topology;
 use weft_planner::wireguard::{Encryption, KEYS_MAX, NAMESPACE, PublicKey};
 
+use super::MeshPaths;
 use crate::control::Answer;
 use crate::core::CoreHandle;
 use crate::core::cluster::cluster_encrypts;
@@ -43,7 +46,8 @@ struct EncryptedPeer {
     port: u16,
 }
 
-/// Returns the live peers that share an encrypted network with a local endpoint.
+/// Returns the live peers that share an encrypted network with a local endpoint, except those of
+/// mesh pairs, whose paths have their own check.
 fn peers_in_encrypted_networks(node: &Node) -> SortedMap<NodeId, EncryptedPeer> {
     let ends = ends::encrypted_ends(node);
     let used = node.db().definitions().filter(|network| {
@@ -56,7 +60,10 @@ fn peers_in_encrypted_networks(node: &Node) -> SortedMap<NodeId, EncryptedPeer> 
         let key = PublicKey::from_bytes(key);
         Some((id, EncryptedPeer { name: member.name.clone(), key, port }))
     };
-    attached.filter(|id| *id != node.id()).filter_map(other).collect()
+    attached
+        .filter(|id| *id != node.id() && node.peers().mesh_path(*id).is_none())
+        .filter_map(other)
+        .collect()
 }
 
 /// Returns whether the tunnel's session keys are still valid.
@@ -80,6 +87,9 @@ pub(crate) struct WireGuard {
     /// The time of the last check for encryption support, and its error if it failed.
     pub(crate) support: tokio::sync::Mutex<Option<(Instant, Option<Unsupported>)>>,
     pub(crate) peers_changed: Notify,
+    pub(crate) paths: Arc<MeshPaths>,
+    /// Keeps an update of the peers from overtaking a newer one.
+    pub(crate) updating: tokio::sync::Mutex<()>,
 }
 
 impl WireGuard {
@@ -88,27 +98,59 @@ impl WireGuard {
         loop {
             self.peers_changed.notified().await;
             if let Err(error) = self.update_peers().await {
-                tracing::debug!(%error, "not in a cluster; no WireGuard peers to set");
+                tracing::debug!(%error, "cannot set the WireGuard peers");
             }
         }
     }
 
-    /// Passes this node's WireGuard key and its peers to the data path.
+    /// Passes this node's WireGuard key and its peers to the data path. If the cluster has a mesh
+    /// node, the kernel has them on return.
     pub(crate) async fn update_peers(&self) -> Answer<()> {
+        let _guard = self.updating.lock().await;
         let port = self.settings.wireguard_port;
-        let encryption = self.core.with_core(move |core, _| {
-            let private = core.tunnel_keys()?.private.clone();
-            let peers = ends::encrypted_peers(core.node()?);
-            Some(Encryption { private, port, peers })
+        let read = self.core.with_core(move |core, _| {
+            let (private, node) = (core.tunnel_keys()?.private.clone(), core.node()?);
+            let peers = ends::encrypted_peers(node);
+            Some((
+                Encryption { private, port, peers },
+                Topology::of(node),
+                core.settings().advertise.ip(),
+            ))
         });
-        let encryption = encryption.await?.ok_or_else(no_cluster)?;
-        self.overlay.set_encryption(encryption).await;
-        Ok(())
+        let Some((encryption, topology, address)) = read.await? else {
+            self.paths.set_topology(None);
+            return Err(no_cluster());
+        };
+        self.overlay.set_address(address).await;
+        let layout = topology.as_ref().map(|topology| topology.layout().clone());
+        let applied = self.overlay.set_tunnels(encryption, layout).await;
+        // The overlay task reports its failures. Only gossip with mesh nodes cannot wait for a repair.
+        let applied = applied.or_else(|error| if topology.is_some() { Err(error) } else { Ok(()) });
+        self.paths.set_topology(topology);
+        applied
+            .map_err(|error| AgentError::unavailable(format!("cannot set up WireGuard: {error}")))
     }
 
     /// Returns the state of the tunnels to peers. Empty while no encrypted network is in use.
     pub(crate) async fn tunnels(&self) -> SortedMap<NodeId, EncryptedTunnel> {
         self.probe_tunnels(BTreeSet::new()).await
+    }
+
+    /// Returns the bytes that this node has forwarded as a relay, by sender.
+    pub(crate) async fn forwarded_bytes(&self) -> Vec<(NodeId, u64)> {
+        let counted = self.overlay.forwarded_bytes().await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot read the counters of relayed traffic");
+            Vec::new()
+        });
+        if counted.is_empty() {
+            return Vec::new();
+        }
+        let counted: SortedMap<_, _> = counted.into_iter().collect();
+        let ends = self.core.with_node(|node, _| ends::encrypted_ends(node)).await;
+        let bytes = |(id, end): (NodeId, EncryptedEnd)| {
+            Some((id, *counted.get(&PublicKey::from_bytes(end.key))?))
+        };
+        ends.unwrap_or_default().into_iter().filter_map(bytes).collect()
     }
 
     /// Triggers a handshake with the peers that have these keys, and returns the state of all
@@ -117,8 +159,10 @@ impl WireGuard {
         &self,
         probed: BTreeSet<PublicKey>,
     ) -> SortedMap<NodeId, EncryptedTunnel> {
-        let peers = match self.overlay.encrypted_peers(probed).await {
-            Ok(peers) if !peers.is_empty() => peers,
+        let read =
+            tokio::try_join!(self.overlay.encrypted_peers(probed), self.overlay.relayed_peers());
+        let (peers, relayed) = match read {
+            Ok(read) if !read.0.is_empty() => read,
             Ok(_) => return SortedMap::new(),
             Err(error) => {
                 tracing::warn!(%error, "cannot read the encrypted tunnels");
@@ -128,15 +172,18 @@ impl WireGuard {
         let ends =
             self.core.with_node(|node, _| ends::encrypted_ends(node)).await.unwrap_or_default();
         let tunnel = |(id, end): (NodeId, EncryptedEnd)| {
-            let peer = peers.get(&PublicKey::from_bytes(end.key))?;
-            let since = peer.last_handshake.and_then(|at| at.duration_since(UNIX_EPOCH).ok());
+            let key = PublicKey::from_bytes(end.key);
+            let peer = peers.get(&key)?;
+            let both = || [peer].into_iter().chain(relayed.get(&key));
+            let last = both().filter_map(|it| it.last_handshake).max();
+            let since = last.and_then(|at| at.duration_since(UNIX_EPOCH).ok());
             Some((
                 id,
                 EncryptedTunnel {
                     endpoint: peer.endpoint,
                     last_handshake_s: since.map(|since| since.as_secs()),
-                    received_bytes: peer.received_bytes,
-                    sent_bytes: peer.sent_bytes,
+                    received_bytes: both().map(|it| it.received_bytes).sum(),
+                    sent_bytes: both().map(|it| it.sent_bytes).sum(),
                 },
             ))
         };
@@ -155,6 +202,13 @@ impl WireGuard {
             .with_node(move |node, _| ends::encrypted_ends(node).get(&member).copied())
             .await;
         let Ok(Some(EncryptedEnd { key, port, .. })) = end else { return (false, None) };
+        // The session of a mesh pair outlives its path.
+        let is_cut = move |node: &mut Node, _| {
+            node.peers().mesh_path(member).is_some_and(|it| !it.has_path())
+        };
+        if self.core.with_node(is_cut).await.unwrap_or_default() {
+            return (false, Some(port));
+        }
         let keys = [(member, PublicKey::from_bytes(key))].into_iter().collect();
         (self.await_sessions(keys, timeout).await.is_empty(), Some(port))
     }
@@ -246,7 +300,10 @@ impl WireGuard {
             DoctorDepth::Quick if networks.iter().any(rules::is_encrypted) => {
                 self.support_error().await.map_or(Ok(()), Err)
             }
-            DoctorDepth::Quick => return rules::ignored_encryption(networks),
+            DoctorDepth::Quick => {
+                let paths = self.core.with_node(|node, _| paths::checks(node)).await;
+                return [rules::ignored_encryption(networks), paths.unwrap_or_default()].concat();
+            }
         };
         let is_unsupported = tried.is_err();
         let mut checks = vec![rules::host_support(tried, &kernel_release(), networks)];
@@ -255,8 +312,9 @@ impl WireGuard {
             // The hint of a failed handshake would blame the firewall.
             return checks;
         }
-        let peers = self.core.with_node(|node, _| peers_in_encrypted_networks(node));
-        let peers = peers.await.unwrap_or_default();
+        let read = |node: &mut Node, _| (peers_in_encrypted_networks(node), paths::checks(node));
+        let (peers, paths) = self.core.with_node(read).await.unwrap_or_default();
+        checks.extend(paths);
         let keys = peers.iter().map(|(id, peer)| (*id, peer.key)).collect();
         let silent = self.await_sessions(keys, HANDSHAKE_TIMEOUT).await;
         checks.extend(silent.keys().map(|id| rules::no_keys(&peers[id].name, peers[id].port)));

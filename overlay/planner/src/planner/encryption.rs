@@ -95,8 +95,9 @@ impl Planner {
 
     /// Removes the WireGuard device if nothing needs it.
     pub(super) fn release_wireguard(&mut self) {
-        let is_needed =
-            self.switch.plan.is_preparing || self.networks.values().any(|it| it.encrypted);
+        let is_needed = self.has_mesh
+            || self.switch.plan.is_preparing
+            || self.networks.values().any(|it| it.encrypted);
         if !is_needed && std::mem::take(&mut self.has_wireguard) {
             self.ops.push_back(KernelOp::RemoveWireguard);
         }

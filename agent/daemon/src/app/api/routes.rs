@@ -4,11 +4,14 @@
 use std::sync::Arc;
 
 use axum::Router;
+use weft_agent_client::mesh::MeshJoinRequest;
 use weft_agent_client::names::{NameModeRequest, NetworkNames};
 use weft_agent_client::views::{DoctorQuery, Event};
+use weft_agent_diagnostics::doctor::paths;
 use weft_names::NameMode;
 
 use super::{HandlerSource, Handlers, singles};
+use crate::cluster::mesh::JoinOptions;
 use crate::control::NetworkRef;
 use crate::control::extract::{Body, PathParams as Path, QueryParams as Query};
 use crate::control::routes::routes;
@@ -23,6 +26,10 @@ pub(super) fn cluster(api: &Arc<Handlers>) -> Router<Context> {
     routes! { api;
         POST "/cluster/init-encrypted" (Body(body))
             => created(api.run(|it| async move { it.cluster.init(body, true).await }));
+        POST "/cluster/join-mesh" (Body(MeshJoinRequest { join, mesh: is_requested, names }))
+            => created(api.run(|it| async move {
+                it.cluster.join_with(join, JoinOptions { is_requested, names }).await
+            }));
         GET "/cluster/encryption" () => found(api.cluster.encryption_status());
         GET "/cluster/quorum" () => found(api.cluster.quorum_status());
         POST "/cluster/quorum" () => found(api.cluster.enable_quorum());
@@ -53,6 +60,7 @@ pub(super) fn cluster(api: &Arc<Handlers>) -> Router<Context> {
             => found(async { Answer::Ok(api.events.list_events(query).await) });
         GET "/cluster/events/follow" (Query(query))
             => streamed(api.events.clone().watch_events::<Event>(query));
+        GET "/paths" () => found(api.core.with_node(|node, _| paths::all(node)));
         GET "/status/docker" () => found(async { Answer::Ok(api.engines.serves_docker()) });
         GET "/status/ports" () => found(all_host_ports(&api.core));
         GET "/status/ebpf" () => found(async { Answer::Ok(api.overlay.ebpf_maps().await) });
