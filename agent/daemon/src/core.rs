@@ -300,7 +300,7 @@ impl Core {
                 Some(input) = inputs.streams.recv() => stream = Some(input),
                 Some(incoming) = inputs.incoming.recv() => self.accept(incoming, Instant::now()),
                 ready = udp.readable(), if held.is_none() => drop(ready),
-                () = readable(tunnel.as_deref()) => {}
+                () = mesh::readable(tunnel.as_deref()) => {}
                 Some(job) = inputs.calls.recv(), if is_serving => call = Some(job),
                 () = sleep_until(due) => {}
             }
@@ -317,7 +317,7 @@ impl Core {
             // the others nor the timeouts.
             self.take_more_streams(&mut inputs);
             self.take_datagrams(&mut buffer, Instant::now);
-            self.take_tunnelled(tunnel.as_deref(), &mut buffer);
+            mesh::take_datagrams(&mut self, tunnel.as_deref(), &mut buffer);
             if is_serving {
                 self.take_more_calls(&mut inputs);
             }
@@ -354,18 +354,6 @@ impl Core {
             });
             if self.limit.refuse(wrong, now) {
                 self.count("datagrams_held");
-            }
-        }
-    }
-
-    /// WireGuard has authenticated these datagrams, so a flood on the host's port holds none back.
-    fn take_tunnelled(&mut self, socket: Option<&UdpSocket>, buffer: &mut [u8]) {
-        for _ in 0..INPUTS_PER_ROUND {
-            let Some(Ok((length, from))) = socket.map(|it| it.try_recv_from(buffer)) else {
-                return;
-            };
-            if let Some(node) = &mut self.node {
-                node.handle_datagram(from, &buffer[..length], Instant::now());
             }
         }
     }
@@ -508,13 +496,6 @@ impl Core {
                 Err(error) => tracing::error!(%error, "cannot remove records"),
             }
         }
-    }
-}
-
-async fn readable(socket: Option<&UdpSocket>) {
-    match socket {
-        Some(socket) => drop(socket.readable().await),
-        None => std::future::pending().await,
     }
 }
 

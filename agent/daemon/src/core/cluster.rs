@@ -24,9 +24,6 @@ use crate::core::tunnel_keys::TunnelKeys;
 /// The key spaces of the state file that are wiped when the node's cluster membership ends.
 const CLUSTER_SPACES: [Space; 8] = Space::ALL;
 
-/// The reason for a join that has timed out inside WireGuard.
-pub(crate) const NO_ANSWER: &str = "the member's agent does not complete a handshake in the tunnel";
-
 /// The reason why a membership change failed.
 #[derive(Debug, thiserror::Error)]
 pub enum MembershipError {
@@ -331,21 +328,9 @@ impl Core {
     }
 
     pub(super) fn join_failed(&mut self, refusal: JoinRefusal) {
-        // The first dial of a mesh join can precede its tunnel. The caller ends such a join.
-        if self.mesh.join.is_some() && self.joining.is_some() && is_transient(&refusal) {
+        if mesh::retries(self, &refusal) {
             return tracing::debug!(%refusal, "join failed; retrying");
         }
-        self.end_failed_join(refusal);
-    }
-
-    /// Ends a mesh join that has not succeeded in time.
-    pub(crate) fn abandon_join(&mut self) {
-        if self.joining.is_some() {
-            self.end_failed_join(JoinRefusal::Unreachable(NO_ANSWER.to_owned()));
-        }
-    }
-
-    fn end_failed_join(&mut self, refusal: JoinRefusal) {
         tracing::warn!(%refusal, "join failed");
         let others = std::mem::take(&mut self.other_seeds);
         if let Some(node) = self.node.as_mut().filter(|_| !others.is_empty()) {
@@ -500,10 +485,6 @@ pub(super) fn report_failed_dial_back(core: &mut Core) {
 pub(crate) fn stream_secrets(core: &Core) -> Option<Secrets> {
     let keys = core.node()?.db().key_ring().clone();
     Some(Secrets { cluster: core.identity()?.cluster, keys })
-}
-
-const fn is_transient(refusal: &JoinRefusal) -> bool {
-    matches!(refusal, JoinRefusal::Unreachable(_))
 }
 
 /// Drops the `Node` with its streams and pending requests. The data path stays unchanged.

@@ -24,7 +24,7 @@ impl Core {
             Effect::Persist(write) => self.writes.push(write),
             Effect::Datagram { to, bytes } => {
                 // A datagram is dropped if the socket cannot accept it now.
-                if self.send_datagram(&bytes, to).is_err() {
+                if send_datagram(self, &bytes, to).is_err() {
                     self.count("datagrams_not_sent");
                 }
             }
@@ -96,16 +96,6 @@ impl Core {
         }
     }
 
-    fn send_datagram(&self, bytes: &[u8], to: SocketAddr) -> io::Result<usize> {
-        let routes = &self.streams.routes;
-        if !routes.is_tunnelled(to.ip()) {
-            return send_from(&self.udp, routes.source, bytes, to);
-        }
-        let tunnel = routes.tunnel.borrow();
-        let port = tunnel.as_ref().ok_or(io::ErrorKind::NetworkUnreachable)?;
-        send_from(&port.udp, Some(port.address), bytes, to)
-    }
-
     fn start_operation(&mut self, id: OperationId, operation: Box<Operation>) {
         if self.operations.push(self.membership, id, operation) {
             return;
@@ -159,6 +149,16 @@ fn log_member(node: Option<&weft_node::Node>, event: &MemberEvent) {
              {UPGRADE_PATH}, or remove it with `weft forget`"
         );
     }
+}
+
+fn send_datagram(core: &Core, bytes: &[u8], to: SocketAddr) -> io::Result<usize> {
+    let routes = &core.streams.routes;
+    if !routes.is_tunnelled(to.ip()) {
+        return send_from(&core.udp, routes.source, bytes, to);
+    }
+    let tunnel = routes.tunnel.borrow();
+    let port = tunnel.as_ref().ok_or(io::ErrorKind::NetworkUnreachable)?;
+    send_from(&port.udp, Some(port.address), bytes, to)
 }
 
 /// Sends without waiting. The socket keeps its wildcard address, so that it receives on all of the

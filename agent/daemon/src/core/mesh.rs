@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Instant;
 
+use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use weft_agent_client::Answer;
@@ -14,6 +15,7 @@ use weft_agent_client::text::listed;
 use weft_api::mesh::{Family, is_mesh_address, mesh_address};
 use weft_api::{Definition, NodeId, Space, Write};
 use weft_datapath::kernel::namespace::Namespace;
+use weft_networkdb::JoinRefusal;
 use weft_node::capabilities::{Capability, members_without};
 use weft_node::mesh::endpoints::{self, Destination, Endpoint};
 use weft_node::{Node, mesh};
@@ -24,8 +26,10 @@ use super::gossip::routes::{Routes, TunnelPort};
 use super::gossip::streams::{Incoming, listen};
 use super::identity::Identity;
 use super::store::{Store, StoreError};
-use super::{Core, Settings};
+use super::{Core, INPUTS_PER_ROUND, Settings};
 
+/// The reason for a join that has timed out inside WireGuard.
+pub(crate) const NO_ANSWER: &str = "the member's agent does not complete a handshake in the tunnel";
 /// The key in [`Space::Node`] of the address that a mesh node's host had at the last start.
 const HOST_ADDRESS_KEY: &[u8] = b"mesh host address";
 
@@ -252,6 +256,40 @@ pub(crate) fn is_tunnel_port_current(core: &Core) -> bool {
     port.as_ref().is_some_and(|port| {
         Some(port.namespace.inode()) == inode && port.address == core.settings.advertise.ip()
     })
+}
+
+/// Waits for a datagram in the tunnel.
+pub(super) async fn readable(socket: Option<&UdpSocket>) {
+    match socket {
+        Some(socket) => drop(socket.readable().await),
+        None => std::future::pending().await,
+    }
+}
+
+/// WireGuard has authenticated these datagrams, so a flood on the host's port holds none back.
+pub(super) fn take_datagrams(core: &mut Core, socket: Option<&UdpSocket>, buffer: &mut [u8]) {
+    for _ in 0..INPUTS_PER_ROUND {
+        let Some(Ok((length, from))) = socket.map(|it| it.try_recv_from(buffer)) else { return };
+        if let Some(node) = &mut core.node {
+            node.handle_datagram(from, &buffer[..length], Instant::now());
+        }
+    }
+}
+
+/// Returns whether a join goes on after this refusal, because its first dial can precede its
+/// tunnel. The caller of such a join ends it with [`abandon_join`].
+pub(super) const fn retries(core: &Core, refusal: &JoinRefusal) -> bool {
+    core.mesh.join.is_some()
+        && core.joining.is_some()
+        && matches!(refusal, JoinRefusal::Unreachable(_))
+}
+
+/// Ends a mesh join that has not succeeded in time.
+pub(crate) fn abandon_join(core: &mut Core) {
+    if core.joining.is_some() {
+        core.mesh.join = None;
+        core.join_failed(JoinRefusal::Unreachable(NO_ANSWER.to_owned()));
+    }
 }
 
 /// Fails for a network that does not work on this node, because this is a mesh node.

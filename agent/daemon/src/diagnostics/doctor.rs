@@ -232,6 +232,7 @@ impl Doctor {
         let (sent, missed) = self.core.with_node(|node, _| node.db().probes()).await?;
         checks.push(doctor::probes(sent, missed));
         self.note_one_way_paths(&mut checks, seen_at).await?;
+        membership::note_mesh_pairs(&mut checks, &members, failed.remedy());
         let quorum = self.core.with_node(|node, _| crate::core::quorum::status(node)).await?;
         checks.push(doctor::quorum::check(&quorum));
         checks.extend(membership::failed_nodes(&failed));

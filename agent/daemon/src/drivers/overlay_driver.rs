@@ -154,11 +154,6 @@ impl OverlayDriver {
         self.submit(move |task| task.planner.set_uplink_mtu(mtu)).await;
     }
 
-    /// Sets this node's advertised address, which changes when it joins or leaves as a mesh node.
-    pub(crate) async fn set_address(&self, address: IpAddr) {
-        self.submit(move |task| task.planner.set_address(address)).await;
-    }
-
     /// Guards the VXLAN port, and accepts packets for `vnis` only from `senders`. With `None`, the
     /// port is guarded only while this host has networks.
     pub(crate) async fn guard_vxlan(&self, senders: Senders, vnis: Option<SortedSet<Vni>>) {

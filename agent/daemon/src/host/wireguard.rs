@@ -121,9 +121,8 @@ impl WireGuard {
             self.paths.set_topology(None);
             return Err(no_cluster());
         };
-        self.overlay.set_address(address).await;
         let layout = topology.as_ref().map(|topology| topology.layout().clone());
-        let applied = self.overlay.set_tunnels(encryption, layout).await;
+        let applied = self.overlay.set_tunnels((address, encryption), layout).await;
         // The overlay task reports its failures. Only gossip with mesh nodes cannot wait for a repair.
         let applied = applied.or_else(|error| if topology.is_some() { Err(error) } else { Ok(()) });
         self.paths.set_topology(topology);

@@ -8,6 +8,7 @@ use std::time::Duration;
 use weft_agent_client::failed_nodes::FailedNodes;
 use weft_agent_client::views::{BlockedProtocols, Code, Condition, Finding, TUNNEL_FAULT};
 use weft_api::control::{MemberResource, MemberState};
+use weft_api::mesh::{is_mesh_address, is_mesh_pair};
 use weft_api::{ClusterId, NodeId};
 use weft_collections::SortedMap;
 use weft_node::release::{UNSUPPORTED, UPGRADE_PATH};
@@ -82,8 +83,9 @@ pub fn troubled_peers(checks: &[Finding]) -> Vec<String> {
 pub fn note_flapping(checks: &mut Vec<Finding>, peers: &[FlappingPeer]) {
     for FlappingPeer { name, address, source, returns } in peers {
         checks.retain(|it| !it.is_any(&MOMENTARY) || it.subject_name() != Some(name));
+        let effect = if is_mesh_address(address.ip()) { "delays" } else { "blocks" };
         let mut detail = format!(
-            "{address} has alternated between failed and alive {returns} times, which blocks \
+            "{address} has alternated between failed and alive {returns} times, which {effect} \
              cluster-wide changes"
         );
         let hint = if *source == address.ip() {
@@ -100,6 +102,30 @@ pub fn note_flapping(checks: &mut Vec<Finding>, peers: &[FlappingPeer]) {
             )
         };
         checks.push(Finding::fail(Condition::PeerFlapping(name), detail, hint));
+    }
+}
+
+/// Replaces the hints about the gossip port for the peers whose gossip runs inside WireGuard.
+pub fn note_mesh_pairs(checks: &mut [Finding], members: &[MemberResource], forget: &str) {
+    let Some(own) = members.iter().find(|member| member.this) else { return };
+    let is_paired = |peer: &&MemberResource| is_mesh_pair(own.address.ip(), peer.address.ip());
+    for peer in members.iter().filter(is_paired).filter(|peer| !peer.state.is_gone()) {
+        let moved = if is_mesh_address(peer.address.ip()) {
+            ""
+        } else {
+            "; if all public addresses have changed, run `weft join NEW_ADDRESS` here"
+        };
+        let hint = format!(
+            "check that host's agent and internet connection; gossip with it needs a WireGuard \
+             path, which `weft members` shows{moved}"
+        );
+        for check in checks.iter_mut().filter(|it| it.subject_name() == Some(&peer.name)) {
+            if check.is_any(&[Code::PeerUnreachable]) {
+                check.hint = Some(format!("{hint}; {forget}"));
+            } else if check.is_any(&[Code::PeerFlapping, Code::PeerGossipBlocked]) {
+                check.hint = Some(hint.clone());
+            }
+        }
     }
 }
 

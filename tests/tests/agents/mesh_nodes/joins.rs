@@ -129,6 +129,30 @@ mod tier_long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn a_mesh_node_invites_a_host_in_its_lan() {
+        let (mut testbed, _internet) = Internet::build(&[Site::public(), home().hosts(2)]).await;
+        found(&mut testbed).await;
+        testbed.invite_and_join(0, 1, &["--mesh"]).done();
+        testbed.invite_and_join(1, 2, &[]).done();
+        testbed.settled().await;
+        connect(&testbed, [0, 2], "web").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_cluster_has_its_old_devices_and_rules_once_the_last_mesh_node_has_left() {
+        let (mut testbed, _internet) = Internet::build(&[Site::public(), home()]).await;
+        testbed.start_agents(&[]).await;
+        let public = &testbed.hosts[0];
+        public.weft(&["init"]).done();
+        let state = async || (public.kernel().await.pins, public.nft("list ruleset").stdout);
+        let before = state().await;
+        testbed.invite_and_join(0, 1, &["--mesh"]).done();
+        assert_ne!(state().await, before);
+        testbed.hosts[1].weft(&["leave"]).done();
+        eventually("the host is as before", async || (state().await == before).then_some(())).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn a_forwarded_port_with_another_number_is_used() {
         let (mut testbed, mut internet) = Internet::build(&[home(), home().lan(2)]).await;
         internet.forward_port(0, 7950, 7950);

@@ -1,8 +1,10 @@
 //! A mesh node returns by itself, and the cluster does not wait for it.
 
-use weft_tests::testbed::{Fault, Internet, Site, knows};
+use weft_tests::testbed::{Fault, Internet, Site, eventually, knows};
 
-use super::fixture::{cluster, connect, found, home, join_by_name, node_id, sees_failed, start};
+use super::fixture::{
+    advertised, cluster, connect, found, home, join_by_name, node_id, sees_failed, start,
+};
 
 mod tier_ci {
     use super::*;
@@ -15,6 +17,8 @@ mod tier_ci {
         // The peer has not been declared failed yet.
         testbed.hosts[0].weft(&["network", "create", "green"]).done();
         sees_failed(&testbed.hosts[0], id).await;
+        let mut hints = testbed.hosts[0].doctor().checks.into_iter().filter_map(|it| it.hint);
+        assert!(hints.any(|hint| hint.contains("needs a WireGuard path")));
         testbed.hosts[0].weft(&["key", "rotate", "--force"]).done();
         internet.renumber(1);
         start(&mut testbed.hosts[1]).await;
@@ -62,6 +66,25 @@ mod tier_long {
         start(&mut testbed.hosts[1]).await;
         testbed.settled().await;
         connect(&testbed, [0, 1], "later").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_mesh_node_keeps_its_address_when_its_lan_address_changes() {
+        let (testbed, _internet) = cluster(&[Site::public(), home()]).await;
+        let ([one, other], host) = (connect(&testbed, [0, 1], "web").await, &testbed.hosts[1]);
+        let before = advertised(host).await;
+        for command in [
+            "-4 address flush dev eth0",
+            "address add 192.168.1.50/24 dev eth0",
+            "route replace default via 192.168.1.1",
+        ] {
+            host.run("ip", &Vec::from_iter(command.split(' ')));
+        }
+        let has_restarted = async || (host.log().matches("agent ready").count() > 1).then_some(());
+        eventually("the agent uses the new address", has_restarted).await;
+        testbed.settled().await;
+        assert_eq!(advertised(host).await, before);
+        other.exchanges_with(&one).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

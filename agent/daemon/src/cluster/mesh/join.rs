@@ -107,7 +107,7 @@ impl Mesh {
             let has_tunnel = self.has_handshake(&responder, started).await;
             failure = (!has_tunnel).then(|| no_tunnel(endpoint));
         }
-        self.core.with_core(|core, _| core.abandon_join()).await?;
+        self.core.with_core(|core, _| core::mesh::abandon_join(core)).await?;
         // The member may have admitted this node meanwhile.
         let result = admitted.await.map_err(|_| stopping())?;
         result.map_err(|error| failure.unwrap_or_else(|| membership_error(error)))
@@ -139,7 +139,7 @@ impl Mesh {
         if self.core.wait_until(TUNNEL_TIMEOUT, move |node, _| node.db().is_in_contact(id)).await? {
             Ok(true)
         } else if self.has_handshake(&peer, started).await {
-            Err(membership_error(JoinRefusal::Unreachable(core::cluster::NO_ANSWER.into()).into()))
+            Err(membership_error(JoinRefusal::Unreachable(core::mesh::NO_ANSWER.into()).into()))
         } else {
             Err(no_tunnel(SocketAddr::new(destinations[0].address.ip(), peer.port)))
         }

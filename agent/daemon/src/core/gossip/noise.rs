@@ -9,7 +9,7 @@
 //! A rejection is one byte, shorter than any hello, so it gives an unauthenticated sender no
 //! amplification.
 //!
-//! The version is 3 on a stream that carries an introduction (ADR 101), which older releases refuse.
+//! A stream that carries an introduction (ADR 101) has the version 3, which 0.5.0 refuses.
 //!
 //! The hello's key id selects the key to try first. A join token has no key id, so a joining node
 //! guesses it, and the ring's other keys are tried as well.

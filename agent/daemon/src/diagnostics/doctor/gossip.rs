@@ -28,8 +28,6 @@ use crate::peer_calls::{RequestError, Timeouts};
 const TIMEOUTS: Timeouts = Timeouts::from_millis(3000, 3000);
 /// Connections overlap, because TCP retransmits too slowly to tell packet loss from a firewall.
 const CONNECTIONS: u32 = 6;
-const TUNNEL_HINT: &str = "gossip with a mesh node runs inside WireGuard; `weft members` shows the \
-    tunnel's path, which needs the WireGuard port (UDP 51820) of one end or of a relay";
 
 /// The number of peers that an isolated node asks for its own address, and how long it waits.
 const OBSERVERS_MAX: usize = 3;
@@ -96,11 +94,7 @@ impl Doctor {
                 (false, true) => BlockedProtocols::Tcp,
                 (false, false) => BlockedProtocols::Both,
             };
-            let mut finding = membership::indirect_peer(&peer.name, peer.addr, blocked);
-            if routes.is_tunnelled(peer.addr.ip()) {
-                finding.hint = Some(TUNNEL_HINT.to_owned());
-            }
-            Some((peer.id, finding))
+            Some((peer.id, membership::indirect_peer(&peer.name, peer.addr, blocked)))
         });
         let probes = probes.buffer_unordered(CONCURRENT_PROBES_MAX);
         let found: Vec<_> = probes.take_until(sleep(PROBE_TIMEOUT)).collect().await;

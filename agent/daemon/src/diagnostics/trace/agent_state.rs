@@ -33,6 +33,7 @@ use weft_api::{Definition, Mac, NetworkId, NodeId};
 use weft_collections::SortedMap;
 use weft_node::Node;
 use weft_node::endpoints::{EgressProvider, Endpoint};
+use weft_planner::mesh::PATH_MTU_MIN;
 use weft_planner::{PEER_TABLE, PeerRecord, names};
 
 use super::Tracer;
@@ -189,7 +190,7 @@ impl Tracer {
         }
         // Containers learn a mesh path's lower MTU from ICMP, so larger packets are no fault.
         let path_mtu = if let Location::Elsewhere(far) = &plan.far {
-            self.prober.mesh_path(far.node).await.and_then(|path| path.mtu)
+            self.prober.mesh_path(far.node).await.map(|path| path.mtu.unwrap_or(PATH_MTU_MIN))
         } else {
             None
         };

@@ -1,6 +1,7 @@
 //! The overlay task's requests for mesh pairs.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use weft_api::driver::DriverError;
 use weft_datapath::kernel::wireguard::PeerState;
@@ -15,12 +16,13 @@ impl OverlayDriver {
     /// the kernel has both.
     pub(crate) async fn set_tunnels(
         &self,
-        encryption: Encryption,
+        (address, encryption): (IpAddr, Encryption),
         layout: Option<Layout>,
     ) -> Result<(), DriverError> {
         self.plan(move |task| {
             let has_mesh = layout.is_some();
             let is_changed = task.executor.set_mesh(layout.unwrap_or_default());
+            task.planner.set_address(address);
             task.planner.set_encryption(encryption);
             if is_changed || has_mesh != task.planner.has_mesh() {
                 task.planner.set_mesh(has_mesh);
