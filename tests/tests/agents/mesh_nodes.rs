@@ -4,5 +4,6 @@ mod clock;
 mod fixture;
 mod joins;
 mod outages;
+mod paths;
 mod removal;
 mod same_lan;
