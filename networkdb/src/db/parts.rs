@@ -357,9 +357,8 @@ impl NetworkDb {
         }
         let is_synced = |node| self.sync.facts_synced(node) || self.claims.is_named(node);
         let unsynced = self.membership.alive().map(|it| it.id).filter(|node| !is_synced(*node));
-        let mut awaited = unsynced.chain(self.membership.roster().unheard());
-        let is_done = awaited.all(|node| self.stops_awaiting(node, now));
-        drop(awaited);
+        let unheard = self.membership.roster().unheard();
+        let is_done = unsynced.chain(unheard).all(|node| self.stops_awaiting(node, now));
         if is_done {
             self.ready = Readiness::Ready;
             self.outputs.push_back(Output::Ready);

@@ -1,4 +1,5 @@
 //! Introductions between real nodes, in the orders that outages and evictions cause (ADR 101).
+#![expect(clippy::unwrap_used, reason = "a test may panic on any error")]
 
 mod cluster;
 
@@ -138,7 +139,8 @@ fn an_introduction_takes_no_address_and_no_key_from_another_node() {
     let (request, before) = (cluster.request(new, 0), mesh::nodes(&cluster.hosts[0].node));
     let victim = cluster.request(member, 0).sender.unwrap();
     let later = Boot { counter: 9, nonce: 0 };
-    let cases: [(&dyn Fn(&mut Contact), Refusal); 6] = [
+    type ContactEdit<'a> = &'a dyn Fn(&mut Contact);
+    let cases: [(ContactEdit<'_>, Refusal); 6] = [
         (&|it| it.key = victim.key, Refusal::Conflict),
         (&|it| it.address = victim.address, Refusal::Invalid),
         (&|it| it.address = destination("198.51.100.2").address, Refusal::Invalid),

@@ -52,7 +52,7 @@ mod tier_ci {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_relay_forwards_only_ciphertext_and_needs_no_agent() {
-        let (mut testbed, mut internet) = cluster(&[Site::public(), home(), home()]).await;
+        let (mut testbed, internet) = cluster(&[Site::public(), home(), home()]).await;
         let capture = Capture::on(&testbed.hosts[0].wireguard_namespace());
         let [one, other] = connect(&testbed, [1, 2], "web").await;
         let path = has_path(&testbed.hosts[1], "h3", ("relay", "h1")).await;
@@ -81,7 +81,7 @@ mod tier_ci {
     #[tokio::test(flavor = "multi_thread")]
     async fn hosts_find_a_direct_path_through_their_nats_and_fall_back_to_the_relay() {
         let site = Site::behind(Nat::PortPreserving);
-        let (testbed, mut internet) = cluster(&[Site::public(), site, site]).await;
+        let (testbed, internet) = cluster(&[Site::public(), site, site]).await;
         let [one, other] = connect(&testbed, [1, 2], "web").await;
         let endpoint = format!("{}:51820", internet.public_address(2));
         has_path(&testbed.hosts[1], "h3", ("endpoint", endpoint)).await;
@@ -101,7 +101,7 @@ mod tier_long {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_second_relay_takes_over_and_the_mtu_follows_the_path() {
         let sites = [Site::public(), Site::public(), home(), home()];
-        let (testbed, mut internet) = cluster(&sites).await;
+        let (testbed, internet) = cluster(&sites).await;
         let [one, other] = connect(&testbed, [2, 3], "web").await;
         let path = has_path(&testbed.hosts[2], "h4", ("kind", "relay")).await;
         let (failed, remaining) = if path["relay"] == "h1" { (0, "h2") } else { (1, "h1") };

@@ -139,7 +139,7 @@ pub(super) enum Setting<'a> {
 /// Reads and changes one device.
 #[derive(Debug)]
 pub(super) enum Configurator {
-    Kernel(netlink::Client),
+    Kernel(Box<netlink::Client>),
     Userspace(uapi::Client),
 }
 
@@ -148,7 +148,7 @@ impl Configurator {
     pub(super) async fn open(namespace: &Namespace, device: &Link) -> Result<Self, NetlinkError> {
         Ok(match Implementation::of(device) {
             Implementation::Kernel => {
-                Self::Kernel(netlink::Client::open(namespace, &device.name).await?)
+                Self::Kernel(Box::new(netlink::Client::open(namespace, &device.name).await?))
             }
             Implementation::Userspace => Self::Userspace(Process::behind(device).connect().await?),
         })
