@@ -65,8 +65,10 @@ pub enum Message {
 pub enum Output {
     /// Changes the kernel.
     Change {
-        /// The peer's key.
-        peer: PublicKey,
+        /// The peer.
+        peer: NodeId,
+        /// Its WireGuard key.
+        key: PublicKey,
         /// The change.
         change: Change,
     },

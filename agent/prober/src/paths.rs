@@ -42,8 +42,8 @@ pub struct PathProber {
 }
 
 impl PathProber {
-    /// Returns a prober in the WireGuard namespace that is pinned in `pins`, which is `known` unless
-    /// the namespace was replaced.
+    /// Returns a prober in the WireGuard namespace that is pinned in `pins`, which is `known`
+    /// unless the namespace was replaced.
     ///
     /// # Errors
     /// The namespace does not exist, or the socket cannot be opened.

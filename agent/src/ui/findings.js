@@ -26,6 +26,7 @@ const TUNNEL_FAULTS = [
   "tunnel_no_route",
   "tunnel_blocked_locally",
   "tunnel_flapping",
+  "path_missing",
 ];
 
 /**

@@ -199,7 +199,7 @@ impl Pair {
         let changes = self.search(context.own, &kernel, now).into_iter().chain(self.route(&kernel));
         for change in changes {
             apply(&mut kernel, change);
-            out.push(Output::Change { peer: self.key(), change });
+            out.push(Output::Change { peer: self.peer.node, key: self.key(), change });
         }
         self.kernel = Some((kernel, observed_at));
         // The peer may probe this pair rarely, and must switch too.

@@ -19,6 +19,7 @@ mod programs;
 mod repair;
 mod tunnels;
 mod untracked;
+mod wireguard_device;
 mod wireguard_source;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,7 +31,6 @@ use weft_collections::{SharedSort, SortedMap, SortedSet};
 use weft_planner::observed::Observed;
 use weft_planner::op::{Egress, KernelOp, Origin, Place, Vxlan};
 use weft_planner::publish::{PortRequest, PublishedPort};
-use weft_planner::wireguard::{NAMESPACE, PublicKey, Wireguard};
 
 use self::batch::Batch;
 use self::entries::Entry;
@@ -50,8 +50,7 @@ use crate::kernel::error::NetlinkError;
 use crate::kernel::link::{self, Link};
 use crate::kernel::namespace::{self, Namespace};
 use crate::kernel::ports::Ports;
-use crate::kernel::wireguard::{self, PeerState};
-use crate::kernel::{bridge, endpoint, qdisc, sysctl, vxlan};
+use crate::kernel::{bridge, endpoint, qdisc, sysctl, vxlan, wireguard};
 use crate::observe;
 #[doc(hidden)]
 pub use crate::programs::connection_table::{Eviction, TableKind};
@@ -332,65 +331,6 @@ impl Executor {
         }
         self.connections.forget(name);
         outcome.and(namespace::unpin(path))
-    }
-
-    async fn ensure_wireguard(
-        &mut self,
-        device: &Wireguard,
-        moved: &BTreeSet<PublicKey>,
-    ) -> Result<(), NetlinkError> {
-        let path = self.pin_path(NAMESPACE);
-        let made = tokio::task::spawn_blocking(move || wireguard::make_place(&path));
-        made.await
-            .map_err(|e| NetlinkError::io("create a namespace", std::io::Error::other(e)))??;
-        let host = self.connections.host.try_clone()?;
-        let place = self.connections.wireguard().await?;
-        let place = place.ok_or_else(|| NetlinkError::NamespaceGone(NAMESPACE.into()))?;
-        let ensured = self.mesh.ensure(&host, place, device, moved).await;
-        if matches!(ensured, Err(NetlinkError::NoWireguard)) {
-            drop(self.remove_wireguard().await);
-        }
-        let unusable = ensured.as_ref().err().filter(|error| error.is_wireguard_go_unusable());
-        self.wireguard_failure = unusable.map(ToString::to_string);
-        ensured
-    }
-
-    /// Why `wireguard-go` is not running, if it is needed and failed to start.
-    #[doc(hidden)]
-    pub fn wireguard_failure(&self) -> Option<&str> {
-        self.wireguard_failure.as_deref()
-    }
-
-    /// Removes the WireGuard device and its namespace. The device is deleted first to free its UDP
-    /// port, because the kernel destroys a namespace asynchronously.
-    async fn remove_wireguard(&mut self) -> Result<(), NetlinkError> {
-        self.wireguard_source = WireguardSource::of(None);
-        self.mesh.device = None;
-        self.wireguard_failure = None;
-        let mut removed = Ok(());
-        if let Some(place) = self.connections.wireguard().await? {
-            removed = wireguard::remove(place).await;
-        }
-        self.connections.forget_wireguard();
-        removed.and(namespace::unpin(self.pin_path(NAMESPACE)))
-    }
-
-    /// Reads the state of the WireGuard peers; empty if there is no device. Also triggers a
-    /// handshake with the peers in `greeted`.
-    ///
-    /// # Errors
-    /// When the kernel query fails.
-    pub async fn wireguard_peers(
-        &mut self,
-        greeted: &BTreeSet<PublicKey>,
-    ) -> Result<BTreeMap<PublicKey, PeerState>, NetlinkError> {
-        match self.connections.wireguard().await? {
-            Some(place) => {
-                wireguard::start_handshakes(place, greeted).await?;
-                wireguard::peers(place).await
-            }
-            None => Ok(BTreeMap::new()),
-        }
     }
 
     async fn ensure_vxlan(&mut self, namespace: &str, wanted: &Vxlan) -> Result<(), NetlinkError> {

@@ -3,6 +3,7 @@
 //! The [`Layout`] follows from the membership. Path selection reads an [`Observation`], and sets
 //! endpoints and routes with [`Change`]s.
 
+use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use weft_collections::SortedMap;
@@ -149,6 +150,23 @@ pub enum Change {
     Relay(Ipv4Addr),
     /// Replaces the route.
     Route(PeerRoute),
+}
+
+impl fmt::Display for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Endpoint { to, .. } => write!(f, "endpoint {to}"),
+            Self::Keepalive(true) => f.write_str("keepalives on"),
+            Self::Keepalive(false) => f.write_str("keepalives off"),
+            Self::Relay(address) => write!(f, "relayed endpoint {address}"),
+            Self::Route(PeerRoute { device: Device::Direct, mtu }) => {
+                write!(f, "direct route with MTU {mtu}")
+            }
+            Self::Route(PeerRoute { device: Device::Relayed, mtu }) => {
+                write!(f, "relayed route with MTU {mtu}")
+            }
+        }
+    }
 }
 
 #[cfg(test)]

@@ -203,7 +203,7 @@ impl Mesh {
         }
         for output in paths.iter_mut().flat_map(|paths| paths.handle_timeout(now)) {
             match output {
-                Output::Change { peer, change } => kernel.change(&peer, change),
+                Output::Change { key, change, .. } => kernel.change(&key, change),
                 Output::Probe { to, size } => {
                     kernel.send_on_path(to, PathPacket::Ping(now), size, now)
                 }

@@ -31,7 +31,7 @@ mod compat;
 mod contract;
 pub(crate) mod encryption;
 mod error;
-mod mesh;
+pub(crate) mod mesh;
 pub mod options;
 pub mod portmap;
 mod programs;

@@ -16,6 +16,7 @@ use weft_node::paths::{self, Message, OBSERVE_INTERVAL, Output, PathStatus, Path
 
 use crate::core::CoreHandle;
 use crate::drivers::overlay_driver::OverlayDriver;
+use crate::drivers::overlay_driver::mesh::MeshTunnels;
 use crate::runtime::locks::locked;
 use crate::runtime::settings::Settings;
 
@@ -114,7 +115,7 @@ impl MeshPaths {
     /// Reads the kernel's state, and returns a prober in the current namespace. The overlay task
     /// reports and repairs a missing device.
     async fn observe(&self, prober: Option<PathProber>) -> Option<PathProber> {
-        match self.overlay.observe_paths().await {
+        match MeshTunnels(&self.overlay).observe_paths().await {
             Ok(observed) => {
                 self.with_selection(|it, now| it.paths.handle_observation(&observed, now));
             }
@@ -135,7 +136,10 @@ impl MeshPaths {
         let (mut changes, mut probes, mut messages) = (Vec::new(), Vec::new(), Vec::new());
         for output in outputs.unwrap_or_default() {
             match output {
-                Output::Change { peer, change } => changes.push((peer, change)),
+                Output::Change { peer, key, change } => {
+                    tracing::debug!(peer = peer.short(), %change, "changing a path");
+                    changes.push((key, change));
+                }
                 Output::Probe { to, size } => probes.push((to, size)),
                 Output::Send { to, message } => {
                     messages.push((to, PeerMessage::Paths { message }.encode()));
@@ -143,11 +147,8 @@ impl MeshPaths {
             }
         }
         let has_changes = !changes.is_empty();
-        if has_changes {
-            tracing::debug!(?changes, "changing paths");
-            if let Err(error) = self.overlay.change_paths(changes).await {
-                tracing::warn!(%error, "cannot change the path to a peer; will retry");
-            }
+        if has_changes && let Err(error) = MeshTunnels(&self.overlay).change_paths(changes).await {
+            tracing::warn!(%error, "cannot change the path to a peer; will retry");
         }
         // A probe that cannot be sent counts as lost, as a container's packet would be.
         probes.into_iter().for_each(|(to, size)| drop(prober.send(to, size)));

@@ -40,6 +40,7 @@ use super::Tracer;
 use super::walk::{self, Destination, EchoIds, HostContext, QUICK, SLOW, Walk, device};
 use crate::control::Answer;
 use crate::core::containers::containers;
+use crate::diagnostics::tunnels::Prober;
 use crate::peer_calls::Timeouts;
 
 const TIMEOUTS: Timeouts = Timeouts::from_millis(1500, 8000);
@@ -159,6 +160,13 @@ impl RemoteEndpoint {
     }
 }
 
+async fn note_path(prober: &Prober, hops: &mut [TraceFinding], far: Option<&RemoteEndpoint>) {
+    let Some(far) = far else { return };
+    if let Some(path) = prober.mesh_path(far.node).await {
+        paths::note_in_trace(hops, &far.host, &path);
+    }
+}
+
 impl Tracer {
     /// Repeats an inspection after each change of a peer table, while its result lacks an entry.
     pub(super) async fn await_entries<T, F: Future<Output = Answer<T>>>(
@@ -221,7 +229,7 @@ impl Tracer {
         let ((mut side, _), loss) =
             tokio::join!(walk, self.flow_loss(&plan.walk.definition, remote));
         note_loss(&mut side.hops, loss);
-        self.note_path(&mut side.hops, remote).await;
+        note_path(&self.prober, &mut side.hops, remote).await;
         side.hops.extend(ipsec.explain(&side.hops));
         if matches!(plan.far, Location::Outside) {
             Box::pin(explain(self, &plan.walk, &mut side)).await?;
@@ -238,13 +246,6 @@ impl Tracer {
         let received_nothing =
             decrypted_bytes.is_some() && decrypted_bytes == self.decrypted_bytes(&plan).await;
         Ok(SideReport { deaf_at: received_nothing.then_some(self.settings.wireguard_port), ..side })
-    }
-
-    async fn note_path(&self, hops: &mut [TraceFinding], far: Option<&RemoteEndpoint>) {
-        let Some(far) = far else { return };
-        if let Some(path) = self.prober.mesh_path(far.node).await {
-            paths::note_in_trace(hops, &far.host, &path);
-        }
     }
 
     /// Returns the problem if the unencrypted tunnel to a host loses some of its flows.
@@ -414,7 +415,7 @@ impl Tracer {
             pings: Vec::new(),
         });
         note_loss(&mut hops, loss);
-        self.note_path(&mut hops, remote).await;
+        note_path(&self.prober, &mut hops, remote).await;
         if endpoint.is_some() {
             hops.retain(|hop| hop.hop != HopKind::Route && !hop.hop.is_tunnel_entry());
             hops.reverse();

@@ -11,50 +11,54 @@ use weft_planner::wireguard::{Encryption, PublicKey};
 use super::OverlayDriver;
 use super::task::netlink_error;
 
-impl OverlayDriver {
-    /// Like [`Self::set_encryption`], with the layout if the cluster has a mesh node. Returns once
-    /// the kernel has both.
+/// A wrapper of the driver that makes the requests about the tunnels of mesh pairs.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct MeshTunnels<'a>(pub(crate) &'a OverlayDriver);
+
+impl MeshTunnels<'_> {
+    /// Like [`OverlayDriver::set_encryption`], with the layout if the cluster has a mesh node.
+    /// Returns once the kernel has both.
     pub(crate) async fn set_tunnels(
-        &self,
+        self,
         (address, encryption): (IpAddr, Encryption),
         layout: Option<Layout>,
     ) -> Result<(), DriverError> {
-        self.plan(move |task| {
-            let has_mesh = layout.is_some();
-            let is_changed = task.executor.set_mesh(layout.unwrap_or_default());
-            task.planner.set_address(address);
-            task.planner.set_encryption(encryption);
-            if is_changed || has_mesh != task.planner.has_mesh() {
-                task.planner.set_mesh(has_mesh);
-            }
-            Ok(())
-        })
-        .await
+        self.0
+            .plan(move |task| {
+                let has_mesh = layout.is_some();
+                let is_changed = task.executor.set_mesh(layout.unwrap_or_default());
+                task.planner.set_address(address);
+                task.planner.set_encryption(encryption);
+                if is_changed || has_mesh != task.planner.has_mesh() {
+                    task.planner.set_mesh(has_mesh);
+                }
+                Ok(())
+            })
+            .await
     }
 
-    pub(crate) async fn observe_paths(&self) -> Result<Observation, DriverError> {
-        let read = self.query(|task| Box::pin(task.executor.observe_paths()));
+    pub(crate) async fn observe_paths(self) -> Result<Observation, DriverError> {
+        let read = self.0.query(|task| Box::pin(task.executor.observe_paths()));
         read.await?.map_err(|error| netlink_error(&error).into())
     }
 
-    pub(crate) async fn relayed_peers(
-        &self,
-    ) -> Result<BTreeMap<PublicKey, PeerState>, DriverError> {
-        let read = self.query(|task| Box::pin(task.executor.relayed_peers()));
+    pub(crate) async fn relayed_peers(self) -> Result<BTreeMap<PublicKey, PeerState>, DriverError> {
+        let read = self.0.query(|task| Box::pin(task.executor.relayed_peers()));
         read.await?.map_err(|error| netlink_error(&error).into())
     }
 
-    pub(crate) async fn forwarded_bytes(&self) -> Result<Vec<(PublicKey, u64)>, DriverError> {
-        let read = self.query(|task| Box::pin(task.executor.forwarded_bytes()));
+    pub(crate) async fn forwarded_bytes(self) -> Result<Vec<(PublicKey, u64)>, DriverError> {
+        let read = self.0.query(|task| Box::pin(task.executor.forwarded_bytes()));
         read.await?.map_err(|error| netlink_error(&error).into())
     }
 
     pub(crate) async fn change_paths(
-        &self,
+        self,
         changes: Vec<(PublicKey, Change)>,
     ) -> Result<(), DriverError> {
-        let changed =
-            self.query(|task| Box::pin(async move { task.executor.change_paths(&changes).await }));
+        let changed = self
+            .0
+            .query(|task| Box::pin(async move { task.executor.change_paths(&changes).await }));
         changed.await?.map_err(|error| netlink_error(&error).into())
     }
 }
