@@ -24,6 +24,29 @@ use crate::runtime::journal::Journal;
 /// may have cached the container's address.
 const RESET_PERIOD: Duration = Duration::from_secs(10);
 const RESET_INTERVAL: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// When to reset one container's connections. The resets end only after one has succeeded.
+#[derive(Debug)]
+struct Schedule {
+    due: Option<Instant>,
+    period_end: Instant,
+    has_failed: bool,
+}
+
+impl Schedule {
+    fn new(now: Instant) -> Self {
+        Self { due: Some(now), period_end: now + RESET_PERIOD, has_failed: false }
+    }
+
+    fn succeeded(&mut self, now: Instant) {
+        self.due = (now < self.period_end).then_some(now + RESET_INTERVAL);
+    }
+
+    fn failed(&mut self, now: Instant) {
+        (self.due, self.has_failed) = (Some(now + RETRY_INTERVAL), true);
+    }
+}
 
 /// Follows the catalog until the agent stops. A new agent resets the connections again, because
 /// its predecessor may have stopped too early.
@@ -32,30 +55,37 @@ pub(crate) async fn reset_standby_connections(
     mut catalog: CatalogHandle,
     journal: Journal,
 ) -> Answer<()> {
-    let mut deadlines = SortedMap::<EndpointId, Instant>::new();
+    let mut schedules = SortedMap::<EndpointId, Schedule>::new();
     loop {
         let (now, standby) = (Instant::now(), local_standby(&catalog.borrow_and_update()));
-        deadlines.retain(|id, _| standby.contains(id));
+        schedules.retain(|id, _| standby.contains(id));
         for id in standby {
-            let deadline = deadlines.entry(id).or_insert(now + RESET_PERIOD);
-            if *deadline <= now {
+            let schedule = schedules.entry(id).or_insert(Schedule::new(now));
+            if schedule.due.is_none_or(|due| due > now) {
                 continue;
             }
-            let endpoint = core.with_endpoints(move |all| all.get(id).cloned()).await?;
-            let Some(endpoint) = endpoint else { continue };
-            if let Err(error) = reset(&endpoint) {
-                *deadline = now;
+            let Some(endpoint) = core.with_endpoints(move |all| all.get(id).cloned()).await? else {
+                schedule.succeeded(now);
+                continue;
+            };
+            let Err(error) = reset(&endpoint) else {
+                schedule.succeeded(now);
+                continue;
+            };
+            if !schedule.has_failed {
                 let text = format!(
                     "is on standby, but its open connections cannot be reset: {error}; stop the \
                      container"
                 );
                 journal.record((Severity::Error, Topic::Service), None, &endpoint.called(), &text);
             }
+            schedule.failed(now);
         }
-        let next = deadlines.values().any(|it| *it > now).then_some(now + RESET_INTERVAL);
+        let next = schedules.values().filter_map(|it| it.due).min();
+        let is_idle = next.is_none_or(|next| next > now + RESET_INTERVAL);
         tokio::select! {
             () = sleep_until(next) => {}
-            changed = catalog.changed(), if next.is_none() => {
+            changed = catalog.changed(), if is_idle => {
                 if changed.is_err() {
                     return Ok(());
                 }
@@ -81,4 +111,23 @@ fn reset(endpoint: &Endpoint) -> io::Result<()> {
         tracing::info!(container = endpoint.called(), count, "reset connections to a standby");
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_reset_is_repeated_until_it_succeeds() {
+        let start = Instant::now();
+        let mut schedule = Schedule::new(start);
+        schedule.succeeded(start);
+        assert_eq!(schedule.due, Some(start + RESET_INTERVAL));
+
+        let late = start + RESET_PERIOD * 2;
+        schedule.failed(late);
+        assert_eq!(schedule.due, Some(late + RETRY_INTERVAL));
+        schedule.succeeded(late + RETRY_INTERVAL);
+        assert_eq!(schedule.due, None);
+    }
 }
