@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use weft_agent_client::network_options::wants;
 use weft_agent_dns::open_namespace;
 use weft_agent_docker::engine::Snapshot;
@@ -183,27 +183,35 @@ impl MulticastRoutes {
             sleep(NAMESPACE_INTERVAL).await;
         }
         // The socket keeps the namespace alive, so the loop ends if the container exits.
-        if let Some(mut changes) = subscribe(sandbox) {
-            self.update(sandbox).await;
-            while !is_over() && !is_absent() {
-                tokio::select! {
-                    () = changes.next() => self.update(sandbox).await,
-                    () = sleep(END_INTERVAL) => {}
+        let mut changes = subscribe(sandbox).unwrap_or_else(|error| {
+            tracing::warn!(sandbox, %error, "cannot watch a container's routes; polling instead");
+            None
+        });
+        self.update(sandbox).await;
+        while !is_over() && !is_absent() {
+            if let Some(changes) = &mut changes {
+                if timeout(END_INTERVAL, changes.next()).await.is_err() {
+                    continue;
                 }
+            } else {
+                sleep(END_INTERVAL).await;
             }
+            self.update(sandbox).await;
         }
         self.update(sandbox).await;
     }
 }
 
-fn subscribe(sandbox: &str) -> Option<Changes> {
-    let (namespace, runtime) = (open_namespace(sandbox).ok()??, tokio::runtime::Handle::current());
+/// Returns `None` if the namespace does not exist.
+fn subscribe(sandbox: &str) -> Result<Option<Changes>, NetlinkError> {
+    let Some(namespace) = open_namespace(sandbox)? else { return Ok(None) };
+    let runtime = tokio::runtime::Handle::current();
     let listen = || {
         // `visit` may run this closure on another thread.
         let _runtime = runtime.enter();
         Changes::listen()
     };
-    visit(&namespace, listen).ok()?.ok()
+    visit(&namespace, listen)?.map(Some)
 }
 
 /// Lists a sandbox's candidates. Networks with `--multicast` come first, and then the name decides,

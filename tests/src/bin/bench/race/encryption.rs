@@ -1,6 +1,6 @@
 //! The CPU cost of encrypted networks, as a ratio to containers that are routed through WireGuard.
 //!
-//! The kernel must have WireGuard. On other machines, `scripts/guest cost` runs this part in a guest
+//! The kernel must have WireGuard. Otherwise, `scripts/guest cost` runs this part in a guest
 //! whose clock advances by one nanosecond per instruction.
 
 mod tunnels;
