@@ -2,7 +2,8 @@
 //!
 //! The host masquerades such containers' packets to its own address, from which other nodes accept
 //! VXLAN packets. So while the cluster has an unencrypted network, every node needs these firewall
-//! rules, even a node without an endpoint in that network.
+//! rules, even a node without an endpoint in that network. A host whose networks are all encrypted
+//! needs only the rules that keep Weft's containers out of Docker's bridges.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -20,16 +21,16 @@ use crate::firewall::senders::{self, SenderFilter, Senders};
 use crate::kernel::error::NetlinkError;
 use crate::kernel::{address, link};
 
-/// The local address and UDP port of unencrypted tunnels.
+/// The local address of a tunnel, and its UDP port if it is unencrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Target {
     local: IpAddr,
-    port: u16,
+    port: Option<u16>,
 }
 
 impl Target {
-    pub(super) fn of(vxlan: &Vxlan) -> Option<Self> {
-        (vxlan.origin == Origin::Host).then_some(Self { local: vxlan.local, port: vxlan.port })
+    pub(super) fn of(vxlan: &Vxlan) -> Self {
+        Self { local: vxlan.local, port: (vxlan.origin == Origin::Host).then_some(vxlan.port) }
     }
 }
 
@@ -52,7 +53,7 @@ impl Executor {
     /// Blocks containers on the host's bridges from the VXLAN port, even while this host has no
     /// tunnel.
     pub async fn keep_bridge_guard(&mut self, planner: &Planner) {
-        let port = planner.host().vxlan_port;
+        let port = Some(planner.host().vxlan_port);
         self.netfilter.standing_guard = Some(Target { local: planner.local_address(), port });
         self.netfilter.restore_bridge_guard(&mut self.connections, &Observed::default()).await;
     }
@@ -73,11 +74,12 @@ impl Netfilter {
         sockets: &mut Connections,
         observed: &Observed,
     ) {
-        let mut devices = observed.namespaces.values().flat_map(|there| there.vxlans.values());
-        let in_use = || devices.find_map(|device| Target::of(&device.shape));
+        let devices = observed.namespaces.values().flat_map(|there| there.vxlans.values());
+        let in_use = || devices.map(|device| Target::of(&device.shape)).max_by_key(|it| it.port);
         let restored = match self.standing_guard.or_else(in_use) {
+            // Until the agent has read the cluster's state, all rules may still be needed.
+            Some(target) if !self.is_guard_released => self.add_bridge_guard(sockets, target).await,
             Some(target) => self.ensure_bridge_guard(sockets, target).await,
-            // Until the agent has read the cluster's state, the table may still be needed.
             None if !self.is_guard_released => Ok(()),
             None => self.remove_unused_bridge_guard(sockets).await,
         };
@@ -86,7 +88,20 @@ impl Netfilter {
         }
     }
 
-    pub(super) async fn ensure_bridge_guard(
+    /// Installs the rules for a tunnel, but keeps those that other networks may need.
+    pub(super) async fn add_bridge_guard(
+        &mut self,
+        sockets: &mut Connections,
+        target: Target,
+    ) -> Result<(), NetlinkError> {
+        if target.port.is_none() && HostGuard::exists(sockets.outside().await?.1).await? {
+            return Ok(());
+        }
+        let wider = self.standing_guard.filter(|_| target.port.is_none());
+        self.ensure_bridge_guard(sockets, wider.unwrap_or(target)).await
+    }
+
+    async fn ensure_bridge_guard(
         &mut self,
         sockets: &mut Connections,
         target: Target,

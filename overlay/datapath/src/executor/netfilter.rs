@@ -60,8 +60,9 @@ impl Netfilter {
                 let inside = &mut Firewall::open(&network.namespace).await?;
                 let guard = NetworkGuard::read(inside).await?;
                 NetworkGuard { vxlan_port: Some(vxlan.port), ..guard }.apply(inside).await?;
-                if let Some(target) = Target::of(vxlan).filter(|it| batch.guarded != Some(*it)) {
-                    self.ensure_bridge_guard(sockets, target).await?;
+                let target = Target::of(vxlan);
+                if batch.guarded != Some(target) {
+                    self.add_bridge_guard(sockets, target).await?;
                     batch.guarded = Some(target);
                 }
             }

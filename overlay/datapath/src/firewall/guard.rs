@@ -93,7 +93,8 @@ impl NetworkGuard {
 /// The host's table, which blocks hosts that are not members, and the packets from containers
 /// on engines' bridges to the VXLAN port unless they are for another such container.
 pub(crate) struct HostGuard<'a> {
-    pub(crate) port: u16,
+    /// `None` if all networks are encrypted. The table then only protects Docker's bridges.
+    pub(crate) port: Option<u16>,
     /// The names of the host's interfaces.
     pub(crate) links: &'a [&'a str],
     pub(crate) uplink: Option<&'a str>,
@@ -105,16 +106,47 @@ impl HostGuard<'_> {
         reconcile(firewall, &self.table()).await.map(drop)
     }
 
+    pub(crate) async fn exists(firewall: &mut Firewall) -> Result<bool, NetlinkError> {
+        Ok(installed::read(firewall, &TableId::new(Family::Inet, TABLE)).await?.flags.is_some())
+    }
+
     fn table(&self) -> Table {
+        let mut table = Table::new(Family::Inet, TABLE);
+        self.protect_bridges(&mut table);
+        if let Some(port) = self.port {
+            self.protect_port(&mut table, port);
+        }
+        table
+    }
+
+    fn exempt_links(&self) -> impl Iterator<Item = &&str> {
+        self.links.iter().filter(|name| is_exempt(name, self.uplink))
+    }
+
+    /// Docker isolates its user-defined bridge networks only from each other. Their published ports
+    /// stay reachable.
+    fn protect_bridges(&self, table: &mut Table) {
+        const TO_BRIDGES: &str = "to-bridges";
+        let new = Expressions::default;
+        for name in self.exempt_links() {
+            let to = new().link(Meta::OutName, name).verdict(Verdict::Return);
+            table.rule(TO_BRIDGES, &format!("weft to {name}"), to);
+        }
+        table.rule(TO_BRIDGES, "weft to br-*", new().verdict(Verdict::Drop));
+        let direct = new().new_direct_connection().group(Meta::InGroup, Is::Equal, EGRESS_GROUP);
+        let to_bridge = direct.link_prefix(Meta::OutName, "br-").jump(TO_BRIDGES);
+        table.base_chain("forward", Hook::filter(FORWARD_HOOK, 0));
+        table.rule("forward", "weft to bridges", to_bridge);
+    }
+
+    fn protect_port(&self, table: &mut Table, port: u16) {
         const BY_INPUT: &str = "by-input";
         const BY_OUTPUT: &str = "by-output";
-        const TO_BRIDGES: &str = "to-bridges";
-        let (mut table, new) = (Table::new(Family::Inet, TABLE), Expressions::default);
-        for name in self.links.iter().filter(|name| is_exempt(name, self.uplink)) {
+        let new = Expressions::default;
+        for name in self.exempt_links() {
             let (from, to) = (new().link(Meta::InName, name), new().link(Meta::OutName, name));
             table.rule(BY_INPUT, &format!("{FROM}{name}"), from.verdict(Verdict::Accept));
-            table.rule(BY_OUTPUT, &format!("weft to {name}"), to.clone().jump(BY_INPUT));
-            table.rule(TO_BRIDGES, &format!("weft to {name}"), to.verdict(Verdict::Return));
+            table.rule(BY_OUTPUT, &format!("weft to {name}"), to.jump(BY_INPUT));
         }
         for prefix in ENGINE_BRIDGES {
             let from = new().link_prefix(Meta::InName, prefix).counter().verdict(Verdict::Drop);
@@ -123,13 +155,7 @@ impl HostGuard<'_> {
             table.rule(BY_OUTPUT, &format!("weft to {prefix}*"), to);
         }
         table.rule(BY_OUTPUT, "weft to other hosts", new().jump(BY_INPUT));
-        // Docker isolates its user-defined bridge networks only from each other. Their published
-        // ports stay reachable.
-        let direct = new().new_direct_connection().group(Meta::InGroup, Is::Equal, EGRESS_GROUP);
-        let to_bridge = direct.link_prefix(Meta::OutName, "br-").jump(TO_BRIDGES);
-        table.rule(TO_BRIDGES, "weft to br-*", new().verdict(Verdict::Drop));
-        table.rule("forward", "weft to bridges", to_bridge);
-        self.senders.add_to(&mut table);
+        self.senders.add_to(table);
         table.rule(senders::CHAIN, "weft from bridges", new().jump(BY_INPUT));
         // Releases 0.3.0 and 0.4.0 rewrite the input chain if its comments differ from theirs, so a
         // rollback leaves no host blocked.
@@ -137,10 +163,9 @@ impl HostGuard<'_> {
             (INPUT, INPUT_HOOK, "weft senders ", senders::CHAIN),
             ("forward", FORWARD_HOOK, VXLAN_PORT, BY_OUTPUT),
         ] {
-            let to_port = new().destination_port(UDP, self.port).jump(target);
+            let to_port = new().destination_port(UDP, port).jump(target);
             table.base_chain(chain, Hook::filter(number, 0));
-            table.rule(chain, &format!("{comment}{}", self.port), to_port);
+            table.rule(chain, &format!("{comment}{port}"), to_port);
         }
-        table
     }
 }

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use weft_overlay::netlink::Namespace;
 use weft_tests::testbed::router::{forwarded, has_fast_path};
-use weft_tests::testbed::{Sandbox, eventually};
+use weft_tests::testbed::{Sandbox, Testbed, eventually};
 
 use super::fixture::{Fixture, PORT, arrives, exchange, never_arrives, route_by_default, sh, udp};
 
@@ -149,9 +149,23 @@ async fn a_node_without_endpoints_closes_the_vxlan_port_to_its_bridges() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn egress_reaches_the_operators_bridges_but_not_dockers() {
-    let fixture = Fixture::new().await;
-    let container = on_bridge(&fixture, "br-0123456789ab", 1);
-    let machine = on_bridge(&fixture, "br-lan", 2);
+    check_bridges(&Fixture::new().await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn encrypted_networks_do_not_reach_dockers_bridges() {
+    let testbed = Testbed::cluster(1).await;
+    testbed.hosts[0].weft(&["network", "encrypt", "--all"]).done();
+    let fixture = Fixture::on(testbed).await;
+    sh(&fixture.host().namespace, "nft flush ruleset");
+    let is_back = async || sh(&fixture.host().namespace, "nft list tables").find("weft-guard");
+    eventually("the table is repaired", is_back).await;
+    check_bridges(&fixture).await;
+}
+
+async fn check_bridges(fixture: &Fixture) {
+    let container = on_bridge(fixture, "br-0123456789ab", 1);
+    let machine = on_bridge(fixture, "br-lan", 2);
     let [in_container, on_machine] =
         [&container, &machine].map(|to| udp(to.namespace(), "::", PORT));
     let sender = udp(fixture.blue.sandbox.namespace(), "::", 0);
