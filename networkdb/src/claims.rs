@@ -20,6 +20,7 @@ mod acceptor;
 mod claimant;
 mod conflict;
 mod definition_fact;
+mod expiry;
 mod forget;
 mod message;
 mod outcome;

@@ -200,7 +200,7 @@ impl Claims {
         }
         match body {
             ClaimBody::Define { definition, .. } => objection_to_definition(definition, view),
-            ClaimBody::Delete(network) => self.objection_to_delete(*network, view),
+            ClaimBody::Delete(network) => self.objection_to_delete(*network, &[], view),
             ClaimBody::Forget { victims, .. } => self.objection_to_forget(victims, view),
             ClaimBody::Rotate { key, rotation, base, .. } => {
                 rotate::objection(*rotation, *key, *base, view)
@@ -210,10 +210,15 @@ impl Claims {
 
     /// Returns the reason to refuse a network's deletion.
     ///
-    /// Of the nodes that use the network, the refusal lists only this node and nodes that are not
-    /// live. A live peer answers the proposal itself, and this node's copy of that peer's
-    /// attachments may be stale.
-    fn objection_to_delete(&self, network: NetworkId, view: &dyn View) -> Option<Refusal> {
+    /// Of the nodes that use the network, the refusal lists only this node, the `silent` nodes and
+    /// those that are not live. Any other peer answers the proposal itself, and this node's copy of
+    /// that peer's attachments may be stale.
+    pub(super) fn objection_to_delete(
+        &self,
+        network: NetworkId,
+        silent: &[NodeId],
+        view: &dyn View,
+    ) -> Option<Refusal> {
         if view.is_deleted(network) {
             return Some(Refusal::Deleted);
         }
@@ -224,7 +229,9 @@ impl Claims {
             return None;
         }
         let mut nodes = view.attached(network);
-        nodes.retain(|node| *node == self.node || view.standing(*node) != Standing::Live);
+        nodes.retain(|node| {
+            *node == self.node || silent.contains(node) || view.standing(*node) != Standing::Live
+        });
         if view.has_endpoints_here(network) && !nodes.contains(&self.node) {
             nodes.push(self.node);
         }

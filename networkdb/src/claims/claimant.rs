@@ -19,15 +19,19 @@ use super::{Claims, Output, PAUSE, RETRANSMIT};
 
 /// Maximum number of this node's proposals in progress. Further proposals are refused.
 const MAX_OWN: usize = 64;
+/// How many timeouts a proposal can last in a cluster with mesh nodes.
+const TIMEOUTS_MAX: u32 = 3;
 
 /// A cluster-wide change that this node has proposed, and whose outcome is not known yet.
 #[derive(Debug)]
 pub(super) struct Own {
     pub(super) body: ClaimBody,
     pub(super) deadline: Instant,
+    /// The latest time to which mesh nodes can postpone `deadline`.
+    pub(super) limit: Instant,
     refused: u32,
     /// Whether any attempt of this proposal was sent to a peer.
-    asked: bool,
+    pub(super) asked: bool,
     pub(super) phase: Phase,
 }
 
@@ -43,7 +47,8 @@ pub(super) enum Phase {
 /// The state of one attempt to get a proposal accepted. Each retry is a new attempt.
 #[derive(Debug)]
 pub(super) struct Proposed {
-    number: u64,
+    pub(super) number: u64,
+    pub(super) since: Instant,
     round: u32,
     pub(super) resend_at: Instant,
     backoff: Duration,
@@ -76,7 +81,12 @@ impl Proposed {
         required
     }
 
-    fn unanswered(&self, node: NodeId, body: &ClaimBody, view: &dyn View) -> BTreeSet<NodeId> {
+    pub(super) fn unanswered(
+        &self,
+        node: NodeId,
+        body: &ClaimBody,
+        view: &dyn View,
+    ) -> BTreeSet<NodeId> {
         let mut required = self.required(node, body, view);
         required.retain(|member| !self.has_answered(*member, body));
         required
@@ -117,9 +127,9 @@ impl Claims {
         }
         let is_rotation = matches!(body, ClaimBody::Rotate { .. });
         let until = view.next_rotation_at().filter(|_| is_rotation).map_or(now, |at| at.max(now));
-        let deadline = until + self.timeout;
+        let (deadline, limit) = (until + self.timeout, until + self.timeout * TIMEOUTS_MAX);
         let phase = Phase::Backoff { until, node: self.node, what: String::new() };
-        self.own.insert(id.number, Own { body, deadline, refused: 0, asked: false, phase });
+        self.own.insert(id.number, Own { body, deadline, limit, refused: 0, asked: false, phase });
         if until == now {
             self.propose(id.number, id.number, view, now);
         }
@@ -184,6 +194,7 @@ impl Claims {
         self.bar(&body);
         let proposed = Proposed {
             number,
+            since: now,
             round: 0,
             resend_at: now + RETRANSMIT,
             backoff: RETRANSMIT,
@@ -216,7 +227,7 @@ impl Claims {
         }
     }
 
-    fn complete(&mut self, ticket: u64, claim: ClaimId, body: ClaimBody) {
+    pub(super) fn complete(&mut self, ticket: u64, claim: ClaimId, body: ClaimBody) {
         self.outputs.push_back(Output::Persist(record::remove_own(claim.number)));
         self.put_fact(&body);
         let asked = self.own.remove(&ticket).is_some_and(|own| own.asked);
@@ -299,7 +310,7 @@ impl Claims {
 
     /// Withdraws a proposal that a peer refused. Depending on the refusal, the proposal then
     /// returns the existing network of the same name, fails, or is retried later.
-    fn refused(&mut self, ticket: u64, refusal: Refusal, view: &dyn View, now: Instant) {
+    pub(super) fn refused(&mut self, ticket: u64, refusal: Refusal, view: &dyn View, now: Instant) {
         self.withdraw(ticket);
         let Some(own) = self.own.get(&ticket) else { return };
         let outcome = match (&own.body, refusal) {
@@ -377,7 +388,7 @@ impl Claims {
 
     /// Withdraws the current attempt of a proposal: first on disk, then at all nodes that it was
     /// sent to.
-    fn withdraw(&mut self, ticket: u64) {
+    pub(super) fn withdraw(&mut self, ticket: u64) {
         let node = self.node;
         let Some((body, proposed)) = self.attempt(ticket) else { return };
         let (body, number) = (body.clone(), proposed.number);
@@ -409,7 +420,7 @@ impl Claims {
         for ticket in self.tickets() {
             let Some(own) = self.own.get(&ticket) else { continue };
             if own.deadline <= now {
-                self.expire(ticket, view);
+                self.expire(ticket, view, now);
                 continue;
             }
             match &own.phase {
@@ -439,32 +450,6 @@ impl Claims {
         let claim = ClaimId { node, number: proposed.number };
         let message = Message::Propose { claim, round: proposed.round, body };
         self.ask(ticket, again, &message);
-    }
-
-    fn expire(&mut self, ticket: u64, view: &dyn View) {
-        let node = self.node;
-        let missing =
-            self.attempt(ticket).map(|(body, proposed)| proposed.unanswered(node, body, view));
-        if let Some((body, proposed)) = self.attempt(ticket) {
-            let (body, claim) = (body.clone(), ClaimId { node, number: proposed.number });
-            // A silent mesh node counts as failed, even if it keeps refuting that (ADR 101).
-            if !forget::needs_everyone(&body)
-                && missing.as_ref().is_some_and(|all| {
-                    !all.is_empty() && all.iter().all(|it| view.is_mesh_node(*it))
-                })
-                && self.fact_against(&body, view).is_none()
-            {
-                return self.complete(ticket, claim, body);
-            }
-        }
-        self.withdraw(ticket);
-        let Some(own) = self.own.remove(&ticket) else { return };
-        let error = match (missing, own.phase) {
-            (Some(missing), _) => ClaimError::Unanswered { members: missing.into_iter().collect() },
-            (None, Phase::Backoff { node, what, .. }) => ClaimError::Contended { node, what },
-            (None, Phase::Proposed(_)) => ClaimError::Unanswered { members: Vec::new() },
-        };
-        self.decide(ticket, Outcome::Refused(error), own.asked);
     }
 
     /// Withdraws this node's proposals and refuses new ones, because this node is leaving the
@@ -518,7 +503,7 @@ impl Claims {
         }
     }
 
-    fn claim(&self, number: u64) -> ClaimId {
+    pub(super) fn claim(&self, number: u64) -> ClaimId {
         ClaimId { node: self.node, number }
     }
 
@@ -530,7 +515,7 @@ impl Claims {
         self.send_all(members, propose);
     }
 
-    fn decide(&mut self, ticket: u64, outcome: Outcome, asked: bool) {
+    pub(super) fn decide(&mut self, ticket: u64, outcome: Outcome, asked: bool) {
         let id = self.claim(ticket);
         self.outputs.push_back(Output::Decided { id, outcome, asked });
     }

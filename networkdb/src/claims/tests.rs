@@ -10,6 +10,7 @@ mod crashes;
 mod definitions;
 mod deletes;
 mod forgets;
+mod mesh;
 mod messages;
 mod partitions;
 mod property;
