@@ -160,6 +160,8 @@ pub struct Ipam {
     is_paused: bool,
     /// Live members other than this node.
     alive: BTreeSet<NodeId>,
+    /// See [`Ipam::set_unreliable`].
+    unreliable: BTreeSet<NodeId>,
     boot: u64,
     serial: u64,
     stamp: u64,
@@ -234,6 +236,12 @@ impl Ipam {
             Message::Farewell { id, yours } => self.on_farewell(from, id, &yours, now),
         }
         Some(())
+    }
+
+    /// Sets the members that get ranges without asking only if no other member can take them.
+    #[doc(hidden)]
+    pub fn set_unreliable(&mut self, nodes: BTreeSet<NodeId>) {
+        self.unreliable = nodes;
     }
 
     /// Sets the live members. The list may or may not include this node.

@@ -577,6 +577,8 @@ impl Node {
     fn update_ipam_members(&mut self, now: Instant) {
         let live = self.db.members().filter(|member| member.state.is_live());
         let alive: Vec<_> = live.map(|member| member.id).collect();
+        let mesh_nodes = crate::mesh::members(self).map(|member| member.id).collect();
+        self.ipam.set_unreliable(mesh_nodes);
         self.ipam.on_members(&alive, now);
     }
 }

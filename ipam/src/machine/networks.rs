@@ -175,7 +175,9 @@ impl Ipam {
     fn transfer_initial_ranges(&mut self, space: Space, dynamic: (u128, u128), now: Instant) {
         let stays = |node: &NodeId| !self.leaves(*node);
         let mut members: Vec<_> = self.alive.iter().copied().filter(stays).collect();
-        members.shared_sort_by_key(|&node| (self.weight(&space, node), node));
+        members.shared_sort_by_key(|&node| {
+            (self.unreliable.contains(&node), self.weight(&space, node), node)
+        });
         let size = self.shares(space, &[dynamic]).reserve();
         for to in members.into_iter().take(INITIAL_RECEIVERS) {
             if let Some(piece) = self.piece_of_size(space, &[dynamic], size) {

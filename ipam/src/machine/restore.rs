@@ -39,6 +39,7 @@ impl Ipam {
             takeover_version: 1 + super::inherit::LEAP,
             is_paused: false,
             alive: BTreeSet::new(),
+            unreliable: BTreeSet::new(),
             final_leave_sent: BTreeSet::new(),
             departing: SortedMap::new(),
             boot: 0,

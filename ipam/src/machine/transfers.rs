@@ -66,7 +66,9 @@ impl Ipam {
     pub(super) fn hand_over(&mut self, space: Space, now: Instant) {
         // Prefer a receiver that is not leaving the cluster itself. If all peers are leaving, the
         // chosen peer passes the ranges on in its own handover.
-        let order = |&node: &NodeId| (!self.leaves(node), self.weight(&space, node), node);
+        let order = |&node: &NodeId| {
+            (!self.leaves(node), !self.unreliable.contains(&node), self.weight(&space, node), node)
+        };
         let stays = |node: &NodeId| !self.has_handed_over(*node);
         let successor = self.alive.iter().copied().filter(stays).max_by_key(order);
         let (Some(successor), Some(pool)) = (successor, self.pools.get(&space)) else { return };
