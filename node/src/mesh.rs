@@ -98,6 +98,7 @@ pub struct Settings {
 struct Introduced {
     contact: Contact,
     /// The cluster key that authenticated the introduction. Its retirement ends the entry.
+    /// See also [`preshared_key`].
     key: Fingerprint,
     expires: Instant,
 }
@@ -181,9 +182,14 @@ pub fn return_key(node: &mut Node) {
     }
 }
 
-/// Returns WireGuard's pre-shared key.
-pub fn preshared_key(node: &Node) -> [u8; 32] {
-    node.mesh.lent.as_ref().unwrap_or(node.db().key_ring().primary().1).tunnel_secret()
+/// Returns WireGuard's pre-shared key for the peer of a mesh pair.
+///
+/// After an introduction, it derives from the cluster key that both ends have proved to have. If
+/// one end has missed a rotation, it then receives the primary key in the tunnel.
+pub(crate) fn preshared_key(node: &Node, peer: NodeId) -> [u8; 32] {
+    let db = node.db();
+    let shared = node.mesh.introduced.get(&peer).and_then(|it| find_key(db, it.key));
+    node.mesh.lent.as_ref().or(shared).unwrap_or(db.key_ring().primary().1).tunnel_secret()
 }
 
 /// Returns whether a network works on a mesh node. Weft cannot tell for a third-party driver,
@@ -272,7 +278,11 @@ fn introduced(node: &Node) -> impl Iterator<Item = &Contact> {
 }
 
 fn has_key(db: &NetworkDb, key: Fingerprint) -> bool {
-    db.key_ring().to_call_with().any(|(_, known)| known.fingerprint() == key)
+    find_key(db, key).is_some()
+}
+
+fn find_key(db: &NetworkDb, key: Fingerprint) -> Option<&Key> {
+    db.key_ring().to_call_with().map(|(_, known)| known).find(|known| known.fingerprint() == key)
 }
 
 fn contacts(node: &Node) -> Vec<Contact> {

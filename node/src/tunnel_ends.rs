@@ -273,7 +273,7 @@ pub fn encrypted_peers(node: &Node) -> BTreeMap<PublicKey, Peer> {
         MemberState::Left | MemberState::Forgotten => None,
     };
     let own = node.db().member(node.id()).map(|own| own.addr.ip());
-    let preshared = Secret::from_bytes(mesh::preshared_key(node));
+    let preshared = Secret::from_bytes(node.db().key_ring().primary().1.tunnel_secret());
     let mut ends: SortedMap<IpAddr, (u8, EncryptedEnd, SocketAddr)> = SortedMap::new();
     let rank = |(absence, end, _): &(u8, EncryptedEnd, SocketAddr)| (*absence, Reverse(end.told));
     let is_direct = |ip| own.is_none_or(|own| own != ip && !is_mesh_pair(own, ip));
@@ -293,10 +293,12 @@ pub fn encrypted_peers(node: &Node) -> BTreeMap<PublicKey, Peer> {
     let peer = |(vtep, (_, end, endpoint)): (IpAddr, (u8, EncryptedEnd, SocketAddr))| {
         (PublicKey::from_bytes(end.key), Peer { vtep, endpoint, preshared: preshared.clone() })
     };
-    let paired = mesh::peers(node).into_iter().map(|MeshPeer { key, address, port, .. }| {
-        let (endpoint, preshared) = (SocketAddr::new(address, port), preshared.clone());
-        (PublicKey::from_bytes(key), Peer { vtep: address, endpoint, preshared })
-    });
+    let paired =
+        mesh::peers(node).into_iter().map(|MeshPeer { node: id, key, address, port, .. }| {
+            let endpoint = SocketAddr::new(address, port);
+            let preshared = Secret::from_bytes(mesh::preshared_key(node, id));
+            (PublicKey::from_bytes(key), Peer { vtep: address, endpoint, preshared })
+        });
     // A node that has become a mesh node is introduced before its member record changes.
     ends.into_iter().map(peer).chain(paired).collect()
 }

@@ -1,7 +1,7 @@
 //! The database's rules for mesh nodes (ADR 101), and its part of their introductions.
 //!
-//! A mesh node's streams run inside WireGuard, which needs the current cluster key and a peer
-//! entry. A node that lacks either must get the key ring, or learn of its removal, without them.
+//! A mesh node's streams run inside WireGuard. A removed node gets no tunnel, and so must learn of
+//! its removal without a stream.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -10,9 +10,7 @@ use weft_api::NodeId;
 use weft_api::mesh::{is_mesh_address, is_mesh_pair};
 
 use crate::db::{Joining, NetworkDb};
-use crate::keys::KeysMessage;
 use crate::output::{RolledBackBy, StreamId};
-use crate::wire::codec;
 
 /// How long a starting node waits for the records of a peer in a mesh pair.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
@@ -52,28 +50,6 @@ impl NetworkDb {
     pub fn is_in_contact(&self, node: NodeId) -> bool {
         let is_alive = self.member(node).is_some_and(|it| it.state == crate::MemberState::Alive);
         is_alive && !self.membership.roster().is_unheard(node)
-    }
-
-    /// Encodes the key ring for a peer. Returns `None` if no key was ever rotated, and during an
-    /// eviction, because the evicted host can claim any node id.
-    pub fn export_key_ring(&self) -> Option<Vec<u8>> {
-        if self.keyring.is_unrotated() || self.unfinished_eviction().is_some() {
-            return None;
-        }
-        let Ok(bytes) = codec::encode(&self.keyring.message()) else { return None };
-        Some(bytes)
-    }
-
-    /// Merges a peer's result of [`Self::export_key_ring`], unless a retirement separates the two
-    /// rings (ADR 75).
-    pub fn import_key_ring(&mut self, bytes: &[u8], now: Instant) {
-        let Ok(message @ KeysMessage::Ring { .. }) = codec::decode(bytes) else {
-            return self.counters.undecodable += 1;
-        };
-        if !self.lockout.separates(&self.keyring, &message) {
-            self.on_keys_message(None, message, now);
-            self.settle(now);
-        }
     }
 
     /// Handles a peer's report that this node was removed. As in a handshake, a removed node cannot

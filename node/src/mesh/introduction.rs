@@ -3,8 +3,8 @@
 //!
 //! Both messages are JSON, and readers ignore unknown keys. An introduction changes no membership:
 //! the handshake follows inside the tunnel, so a node without a tunnel never becomes a member.
+//! Only that handshake passes on cluster keys, so the same rules apply as to a direct node.
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -28,16 +28,6 @@ pub const LIFETIME: Duration = Duration::from_secs(60);
 /// The number of members that a refusal names.
 pub const NAMED_MAX: usize = 16;
 
-/// An encoded key ring.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Keys(Vec<u8>);
-
-impl fmt::Debug for Keys {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Keys(..)")
-    }
-}
-
 /// The dialling node's message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
@@ -45,8 +35,6 @@ pub struct Request {
     pub sender: Option<Contact>,
     /// Where the sender has reached the receiver.
     pub dialled: Destination,
-    /// The sender's key ring, in case the receiver has missed a rotation.
-    pub keys: Option<Keys>,
     /// An earlier introduction has not repaired the tunnel, so both ends re-create their peer.
     pub resets: bool,
 }
@@ -88,8 +76,6 @@ pub struct Reply {
     pub responder: Contact,
     /// The WireGuard port at the dialled address, or the refusal.
     pub verdict: Result<u16, Refusal>,
-    /// The responder's key ring, in case the sender has missed a rotation.
-    pub keys: Option<Keys>,
     /// Whether the cluster encrypts new networks by default. The caller sets it.
     pub encrypts: bool,
 }
@@ -107,20 +93,19 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 impl Request {
     /// Returns the request of a host that is not a node yet.
     pub const fn inquiry(dialled: Destination) -> Self {
-        Self { sender: None, dialled, keys: None, resets: false }
+        Self { sender: None, dialled, resets: false }
     }
 
     /// Returns this node's request for a stream that `key` has authenticated. Returns `None` if
     /// this node has no WireGuard key yet, or has retired `key` since the handshake.
     pub fn of(node: &Node, dialled: Destination, key: Fingerprint) -> Option<Self> {
         let sender = own_contact(node).filter(|_| has_key(node.db(), key))?;
-        let keys = node.db().export_key_ring().map(Keys);
-        Some(Self { sender: Some(sender), dialled, keys, resets: false })
+        Some(Self { sender: Some(sender), dialled, resets: false })
     }
 
     /// Returns the request of a node whose keys the cluster has retired.
     pub fn of_locked_out(node: &Node, dialled: Destination) -> Option<Self> {
-        Some(Self { sender: Some(own_contact(node)?), dialled, keys: None, resets: true })
+        Some(Self { sender: Some(own_contact(node)?), dialled, resets: true })
     }
 }
 
@@ -139,20 +124,24 @@ pub fn handle_request(
     };
     let verdict = verdict.map(|()| endpoints::port_at(node, &responder, &request.dialled));
     let (Ok(_), Some(sender)) = (&verdict, &request.sender) else {
-        return Some(Reply { responder, verdict, keys: None, encrypts: false });
+        return Some(Reply { responder, verdict, encrypts: false });
     };
-    if let Some(Keys(ring)) = request.keys.as_ref().filter(|_| is_member(node, sender.node)) {
-        node.with_db(now, |db| db.import_key_ring(ring, now));
-    }
     add(node, sender, key, now);
     node.mesh.links.entry(sender.node).or_default().epoch += u64::from(request.resets);
-    // Only an operator's choice of a private address shows that mesh nodes can depend on it.
-    let is_routine = request.dialled.address == responder.address && is_member(node, sender.node);
-    if !is_routine || request.dialled.name.is_some() {
+    if reveals_address(node, &responder, sender, &request.dialled) {
         endpoints::note_dialled(node, &responder, &request.dialled, now);
     }
-    let keys = node.db().export_key_ring().filter(|_| has_key(node.db(), key)).map(Keys);
-    Some(Reply { responder: own_contact(node)?, verdict, keys, encrypts: false })
+    Some(Reply { responder: own_contact(node)?, verdict, encrypts: false })
+}
+
+/// Returns whether an operator has chosen the dialled address or name, so that mesh nodes can
+/// depend on it. A member's repair only repeats a published address, and during an eviction the
+/// sender may be the evicted host.
+fn reveals_address(node: &Node, own: &Contact, sender: &Contact, dialled: &Destination) -> bool {
+    let is_published = dialled.address == own.address
+        || endpoints::own_destinations(node).iter().any(|it| it.address == dialled.address);
+    let is_repair = is_published && dialled.name.is_none() && is_member(node, sender.node);
+    !is_repair && node.db().unfinished_eviction().is_none()
 }
 
 /// Handles the reply to `request`, from a stream that `key` has authenticated.
@@ -162,7 +151,7 @@ pub fn handle_request(
 pub fn handle_reply(
     node: &mut Node,
     request: &Request,
-    Reply { responder, verdict, keys, .. }: &Reply,
+    Reply { responder, verdict, .. }: &Reply,
     key: Fingerprint,
     now: Instant,
 ) -> Result<(), Refusal> {
@@ -176,9 +165,6 @@ pub fn handle_reply(
         node.with_db(now, |db| db.handle_removal_report(responder.node, responder.address));
     }
     let port = verdict.clone()?;
-    if let Some(Keys(ring)) = keys {
-        node.with_db(now, |db| db.import_key_ring(ring, now));
-    }
     check_room(node, responder.node)?;
     add(node, responder, key, now);
     endpoints::note_name(node, &request.dialled);

@@ -11,6 +11,9 @@ const FIRST_DELAY: Duration = Duration::from_secs(2);
 const SECOND_DELAY: Duration = Duration::from_secs(6);
 /// The delay doubles up to this value.
 const LONGEST_DELAY: Duration = Duration::from_secs(15);
+/// The distance between resets doubles up to this many introductions. A reset also interrupts a
+/// relayed path, which may work for ever while a firewall blocks the direct one.
+const RESET_DISTANCE_MAX: u32 = 32;
 /// The number of introductions that run at once.
 pub const CONCURRENT_MAX: usize = 8;
 
@@ -28,8 +31,8 @@ struct Silence {
     /// `None` while an introduction runs.
     due: Option<Instant>,
     delay: Duration,
-    /// Whether the peer has accepted the last introduction.
-    was_accepted: bool,
+    /// How many introductions in a row the peer has accepted.
+    accepted: u32,
 }
 
 /// The peers whose tunnels are silent.
@@ -42,11 +45,7 @@ impl Schedule {
         self.0.retain(|node, it| silent.contains(node) || it.due.is_none());
         for node in silent {
             let due = Some(now + FIRST_DELAY);
-            self.0.entry(*node).or_insert(Silence {
-                due,
-                delay: SECOND_DELAY,
-                was_accepted: false,
-            });
+            self.0.entry(*node).or_insert(Silence { due, delay: SECOND_DELAY, accepted: 0 });
         }
     }
 
@@ -58,16 +57,18 @@ impl Schedule {
         let due = self.0.iter_mut().filter(|(_, it)| it.due.is_some_and(|due| due <= now));
         let (node, silence) = due.min_by_key(|(_, it)| it.due)?;
         silence.due = None;
-        Some(Attempt { node: *node, resets: silence.was_accepted })
+        let count = silence.accepted;
+        let resets = count.is_power_of_two() || (count > 0 && count % RESET_DISTANCE_MAX == 0);
+        Some(Attempt { node: *node, resets })
     }
 
     /// Records whether the peer has accepted an introduction.
     pub fn handle_result(&mut self, node: NodeId, was_accepted: bool, now: Instant) {
         let Some(silence) = self.0.get_mut(&node) else { return };
+        let accepted = if was_accepted { silence.accepted.wrapping_add(1) } else { 0 };
         // If the peer has just become reachable, a reset may be needed soon.
-        let is_new = was_accepted && !silence.was_accepted;
-        let delay = if is_new { SECOND_DELAY } else { silence.delay };
+        let delay = if accepted == 1 { SECOND_DELAY } else { silence.delay };
         *silence =
-            Silence { due: Some(now + delay), delay: LONGEST_DELAY.min(delay * 2), was_accepted };
+            Silence { due: Some(now + delay), delay: LONGEST_DELAY.min(delay * 2), accepted };
     }
 }

@@ -11,6 +11,7 @@ use weft_networkdb::{Key, KeyRing, StreamId, StreamInput};
 use weft_node::mesh::endpoints::Destination;
 use weft_node::mesh::introduction::{self, Refusal, Request};
 use weft_node::{Effect, Node, NodeConfig, mesh, tunnel_ends};
+use weft_planner::wireguard::PublicKey;
 
 const STEP: Duration = Duration::from_millis(50);
 const WIREGUARD_PORT: u16 = 51820;
@@ -21,6 +22,8 @@ pub(crate) struct Host {
     /// The effects other than writes and packets.
     pub(crate) effects: Vec<Effect>,
     pub(crate) is_offline: bool,
+    /// The source of the host's streams, if they bypass WireGuard.
+    pub(crate) bypass: Option<SocketAddr>,
 }
 
 type End = (usize, StreamId);
@@ -92,7 +95,8 @@ impl Cluster {
         let settings =
             mesh::Settings { key: key(host), port: WIREGUARD_PORT, ..Default::default() };
         mesh::configure(&mut node, settings);
-        self.hosts.push(Host { node, address, effects: Vec::new(), is_offline: false });
+        let effects = Vec::new();
+        self.hosts.push(Host { node, address, effects, is_offline: false, bypass: None });
         host
     }
 
@@ -112,37 +116,41 @@ impl Cluster {
         Request::of(node, dialled, node.db().key_ring().primary().1.fingerprint()).unwrap()
     }
 
-    /// Runs an introduction on a stream with the sender's primary key.
+    /// Runs an introduction on a stream with the first of the sender's keys that the receiver has.
     pub(crate) fn introduce(&mut self, from: usize, to: usize) -> Result<(), Refusal> {
         self.exchange(from, to, &self.request(from, to)).expect("the receiver accepts the key")
     }
 
-    /// Returns `None` if the receiver does not have the sender's primary key.
+    /// Returns `None` if the receiver has none of the sender's keys.
     pub(crate) fn exchange(
         &mut self,
         from: usize,
         to: usize,
         request: &Request,
     ) -> Option<Result<(), Refusal>> {
-        let key = self.hosts[from].node.db().key_ring().primary().1.fingerprint();
+        let [own, other] = [from, to].map(|host| self.hosts[host].node.db().key_ring());
+        let key = own.iter().find(|(_, key)| other.contains(key))?.1.fingerprint();
         let received = introduction::decode(&introduction::encode(request)).unwrap();
         let reply =
             introduction::handle_request(&mut self.hosts[to].node, &received, key, self.now)?;
         let reply: introduction::Reply =
             introduction::decode(&introduction::encode(&reply)).unwrap();
-        assert!(reply.verdict.is_ok() || reply.keys.is_none(), "a refusal has keys");
         let sender = &mut self.hosts[from].node;
         let result = introduction::handle_reply(sender, request, &reply, key, self.now);
         Some(result.map(|()| introduction::greet(sender, &reply.responder, self.now)))
     }
 
     pub(crate) fn has_tunnel(&self, one: usize, other: usize) -> bool {
-        let knows = |host: usize, peer: usize| {
-            let wanted = (self.hosts[peer].address.ip(), key(peer));
-            mesh::peers(&self.hosts[host].node).iter().any(|it| (it.address, it.key) == wanted)
+        let preshared = |host: usize, peer: usize| {
+            let mut all = tunnel_ends::encrypted_peers(&self.hosts[host].node);
+            let found = all.remove(&PublicKey::from_bytes(key(peer)));
+            found.filter(|it| it.vtep == self.hosts[peer].address.ip()).map(|it| it.preshared)
         };
-        let preshared = |host: usize| mesh::preshared_key(&self.hosts[host].node);
-        knows(one, other) && knows(other, one) && preshared(one) == preshared(other)
+        preshared(one, other).is_some_and(|key| preshared(other, one) == Some(key))
+    }
+
+    pub(crate) fn has_key(&self, host: usize, key: &Key) -> bool {
+        self.hosts[host].node.db().key_ring().contains(key)
     }
 
     fn route(&self, from: usize, to: SocketAddr) -> Option<usize> {
@@ -150,8 +158,9 @@ impl Cluster {
         let is_cut = self.hosts[from].is_offline
             || self.hosts[peer].is_offline
             || self.cuts.iter().any(|cut| cut.contains(&from) && cut.contains(&peer));
+        let bypasses = self.hosts[from].bypass.is_some();
         let is_direct = !is_mesh_pair(self.hosts[from].address.ip(), to.ip());
-        (!is_cut && (is_direct || self.has_tunnel(from, peer))).then_some(peer)
+        (!is_cut && (is_direct || bypasses || self.has_tunnel(from, peer))).then_some(peer)
     }
 
     pub(crate) fn run_for(&mut self, seconds: u64) {
@@ -197,6 +206,7 @@ impl Cluster {
                     return self.input(host, StreamInput::Failed { stream, reason });
                 };
                 self.accepted += 1;
+                let from = self.hosts[host].bypass.unwrap_or(from);
                 let accepted = StreamId::accepted(self.accepted);
                 self.streams.push([(host, stream), (peer, accepted)]);
                 self.input(peer, StreamInput::Accepted { stream: accepted, from });

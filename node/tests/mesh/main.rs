@@ -9,6 +9,7 @@ use std::time::Duration;
 use cluster::{Cluster, destination, id};
 use weft_api::mesh::{Family, mesh_address};
 use weft_api::{Boot, NodeId};
+use weft_ipam::{BlockPool, ClusterPools};
 use weft_networkdb::{EvictionStep, Key, MemberState, Outcome, Reach, RolledBackBy};
 use weft_node::Effect;
 use weft_node::mesh::introduction::{LIFETIME, Refusal, Request, STRANGERS_MAX};
@@ -24,11 +25,15 @@ fn take_offline(cluster: &mut Cluster, host: usize) {
     cluster.run_for(20);
 }
 
+fn new_key() -> Key {
+    Key::from_bytes([9; 32])
+}
+
 /// Rotates the key with the nodes that answer. Returns whether that has succeeded within 15 s.
 fn rotate(cluster: &mut Cluster, host: usize, reach: Reach) -> bool {
     let now = cluster.now;
     let node = &mut cluster.hosts[host].node;
-    node.with_db(now, |db| db.rotate_key(Key::from_bytes([9; 32]), reach, now));
+    node.with_db(now, |db| db.rotate_key(new_key(), reach, now));
     cluster.run_for(15);
     let is_rotation =
         |it: &Effect| matches!(it, Effect::Claim { outcome: Outcome::Rotated(_), .. });
@@ -71,22 +76,84 @@ fn a_node_without_a_tunnel_never_becomes_a_member_and_expires() {
 
 #[test]
 fn an_introduction_repairs_a_rotation_that_either_end_has_missed() {
-    for (absent, rotator) in [(2, 1), (0, 2)] {
+    for (absent, rotator, sender) in [(2, 1, 2), (2, 1, 0), (0, 2, 2), (0, 2, 0)] {
         let mut cluster = Cluster::of(2);
         let home = cluster.join_mesh_node();
+        cluster.run_for(LIFETIME.as_secs());
         take_offline(&mut cluster, absent);
         assert!(rotate(&mut cluster, rotator, Reach::Present));
         cluster.hosts[absent].is_offline = false;
         cluster.cuts.push([0, 1]);
         cluster.run_for(10);
         assert!(!cluster.has_tunnel(0, home));
-        // The stream uses the key that both ends have.
-        let (sender, receiver) = (absent, 2 - absent);
-        cluster.introduce(sender, receiver).unwrap();
-        cluster.run_for(10);
-        assert!(cluster.has_tunnel(0, home));
-        assert_eq!(state(&cluster, 0, home), Some(MemberState::Alive));
+        cluster.introduce(sender, 2 - sender).unwrap();
+        for seconds in [10, LIFETIME.as_secs()] {
+            cluster.run_for(seconds);
+            assert!(cluster.has_tunnel(0, home) && cluster.has_key(absent, &new_key()));
+            assert_eq!(state(&cluster, 0, home), Some(MemberState::Alive));
+        }
     }
+}
+
+#[test]
+fn a_host_with_the_old_key_gets_the_new_one_only_as_a_member() {
+    let mut cluster = Cluster::of(2);
+    assert!(rotate(&mut cluster, 0, Reach::Everyone));
+    let home = cluster.add_mesh_node();
+    cluster.cuts.push([0, home]);
+    cluster.join(home);
+    cluster.introduce(home, 0).unwrap();
+    cluster.run_for(5);
+    assert!(state(&cluster, 0, home).is_none() && !cluster.has_key(home, &new_key()));
+
+    cluster.cuts.clear();
+    cluster.join(home);
+    cluster.run_for(5);
+    assert!(state(&cluster, 0, home).is_some() && cluster.has_key(home, &new_key()));
+}
+
+#[test]
+fn a_removed_host_gets_no_key_from_a_mesh_node_that_dials_it() {
+    let mut cluster = Cluster::of(3);
+    let home = cluster.join_mesh_node();
+    take_offline(&mut cluster, 2);
+    let now = cluster.now;
+    for host in [0, 1, home] {
+        cluster.hosts[host].node.with_db(now, |db| db.record_removal(id(2), now));
+    }
+    assert!(rotate(&mut cluster, 0, Reach::Present));
+    assert!(cluster.introduce(home, 2).is_err());
+    assert!(!cluster.has_key(2, &new_key()) && !cluster.has_tunnel(home, 2));
+}
+
+#[test]
+fn a_hello_that_bypasses_the_tunnel_is_refused() {
+    let mut cluster = Cluster::of(1);
+    let home = cluster.add_mesh_node();
+    cluster.hosts[home].bypass = Some(destination("203.0.113.9").address);
+    cluster.join(home);
+    cluster.introduce(home, 0).unwrap();
+    cluster.run_for(10);
+    assert_eq!(state(&cluster, 0, home), None);
+}
+
+#[test]
+fn a_direct_node_that_leaves_gives_its_ranges_to_a_direct_node() {
+    let mut cluster = Cluster::of(2);
+    let blocks = |pool: &str, block_prefix| BlockPool { pool: pool.parse().unwrap(), block_prefix };
+    let (default4, default6) = (blocks("10.0.0.0/8", 24), blocks("fd00::/48", 64));
+    let (pools, now) = (ClusterPools { vnis: 1..=100_000, default4, default6 }, cluster.now);
+    cluster.hosts[0].node.found_cluster(&pools, now);
+    let homes = [(); 4].map(|()| id(cluster.join_mesh_node()));
+    let owned_by_homes = |cluster: &Cluster| -> u128 {
+        let all = cluster.hosts[1].node.ipam().holdings().into_iter();
+        all.filter(|it| homes.contains(&it.owner)).map(|it| it.owned).sum()
+    };
+    let (before, now) = (owned_by_homes(&cluster), cluster.now);
+    cluster.hosts[0].node.leave(now);
+    cluster.run_for(10);
+    assert!(cluster.hosts[1].node.ipam().holdings().iter().all(|it| it.owner != id(0)));
+    assert_eq!(owned_by_homes(&cluster), before);
 }
 
 #[test]
@@ -121,11 +188,14 @@ fn an_evicted_host_gets_no_key_and_no_tunnel_under_any_id() {
         assert_eq!(cluster.introduce(host, 0), Err(Refusal::Evicting));
     }
     // The evicted host knows the public record of a node that remains.
-    let forged = cluster.request(remaining, 0);
+    let dialled = destination("203.0.113.66");
+    let forged = Request { dialled, ..cluster.request(remaining, 0) };
     let old_key = Key::from_bytes([3; 32]).fingerprint();
     let node = &mut cluster.hosts[0].node;
-    let reply = mesh::introduction::handle_request(node, &forged, old_key, cluster.now).unwrap();
-    assert_eq!(reply.keys, None);
+    let published = endpoints::own_destinations(node);
+    mesh::introduction::handle_request(node, &forged, old_key, cluster.now).unwrap();
+    assert_eq!(endpoints::own_destinations(node), published);
+    assert!([evicted, before, during].iter().all(|host| !cluster.has_key(*host, &new_key())));
 
     let now = cluster.now;
     cluster.hosts[0].node.with_db(now, |db| db.retire_key(old_key, Reach::Present, now)).unwrap();
@@ -194,6 +264,26 @@ fn a_member_publishes_the_public_address_at_which_it_was_dialled() {
     let public = seen.candidates.iter().find(|it| it.endpoint.to_string() == "203.0.113.9:51820");
     assert_eq!(public.map(|it| it.kind), Some(CandidateKind::Public), "{seen:?}");
     assert_eq!(seen.candidates.len(), 3, "two dialled addresses, and the advertised one");
+}
+
+#[test]
+fn repairs_at_changing_interface_addresses_keep_the_dialled_address() {
+    let mut cluster = Cluster::of(1);
+    let (home, public) = (cluster.join_mesh_node(), destination("203.0.113.9"));
+    let dial = |cluster: &mut Cluster, dialled| {
+        let request = Request { dialled, ..cluster.request(home, 0) };
+        cluster.exchange(home, 0, &request).unwrap().unwrap();
+    };
+    dial(&mut cluster, public.clone());
+    for own in ["2001:db8::1", "2001:db8::2"].map(destination) {
+        endpoints::set_local_addresses(
+            &mut cluster.hosts[0].node,
+            &[own.address.ip()],
+            cluster.now,
+        );
+        dial(&mut cluster, own);
+    }
+    assert!(endpoints::own_destinations(&cluster.hosts[0].node).contains(&public));
 }
 
 #[test]
@@ -267,4 +357,19 @@ fn introductions_wait_back_off_and_reset_only_after_one_that_did_not_help() {
     let later = start + Duration::from_secs(100);
     schedule.set_silent(&Vec::from_iter((1..100).map(id)), start);
     assert_eq!(std::iter::from_fn(|| schedule.poll_attempt(later)).count(), CONCURRENT_MAX);
+}
+
+#[test]
+fn resets_that_do_not_help_become_rare() {
+    let (mut schedule, start) = (Schedule::default(), Cluster::of(1).now);
+    let mut resets = Vec::new();
+    for second in 0..1800 {
+        let now = start + Duration::from_secs(second);
+        schedule.set_silent(&[id(0)], now);
+        if let Some(attempt) = schedule.poll_attempt(now) {
+            resets.extend(attempt.resets.then_some(second));
+            schedule.handle_result(attempt.node, true, now);
+        }
+    }
+    assert_eq!(resets, [8, 20, 50, 110, 230, 470, 950, 1430]);
 }

@@ -46,7 +46,7 @@ fn receive(node: &mut Node, line: &[u8], key: &Key, now: Instant) {
         let Some(reply) = introduction::handle_request(node, &request, key, now) else { return };
         assert_eq!(introduction::decode(&introduction::encode(&reply)).as_ref(), Some(&reply));
         if reply.verdict.is_err() || request.sender.is_none() {
-            assert!(reply.keys.is_none() && mesh::peers(node) == before, "{reply:?}");
+            assert_eq!(mesh::peers(node), before, "{reply:?}");
         }
     } else if let Some(reply) = introduction::decode::<Reply>(line) {
         let dialled = Destination { address: ([192, 0, 2, 1], 7950).into(), name: None };
