@@ -40,6 +40,20 @@ pub const fn is_mesh_pair(one: IpAddr, other: IpAddr) -> bool {
     is_mesh_address(one) || is_mesh_address(other)
 }
 
+/// Returns whether an address is outside of the ranges for private networks.
+pub fn is_global(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(address) => {
+            let is_special = matches!(address.octets(), [0 | 224.., ..] | [100, 64..=127, ..]);
+            !(is_special
+                || address.is_private()
+                || address.is_loopback()
+                || address.is_link_local())
+        }
+        IpAddr::V6(address) => (0x2000..0x4000).contains(&address.segments()[0]),
+    }
+}
+
 /// Derives a node's mesh address from its random id.
 pub fn mesh_address(node: NodeId, family: Family) -> IpAddr {
     let random = u128::from_be_bytes(*node.as_bytes()) as u64;

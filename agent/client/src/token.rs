@@ -145,7 +145,7 @@ pub fn may_be_token(word: &OsStr) -> bool {
     let word = text::bare(&word);
     word.len() > HOST_NAME_MAX
         && (word.starts_with(&format!("{PREFIX}{VERSION}-"))
-            || word.starts_with(invitation::PREFIX))
+            || invitation::PREFIXES.iter().any(|prefix| word.starts_with(prefix)))
 }
 
 /// Removes comments, which run from `#` to the end of the line, and paste artefacts.

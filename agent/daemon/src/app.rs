@@ -148,6 +148,7 @@ impl App {
             }),
             None => None,
         };
+        mesh::check_host_address(config.advertise)?;
         let runtime = describe(&config);
         runtime.save(&config.socket);
         let is_new = !runtime.state.exists();

@@ -100,12 +100,15 @@ impl Cluster {
 
     pub(crate) async fn join_with(
         &self,
-        JoinRequest { token, seeds }: JoinRequest,
-        options: JoinOptions,
+        JoinRequest { token, mut seeds }: JoinRequest,
+        mut options: JoinOptions,
     ) -> Answer<ClusterResource> {
         let credential: Credential = token.reveal().parse().map_err(invalid_credential)?;
         if is_encrypted_cluster(credential.cluster()) {
             self.require_wireguard("join").await?;
+        }
+        if let Credential::Invitation(invitation) = &credential {
+            options.add_endpoints(&invitation.endpoints, &mut seeds).await;
         }
         match credential {
             _ if self.reconnects_mesh_node(&credential, &seeds, &options).await? => {}

@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use weft_api::NodeId;
+use weft_api::mesh::{is_global, is_mesh_address};
 use weft_collections::SortedMap;
 
 use crate::db::NetworkDb;
@@ -24,6 +25,9 @@ use crate::wire::streams::Phase;
 /// The start of the error text sent to a joining node whose advertised address is unreachable. The
 /// text is part of the wire protocol.
 const DIAL_BACK_FAILED: &str = "the cluster cannot connect to this node's advertised address";
+
+/// The number of peers in the reply to an address probe.
+const PRIVATE_PEERS_MAX: usize = 16;
 
 /// A peer's `Hello` handshake message that this node has not answered yet.
 #[derive(Debug)]
@@ -236,9 +240,24 @@ impl NetworkDb {
 
     pub(super) fn answer_probe(&mut self, stream: StreamId) {
         let Some(source) = self.streams.source(stream) else { return };
-        let own = JoinMessage::Members(vec![self.membership.own_record()]);
-        self.put_frame(stream, &Message::Join(own));
+        let records = [self.membership.own_record()].into_iter().chain(self.private_peers());
+        let records = JoinMessage::Members(records.collect());
+        self.put_frame(stream, &Message::Join(records));
         self.reply_and_close(stream, JoinMessage::SeenAt(source));
+    }
+
+    /// Lists some direct peers with private addresses, if this node has a public one. A new node
+    /// that reaches this node may not reach them.
+    fn private_peers(&self) -> impl Iterator<Item = Record> {
+        let is_public = is_global(self.config.advertise.ip());
+        let peers = self.membership.alive().filter(move |peer| {
+            let address = peer.addr.ip();
+            is_public
+                && !is_global(address)
+                && !is_mesh_address(address)
+                && self.is_in_contact(peer.id)
+        });
+        peers.filter_map(|peer| self.membership.record(peer.id)).take(PRIVATE_PEERS_MAX)
     }
 
     fn reply_and_close(&mut self, stream: StreamId, reply: JoinMessage) {

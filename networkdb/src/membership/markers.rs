@@ -43,6 +43,9 @@ pub struct ProbeReply {
     pub markers: Markers,
     /// The address from which the node received the probe. Releases before 0.6.0 do not send it.
     pub source: Option<IpAddr>,
+    /// The names and addresses of some live peers with private addresses, if the node has a public
+    /// one. Releases before 0.6.0 send none.
+    pub private_peers: Vec<(String, SocketAddr)>,
 }
 
 impl ProbeReply {
@@ -50,12 +53,14 @@ impl ProbeReply {
     pub fn read(frame: &[u8]) -> Option<Self> {
         let JoinMessage::Members(records) = join_message(frame)? else { return None };
         let identity = records.first()?.id();
+        let peers = records.iter().skip(1).map(|peer| (peer.id().name.clone(), peer.id().addr));
         Some(Self {
             node: identity.node,
             name: identity.name.clone(),
             advertised: identity.addr,
             markers: Markers::of(identity),
             source: None,
+            private_peers: peers.collect(),
         })
     }
 

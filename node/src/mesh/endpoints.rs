@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
-use weft_api::mesh::{CONFIGURED_ENDPOINTS_MAX, HOST_BYTES_MAX, is_mesh_address};
+use weft_api::mesh::{CONFIGURED_ENDPOINTS_MAX, HOST_BYTES_MAX, is_global, is_mesh_address};
 use weft_api::{NodeId, Space, Write};
 use weft_collections::SortedSet;
 
@@ -154,20 +154,6 @@ impl Names {
     }
 }
 
-/// Returns whether an address is outside of the ranges for private networks.
-pub fn is_global(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(address) => {
-            let is_special = matches!(address.octets(), [0 | 224.., ..] | [100, 64..=127, ..]);
-            !(is_special
-                || address.is_private()
-                || address.is_loopback()
-                || address.is_link_local())
-        }
-        IpAddr::V6(address) => (0x2000..0x4000).contains(&address.segments()[0]),
-    }
-}
-
 /// Lists a node's endpoints with each of their addresses. A direct node's advertised address is
 /// one of them.
 fn resolve(contact: &Contact, names: &Names) -> Vec<(Endpoint, IpAddr, CandidateKind)> {
@@ -225,6 +211,14 @@ fn destinations_of(contact: &Contact, names: &Names) -> Vec<Destination> {
 /// Lists this node's own public gossip ports.
 pub fn own_destinations(node: &Node) -> Vec<Destination> {
     own_contact(node).map(|own| destinations_of(&own, &node.mesh.names)).unwrap_or_default()
+}
+
+/// Lists this node's endpoints for an invitation. Release 0.5.0 cannot read such an invitation, so
+/// the dialled ones count only while mesh nodes keep that release out of the cluster.
+pub fn for_invitation(node: &Node) -> impl Iterator<Item = &Endpoint> {
+    let has_mesh_nodes = super::members(node).next().is_some();
+    let OwnEndpoints { configured, dialled, .. } = &node.mesh.own;
+    configured.iter().chain(dialled.iter().filter(move |_| has_mesh_nodes))
 }
 
 /// Lists the DNS names among the endpoints of this node and of its peers in mesh pairs.

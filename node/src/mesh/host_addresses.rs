@@ -7,9 +7,8 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 use weft_api::NodeId;
-use weft_api::mesh::is_mesh_address;
+use weft_api::mesh::{is_global, is_mesh_address};
 
-use super::endpoints::is_global;
 use super::{is_mesh_member, is_mesh_node};
 use crate::{Effect, Node};
 

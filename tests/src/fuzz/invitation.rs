@@ -73,6 +73,7 @@ pub fn invitation(bytes: &[u8]) {
         id: InvitationId([2; 8]),
         secret: [3; 32],
         issuer: ([192, 0, 2, 1], 7950).into(),
+        endpoints: Vec::new(),
     };
     if let Some(hello) = bytes.first_chunk() {
         let _either = invitation_id(hello);

@@ -3,15 +3,18 @@
 //! Members use only advertised addresses, so reaching a seed at some other address proves nothing.
 //! The new node therefore dials the seed's advertised address before its hello, and the seed dials
 //! the new node's before its welcome. Neither side stores anything about the other until then.
+//! A seed with a public address also names its peers with private ones, which the new node dials.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use futures_util::future::{join_all, try_join_all};
 use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, timeout_at};
 use weft_agent_client::encryption::{is_encrypted_cluster, is_public};
 use weft_agent_client::error::AgentError;
 use weft_api::ClusterId;
+use weft_api::mesh::is_mesh_address;
 use weft_networkdb::{JoinRefusal, ProbeReply};
 use weft_node::release::{self, UNSUPPORTED, UPGRADE_PATH};
 
@@ -24,11 +27,18 @@ const CONCURRENT_PROBES_MAX: usize = 256;
 /// How long a join waits for the other seeds once one has answered.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A seed and the new node can connect in only one direction. Neither has a record of the other.
+/// How long a seed needs to suspect a peer that has stopped.
+const SUSPICION_DELAY: Duration = Duration::from_secs(3);
+
+/// A member and the new node can connect in only one direction. Neither has a record of the other.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum OneWay {
     /// The seed answered at `seed`, but this host does not reach it at its advertised address.
     Outbound { seed: SocketAddr, name: String, advertised: SocketAddr, cause: String },
+    /// This host reaches the seed, but not this other member's private address.
+    PrivatePeer { name: String, advertised: SocketAddr, cause: String },
+    /// Only mesh nodes have answered, and they admit no direct node.
+    MeshSeed { name: String },
     /// The seed does not reach this node's advertised address. `reason` is the seed's text.
     Inbound { reason: String },
 }
@@ -53,6 +63,18 @@ impl OneWay {
                 };
                 AgentError::unavailable(error).with_hint(hint)
             }
+            Self::PrivatePeer { name, advertised, cause } => AgentError::unavailable(format!(
+                "cannot join: node `{name}` does not answer at its advertised address \
+                 `{advertised}`, which is private: {cause}"
+            ))
+            .with_hint(format!(
+                "add a route to that address; or on `{name}`, set `advertise` to the host's public \
+                 address and `local_address` to its private one, and restart the agent"
+            )),
+            Self::MeshSeed { name } => AgentError::unavailable(format!(
+                "cannot join: `{name}` is a mesh node, and so admits only mesh nodes"
+            ))
+            .with_hint("add the address of a direct node to `weft join`"),
             Self::Inbound { reason } => AgentError::unavailable(reason).with_hint(
                 "in this host's firewall, open the gossip port (TCP and UDP) only to the addresses \
                  that `weft members --addresses` prints on a member; behind NAT, forward Weft's \
@@ -117,9 +139,42 @@ pub(super) async fn check_seeds(
             (None, None) => Ok(Ok(seeds)),
         };
     }
+    let (mesh, direct): (Vec<_>, Vec<_>) =
+        answered.into_iter().partition(|(_, reply)| is_mesh_address(reply.advertised.ip()));
+    let Some((first, ProbeReply { private_peers, .. })) = direct.first().cloned() else {
+        let name = mesh.into_iter().next().map(|(_, reply)| reply.name).unwrap_or_default();
+        return Ok(Err(OneWay::MeshSeed { name }));
+    };
     let checks =
-        answered.into_iter().map(|(seed, reply)| dial_advertised(source, seed, reply, secrets));
-    Ok(futures_util::future::try_join_all(checks).await)
+        direct.into_iter().map(|(seed, reply)| dial_advertised(source, seed, reply, secrets));
+    let peers = dial_private_peers(source, first, private_peers, secrets);
+    Ok(tokio::try_join!(try_join_all(checks), peers).map(|(seeds, ())| seeds))
+}
+
+/// Fails if one of the `peers` does not answer, although `seed` still reaches it.
+async fn dial_private_peers(
+    source: IpAddr,
+    seed: SocketAddr,
+    peers: Vec<(String, SocketAddr)>,
+    secrets: &Secrets,
+) -> Result<(), OneWay> {
+    let dials = peers.into_iter().map(|peer| async move {
+        // Only an agent of this cluster refuses the key, if it has missed a rotation.
+        let error = probe(source, peer.1, secrets.clone()).await.err();
+        Some((peer, error.filter(|it| !matches!(it, NoiseError::WrongKey))?))
+    });
+    let mut silent = Vec::from_iter(join_all(dials).await.into_iter().flatten());
+    if silent.is_empty() {
+        return Ok(());
+    }
+    // A peer that has just stopped must not turn this host into a mesh node.
+    tokio::time::sleep(SUSPICION_DELAY).await;
+    if let Ok(Some(reply)) = probe(source, seed, secrets.clone()).await {
+        silent.retain(|(peer, _)| reply.private_peers.contains(peer));
+    }
+    silent.pop().map_or(Ok(()), |((name, advertised), error)| {
+        Err(OneWay::PrivatePeer { name, advertised, cause: error.to_string() })
+    })
 }
 
 /// Returns `seed` if its node also answers at its advertised address.

@@ -15,12 +15,14 @@ use tokio::net::TcpStream;
 use weft_agent_client::atomic_file;
 use weft_agent_client::backoff::Backoff;
 use weft_agent_client::config::SystemHost;
-use weft_agent_client::encryption::is_public;
+use weft_agent_client::encryption::{is_encrypted_cluster, is_public};
 use weft_agent_client::error::AgentError;
 use weft_agent_client::invitations::{InvitationResource, InviteRequest, InviteResponse};
+use weft_agent_client::seed::DEFAULT_PORT;
 use weft_agent_client::token::{Invitation, InvitationId, Token};
 use weft_agent_client::views::{Severity, Topic};
 use weft_agent_prober::host_probe::connect_from;
+use weft_api::ClusterId;
 use weft_api::control::{ClusterState, Secret};
 use weft_collections::SortedMap;
 use weft_networkdb::Key;
@@ -39,14 +41,14 @@ use crate::core::gossip::redemption::{
 use crate::core::gossip::streams::Issuer;
 use crate::core::identity::random_id;
 use crate::core::invitations::{Conditions, Nonce, Refusal};
-use crate::core::mesh::outer_address;
+use crate::core::mesh::{host_address, invitation_endpoints};
 use crate::runtime::clock::now_s;
 use crate::runtime::errors::no_cluster;
 
 /// The directory of the retry nonces. The state file cannot hold them: a failed join clears it.
 const NONCES: &str = "pending-joins";
 /// The number of addresses at which the issuer is sought.
-const ADDRESSES_MAX: usize = 8;
+const ADDRESSES_MAX: usize = 16;
 /// How long a join waits for an issuer that is starting.
 const READY_TIMEOUT: Duration = Duration::from_secs(20);
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(1));
@@ -147,7 +149,8 @@ impl Cluster {
             let key = available_key(core).map_err(|refusal| {
                 AgentError::unavailable(format!("cannot create an invitation: {refusal}"))
             })?;
-            let invitation = Invitation { cluster, id, secret, issuer: outer_address(core) };
+            let (issuer, endpoints) = (host_address(core), invitation_endpoints(core));
+            let invitation = Invitation { cluster, id, secret, issuer, endpoints };
             Ok(InviteResponse {
                 token: Secret::new(invitation.to_text()),
                 invitation: core.invitations.issue(&invitation, request, conditions(&key))?,
@@ -261,6 +264,22 @@ fn other_network(issuer: IpAddr) -> Option<&'static str> {
     (!is_near).then_some("is a private address outside this host's subnets")
 }
 
+fn private_issuer_hint(cluster: ClusterId, port: u16) -> String {
+    let port_suffix = if port == DEFAULT_PORT { String::new() } else { format!(":{port}") };
+    let check = format!(
+        "if a private network connects the hosts, check the issuer's agent, and TCP port {port}; \
+         otherwise, repeat the command with the issuer's public address or DNS name"
+    );
+    if is_encrypted_cluster(cluster) {
+        return format!("{check}: `weft join PUBLIC_ADDRESS{port_suffix}`");
+    }
+    format!(
+        "{check}: `weft join --mesh PUBLIC_ADDRESS{port_suffix}`. This host then uses only \
+         encrypted networks. To use all networks instead: {}; then {INVITE_AGAIN}",
+        public_addresses_hint(cluster)
+    )
+}
+
 fn unanswered(invitation: &Invitation, error: &NoiseError) -> AgentError {
     let Invitation { id, issuer, cluster, .. } = invitation;
     let is_own = !SystemHost::lacks_address(issuer.ip());
@@ -271,12 +290,7 @@ fn unanswered(invitation: &Invitation, error: &NoiseError) -> AgentError {
             "cannot reach `{issuer}`, the issuer of invitation `{id}`: {cause}{} {remark}",
             issuer.ip()
         ))
-        .with_hint(format!(
-            "if a private network connects the hosts, check the issuer's agent, and TCP port {}; \
-             otherwise, {}; then {INVITE_AGAIN}",
-            issuer.port(),
-            public_addresses_hint(*cluster)
-        ))
+        .with_hint(private_issuer_hint(*cluster, issuer.port()))
     } else if matches!(error, NoiseError::WrongKey) {
         AgentError::forbidden(format!(
             "the agent at `{issuer}` does not know invitation `{id}`: the invitation has ended, or \

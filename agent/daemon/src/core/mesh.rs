@@ -1,6 +1,6 @@
 //! The core's state for mesh nodes (ADR 101): this node's address, and its further gossip sockets.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Instant;
 
@@ -10,7 +10,9 @@ use tokio::task::JoinSet;
 use weft_agent_client::Answer;
 use weft_agent_client::config::{Config, Limits, SystemHost};
 use weft_agent_client::error::AgentError;
+use weft_agent_client::failure::Failure;
 use weft_agent_client::mesh::{parse_endpoint, unencrypted_network};
+use weft_agent_client::seed::Seed;
 use weft_agent_client::text::listed;
 use weft_api::mesh::{Family, is_mesh_address, mesh_address};
 use weft_api::{Definition, NodeId, Space, Write};
@@ -96,6 +98,18 @@ pub(crate) struct StartAddress {
     pub(crate) advertise: SocketAddr,
     /// Why the setting `mesh` has no effect.
     obstacle: Option<String>,
+}
+
+/// Refuses a host address that peers would take for a mesh node's. Release 0.5.0 has allowed it.
+pub(crate) fn check_host_address(address: IpAddr) -> Result<(), Failure> {
+    if !is_mesh_address(address) {
+        return Ok(());
+    }
+    let message = format!(
+        "cannot advertise {address}, because 240.0.0.0/5 and fd77:6566:746d::/64 are reserved for \
+         mesh nodes"
+    );
+    Err(Failure::usage(message).with_hint("set `advertise` to another address of this host"))
 }
 
 /// Returns a mesh node's stored address, or converts a member if `is_requested`. Any other node
@@ -313,6 +327,17 @@ pub(crate) fn outer_address(core: &Core) -> SocketAddr {
     };
     let public = endpoints::own_destinations(node).first().map(|it| it.address);
     public.unwrap_or_else(|| host_address(core))
+}
+
+/// Lists where an invited host can try to reach this agent, besides [`host_address`].
+pub(crate) fn invitation_endpoints(core: &Core) -> Vec<Seed> {
+    let own = host_address(core).to_string();
+    let all = core.node().into_iter().flat_map(endpoints::for_invitation);
+    let all = all.map(|Endpoint { host, gossip_port, .. }| match host.parse() {
+        Ok(address) => SocketAddr::new(address, *gossip_port).to_string(),
+        Err(_) => format!("{host}:{gossip_port}"),
+    });
+    all.filter(|text| *text != own).filter_map(|text| text.parse().ok()).collect()
 }
 
 /// Returns the address that this node would advertise as a direct node.

@@ -4,7 +4,7 @@ use serde_json::Value;
 
 const REDACTED: &str = "[redacted]";
 /// The prefixes of Weft's and Swarm's join tokens, and of Swarm's unlock key.
-const TOKEN_PREFIXES: [&str; 4] = ["weft1-", "weft2-", "SWMTKN-", "SWMKEY-"];
+const TOKEN_PREFIXES: [&str; 5] = ["weft1-", "weft2-", "weft3-", "SWMTKN-", "SWMKEY-"];
 /// Minimum length of a token. A shorter word with a token prefix is a name, and is not redacted.
 const TOKEN_BYTES_MIN: usize = 40;
 const SECRET_WORDS: [&str; 6] = ["secret", "token", "passw", "passphrase", "credential", "key"];

@@ -70,7 +70,8 @@ mod tier_ci {
     async fn an_issuer_with_a_private_address_is_explained() {
         let (testbed, internet) = with_founder(&[CLOUD, CLOUD.lan(2), CLOUD]).await;
         let (file, private) = (invite(&testbed, "one", &[]), testbed.hosts[0].address());
-        let advice = ["is a private address", "`advertise`", "`local_address`", "both hosts"];
+        let command = "`weft join --mesh PUBLIC_ADDRESS`";
+        let advice = ["is a private address", command, "`advertise`", "both hosts"];
         // The last host has the issuer's address itself.
         for host in &testbed.hosts[1..] {
             accept(host, &file).refuses(&[&advice[..], &[&private.to_string()]].concat());
@@ -79,6 +80,20 @@ mod tier_ci {
         let joined = testbed.hosts[2].weft(&["join", "--token-file", &token, &public.to_string()]);
         joined.refuses(&[&format!("advertised address `{private}:{GOSSIP_PORT}`")]);
         assert_no_trace(&testbed, 2, 1).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_join_is_refused_if_a_private_member_behind_the_seed_is_unreachable() {
+        let sites = [CLOUD.hosts(2).hairpinning(), Site::public()];
+        let (mut testbed, internet) = with_founder(&sites).await;
+        advertise(&mut testbed, 0, internet.public_address(0)).await;
+        testbed.invite_and_join(0, 1, &[]).done();
+        let address = format!("`{}:{GOSSIP_PORT}`", testbed.hosts[1].address());
+        testbed.invite_and_join(0, 2, &[]).refuses(&["`h2`", &address, "weft join --mesh"]);
+        assert_no_trace(&testbed, 2, 2).await;
+
+        testbed.hosts[1].kill();
+        testbed.invite_and_join(0, 2, &[]).done();
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -4,8 +4,7 @@ use weft_tests::testbed::lookup::resolve;
 use weft_tests::testbed::{Fault, Internet, Nat, Sandbox, Site, eventually, knows};
 
 use super::fixture::{
-    NETWORK, advertised, cluster, connect, found, has_silent_doctor, home, is_mesh_node,
-    join_by_name, set, start,
+    NETWORK, advertised, cluster, connect, found, has_silent_doctor, home, is_mesh_node, set, start,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -94,6 +93,31 @@ mod tier_ci {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn only_the_first_join_through_one_to_one_nat_needs_the_public_address() {
+        let sites = [Site::behind(Nat::OneToOne), home(), home().lan(2)];
+        let (mut testbed, internet) = Internet::build(&sites).await;
+        assert_eq!(testbed.hosts[0].address(), testbed.hosts[1].address());
+        found(&mut testbed).await;
+        testbed.invite_and_join(0, 1, &[]).refuses(&["`weft join PUBLIC_ADDRESS`"]);
+        testbed.invite_and_join(0, 1, &[&internet.public_address(0).to_string()]).done();
+        testbed.invite_and_join(0, 2, &[]).done();
+        connect(&testbed, [0, 1], "web").await;
+        connect(&testbed, [0, 2], "db").await;
+        for host in &testbed.hosts {
+            has_silent_doctor(host).await;
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_host_cannot_advertise_a_mesh_address() {
+        let (testbed, _internet) = Internet::build(&[Site::public()]).await;
+        let host = &testbed.hosts[0];
+        host.run("ip", &["address", "add", "240.0.0.1/24", "dev", "eth0"]);
+        let mut agent = host.agent_command(&["--advertise", "240.0.0.1"]);
+        host.run_agent(&mut agent).fails(2, "reserved for mesh nodes");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn a_member_of_the_last_release_is_named_in_the_refusal() {
         let (mut testbed, _internet) =
             Internet::build(&[Site::public(), Site::public(), home()]).await;
@@ -115,18 +139,6 @@ mod tier_long {
     use weft_tests::testbed::{Stack, Testbed, Underlay, kernel_has_wireguard};
 
     use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_member_behind_one_to_one_nat_admits_a_host_with_its_own_private_address() {
-        let (mut testbed, internet) = Internet::build(&[Site::behind(Nat::OneToOne), home()]).await;
-        assert_eq!(testbed.hosts[0].address(), testbed.hosts[1].address());
-        found(&mut testbed).await;
-        testbed.invite_and_join(0, 1, &[&internet.public_address(0).to_string()]).done();
-        connect(&testbed, [0, 1], "web").await;
-        for host in &testbed.hosts {
-            has_silent_doctor(host).await;
-        }
-    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_mesh_node_invites_a_host_in_its_lan() {
@@ -160,7 +172,7 @@ mod tier_long {
         internet.set_name("a.example", &[internet.public_address(0)]);
         set(&mut testbed.hosts[0], "endpoints", "a.example:4000");
         found(&mut testbed).await;
-        join_by_name(&testbed, 1, "a.example", internet.public_address(0)).await;
+        testbed.invite_and_join(0, 1, &[]).done();
         connect(&testbed, [0, 1], "web").await;
     }
 

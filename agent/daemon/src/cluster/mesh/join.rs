@@ -7,12 +7,13 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 use weft_agent_client::error::AgentError;
+use weft_agent_client::seed::Seed;
 use weft_agent_client::text::listed;
 use weft_agent_client::token::Token;
 use weft_api::ClusterId;
-use weft_api::mesh::Family;
+use weft_api::mesh::{Family, is_global};
 use weft_networkdb::{JoinRefusal, Key, KeyRing};
-use weft_node::mesh::endpoints::{Destination, is_global};
+use weft_node::mesh::endpoints::Destination;
 use weft_node::mesh::introduction::{Refusal, Reply, Request};
 use weft_node::mesh::{self, Contact};
 use weft_planner::wireguard::PublicKey;
@@ -39,6 +40,20 @@ pub(crate) struct JoinOptions {
     pub(crate) is_requested: bool,
     /// The DNS names among the join addresses.
     pub(crate) names: Vec<String>,
+}
+
+impl JoinOptions {
+    /// Adds an invitation's endpoints to the join addresses, except names that do not resolve.
+    pub(crate) async fn add_endpoints(&mut self, endpoints: &[Seed], seeds: &mut Vec<SocketAddr>) {
+        let endpoints = || endpoints.iter().take(super::DESTINATIONS_MAX);
+        let queries = endpoints().map(|it| timeout(super::RESOLVE_TIMEOUT, it.resolve()));
+        for address in join_all(queries).await.into_iter().flatten().flatten().flatten() {
+            if !seeds.contains(&address) {
+                seeds.push(address);
+            }
+        }
+        self.names.extend(endpoints().filter_map(Seed::name).map(str::to_owned));
+    }
 }
 
 /// A member's answer to the question whether this host could join.

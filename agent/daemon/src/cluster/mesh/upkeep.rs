@@ -11,6 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use weft_agent_client::config::SystemHost;
 use weft_api::NodeId;
+use weft_api::mesh::is_global;
 use weft_collections::SortedMap;
 use weft_node::mesh::endpoints::{self, Destination};
 use weft_node::mesh::schedule::{Attempt, Schedule};
@@ -38,6 +39,10 @@ type Counters = SortedMap<PublicKey, (u64, Instant)>;
 
 fn is_active(core: &Core) -> bool {
     core.node().is_some_and(mesh::is_active)
+}
+
+fn has_endpoints(core: &Core) -> bool {
+    core.mesh.options.as_ref().is_some_and(|it| !it.node.endpoints.is_empty())
 }
 
 impl Mesh {
@@ -122,8 +127,11 @@ impl Mesh {
 
     /// Resolves the DNS names among the endpoints. A failed query keeps the last result.
     pub(crate) async fn resolve_names(self: Arc<Self>) -> Answer<()> {
+        // The first mesh node may dial the address of a name whose WireGuard port is forwarded.
+        let is_needed =
+            |core: &Core| core.node().is_some() && (has_endpoints(core) || is_active(core));
         loop {
-            self.core.wait_until_core(Duration::MAX, is_active).await?;
+            self.core.wait_until_core(Duration::MAX, is_needed).await?;
             let names = self.core.with_node(|node, _| endpoints::names(node)).await;
             let mut queries = FuturesUnordered::from_iter(names.into_iter().flatten().map(resolve));
             while let Some((name, found)) = queries.next().await {
@@ -136,12 +144,8 @@ impl Mesh {
 
     /// Accepts IPv6 connections in an IPv4 cluster, while an IPv6-only host may need that.
     pub(crate) async fn accept_ipv6(self: Arc<Self>, listener: Listener) -> Answer<()> {
-        let is_needed = |core: &Core| {
-            let options = core.mesh.options.as_ref();
-            core.invitations.has_open()
-                || options.is_some_and(|it| !it.node.endpoints.is_empty())
-                || is_active(core)
-        };
+        let is_needed =
+            |core: &Core| core.invitations.has_open() || has_endpoints(core) || is_active(core);
         let own = self.wireguard.settings.advertise;
         loop {
             self.core
@@ -189,6 +193,6 @@ fn uplink_addresses(own: IpAddr) -> Option<Vec<IpAddr>> {
     let all = SystemHost::addresses().ok()?;
     let (uplink, _) = all.iter().find(|(_, address)| *address == own)?;
     let others = all.iter().filter(|(name, it)| name == uplink && it.is_ipv4() != own.is_ipv4());
-    let other = others.map(|(_, address)| *address).filter(|it| endpoints::is_global(*it)).min();
+    let other = others.map(|(_, address)| *address).filter(|it| is_global(*it)).min();
     Some([own].into_iter().chain(other).collect())
 }
