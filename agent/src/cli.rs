@@ -48,8 +48,8 @@ pub use cni::CniInstallArgs;
 pub(crate) use cni::CniInvocation;
 #[cfg(not(weft_program_only))]
 pub use compat::*;
-pub(crate) use container::ResolveClient;
 pub use container::{PsArgs, ResolveArgs};
+pub(crate) use container::{PsStopped, ResolveClient};
 pub use endpoint::{
     AddressArgs, AttachArgs, DetachArgs, EndpointArgs, EndpointCommand, EndpointCreateArgs,
     EndpointInspectArgs, EndpointJoinArgs, EndpointLeaveArgs, EndpointLsArgs, EndpointRmArgs,
@@ -77,8 +77,9 @@ pub(crate) use policy::{
 pub(crate) use quorum::QuorumCommand;
 pub(crate) use service::{
     LocalScope, ServiceInspectArgs, ServiceInvocation, ServiceMoveArgs, ServiceOptions,
+    ServiceRemoval,
 };
-pub use service::{ServiceCreateArgs, ServiceLsArgs, ServiceRmArgs};
+pub use service::{ServiceCreateArgs, ServiceLsArgs};
 pub(crate) use swarm::{SwarmAdoptArgs, SwarmCommand, SwarmNodeArgs, SwarmSetupArgs};
 pub use table::{
     TableArgs, TableCommand, TableDeleteArgs, TableGetArgs, TableLsArgs, TableWatchArgs,
@@ -146,7 +147,7 @@ pub(crate) enum Invocation {
     Attach(AttachArgs),
     Detach(DetachArgs),
     Endpoint(EndpointArgs),
-    Ps(PsArgs),
+    Ps(Extended<PsArgs, PsStopped>),
     Resolve(Extended<ResolveArgs, ResolveClient>),
     #[command(subcommand)]
     Service(ServiceInvocation),

@@ -155,7 +155,7 @@ where
         Invocation::Attach(args) => attach::exec(args).await,
         Invocation::Detach(args) => detach::exec(args).await,
         Invocation::Endpoint(args) => endpoint::exec(args.command).await,
-        Invocation::Ps(args) => ps::exec(args).await,
+        Invocation::Ps(Extended { args, flags }) => ps::exec(args, flags).await,
         Invocation::Resolve(Extended { args, flags }) => resolve::exec(args, flags).await,
         Invocation::Service(command) => service::exec(command).await,
         Invocation::Ipam(args) => ipam::exec(args.command).await,

@@ -82,7 +82,21 @@ pub struct ServiceArgs {
 pub enum ServiceCommand {
     Create(cli::ServiceCreateArgs),
     Ls(cli::ServiceLsArgs),
-    Rm(cli::ServiceRmArgs),
+    Rm(ServiceRmArgs),
+}
+
+/// Removes a service, but not its containers.
+#[derive(Debug, Args)]
+pub struct ServiceRmArgs {
+    /// How to reach the agent.
+    #[command(flatten)]
+    pub connection: cli::Connection,
+    /// Names of the services to remove
+    #[arg(required = true, value_parser = cli::value::name, value_name = "NAME")]
+    pub names: Vec<String>,
+    /// Network of the service
+    #[arg(long, value_parser = cli::value::name)]
+    pub network: String,
 }
 
 /// Sets up Weft for CNI runtimes, such as containerd and Nomad.

@@ -11,7 +11,7 @@ use crate::cli::{Connection, Output};
 /// Containers on a failed node are marked as unreachable. If no node of a network responds, the
 /// command says that its containers are unknown.
 #[derive(Debug, Args)]
-#[command(after_help = "Examples:\n  weft ps\n  weft ps blue --json")]
+#[command(after_help = "Examples:\n  weft ps\n  weft ps --all\n  weft ps blue --json")]
 pub struct PsArgs {
     /// How to reach the agent.
     #[command(flatten)]
@@ -22,6 +22,14 @@ pub struct PsArgs {
     /// List only the containers of this network
     #[arg(value_parser = name)]
     pub network: Option<String>,
+}
+
+// An additional flag of `weft ps`. Clap would use a doc comment as the command's help.
+#[derive(Debug, Args)]
+pub(crate) struct PsStopped {
+    /// Also list the stopped Docker containers of the reachable hosts, except Swarm tasks
+    #[arg(long, short)]
+    pub(crate) all: bool,
 }
 
 /// Resolves a container name to its addresses on all hosts.

@@ -21,11 +21,11 @@ Examples:
   weft service ls
   weft service inspect web
   weft service move db --to h2
-  weft service rm web --network blue")]
+  weft service rm web")]
 pub(crate) enum ServiceInvocation {
     Create(Extended<ServiceCreateArgs, ServiceOptions>),
     Ls(ServiceLsArgs),
-    Rm(ServiceRmArgs),
+    Rm(ServiceRemoval),
     Inspect(ServiceInspectArgs),
     Move(ServiceMoveArgs),
 }
@@ -164,15 +164,14 @@ pub(crate) struct ServiceMoveArgs {
 /// The service's name resolves to the containers' own addresses again. A single service loses its
 /// owner, unless a running container's label declares it.
 #[derive(Debug, Args)]
-#[command(after_help = "Examples:\n  weft service rm web --network blue")]
-pub struct ServiceRmArgs {
-    /// How to reach the agent.
+#[command(after_help = "Examples:\n  weft service rm web\n  weft service rm web --network blue")]
+pub(crate) struct ServiceRemoval {
     #[command(flatten)]
-    pub connection: Connection,
+    pub(crate) connection: Connection,
     /// Names of the services to remove
     #[arg(required = true, value_parser = name, value_name = "NAME")]
-    pub names: Vec<String>,
-    /// Network of the service
+    pub(crate) names: Vec<String>,
+    /// Network of the service; required if several networks have a service with this name
     #[arg(long, value_parser = name)]
-    pub network: String,
+    pub(crate) network: Option<String>,
 }

@@ -1,18 +1,40 @@
 //! `weft ps`.
 
+use serde::Serialize;
+use weft_agent_client::client::{Client, Detail};
 use weft_agent_client::failure::Failure;
 use weft_agent_client::host_ports::{self, WithPorts};
+use weft_agent_client::progress::with_progress;
 use weft_agent_client::text::listed;
 use weft_agent_client::views::{ContainerView, Views};
 use weft_api::NodeId;
 use weft_api::control::{ContainerQuery, ContainerResource};
 use weft_collections::SortedMap;
 
-use crate::cli::PsArgs;
+use crate::cli::{PsArgs, PsStopped};
 use crate::commands::{listing, output};
 
+/// An item of the listing.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Listed {
+    Running(Box<WithPorts<ContainerView>>),
+    Stopped(Stopped),
+}
+
+/// A stopped container in one of its networks. It has no endpoint.
+#[derive(Serialize)]
+#[serde(tag = "state", rename = "stopped")]
+struct Stopped {
+    name: String,
+    network: String,
+    host: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    project: Option<String>,
+}
+
 /// Lists the containers of all hosts.
-pub(crate) async fn exec(args: PsArgs) -> Result<(), Failure> {
+pub(crate) async fn exec(args: PsArgs, flags: PsStopped) -> Result<(), Failure> {
     let query = ContainerQuery { network: args.network, name: None };
     let client = args.connection.client();
     let listing = listing::gather(Views(&client).containers(&query)).await?;
@@ -31,13 +53,44 @@ pub(crate) async fn exec(args: PsArgs) -> Result<(), Failure> {
     let has_ports = containers.iter().any(|one| !one.ports.is_empty());
     let mut header = vec!["NAME", "NETWORK", "HOST", "ADDRESS", "SINCE", "ALSO"];
     header.extend(has_ports.then_some("LOCAL PORTS"));
-    output::list(&args.output, &containers, &header, |WithPorts { item, ports }| {
-        let ContainerView { container, reachable, .. } = item;
-        let mark = if *reachable { "" } else { " (unreachable)" };
-        let mut cells = row(container, &format!("{}{mark}", hosts[&container.node]), now_s);
-        cells.extend(has_ports.then(|| output::list_or_dash(ports)));
-        cells
+    let mut all = Vec::from_iter(containers.into_iter().map(|one| Listed::Running(Box::new(one))));
+    if flags.all {
+        let stopped = stopped(&client, query.network.as_deref()).await?;
+        all.extend(stopped.into_iter().map(Listed::Stopped));
+    }
+    output::list(&args.output, &all, &header, |listed| match listed {
+        Listed::Running(running) => {
+            let ContainerView { container, reachable, .. } = &running.item;
+            let mark = if *reachable { "" } else { " (unreachable)" };
+            let mut cells = row(container, &format!("{}{mark}", hosts[&container.node]), now_s);
+            cells.extend(has_ports.then(|| output::list_or_dash(&running.ports)));
+            cells
+        }
+        Listed::Stopped(Stopped { name, network, host, .. }) => {
+            let mut cells = vec![format!("{name} (stopped)"), network.clone(), host.clone()];
+            cells.resize(header.len(), "-".to_owned());
+            cells
+        }
     })
+}
+
+/// Lists the stopped containers of one network or of all, and warns of nodes that do not respond.
+async fn stopped(client: &Client, network: Option<&str>) -> Result<Vec<Stopped>, Failure> {
+    let mut expected =
+        with_progress("querying other hosts", Views(client).expected_services()).await?;
+    for node in &expected.missing {
+        output::warn(format!("the stopped containers of `{node}` are unknown"));
+    }
+    if let Some(network) = network {
+        let name = client.network(network, Detail::Plain).await?.name;
+        expected.items.retain(|one| one.network == name);
+    }
+    // An item without a host is a Swarm service.
+    let stopped = expected.items.into_iter().filter_map(|one| {
+        let name = one.container.unwrap_or(one.name);
+        Some(Stopped { name, network: one.network, host: one.host?, project: one.project })
+    });
+    Ok(stopped.collect())
 }
 
 /// Returns each node's name, followed by its short id if another listed node has the same name.

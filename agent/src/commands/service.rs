@@ -18,7 +18,7 @@ use weft_collections::{SortedMap, SortedSet};
 
 use crate::cli::{
     Extended, LocalScope, ServiceCreateArgs, ServiceInspectArgs, ServiceInvocation, ServiceLsArgs,
-    ServiceMoveArgs, ServiceOptions, ServiceRmArgs,
+    ServiceMoveArgs, ServiceOptions, ServiceRemoval,
 };
 use crate::commands::listing;
 use crate::commands::output::{self, list_or_dash, or_dash};
@@ -150,19 +150,8 @@ async fn inspect(args: ServiceInspectArgs) -> Result<(), Failure> {
                     .with_hint(format!("add the project's name, as in `{}`", first.service.name))
             })?
         }
-        [] => {
-            let scope =
-                args.network.map(|network| format!(" in network `{network}`")).unwrap_or_default();
-            return Err(Failure::failed(format!("service `{}` does not exist{scope}", args.name))
-                .with_hint("list the services with `weft service ls`"));
-        }
-        several => {
-            let networks: Vec<&str> =
-                several.iter().map(|one| one.service.network.as_str()).collect();
-            let error =
-                format!("service `{}` exists in networks `{}`", args.name, networks.join("`, `"));
-            return Err(Failure::failed(error).with_hint("select one with --network"));
-        }
+        [] => return Err(missing(&args.name, args.network.as_deref())),
+        several => return Err(ambiguous(&args.name, several)),
     };
     let service = &view.service;
     // An older agent lacks the route, and ignores the setting.
@@ -200,6 +189,18 @@ async fn inspect(args: ServiceInspectArgs) -> Result<(), Failure> {
     Ok(())
 }
 
+fn missing(name: &str, network: Option<&str>) -> Failure {
+    let scope = network.map(|network| format!(" in network `{network}`")).unwrap_or_default();
+    Failure::failed(format!("service `{name}` does not exist{scope}"))
+        .with_hint("list the services with `weft service ls`")
+}
+
+fn ambiguous(name: &str, found: &[ServiceView]) -> Failure {
+    let networks = Vec::from_iter(found.iter().map(|one| one.service.network.as_str()));
+    Failure::failed(format!("service `{name}` exists in networks `{}`", networks.join("`, `")))
+        .with_hint("select one with --network")
+}
+
 fn describe(published: &Publication) -> String {
     let from = (!published.from.is_empty()).then(|| format!("from {}", listed(&published.from)));
     let parts = [
@@ -229,11 +230,29 @@ async fn move_service(args: ServiceMoveArgs) -> Result<(), Failure> {
     if args.output.json { output::json(&moves) } else { Ok(()) }
 }
 
-async fn remove(args: ServiceRmArgs) -> Result<(), Failure> {
+async fn remove(args: ServiceRemoval) -> Result<(), Failure> {
     let client = args.connection.client();
     for name in &args.names {
-        client.delete_service(&args.network, name).await?;
+        let network = match &args.network {
+            Some(network) => network.clone(),
+            None => only_network(&client, name).await?,
+        };
+        client.delete_service(&network, name).await?;
         output::say(&format!("removed `{name}`"));
     }
     Ok(())
+}
+
+/// Returns the ID of the one network that has a service with this name.
+async fn only_network(client: &Client, name: &str) -> Result<String, Failure> {
+    let listing = listing::gather(Views(client).service(name, &ServiceQuery::default())).await?;
+    if !listing.unknown.is_empty() {
+        return Err(Failure::failed(format!("cannot find all services with the name `{name}`"))
+            .with_hint("select the network with --network"));
+    }
+    let network = listing.items.first().ok_or_else(|| missing(name, None))?.service.network_id;
+    if listing.items.iter().any(|one| one.service.network_id != network) {
+        return Err(ambiguous(name, &listing.items));
+    }
+    Ok(network.to_string())
 }

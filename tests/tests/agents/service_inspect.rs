@@ -1,4 +1,4 @@
-//! `weft service inspect`.
+//! How `weft service inspect` and `weft service rm` find a service.
 
 use serde_json::Value;
 use weft_api::control::NetworkCreate;
@@ -31,4 +31,19 @@ async fn inspect_shows_the_backends_on_every_node() {
     host.weft(&inspect).fails(1, "exists in networks");
     let json = host.weft(&[&inspect[..], &["--network", "green", "--json"]].concat()).stdout;
     assert_eq!(serde_json::from_str::<Value>(&json).unwrap()["addresses"][0], other);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rm_needs_the_network_only_if_several_have_the_service() {
+    let testbed = Testbed::cluster(1).await;
+    let weft = |line: &str| testbed.hosts[0].weft(&Vec::from_iter(line.split(' ')));
+    for network in ["blue", "green"] {
+        weft(&format!("network create {network}")).done();
+        weft(&format!("service create web --network {network}")).done();
+    }
+    weft("service rm web").fails(1, "exists in networks");
+    weft("service rm web --network blue").done();
+    weft("service inspect web --network green").done();
+    weft("service rm web").done();
+    weft("service rm web").fails(1, "service `web` does not exist");
 }

@@ -8,6 +8,7 @@ mod connections;
 mod gateway_bridge;
 mod image_labels;
 mod label_ports;
+mod listings;
 mod names;
 mod networks;
 mod options;

@@ -228,6 +228,17 @@ mod tier_long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn doctor_suggests_removing_dockers_port_beside_a_label() {
+        let docker = Docker::cluster(1).await;
+        docker.engines[0].create_network("edge", &[]);
+        docker.engines[0].run(&["--network=edge", "-p8080:80", "-lweft.publish=8080:80"]);
+        let host = &docker.testbed.hosts[0];
+        host.finds("label", "is in use").await;
+        let report = host.weft(&["doctor"]).stdout;
+        assert!(report.contains("`ports:` or `-p`, remove it"), "{report}");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn a_label_does_not_take_wefts_unused_wireguard_port() {
         let docker = Docker::cluster(1).await;
         docker.engines[0].create_network("edge", &[]);

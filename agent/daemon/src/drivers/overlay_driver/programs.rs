@@ -46,8 +46,10 @@ impl OverlayDriver {
             self.query(|task| Box::pin(async move { task.executor.check_access(&ports).await }));
         checked.await.map_err(driver_error)?.map_err(|error| {
             if matches!(error, NetlinkError::PortTaken { .. }) {
-                return AgentError::conflict(error.to_string())
-                    .with_hint("use another port; `ss -lntup` on that node shows the program");
+                return AgentError::conflict(error.to_string()).with_hint(
+                    "if a container has this port in `ports:` or `-p`, remove it there; otherwise \
+                     stop the program that `ss -lntup` shows on that node, or use another port",
+                );
             }
             AgentError::forbidden(error.to_string()).with_hint(
                 "exposed networks and published services need eBPF on every node, and the agent \
