@@ -4,13 +4,17 @@
 mod compose;
 mod dns;
 mod docker;
+mod firewalls;
 mod getting_started;
+mod maintenance;
 mod nat;
 mod page;
 mod policy;
 mod purge;
 mod runtimes;
+mod services;
 mod shell;
+mod ssh;
 mod swarm;
 mod upgrades;
 mod vpn;

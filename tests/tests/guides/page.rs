@@ -4,6 +4,8 @@ use std::path::Path;
 
 use weft_tests::testbed::{Machines, Release};
 
+use crate::shell::paste;
+
 /// Debian's name for the machine's architecture.
 const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
 
@@ -17,6 +19,16 @@ pub(crate) fn blocks<const N: usize>(page: &str, heading: &str, language: &str) 
     let blocks = blocks.filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n'));
     let blocks: Vec<String> = blocks.map(ToOwned::to_owned).collect();
     blocks.try_into().unwrap_or_else(|all| panic!("{page}, {heading}: not {N} blocks: {all:?}"))
+}
+
+/// Starts the agents of [`Machines::boot_with_agents`] on the first two machines, and creates their
+/// cluster with the installation guide's commands.
+pub(crate) fn create_cluster(machines: &Machines) {
+    for host in 0..2 {
+        machines.sh(host, "systemctl daemon-reload; systemctl start weft").done();
+    }
+    let [cluster] = blocks("docs/guides/install.md", "Create the cluster", "sh");
+    paste(machines, 0, &cluster);
 }
 
 /// Installs a release's package.

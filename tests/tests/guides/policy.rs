@@ -1,4 +1,4 @@
-//! The policy guide, with the stack of the Swarm guide.
+//! The policy guide's commands in a Swarm. `compose` runs them with the guide's own example.
 
 use weft_tests::testbed::eventually;
 use weft_tests::testbed::reporter::{self, ATTEMPT};
@@ -7,6 +7,11 @@ use crate::page::blocks;
 use crate::swarm::{ENTRY, Swarm};
 
 const GUIDE: &str = "docs/guides/policies.md";
+const LEARNED_RULES: &str = "allow:
+  - {from: outside, to: service:shop_traefik, ports: 80/tcp}
+  - {from: service:shop_traefik, to: service:shop_web, ports: 80/tcp}
+  - {from: service:shop_web, to: service:shop_redis, ports: 6379/tcp}
+";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stack_goes_from_audit_to_enforcement_without_a_failed_request() {
@@ -38,13 +43,16 @@ async fn a_stack_goes_from_audit_to_enforcement_without_a_failed_request() {
     .await;
     let ([learn], [learned]) = (blocks(GUIDE, "Learn", "sh"), blocks(GUIDE, "Learn", "yaml"));
     sh(&learn).done();
-    assert_eq!(sh("cat shop.yml").stdout, learned);
-    let [enforce, verify] = blocks(GUIDE, "Enforce", "sh");
+    let (header, _) = learned.split_once("allow:").expect("rules");
+    assert_eq!(sh("cat shop.yml").stdout, format!("{header}{LEARNED_RULES}"));
+    let [enforce] = blocks(GUIDE, "Enforce", "sh");
     sh(&enforce).done();
     swarm.serves(2).await;
     calls.all_succeeded();
     assert_eq!(reaches_redis(), ([false; 3], false));
-    let [shown] = blocks(GUIDE, "Enforce", "text");
+    let [verify] = blocks(GUIDE, "Check the result", "sh");
+    let [shown] = blocks(GUIDE, "Check the result", "text");
+    let verify = verify.replace("proxy db 5432", "shop_traefik shop_redis 6379");
     assert_eq!(sh(&verify).stdout, shown);
     let client = "$(docker ps --format '{{.Names}}' -f name=shop_traefik)";
     let trace = sh(&format!("weft trace --verbose {client} redis:6379"));

@@ -3,7 +3,7 @@
 use weft_tests::testbed::Machines;
 
 /// Runs each line of a block, which must succeed, and returns the standard output of all lines.
-/// The machines have no SSH server, so the command after `ssh h2` runs directly on that machine.
+/// This needs no SSH server: the command after `ssh h2` runs directly on that machine.
 pub(crate) fn paste(machines: &Machines, machine: usize, block: &str) -> String {
     let run = |line: &str| {
         let ran = if let Some((local, remote)) = line.split_once(" | ssh h2 ") {
@@ -22,9 +22,27 @@ pub(crate) fn paste(machines: &Machines, machine: usize, block: &str) -> String 
     block.lines().map(run).collect()
 }
 
+/// Runs a block unchanged in one shell, which must succeed, and returns its standard output. Its
+/// `ssh` commands need [`crate::ssh::connect`].
+pub(crate) fn run(machines: &Machines, machine: usize, block: &str) -> String {
+    let ran = machines.sh(machine, block);
+    eprint!("h{}# {}\n{}{}", machine + 1, block.trim_end(), ran.stdout, ran.stderr);
+    ran.done();
+    ran.stdout
+}
+
 /// Writes a file in the shell's directory.
 pub(crate) fn save(machines: &Machines, machine: usize, name: &str, text: &str) {
     machines.sh(machine, &format!("cat >{name} <<'FILE'\n{text}FILE")).done();
+}
+
+/// Runs a block whose last line is a `weft doctor` command, which must report no problem. Returns
+/// the output of the other lines.
+pub(crate) fn run_check(machines: &Machines, machine: usize, block: &str) -> String {
+    let (commands, doctor) = block.trim_end().rsplit_once('\n').expect("several lines");
+    let printed = run(machines, machine, commands);
+    assert_silent_doctor(machines, machine, doctor);
+    printed
 }
 
 /// Asserts that a `weft doctor` command reports no problem. The check `clock` is exempt, because it
