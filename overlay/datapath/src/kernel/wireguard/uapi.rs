@@ -5,8 +5,10 @@
 use std::fmt::Write;
 use std::io;
 use std::path::Path;
+use std::pin::pin;
 use std::time::Duration;
 
+use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -16,7 +18,7 @@ use weft_planner::wireguard::{PublicKey, Secret};
 use super::config::{Configured, ConfiguredPeer, PeerChange, PeerUpdate, Setting};
 use crate::kernel::error::NetlinkError;
 
-/// The time that the process has to respond.
+/// The process has twice this time to respond, because one period can pass while the agent stalls.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Room for the 65,536 peers that a device can have.
 const RESPONSE_MAX: usize = 64 << 20;
@@ -47,9 +49,13 @@ impl Client {
     }
 
     /// Returns the lines of a successful response, without its status.
+    ///
+    /// It kills a process that does not respond. Otherwise each further request would wait as long,
+    /// and delay the scan that replaces the process.
     async fn request(&mut self, request: &str) -> io::Result<String> {
-        let mut response = Vec::new();
-        let exchange = async {
+        let server = self.server();
+        let mut exchange = pin!(async {
+            let mut response = Vec::new();
             self.0.write_all(request.as_bytes()).await?;
             while !response.ends_with(b"\n\n") {
                 if self.0.read_buf(&mut response).await? == 0 {
@@ -59,10 +65,17 @@ impl Client {
                     return Err(malformed());
                 }
             }
-            Ok(())
-        };
-        timeout(TIMEOUT, exchange).await??;
-        check_status(&String::from_utf8_lossy(&response)).map(str::to_owned)
+            check_status(&String::from_utf8_lossy(&response)).map(str::to_owned)
+        });
+        for _ in 0..2 {
+            if let Ok(response) = timeout(TIMEOUT, &mut exchange).await {
+                return response;
+            }
+        }
+        if server.is_some_and(|pid| kill(pid, Signal::SIGKILL).is_ok()) {
+            tracing::warn!("`wireguard-go` does not respond; killed it");
+        }
+        Err(io::ErrorKind::TimedOut.into())
     }
 }
 
