@@ -1,8 +1,9 @@
 //! Keeps the kernel state of mesh pairs, for which the planner's released types have no room.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
+use weft_collections::SortedMap;
 use weft_planner::mesh::{Change, Layout, Observation, RELAY_DEVICE};
 use weft_planner::wireguard::{PublicKey, Wireguard};
 
@@ -19,6 +20,9 @@ pub(super) struct Mesh {
     layout: Layout,
     /// The peers whose epoch has changed since the device was last configured.
     resets: Vec<PublicKey>,
+    /// The endpoints in the last observation of `wg0`. A replaced device starts with them, because
+    /// peers behind NAT would keep using their old sessions for 15 s.
+    endpoints: SortedMap<PublicKey, SocketAddr>,
     /// The planned device, if the layout is not empty.
     pub(super) device: Option<Wireguard>,
     /// The namespace may have the relay's counters.
@@ -36,7 +40,11 @@ impl Mesh {
     ) -> Result<(), NetlinkError> {
         self.device = (!self.layout.is_empty()).then(|| device.clone());
         let reset = mesh::reset_peers(place, &std::mem::take(&mut self.resets)).await;
-        wireguard::ensure(host, place, device, (moved, &self.layout)).await?;
+        let mut layout = self.layout.clone();
+        for (key, pair) in &mut layout.pairs {
+            pair.endpoint = self.endpoints.get(key).copied().or(pair.endpoint);
+        }
+        wireguard::ensure(host, place, device, (moved, &layout)).await?;
         let ensured = mesh::ensure(place, device, &self.layout).await;
         self.count_forwarded(&place.namespace).await;
         ensured.and(reset)
@@ -79,6 +87,8 @@ impl Executor {
                 self.mesh.resets.push(*key);
             }
         }
+        let Mesh { layout, resets, endpoints, .. } = &mut self.mesh;
+        endpoints.retain(|key, _| layout.pairs.contains_key(key) && !resets.contains(key));
         before != self.mesh.layout
     }
 
@@ -93,7 +103,10 @@ impl Executor {
             return Ok(Observation::default());
         };
         let observed = mesh::observe(place, &self.mesh.layout).await;
-        observed.inspect_err(|error| self.connections.reset_after(error))
+        let observed = observed.inspect_err(|error| self.connections.reset_after(error))?;
+        let endpoints = observed.peers.iter().filter_map(|(key, it)| Some((*key, it.endpoint?)));
+        self.mesh.endpoints.extend(endpoints);
+        Ok(observed)
     }
 
     /// Reads the state of the relay device's peers.

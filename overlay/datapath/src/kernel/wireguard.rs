@@ -137,6 +137,10 @@ async fn configure(
     if there.private.as_ref() != Some(&wanted.private) {
         configurator.set_private_key(&wanted.private).await?;
     }
+    // The port comes first, because `wireguard-go` starts a handshake as soon as it has a peer, and
+    // would miss the reply. Outdated peers must go even if the port is in use.
+    let listens =
+        if there.port == wanted.port { Ok(()) } else { configurator.listen(wanted.port).await };
     let mut changes = Vec::new();
     for key in there.peers.keys().filter(|key| !wanted.peers.contains_key(key)) {
         changes.push(PeerChange::Remove(*key));
@@ -158,11 +162,7 @@ async fn configure(
         }
     }
     configurator.change(changes).await?;
-    if there.port != wanted.port {
-        let listens = configurator.listen(wanted.port).await;
-        listens.map_err(|error| port_taken(error, wanted.port))?;
-    }
-    Ok(())
+    listens.map_err(|error| port_taken(error, wanted.port))
 }
 
 /// Restores the path addresses among the peers' allowed IPs, which [`observe`] does not report.
