@@ -18,6 +18,7 @@ use weft_api::{Boot, Definition, NodeId, Space};
 use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::{Fingerprint, Key, Member, NetworkDb};
 
+use crate::paths::{Announcement, RelayOffer};
 use crate::{Effect, Node, tunnel_ends};
 use endpoints::{Endpoint, NAMES_KEY, Names, OwnEndpoints};
 
@@ -52,12 +53,14 @@ pub struct MeshPeer {
     pub port: u16,
     /// Its possible endpoints, with names resolved.
     pub candidates: Vec<Candidate>,
-    /// Whether it has a public candidate, and is willing to relay.
-    pub relays: bool,
+    /// How it can be reached as a relay.
+    pub relay_offer: RelayOffer,
     /// The WireGuard endpoint at the address where this node's last introduction reached the peer.
     pub contact: Option<SocketAddr>,
     /// Changes when the WireGuard peer must be re-created, which clears its handshake timestamp.
     pub epoch: u64,
+    /// What its path selection has published.
+    pub announced: Announcement,
     /// False for a peer that is known only from an introduction.
     pub is_member: bool,
 }
@@ -116,6 +119,7 @@ pub(crate) struct Mesh {
     settings: Option<Settings>,
     own: OwnEndpoints,
     names: Names,
+    pub(crate) announcement: Announcement,
     introduced: SortedMap<NodeId, Introduced>,
     links: SortedMap<NodeId, Link>,
     /// The subnets of the host's interfaces.
@@ -134,6 +138,7 @@ impl Mesh {
     /// Continues with the endpoints that this node has published in an earlier run.
     pub(crate) fn read_own_record(&mut self, db: &NetworkDb, id: NodeId) {
         self.own = OwnEndpoints::restore(&tunnel_ends::mesh_fields(db, id).0);
+        self.announcement = tunnel_ends::announced_paths(db, id);
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
@@ -325,10 +330,11 @@ fn describe(node: &Node, contact: &Contact) -> MeshPeer {
         address: contact.address.ip(),
         key: contact.key,
         port: contact.port,
-        relays: !contact.no_relay && candidates.iter().any(|it| it.kind == CandidateKind::Public),
+        relay_offer: endpoints::relay_offer(contact),
         candidates,
         contact: link.contact,
         epoch: link.epoch,
+        announced: tunnel_ends::announced_paths(node.db(), contact.node),
         is_member: node.db().member(contact.node).is_some(),
     }
 }

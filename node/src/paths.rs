@@ -6,9 +6,11 @@
 //!
 //! After each input, call [`Paths::handle_timeout`], and execute the outputs in order.
 
+mod announcement;
 mod mtu;
 mod pair;
 mod path;
+mod relays;
 mod search;
 mod status;
 mod topology;
@@ -25,7 +27,10 @@ use weft_planner::wireguard::PublicKey;
 use crate::Node;
 use crate::mesh::MeshPeer;
 use crate::reachability::{FAST_TUNNELS_MAX, INTERVAL, REPLY_AGE_MAX};
+pub use announcement::{Announcement, announce};
 use pair::{Context, Pair};
+pub use relays::RelayOffer;
+use relays::{Reach, Relays};
 use search::Sightings;
 pub use status::{Obstacle, PathStatus, Selected};
 pub use topology::Topology;
@@ -98,6 +103,7 @@ pub fn set_statuses(node: &mut Node, statuses: SortedMap<NodeId, PathStatus>) {
 pub struct Paths {
     own: MeshPeer,
     is_relay: bool,
+    relays: Relays,
     pairs: SortedMap<NodeId, Pair>,
     /// The peer of each path address.
     owners: SortedMap<Ipv4Addr, NodeId>,
@@ -114,9 +120,10 @@ impl Paths {
     /// Creates the state. It has no outputs until the first observation.
     pub fn new(topology: Topology, now: Instant) -> Self {
         let (pairs, owners, sightings, reports, outputs) = Default::default();
-        let (own, is_relay) = (topology.own.clone(), false);
+        let (own, is_relay, relays, device_mtu) =
+            (topology.own.clone(), false, Relays::default(), 0);
         let mut paths =
-            Self { own, is_relay, pairs, owners, device_mtu: 0, sightings, reports, outputs };
+            Self { own, is_relay, relays, pairs, owners, device_mtu, sightings, reports, outputs };
         paths.set_topology(topology, now);
         paths
     }
@@ -126,7 +133,7 @@ impl Paths {
         self.is_relay = topology.layout().is_relay;
         let mut known = std::mem::take(&mut self.pairs);
         let has_moved = self.own.candidates != topology.own.candidates;
-        self.own = topology.own;
+        (self.own, self.relays) = (topology.own, topology.relays);
         self.owners.clear();
         for plan in topology.pairs {
             let node = plan.peer.node;
@@ -213,6 +220,14 @@ impl Paths {
     pub fn statuses(&self, now: Instant) -> SortedMap<NodeId, PathStatus> {
         let own = (&self.own, &self.sightings);
         self.pairs.iter().map(|(node, pair)| (*node, pair.status(own, now))).collect()
+    }
+
+    /// Returns what this node must publish, if that differs from the topology's record.
+    pub fn announcement(&self, now: Instant) -> Option<Announcement> {
+        let reach = |id| self.pairs.get(&id).map_or(Reach::Lost, |pair| pair.reach(now));
+        let mtu = (self.device_mtu > 0).then_some(self.device_mtu).or(self.own.announced.mtu);
+        let wanted = Announcement { mtu, relays: self.relays.next_extra(&self.own, reach) };
+        (wanted != self.own.announced).then_some(wanted)
     }
 
     /// Sends `to` the endpoint of `node`, if it is known.

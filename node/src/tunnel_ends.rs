@@ -17,6 +17,7 @@ use weft_planner::wireguard::{Peer, PublicKey, Secret};
 
 use crate::mesh::MeshPeer;
 use crate::mesh::endpoints::{ENDPOINTS_MAX, Endpoint};
+use crate::paths::Announcement;
 use crate::peers::Transport;
 use crate::voting::{Declaration, EngineRole, EngineStatus};
 use crate::{Effect, Node, capabilities, codec, mesh};
@@ -98,6 +99,9 @@ pub(crate) struct Extension {
     /// The writer does not relay for mesh pairs.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     no_relay: bool,
+    /// Empty unless the cluster has a mesh node (ADR 102).
+    #[serde(skip_serializing_if = "Announcement::is_empty")]
+    paths: Announcement,
 }
 
 impl Extension {
@@ -127,6 +131,11 @@ pub(crate) fn mesh_fields(db: &NetworkDb, node: NodeId) -> (Vec<Endpoint>, bool)
     let extension = last_extension(db, node).map(Extension::decode).unwrap_or_default();
     let valid = extension.endpoints.into_iter().filter(Endpoint::is_valid);
     (valid.take(ENDPOINTS_MAX).collect(), extension.no_relay)
+}
+
+/// Returns what path selection has published in a node's last record.
+pub(crate) fn announced_paths(db: &NetworkDb, node: NodeId) -> Announcement {
+    last_extension(db, node).map(Extension::decode).unwrap_or_default().paths
 }
 
 /// Returns a node's declaration, or `None` if its record has not arrived or is older than 0.4.0.
@@ -210,6 +219,11 @@ pub fn publish(
         swarm_nodes_down: node.swarm_nodes_down.clone(),
         endpoints,
         no_relay,
+        paths: if mesh::is_active(node) {
+            node.mesh.announcement.clone()
+        } else {
+            Announcement::default()
+        },
     };
     let declared_bytes = codec::encode(&(&declaration, &declaration.engine)).len();
     let announcement =

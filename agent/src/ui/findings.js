@@ -27,6 +27,7 @@ const TUNNEL_FAULTS = [
   "tunnel_blocked_locally",
   "tunnel_flapping",
   "path_missing",
+  "path_mtu_too_small",
 ];
 
 /**

@@ -10,6 +10,7 @@ use weft_api::{NodeId, Space, Write};
 use weft_collections::SortedSet;
 
 use super::{Candidate, CandidateKind, Contact, contacts, own_contact};
+use crate::paths::RelayOffer;
 use crate::{Effect, Node, tunnel_ends};
 
 /// The number of endpoints in a tunnel record.
@@ -170,7 +171,8 @@ fn resolve(contact: &Contact, names: &Names) -> Vec<(Endpoint, IpAddr, Candidate
             let is_public = match endpoint.origin {
                 Origin::Configured => true,
                 Origin::Dialled => is_direct || is_global(ip),
-                Origin::Local => is_direct && is_global(ip),
+                // Most homes have global IPv6 addresses, behind a router that accepts only replies.
+                Origin::Local => is_global(ip) && (is_direct || ip.is_ipv4()),
             };
             let kind = if is_public { CandidateKind::Public } else { CandidateKind::Local };
             all.push((endpoint.clone(), ip, kind));
@@ -188,6 +190,20 @@ pub(super) fn candidates(contact: &Contact, names: &Names) -> Vec<Candidate> {
         }
     }
     all
+}
+
+/// It resolves no name, because all nodes must select the same relays whatever their DNS returns.
+pub(super) fn relay_offer(contact: &Contact) -> RelayOffer {
+    if contact.no_relay {
+        return RelayOffer::default();
+    }
+    let mut public = candidates(contact, &Names::default());
+    public.retain(|it| it.kind == CandidateKind::Public);
+    RelayOffer {
+        has_ipv4: public.iter().any(|it| it.endpoint.is_ipv4()),
+        has_ipv6: public.iter().any(|it| it.endpoint.is_ipv6()),
+        has_name: contact.endpoints.iter().any(|it| it.name().is_some()),
+    }
 }
 
 /// Lists each peer of a mesh pair with the gossip ports at its public and advertised addresses.
@@ -296,7 +312,7 @@ pub(super) fn note_dialled(node: &mut Node, own: &Contact, dialled: &Destination
     }
 }
 
-fn republish(node: &mut Node, now: Instant) {
+pub(crate) fn republish(node: &mut Node, now: Instant) {
     if let Err(error) = tunnel_ends::republish(node, now) {
         let alarm = format!("cannot publish this node's endpoints: {error}");
         node.outputs.push_back(Effect::Alarm(alarm));

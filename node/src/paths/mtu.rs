@@ -3,16 +3,20 @@
 
 use std::time::{Duration, Instant};
 
-use weft_planner::mesh::PATH_MTU_MIN;
+use weft_planner::mesh::UNMEASURED_MTU;
 
-/// The sizes below a path's maximum, in bytes inside WireGuard, which pads to multiples of 16.
-const SIZES: [u32; 9] = [1424, 1408, 1392, 1376, 1344, 1312, 1280, 1248, PATH_MTU_MIN];
+/// The sizes below a path's maximum, in bytes inside WireGuard, which pads to multiples of 16. The
+/// last one fits a link of 576 bytes.
+const SIZES: [u32; 12] =
+    [1424, 1408, 1392, 1376, 1344, 1312, 1280, 1248, UNMEASURED_MTU, 1024, 768, 512];
 /// The number of times that a size is tried before it counts as too large.
 const ATTEMPTS: u32 = 3;
 /// The wait for an attempt's replies, in addition to two round trips.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(200);
-/// The interval between checks of a known MTU.
+/// The interval between checks of the MTU of the path in use.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// The same while the pair sends large amounts.
+const TRANSFER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct MtuSearch {
@@ -24,11 +28,23 @@ pub(super) struct MtuSearch {
     /// The largest size that has answered in the current measurement.
     largest: Option<u32>,
     due: Instant,
+    /// The end of the last measurement, if the next one is only a regular check.
+    settled_at: Option<Instant>,
+    /// Other paths get no regular checks, which would be most of an idle host's traffic.
+    pub(super) is_in_use: bool,
 }
 
 impl MtuSearch {
     pub(super) const fn new(now: Instant) -> Self {
-        Self { known: None, expected: None, attempts: 0, largest: None, due: now }
+        Self {
+            known: None,
+            expected: None,
+            attempts: 0,
+            largest: None,
+            due: now,
+            settled_at: None,
+            is_in_use: false,
+        }
     }
 
     /// `None` until the first measurement has a result.
@@ -36,13 +52,18 @@ impl MtuSearch {
         self.known
     }
 
-    pub(super) const fn due(&self) -> Instant {
-        self.due
+    pub(super) fn due(&self) -> Option<Instant> {
+        (self.is_in_use || self.settled_at.is_none()).then_some(self.due)
     }
 
     /// Measures again, and keeps the known MTU until then.
     pub(super) const fn restart(&mut self, now: Instant) {
-        (self.attempts, self.largest, self.due) = (0, None, now);
+        (self.attempts, self.largest, self.due, self.settled_at) = (0, None, now, None);
+    }
+
+    /// Advances the next check, because a lower MTU would stall a transfer.
+    pub(super) fn on_transfer(&mut self) {
+        self.due = self.settled_at.map_or(self.due, |at| at + TRANSFER_CHECK_INTERVAL);
     }
 
     pub(super) fn on_reply(&mut self, size: u32) {
@@ -52,10 +73,10 @@ impl MtuSearch {
 
     /// Returns the sizes to probe now, largest first.
     pub(super) fn poll(&mut self, max: u32, round_trip: Duration, now: Instant) -> Vec<u32> {
-        if now < self.due {
+        self.known = self.known.map(|known| known.min(max));
+        if self.due().is_none_or(|due| now < due) {
             return Vec::new();
         }
-        self.known = self.known.map(|known| known.min(max));
         let all = [max].into_iter().chain(SIZES.into_iter().filter(|size| *size < max));
         let sizes: Vec<_> = if self.attempts == 0 {
             (self.largest, self.expected) = (None, self.known);
@@ -67,8 +88,9 @@ impl MtuSearch {
         let is_confirmed =
             self.attempts == 1 && self.largest.is_some() && self.largest == self.expected;
         if sizes.is_empty() || is_confirmed || self.attempts > ATTEMPTS {
-            self.known = self.largest.or(self.known).or(Some(PATH_MTU_MIN.min(max)));
+            self.known = self.largest.or(self.known).or(Some(UNMEASURED_MTU.min(max)));
             self.restart(now + CHECK_INTERVAL);
+            self.settled_at = Some(now);
             return Vec::new();
         }
         (self.attempts, self.due) = (self.attempts + 1, now + REPLY_TIMEOUT + round_trip * 2);

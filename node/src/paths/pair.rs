@@ -5,10 +5,13 @@ use std::time::{Duration, Instant};
 
 use weft_api::NodeId;
 use weft_collections::SortedMap;
-use weft_planner::mesh::{Change, Device, ObservedPair, PATH_MTU_MIN, PeerRoute, path_mtu_max};
+use weft_planner::mesh::{
+    Change, Device, ObservedPair, PeerRoute, UNMEASURED_MTU, fit, path_mtu_max,
+};
 use weft_planner::wireguard::PublicKey;
 
 use super::path::Path;
+use super::relays::Reach;
 use super::search::{self, ATTEMPT, Candidates, Initiator, Search, Sightings};
 use super::topology::PairPlan;
 use super::{Message, Obstacle, Output, PathStatus, Selected};
@@ -23,7 +26,9 @@ const STANDBY_INTERVAL: Duration = Duration::from_secs(30);
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 /// A pair that sends more bytes per second carries more than probes and gossip.
 const BUSY_RATE_MIN: u128 = 1500;
-/// For how long such a pair is probed like one with backends.
+/// Between two observations, TCP's first window has more bytes, and checks of the MTU have fewer.
+const TRANSFER_BYTES_MIN: u128 = 8 << 10;
+/// For how long a busy pair is probed like one with backends.
 const BUSY_FOR: Duration = Duration::from_secs(10);
 /// The time without any path after which a peer is [`Selected::Unreachable`]. It allows for a
 /// repeated handshake.
@@ -52,6 +57,8 @@ pub(super) struct Pair {
     relay: Option<NodeId>,
     /// The last time at which a path answered, or the pair's creation.
     connected_at: Instant,
+    /// The same for the direct path.
+    direct_at: Instant,
     /// The last observation with the later changes, and its time.
     kernel: Option<(ObservedPair, Instant)>,
     /// `None` while the direct path answers.
@@ -63,6 +70,8 @@ pub(super) struct Pair {
     sightings: Sightings,
     /// The earliest time of the search's next messages.
     ask_at: Instant,
+    /// The last observation has shown [`BUSY_RATE_MIN`]. One alone may be due to MTU probes.
+    was_sending: bool,
     busy_until: Instant,
     /// A paused search probes until then, because the peer's packets have arrived.
     listen_until: Instant,
@@ -79,12 +88,14 @@ impl Pair {
             device: None,
             relay: None,
             connected_at: now,
+            direct_at: now,
             kernel: None,
             search: None,
             new_contact: None,
             last_endpoint: None,
             sightings: Sightings::new(),
             ask_at: now,
+            was_sending: false,
             busy_until: now,
             listen_until: now,
             is_used: false,
@@ -106,7 +117,10 @@ impl Pair {
         if before.contact != self.peer.contact {
             self.new_contact = self.peer.contact;
         }
-        if before != self.peer {
+        if before.announced.mtu != self.peer.announced.mtu {
+            self.paths_mut().for_each(|path| path.mtu.restart(now));
+        }
+        if (MeshPeer { announced: self.peer.announced.clone(), ..before }) != self.peer {
             self.restart_search(now);
             self.verify();
         }
@@ -128,6 +142,16 @@ impl Pair {
         self.is_used || now < self.busy_until
     }
 
+    pub(super) fn reach(&self, now: Instant) -> Reach {
+        if self.direct.is_up(now) {
+            Reach::Works
+        } else if now < self.direct_at + UNREACHABLE_AFTER {
+            Reach::Uncertain
+        } else {
+            Reach::Lost
+        }
+    }
+
     pub(super) fn on_reply(&mut self, from: Ipv4Addr, size: u32, age: Duration, now: Instant) {
         if let Some(path) = self.paths_mut().find(|path| path.address == from) {
             path.on_reply(size, age, now);
@@ -137,7 +161,11 @@ impl Pair {
     /// `None` if the device lacks the peer.
     pub(super) fn on_observation(&mut self, observed: Option<ObservedPair>, now: Instant) {
         let before = std::mem::replace(&mut self.kernel, observed.map(|it| (it, now)));
-        let Some(observed) = observed else { return };
+        let Some(observed) = observed else {
+            self.paths_mut().for_each(|path| *path = Path::new(path.address, now));
+            (self.device, self.search) = (None, None);
+            return;
+        };
         if self.direct.health.answers() {
             self.last_endpoint = observed.endpoint;
         }
@@ -152,8 +180,12 @@ impl Pair {
         let Some((before, then)) = before else { return };
         let sent = u128::from(observed.sent_bytes.saturating_sub(before.sent_bytes));
         let elapsed = now.saturating_duration_since(then).max(SEARCH_INTERVAL);
-        if sent * 1000 >= BUSY_RATE_MIN * elapsed.as_millis() {
+        let is_sending = sent * 1000 >= BUSY_RATE_MIN * elapsed.as_millis();
+        if std::mem::replace(&mut self.was_sending, is_sending) && is_sending {
             self.busy_until = now + BUSY_FOR;
+        }
+        if sent >= TRANSFER_BYTES_MIN {
+            self.paths_mut().for_each(|path| path.mtu.on_transfer());
         }
         if observed.direct_received_bytes > before.direct_received_bytes {
             self.listen_until = now + ATTEMPT;
@@ -167,6 +199,9 @@ impl Pair {
 
     pub(super) fn on_sighting(&mut self, relay: NodeId, endpoint: SocketAddr) {
         if self.relays.contains_key(&relay) {
+            // A silent relay's last report would hide a newer port at the same address.
+            self.sightings
+                .retain(|id, _| self.relays.get(id).is_some_and(|it| it.health.answers()));
             self.sightings.insert(relay, endpoint);
         }
     }
@@ -195,7 +230,7 @@ impl Pair {
         let Some((mut kernel, observed_at)) = self.kernel else { return };
         let selected = (self.device, self.relay);
         self.paths_mut().for_each(|path| path.update(now));
-        self.select(now);
+        self.select(&kernel, now);
         let changes = self.search(context.own, &kernel, now).into_iter().chain(self.route(&kernel));
         for change in changes {
             apply(&mut kernel, change);
@@ -211,7 +246,8 @@ impl Pair {
         }
         self.ask_relays(out, now);
         self.set_intervals(context.busy_interval, now);
-        let max = |endpoint| path_mtu_max(context.own.address, context.device_mtu, endpoint);
+        let (own, peer_mtu) = (context.own.address, self.peer.announced.mtu.unwrap_or(u32::MAX));
+        let max = |endpoint| fit(path_mtu_max(own, context.device_mtu, endpoint), peer_mtu);
         self.direct.probe(max(kernel.endpoint), out, now);
         self.relays.values_mut().for_each(|path| path.probe(max(None), out, now));
     }
@@ -245,9 +281,14 @@ impl Pair {
             }),
             _ => Some(Obstacle::Searching),
         };
+        // An IPv6 route's MTU cannot follow the path below 1,280 bytes.
+        let mtu = self.device.zip(kernel.route).map(|(device, route)| {
+            let measured = self.selected_path().and_then(|path| path.mtu.get());
+            measured.map_or(route.mtu, |mtu| device.room(mtu).min(route.mtu))
+        });
         PathStatus {
             selected,
-            mtu: self.device.and(kernel.route).map(|route| route.mtu),
+            mtu,
             obstacle,
             candidates: candidates.unwrap_or_default(),
             relays: self.relays.keys().copied().collect(),
@@ -274,8 +315,8 @@ impl Pair {
         Candidates::of((own, &self.peer), &self.sightings, self.last_endpoint)
     }
 
-    fn select(&mut self, now: Instant) {
-        self.relay = self.best_relay(now);
+    fn select(&mut self, kernel: &ObservedPair, now: Instant) {
+        self.relay = self.best_relay(now).filter(|_| kernel.can_be_relayed);
         let (direct, relay) = (&self.direct, self.relay_path());
         // A switch to an unmeasured path would lower the MTU, which loses a packet.
         let is_ready = direct.is_up(now) && direct.mtu.get().is_some();
@@ -289,6 +330,9 @@ impl Pair {
         };
         if self.device.is_some() {
             self.connected_at = now;
+        }
+        if self.direct.health.answers() {
+            self.direct_at = now;
         }
     }
 
@@ -344,7 +388,7 @@ impl Pair {
         let relay = relay.filter(|address| kernel.relay != Some(*address));
         let route = self.device.zip(self.selected_path()).and_then(|(device, path)| {
             let is_set = kernel.route.is_some_and(|route| route.device == device);
-            let mtu = path.mtu.get().or((!is_set).then_some(PATH_MTU_MIN))?;
+            let mtu = path.mtu.get().or((!is_set).then_some(UNMEASURED_MTU))?;
             Some(PeerRoute::new(self.peer.address, device, mtu))
         });
         let route = route.filter(|route| kernel.route != Some(*route));
@@ -379,6 +423,7 @@ impl Pair {
         let direct = self.direct.address;
         for path in self.paths_mut() {
             let is_recovering = path.health.answers() && !path.is_up(now);
+            path.mtu.is_in_use = selected.is_some_and(|(address, _)| address == path.address);
             path.interval = match selected {
                 Some((address, _)) if address == path.address => Some(in_use),
                 _ if is_recovering => Some(INTERVAL),

@@ -75,7 +75,10 @@ impl Path {
 
     /// Returns when to call [`Self::probe`], or `now` if the path is yet to be probed.
     pub(super) fn due(&self, now: Instant) -> Option<Instant> {
-        self.probe_due(now).into_iter().chain(self.health.answers().then(|| self.mtu.due())).min()
+        self.probe_due(now)
+            .into_iter()
+            .chain(self.mtu.due().filter(|_| self.health.answers()))
+            .min()
     }
 
     fn probe_due(&self, now: Instant) -> Option<Instant> {

@@ -9,7 +9,7 @@ use weft_api::NodeId;
 pub struct PathStatus {
     /// The path that carries the traffic.
     pub selected: Selected,
-    /// The MTU of the route to the peer, in bytes. `None` unless a path answers.
+    /// The largest VXLAN packet that the path carries, in bytes. `None` unless a path answers.
     pub mtu: Option<u32>,
     /// `None` while the direct path is selected.
     pub obstacle: Option<Obstacle>,

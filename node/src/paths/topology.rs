@@ -8,17 +8,16 @@ use weft_collections::{SharedSort, SortedMap, SortedSet};
 use weft_planner::mesh::{Layout, PATH_ADDRESSES, Pair};
 use weft_planner::wireguard::PublicKey;
 
+use super::relays::Relays;
 use crate::Node;
 use crate::mesh::{self, CandidateKind, MeshPeer};
-
-/// The number of relays for each IP family. A relay with both families counts for both.
-const RELAYS_MAX: usize = 3;
 
 /// This node, and the peers that it may reach directly or through a relay.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Topology {
     pub(super) own: MeshPeer,
     pub(super) pairs: Vec<PairPlan>,
+    pub(super) relays: Relays,
     layout: Layout,
 }
 
@@ -46,9 +45,12 @@ impl Topology {
     pub fn new(own: MeshPeer, others: &[MeshPeer]) -> Self {
         let mut all: Vec<_> = others.iter().chain([&own]).collect();
         all.shared_sort_by_key(|it| (!it.is_member, it.node));
-        let relays = select_relays(&all);
-        let addresses = Addresses::assign(&all, &relays);
-        let is_relay = relays.iter().any(|relay| relay.node == own.node);
+        let relays = Relays::select(&all);
+        let extra: SortedSet<_> = all.iter().flat_map(|it| relays.extra(it)).collect();
+        let among = |ids| all.iter().copied().filter(move |it| SortedSet::contains(ids, &it.node));
+        let active: Vec<_> = among(&relays.common).chain(among(&extra)).collect();
+        let addresses = Addresses::assign(&all, &active);
+        let is_relay = active.iter().any(|relay| relay.node == own.node);
         let (mut layout, mut pairs) = (Layout { is_relay, ..Layout::default() }, Vec::new());
         for peer in others {
             let key = PublicKey::from_bytes(peer.key);
@@ -67,8 +69,11 @@ impl Topology {
                 Some(remote)
             };
             let direct = add_path(None);
+            let extra: Vec<_> = relays.extra(&own).chain(relays.extra(peer)).collect();
+            let serves = |id| relays.common.contains(&id) || extra.contains(&id);
+            let serving = active.iter().filter(|it| serves(it.node));
             let relays: SortedMap<_, _> =
-                relays.iter().filter_map(|it| Some((it.node, add_path(Some(it))?))).collect();
+                serving.filter_map(|it| Some((it.node, add_path(Some(it))?))).collect();
             let endpoint = peer
                 .contact
                 .or_else(|| public_endpoints(peer).find(|endpoint| has_family_of(&own, *endpoint)));
@@ -76,7 +81,7 @@ impl Topology {
             layout.pairs.insert(key, Pair { endpoint, epoch: peer.epoch, has_relays });
             pairs.extend(direct.map(|direct| PairPlan { peer: peer.clone(), direct, relays }));
         }
-        Self { own, pairs, layout }
+        Self { own, pairs, relays, layout }
     }
 
     /// Returns the addresses, peers and routes that the kernel needs.
@@ -93,20 +98,6 @@ pub(super) fn public_endpoints(node: &MeshPeer) -> impl Iterator<Item = SocketAd
 pub(super) fn has_family_of(node: &MeshPeer, endpoint: SocketAddr) -> bool {
     node.candidates.is_empty()
         || node.candidates.iter().any(|it| it.endpoint.is_ipv4() == endpoint.is_ipv4())
-}
-
-/// Liveness does not count, because both ends of a pair must select the same relays while they
-/// cannot reach each other. Only a relay with both IP families connects all hosts.
-fn select_relays<'a>(all: &[&'a MeshPeer]) -> Vec<&'a MeshPeer> {
-    let serves = |node: &MeshPeer, v4| public_endpoints(node).any(|it| it.is_ipv4() == v4);
-    let mut willing: Vec<_> = all.iter().copied().filter(|it| it.relays).collect();
-    willing.shared_sort_by_key(|it| (!it.is_member, !(serves(it, true) && serves(it, false))));
-    let mut selected = SortedMap::new();
-    for v4 in [true, false] {
-        let serving = willing.iter().filter(|it| serves(it, v4));
-        selected.extend(serving.take(RELAYS_MAX).map(|it| (it.node, *it)));
-    }
-    selected.into_values().collect()
 }
 
 impl Addresses {

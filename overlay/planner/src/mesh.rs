@@ -19,8 +19,8 @@ pub const RELAY_PORT: u16 = 51820;
 pub const KEEPALIVE_S: u16 = 10;
 /// The network and prefix length of all path addresses.
 pub const PATH_ADDRESSES: (Ipv4Addr, u8) = (Ipv4Addr::new(248, 0, 0, 0), 6);
-/// The MTU inside WireGuard on a path that carries only IPv6's minimum.
-pub const PATH_MTU_MIN: u32 = MINIMUM_V6 - WIREGUARD_V6;
+/// The MTU inside WireGuard until a path is measured. It fits a link with IPv6's minimum.
+pub const UNMEASURED_MTU: u32 = MINIMUM_V6 - WIREGUARD_V6;
 /// Larger packets would cross the internet only as fragments.
 const OUTER_MTU_MAX: u32 = 1500;
 /// WireGuard pads packets to a multiple of this, but not beyond its device's MTU.
@@ -38,7 +38,12 @@ pub fn path_mtu_max(vtep: IpAddr, device_mtu: u32, endpoint: Option<SocketAddr>)
     let overhead = |ip: IpAddr| if ip.is_ipv4() { WIREGUARD_V4 } else { WIREGUARD_V6 };
     let outer = OUTER_MTU_MAX.min(device_mtu + overhead(vtep));
     let room = outer.saturating_sub(overhead(endpoint.map_or(vtep, |it| it.ip())));
-    if room >= device_mtu { device_mtu } else { room / PADDING * PADDING }
+    fit(device_mtu, room)
+}
+
+/// Lowers an MTU so that its packets fit into `room` bytes after WireGuard has padded them.
+pub const fn fit(mtu: u32, room: u32) -> u32 {
+    if room >= mtu { mtu } else { room / PADDING * PADDING }
 }
 
 /// Returns the MTU of the relay device.
@@ -88,6 +93,16 @@ pub enum Device {
     Relayed,
 }
 
+impl Device {
+    /// Returns the largest packet that fits a path which carries `path_mtu` bytes inside `wg0`.
+    pub const fn room(self, path_mtu: u32) -> u32 {
+        match self {
+            Self::Direct => path_mtu,
+            Self::Relayed => path_mtu.saturating_sub(WIREGUARD_V4) / PADDING * PADDING,
+        }
+    }
+}
+
 /// The route to a peer's tunnel address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerRoute {
@@ -100,10 +115,7 @@ pub struct PeerRoute {
 impl PeerRoute {
     /// Returns the route to `peer` over a path that carries `path_mtu` bytes inside `wg0`.
     pub fn new(peer: IpAddr, device: Device, path_mtu: u32) -> Self {
-        let mtu = match device {
-            Device::Direct => path_mtu,
-            Device::Relayed => path_mtu.saturating_sub(WIREGUARD_V4) / PADDING * PADDING,
-        };
+        let mtu = device.room(path_mtu);
         Self { device, mtu: if peer.is_ipv4() { mtu } else { mtu.max(MINIMUM_V6) } }
     }
 }
@@ -124,6 +136,8 @@ pub struct ObservedPair {
     pub endpoint: Option<SocketAddr>,
     /// `wg0` sends keepalives to the peer.
     pub has_keepalive: bool,
+    /// The relay device exists, and has the peer.
+    pub can_be_relayed: bool,
     /// The path address that is the peer's endpoint on the relay device.
     pub relay: Option<Ipv4Addr>,
     /// The route to the peer's tunnel address.
@@ -185,7 +199,7 @@ mod tests {
     fn a_relayed_route_leaves_room_for_the_second_header() {
         let mtu = |peer: &str, path| PeerRoute::new(peer.parse().unwrap(), Device::Relayed, path);
         assert_eq!(mtu("240.0.0.1", 1440).mtu, 1376);
-        assert_eq!(mtu("240.0.0.1", PATH_MTU_MIN).mtu, 1136);
-        assert_eq!(mtu("fd00::1", PATH_MTU_MIN).mtu, MINIMUM_V6);
+        assert_eq!(mtu("240.0.0.1", UNMEASURED_MTU).mtu, 1136);
+        assert_eq!(mtu("fd00::1", UNMEASURED_MTU).mtu, MINIMUM_V6);
     }
 }

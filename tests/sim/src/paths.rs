@@ -1,4 +1,5 @@
-//! Runs path selection on hosts behind NAT, over a model of WireGuard. The membership is fixed.
+//! Runs path selection on hosts behind NAT, over a model of WireGuard. The membership is fixed,
+//! and all hosts see a changed record at once.
 
 mod internet;
 mod kernel;
@@ -11,7 +12,10 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use weft_api::NodeId;
 use weft_node::mesh::{Candidate, CandidateKind, MeshPeer};
-use weft_node::paths::{OBSERVE_INTERVAL, Output, PathStatus, Paths, Topology};
+use weft_node::paths::{
+    Announcement, OBSERVE_INTERVAL, Output, PathStatus, Paths, RelayOffer, Topology,
+};
+use weft_planner::mesh::Observation;
 use weft_planner::mtu::WIREGUARD_V4;
 
 pub use internet::{Internet, Site};
@@ -57,6 +61,9 @@ pub struct Mesh {
     pub internet: Internet,
     /// The number of packets that each host has sent and that nobody has received.
     pub misdirected: BTreeMap<usize, u32>,
+    /// The bytes that each host has sent, with all headers.
+    pub sent_bytes: BTreeMap<usize, u64>,
+    records: Vec<MeshPeer>,
     hosts: Vec<Host>,
     in_flight: VecDeque<InFlight>,
     /// The times of the current flow's responses.
@@ -76,30 +83,46 @@ fn describe(internet: &Internet, host: usize) -> MeshPeer {
     MeshPeer {
         node: node_id(host),
         address: if is_public { endpoint.ip() } else { IpAddr::from([240, 0, 0, host as u8]) },
-        key: [host as u8; 32],
+        // A relay with a key of zeros would get the path addresses of the direct paths.
+        key: std::array::from_fn(|index| if index == 0 { host as u8 } else { 1 }),
         port: internet::PORT,
         candidates: vec![Candidate { endpoint, kind }],
-        relays: is_public,
+        relay_offer: RelayOffer { has_ipv4: is_public, ..RelayOffer::default() },
         contact: None,
         epoch: 0,
+        announced: Announcement::default(),
         is_member: true,
     }
+}
+
+fn topology(records: &[MeshPeer], host: usize) -> Topology {
+    let mut others = records.to_vec();
+    Topology::new(others.remove(host), &others)
 }
 
 impl Mesh {
     /// Starts one host for each site. `seed` selects their timing and the lost packets.
     pub fn new(seed: u64, sites: &[Site]) -> Self {
         let (internet, now) = (Internet::new(sites), Instant::now());
+        let records: Vec<_> = (0..sites.len()).map(|host| describe(&internet, host)).collect();
         let host = |host| {
-            let others = (0..sites.len()).filter(|other| *other != host);
-            let others: Vec<_> = others.map(|other| describe(&internet, other)).collect();
-            let topology = Topology::new(describe(&internet, host), &others);
+            let topology = topology(&records, host);
             let kernel = Kernel::new(host, topology.layout());
             Host { topology, kernel, paths: None, observe_at: now, wake_at: now }
         };
         let (hosts, rng) = ((0..sites.len()).map(host).collect(), ChaCha8Rng::seed_from_u64(seed));
-        let (misdirected, in_flight, responses) = Default::default();
-        let mut mesh = Self { internet, misdirected, hosts, in_flight, responses, rng, now };
+        let (misdirected, sent_bytes, in_flight, responses) = Default::default();
+        let mut mesh = Self {
+            internet,
+            misdirected,
+            sent_bytes,
+            records,
+            hosts,
+            in_flight,
+            responses,
+            rng,
+            now,
+        };
         for host in 0..sites.len() {
             mesh.start_agent(host);
             let delay = mesh.rng.random_range(0..700);
@@ -124,6 +147,11 @@ impl Mesh {
     pub fn reboot(&mut self, host: usize) {
         self.hosts[host].kernel = Kernel::new(host, self.hosts[host].topology.layout());
         self.start_agent(host);
+    }
+
+    /// Changes what a host's agent reads from its kernel.
+    pub fn distort(&mut self, host: usize, change: fn(&mut Observation)) {
+        self.hosts[host].kernel.distortion = Some(change);
     }
 
     /// Drops all packets from and to a host.
@@ -193,7 +221,22 @@ impl Mesh {
         self.now = end;
     }
 
+    fn publish(&mut self, index: usize) {
+        let paths = self.hosts[index].paths.as_ref();
+        let Some(announced) = paths.and_then(|it| it.announcement(self.now)) else { return };
+        self.records[index].announced = announced;
+        for (index, host) in self.hosts.iter_mut().enumerate() {
+            host.topology = topology(&self.records, index);
+            host.kernel.layout = host.topology.layout().clone();
+            host.paths.iter_mut().for_each(|it| it.set_topology(host.topology.clone(), self.now));
+            host.wake_at = self.now;
+        }
+    }
+
     fn wake(&mut self, index: usize) {
+        if self.hosts[index].observe_at <= self.now {
+            self.publish(index);
+        }
         let (Host { kernel, paths, observe_at, wake_at, .. }, now) =
             (&mut self.hosts[index], self.now);
         if *observe_at <= now {
@@ -241,6 +284,7 @@ impl Mesh {
     fn transmit(&mut self, host: usize) {
         for (to, packet, size) in std::mem::take(&mut self.hosts[host].kernel.outgoing) {
             let outer = size.next_multiple_of(16).min(1440) + WIREGUARD_V4;
+            *self.sent_bytes.entry(host).or_default() += u64::from(outer);
             let Some((receiver, source)) = self.internet.route((host, to), outer, self.now) else {
                 *self.misdirected.entry(host).or_default() += 1;
                 continue;

@@ -4,7 +4,10 @@
 mod clock;
 mod fixture;
 mod joins;
+mod mtu;
 mod outages;
 mod paths;
+mod relays;
 mod removal;
 mod same_lan;
+mod services;

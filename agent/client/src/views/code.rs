@@ -60,6 +60,7 @@ pub const TUNNEL_FAULT: &[Code] = &[
     Code::TunnelBlockedLocally,
     Code::TunnelFlapping,
     Code::PathMissing,
+    Code::PathMtuTooSmall,
 ];
 
 /// The properties of one [`Code`].
@@ -307,6 +308,8 @@ codes! {
     PathWorks(name): Node, "path" + name;
     /// A mesh pair has neither a direct nor a relayed path.
     PathMissing(name): Node, "path" + name, explained by FAILED_PEER;
+    /// A mesh pair's path loses large packets, because IPv6 cannot adapt to its MTU.
+    PathMtuTooSmall(name): Node, "path" + name, explained by FAILED_PEER;
     /// The host can encrypt.
     EncryptionOk: Node, "encryption";
     /// The host cannot encrypt, and no network is encrypted.

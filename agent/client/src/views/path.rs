@@ -19,6 +19,9 @@ pub struct PathView {
     pub relay: Option<String>,
     /// The largest packet of a container that the path carries, in bytes.
     pub mtu: Option<u32>,
+    /// The MTU that the path needs, if it has less and therefore loses large packets.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mtu_needed: Option<u32>,
     /// Why the path is not direct.
     pub reason: Option<PathReason>,
     /// The reason, as text for the user.

@@ -154,7 +154,8 @@ fn conversion_obstacle(node: &Node) -> Option<String> {
              {name}`"
         ));
     }
-    let is_reachable = |it: &mesh::MeshPeer| !is_mesh_address(it.address) || it.relays;
+    let is_reachable =
+        |it: &mesh::MeshPeer| !is_mesh_address(it.address) || it.relay_offer.exists();
     let has_entry = mesh::nodes(node).iter().any(is_reachable);
     (!has_entry).then(|| "no other member accepts connections".to_owned())
 }

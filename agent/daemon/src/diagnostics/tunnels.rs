@@ -21,7 +21,7 @@ use weft_collections::{SharedSort, SortedMap};
 use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_datapath::routing::uplink::{self, Queue};
-use weft_planner::mesh::{PATH_MTU_MIN, RELAY_PORT};
+use weft_planner::mesh::{RELAY_PORT, UNMEASURED_MTU};
 
 use crate::cluster::Cluster;
 use crate::control::{Answer, ErrorKind, resolve};
@@ -301,7 +301,7 @@ impl Prober {
         path: &PathView,
         request: PingRequest,
     ) -> Answer<PingResource> {
-        let size = request.size.or(path.mtu).unwrap_or(PATH_MTU_MIN);
+        let size = request.size.or(path.mtu).unwrap_or(UNMEASURED_MTU);
         check_size(size)?;
         let time = self.tunnels.ping_encrypted(address.ip(), size).await.map_err(|error| {
             AgentError::unavailable(format!("cannot ping through WireGuard: {error:#}"))

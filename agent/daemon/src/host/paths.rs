@@ -86,6 +86,9 @@ impl MeshPaths {
                 Some(prober) => self.step(prober).await,
                 None => false,
             };
+            if observes == Some(true) {
+                self.announce().await;
+            }
             if has_changed || observes != Some(false) {
                 self.publish(&mut published).await;
             }
@@ -157,6 +160,12 @@ impl MeshPaths {
             drop(self.core.with_core(move |core, now| core.send_to_peer(to, bytes, now)).await);
         }
         has_changes
+    }
+
+    async fn announce(&self) {
+        if let Some(new) = self.with_selection(|it, now| it.paths.announcement(now)).flatten() {
+            self.core.notify_node(move |node, now| paths::announce(node, new, now)).await;
+        }
     }
 
     /// Passes changed statuses to the table of peers, and records their events.

@@ -1,5 +1,7 @@
 //! Describes the paths of mesh pairs (ADR 102). A relayed pair is healthy.
 
+use std::net::IpAddr;
+
 use weft_agent_client::failed_nodes::abridged;
 use weft_agent_client::views::{
     Condition, Finding, HopKind, PathKind, PathReason, PathView, Severity, TraceCode, TraceFinding,
@@ -9,6 +11,9 @@ use weft_api::control::{HopState, MemberState};
 use weft_node::Node;
 use weft_node::paths::{Obstacle, PathStatus, Selected};
 use weft_planner::mtu;
+
+/// The least MTU of an IPv6 link, in bytes (RFC 8200).
+const IPV6_MTU_MIN: u32 = 1280;
 
 /// Lists the paths to the members that form a mesh pair with this node.
 pub fn all(node: &Node) -> Vec<PathView> {
@@ -32,16 +37,30 @@ fn view(node: &Node, peer: NodeId, status: &PathStatus) -> Option<PathView> {
         .obstacle
         .map(|it| explain(it, status, [&node.member_name(node.id()), &member.name]))
         .unzip();
+    let mtu = status.mtu.map(|it| it.saturating_sub(mtu::overhead(member.addr.ip(), false)));
     Some(PathView {
         node: peer,
         kind,
         endpoint,
         relay,
-        mtu: status.mtu.map(|it| it.saturating_sub(mtu::overhead(member.addr.ip(), false))),
+        mtu,
+        mtu_needed: mtu.and_then(|mtu| mtu_needed(node, member.addr.ip(), mtu)),
         reason,
         detail,
         relays: status.relays.iter().map(|relay| node.member_name(*relay)).collect(),
     })
+}
+
+/// The kernel fragments VXLAN packets only over IPv4. Over IPv6, neither the tunnel's MTU nor that
+/// of containers' IPv6 packets can fall below IPv6's minimum.
+fn mtu_needed(node: &Node, peer: IpAddr, mtu: u32) -> Option<u32> {
+    if peer.is_ipv4() || mtu >= IPV6_MTU_MIN {
+        return None;
+    }
+    let mut encrypted = node.db().definitions().filter(|network| network.is_encrypted());
+    let has_ipv6 = encrypted.any(|network| network.subnets.iter().any(|it| it.pool.is_ipv6()));
+    let needed = if has_ipv6 { IPV6_MTU_MIN } else { IPV6_MTU_MIN - mtu::ENCAPSULATION_V6 };
+    (mtu < needed).then_some(needed)
 }
 
 fn explain(
@@ -104,15 +123,30 @@ pub fn no_path(peer: &str, path: &PathView) -> (String, String) {
     (format!("no path works; direct: {direct}; relayed: {relayed}"), hint)
 }
 
-/// Reports each member without a path, and lists the other paths.
+fn too_narrow(peer: &str, path: &PathView, needed: u32) -> Finding {
+    let detail = format!(
+        "{}; larger packets are lost, because a cluster with IPv6 addresses needs MTU {needed}",
+        describe(path)
+    );
+    let hint = if path.kind == PathKind::Relay {
+        "a direct path carries 64 bytes more: forward WireGuard's UDP port to either host, and \
+         list it in `endpoints`; or raise the MTU of the hosts' links"
+    } else {
+        "raise the MTU of the links between the hosts, or let them pass fragments"
+    };
+    Finding::fail(Condition::PathMtuTooSmall(peer), detail, hint)
+}
+
+/// Reports each member without a usable path, and lists the other paths.
 pub fn checks(node: &Node) -> Vec<Finding> {
     let check = |path: &PathView| {
         let member = node.db().member(path.node)?;
         Some(match path.kind {
             PathKind::Pending => return None,
-            PathKind::Direct | PathKind::Relay => {
-                Finding::ok(Condition::PathWorks(&member.name), describe(path))
-            }
+            PathKind::Direct | PathKind::Relay => match path.mtu_needed {
+                None => Finding::ok(Condition::PathWorks(&member.name), describe(path)),
+                Some(needed) => too_narrow(&member.name, path, needed),
+            },
             PathKind::None => {
                 let (detail, hint) = no_path(&member.name, path);
                 // A failed member is probably switched off, which another check reports.

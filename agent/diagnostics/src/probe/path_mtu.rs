@@ -72,7 +72,7 @@ fn packet_size(mtu: u32, to: IpAddr, mss: Option<u32>) -> u32 {
 }
 
 /// Reads the MTU that the namespace's kernel assumes for the path. This sends no packet.
-fn path_mtu(namespace: &Namespace, to: IpAddr) -> Option<u32> {
+pub fn path_mtu(namespace: &Namespace, to: IpAddr) -> Option<u32> {
     const DISCARD_PORT: u16 = 9;
     let socket = visit(namespace, || UdpSocket::bind((unspecified(to), 0))).ok()?.ok()?;
     socket.connect(SocketAddr::new(to, DISCARD_PORT)).ok()?;

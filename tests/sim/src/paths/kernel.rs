@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use weft_node::paths::Message;
 use weft_planner::mesh::{
-    Change, Device, KEEPALIVE_S, Layout, Observation, ObservedPair, PATH_MTU_MIN, PeerRoute,
+    Change, Device, KEEPALIVE_S, Layout, Observation, ObservedPair, PeerRoute, UNMEASURED_MTU,
 };
 use weft_planner::mtu::WIREGUARD_V4;
 use weft_planner::wireguard::PublicKey;
@@ -65,13 +65,14 @@ struct Peer {
 #[derive(Debug, Default)]
 pub(super) struct Kernel {
     own: usize,
-    layout: Layout,
+    pub(super) layout: Layout,
+    pub(super) distortion: Option<fn(&mut Observation)>,
     peers: BTreeMap<usize, Peer>,
     /// The packets to send, each with its size inside WireGuard.
     pub(super) outgoing: Vec<(SocketAddr, Packet, u32)>,
 }
 
-/// A host's key consists of its index.
+/// A host's key starts with its index.
 fn host_of(key: &PublicKey) -> usize {
     usize::from(key.as_bytes()[0])
 }
@@ -79,18 +80,26 @@ fn host_of(key: &PublicKey) -> usize {
 impl Kernel {
     pub(super) fn new(own: usize, layout: &Layout) -> Self {
         let peers = layout.pairs.iter().map(|(key, pair)| {
-            let route = Some(PeerRoute { device: Device::Direct, mtu: PATH_MTU_MIN });
+            let route = Some(PeerRoute { device: Device::Direct, mtu: UNMEASURED_MTU });
             let (endpoint, has_keepalive) = (pair.endpoint, pair.endpoint.is_some());
-            let state = ObservedPair { endpoint, has_keepalive, route, ..ObservedPair::default() };
+            let state = ObservedPair {
+                endpoint,
+                has_keepalive,
+                route,
+                can_be_relayed: true,
+                ..ObservedPair::default()
+            };
             (host_of(key), Peer { state, ..Peer::default() })
         });
-        Self { own, layout: layout.clone(), peers: peers.collect(), outgoing: Vec::new() }
+        Self { own, layout: layout.clone(), peers: peers.collect(), ..Self::default() }
     }
 
     pub(super) fn observe(&self) -> Observation {
         let keys = self.layout.pairs.keys();
         let peers = keys.map(|key| (*key, self.peers[&host_of(key)].state));
-        Observation { mtu: 1440, peers: peers.collect() }
+        let mut observation = Observation { mtu: 1440, peers: peers.collect() };
+        self.distortion.iter().for_each(|change| change(&mut observation));
+        observation
     }
 
     pub(super) fn route(&self, to: usize) -> Option<PeerRoute> {
@@ -143,7 +152,7 @@ impl Kernel {
         size: u32,
         now: Instant,
     ) {
-        let from = self.layout.sources[&to];
+        let Some(&from) = self.layout.sources.get(&to) else { return };
         self.forward(to, Packet::Path { from, to, contents }, size, now);
     }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use weft_node::paths::{Obstacle, Selected};
+use weft_planner::mesh::Observation;
 use weft_sim::paths::Site::{Beside, PortPreserving, Public, Symmetric};
 use weft_sim::paths::{Flow, Mesh, Site, node_id};
 
@@ -148,13 +149,22 @@ fn a_hopeless_search_sends_less_than_a_packet_per_minute() {
 #[test]
 fn the_mtu_follows_the_narrowest_link_in_both_directions_of_change() {
     for_each_seed([Symmetric; 2], |mesh| {
-        for (link, direct, relayed) in [(1492, 1424, 1360), (1280, 1200, 1136), (1500, 1440, 1376)]
+        for (link, direct, relayed) in
+            [(1492, 1424, 1360), (1280, 1200, 1136), (900, 768, 704), (1500, 1440, 1376)]
         {
             mesh.internet.mtus.insert(3, link);
             mesh.run(SECOND * 35);
             assert_eq!((mesh.route_mtu(0, 3), mesh.route_mtu(2, 3)), (Some(direct), Some(relayed)));
             assert_eq!(mesh.flow(PAIR, (relayed, SECOND), |_| {}).lost, 0);
         }
+    });
+}
+
+#[test]
+fn a_transfer_notices_a_narrower_link_within_8_s() {
+    for_each_seed([Symmetric; 2], |mesh| {
+        flow(mesh, 10, |mesh| mesh.internet.mtus.extend([(3, 1280)]));
+        assert_eq!(mesh.route_mtu(2, 3), Some(1136));
     });
 }
 
@@ -187,5 +197,64 @@ fn paths_converge_after_loss_reboots_and_new_addresses() {
             assert_eq!(is_direct(mesh), homes[0] == PortPreserving, "{homes:?}");
             assert_eq!(mesh.flow(PAIR, (1376, SECOND * 3), |_| {}).lost, 0, "{homes:?}");
         });
+    }
+}
+
+#[test]
+fn other_members_replace_failed_relays_again_and_again() {
+    for seed in 0..4 {
+        let mut mesh = Mesh::new(seed, &[&[Public; 8][..], &[Symmetric; 2]].concat());
+        mesh.run(SECOND * 30);
+        (0..3).for_each(|relay| mesh.isolate(relay));
+        for _ in 3..7 {
+            mesh.run(SECOND * 30);
+            let status = mesh.status(8, 9);
+            let relay = (3..8).find(|host| status.selected == Selected::Relay(node_id(*host)));
+            let relay = relay.unwrap_or_else(|| panic!("seed {seed}: {status:?}"));
+            let flow = mesh.flow((8, 9), (1000, SECOND * 6), |mesh| mesh.isolate(relay));
+            assert!(flow.lost > 0 && flow.longest_gap <= SECOND * 2, "seed {seed}: {flow:?}");
+        }
+        let restart = |mesh: &mut Mesh| (0..10).for_each(|host| mesh.start_agent(host));
+        assert_eq!(mesh.flow((8, 9), (1000, SECOND * 20), restart).lost, 0, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_pair_has_no_path_while_its_device_is_missing() {
+    let losses: [fn(&mut Observation); 2] = [
+        |observed| *observed = Observation::default(),
+        |observed| observed.peers.values_mut().for_each(|peer| peer.can_be_relayed = false),
+    ];
+    for lose in losses {
+        for_each_seed([Symmetric; 2], |mesh| {
+            mesh.distort(2, lose);
+            mesh.run(SECOND * 10);
+            assert_eq!(mesh.status(2, 3).selected, Selected::Unreachable);
+            mesh.distort(2, |_| {});
+            mesh.run(SECOND * 3);
+            relay(mesh);
+        });
+    }
+}
+
+#[test]
+fn a_path_is_no_wider_than_the_peers_device() {
+    for_each_seed([PortPreserving; 2], |mesh| {
+        mesh.distort(3, |observed| observed.mtu = 1400);
+        mesh.run(SECOND * 5);
+        assert_eq!([mesh.route_mtu(2, 3), mesh.route_mtu(3, 2)], [Some(1392), Some(1400)]);
+    });
+}
+
+#[test]
+fn an_idle_host_sends_less_than_250_bytes_per_second_and_peer() {
+    for homes in [2, 12] {
+        let mut mesh = Mesh::new(0, &[vec![Public; 3], vec![Symmetric; homes]].concat());
+        mesh.run(SECOND * 300);
+        mesh.sent_bytes.clear();
+        mesh.run(SECOND * 600);
+        let rate = mesh.sent_bytes[&3] / 600 / (2 + homes as u64);
+        eprintln!("{homes} homes: {rate} bytes per second and peer");
+        assert!(rate < 250, "{homes} homes: {rate}");
     }
 }

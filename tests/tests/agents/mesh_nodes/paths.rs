@@ -11,10 +11,14 @@ use weft_tests::testbed::{
     Capture, Fault, Host, Internet, Nat, Site, Testbed, eventually, kernel_has_wireguard,
 };
 
-use super::fixture::{cluster, connect, found, has_silent_doctor, home};
+use super::fixture::{Container, cluster, connect, found, has_silent_doctor, home, start};
 
 /// Waits until `weft members --json` shows a path to `peer` with this value, and returns the path.
-async fn has_path(host: &Host, peer: &str, (field, value): (&str, impl Into<Value>)) -> Value {
+pub(super) async fn has_path(
+    host: &Host,
+    peer: &str,
+    (field, value): (&str, impl Into<Value>),
+) -> Value {
     let value = value.into();
     eventually(&format!("the path from {} to {peer} has {field} {value}", host.name), async || {
         let members: Vec<Value> = host.weft(&["members", "--json"]).json();
@@ -86,6 +90,8 @@ mod tier_ci {
         let endpoint = format!("{}:51820", internet.public_address(2));
         has_path(&testbed.hosts[1], "h3", ("endpoint", endpoint)).await;
         has_path(&testbed.hosts[2], "h2", ("kind", "direct")).await;
+        // The containers still have the relayed path's MTU in their route caches.
+        testbed.hosts[1].weft(&["trace", "web-a", "web-b"]).done();
         internet.set_faults(&[Fault::Down(0)]);
         one.exchanges_with(&other).await;
 
@@ -97,6 +103,62 @@ mod tier_ci {
 
 mod tier_long {
     use super::*;
+
+    /// Records the destination and the source port of the next WireGuard handshake.
+    const FIRST_HANDSHAKE: &str = "table ip watch {
+        set first { type ipv4_addr . inet_service; size 1; flags dynamic; }
+        chain out { type filter hook output priority 0
+            meta l4proto udp @th,64,32 0x01000000 add @first { ip daddr . udp sport }; }; }";
+
+    /// WireGuard repeats a lost handshake only after 5 s.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_replaced_device_addresses_its_first_handshake_correctly() {
+        let (testbed, internet) = cluster(&[Site::public(), home()]).await;
+        let [one, other] = connect(&testbed, [0, 1], "web").await;
+        has_path(&testbed.hosts[0], "h2", ("kind", "direct")).await;
+        for (host, peer) in [(&testbed.hosts[0], 1), (&testbed.hosts[1], 0)] {
+            host.nft(FIRST_HANDSHAKE).done();
+            let (namespace, device) = (host.wireguard_namespace(), host.wireguard_device().await);
+            link::remove(&mut Connection::open(&namespace).await.unwrap(), &device).await.unwrap();
+            one.exchanges_with(&other).await;
+            let first = host.nft("list set ip watch first").stdout;
+            let expected = format!("{} . 51820", internet.public_address(peer));
+            assert!(first.contains(&expected), "{}: {first}", host.name);
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_relayed_pair_outlasts_hanging_wireguard_go_processes() {
+        let (testbed, _internet) = cluster(&[Site::public(), home(), home()]).await;
+        let [one, other] = connect(&testbed, [1, 2], "web").await;
+        let hanging = testbed.hosts[1].wireguard_go();
+        testbed.hosts[1].signal_wireguard_go(Signal::SIGSTOP);
+        for pid in hanging {
+            let is_gone = async || (!testbed.hosts[1].wireguard_go().contains(&pid)).then_some(());
+            eventually("the process has ended", is_gone).await;
+        }
+        one.exchanges_with(&other).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn no_agents_restart_loses_a_packet_on_a_direct_or_a_relayed_path() {
+        let (mut testbed, _internet) = cluster(&[Site::public(), home(), home()]).await;
+        let [one, other] = connect(&testbed, [1, 2], "web").await;
+        let public = Container::on(&testbed, 0, "db").await;
+        one.exchanges_with(&public).await;
+        let streams = [other.address, public.address].map(|to| one.sandbox.stream_to(to));
+        for end in [Host::stop, Host::kill] {
+            for (host, peer) in [(0, "h2"), (1, "h3"), (2, "h2")] {
+                end(&mut testbed.hosts[host]);
+                start(&mut testbed.hosts[host]).await;
+                let mtu = if host == 0 { 1390 } else { 1326 };
+                has_path(&testbed.hosts[host], peer, ("mtu", mtu)).await;
+            }
+        }
+        for stream in streams {
+            stream.lost_nothing().await;
+        }
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_second_relay_takes_over_and_the_mtu_follows_the_path() {

@@ -33,7 +33,7 @@ use weft_api::{Definition, Mac, NetworkId, NodeId};
 use weft_collections::SortedMap;
 use weft_node::Node;
 use weft_node::endpoints::{EgressProvider, Endpoint};
-use weft_planner::mesh::PATH_MTU_MIN;
+use weft_planner::mesh::UNMEASURED_MTU;
 use weft_planner::{PEER_TABLE, PeerRecord, names};
 
 use super::Tracer;
@@ -198,13 +198,17 @@ impl Tracer {
         }
         // Containers learn a mesh path's lower MTU from ICMP, so larger packets are no fault.
         let path_mtu = if let Location::Elsewhere(far) = &plan.far {
-            self.prober.mesh_path(far.node).await.map(|path| path.mtu.unwrap_or(PATH_MTU_MIN))
+            self.prober
+                .mesh_path(far.node)
+                .await
+                .map(|path| path.mtu_needed.or(path.mtu).unwrap_or(UNMEASURED_MTU))
         } else {
             None
         };
         let context = HostContext {
             run_dir: &self.settings.run_dir,
             size: self.size_of(&plan.walk.definition).min(path_mtu.unwrap_or(u32::MAX)),
+            is_mesh_pair: path_mtu.is_some(),
             kernel: kernel.ok(),
             pace: if question.again { SLOW } else { QUICK },
         };

@@ -9,6 +9,7 @@ use std::time::Duration;
 use weft_agent_client::views::{HopKind, SubjectKind, TraceCode, TraceFinding};
 use weft_agent_diagnostics::ping::{Families, PingTiming, Probe, Source};
 use weft_agent_diagnostics::probe::expected::ExpectedProbes;
+use weft_agent_diagnostics::probe::path_mtu::path_mtu;
 use weft_agent_diagnostics::trace::side::{
     ContainerState, HostObservation, Interface, Kernel, Macs, Outside, PeerLocation, Underlay,
     judge_with_macs,
@@ -81,6 +82,8 @@ pub(super) struct HostContext<'a> {
     pub(super) run_dir: &'a Path,
     /// The MTU of the network's containers.
     pub(super) size: u32,
+    /// The container may still have the MTU of a mesh pair's earlier path in its route cache.
+    pub(super) is_mesh_pair: bool,
     pub(super) kernel: Option<Kernel>,
     pub(super) pace: PingTiming,
 }
@@ -234,7 +237,9 @@ impl Walk {
         let (pace, id) = (context.pace, self.ids.single);
         let size = match (inside, self.destination) {
             (ContainerState::Interface(interface), Destination::Network(_)) => {
-                Some(interface.mtu.min(context.size))
+                let learned = self.to.iter().filter(|_| context.is_mesh_pair);
+                let learned = learned.filter_map(|to| path_mtu(namespace?, *to));
+                learned.chain([interface.mtu, context.size]).min()
             }
             (_, _) => None,
         };

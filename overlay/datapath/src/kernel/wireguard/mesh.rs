@@ -9,8 +9,8 @@ use std::time::Duration;
 use ipnetwork::{IpNetwork, Ipv4Network};
 use weft_collections::{SortedMap, SortedSet};
 use weft_planner::mesh::{
-    Change, Device, KEEPALIVE_S, Layout, Observation, ObservedPair, PATH_ADDRESSES, PATH_MTU_MIN,
-    PeerRoute, RELAY_DEVICE, RELAY_PORT, relay_device_mtu,
+    Change, Device, KEEPALIVE_S, Layout, Observation, ObservedPair, PATH_ADDRESSES, PeerRoute,
+    RELAY_DEVICE, RELAY_PORT, UNMEASURED_MTU, relay_device_mtu,
 };
 use weft_planner::wireguard::{DEVICE, PublicKey, Wireguard};
 
@@ -168,7 +168,7 @@ async fn ensure_routes(
         let Some(peer) = wanted.encryption.peers.get(key) else { continue };
         let selected = present.get(&IpNetwork::from(peer.vtep)).copied();
         let selected = selected.filter(|route| route.link == link || pair.has_relays);
-        let mtu = PeerRoute::new(peer.vtep, Device::Direct, PATH_MTU_MIN.min(wanted.mtu)).mtu;
+        let mtu = PeerRoute::new(peer.vtep, Device::Direct, UNMEASURED_MTU.min(wanted.mtu)).mtu;
         routes.push(selected.unwrap_or(peer_route(wanted, peer.vtep, link, mtu)));
     }
     for route in routes {
@@ -211,6 +211,7 @@ pub(crate) async fn observe(
         let observed = ObservedPair {
             endpoint: peer.endpoint,
             has_keepalive: peer.keepalive_s > 0,
+            can_be_relayed: inner.is_some(),
             relay,
             route,
             direct_received_bytes: peer.received_bytes,
