@@ -14,7 +14,8 @@ use weft_tests::testbed::{Fault, Nat, Site, Stack};
 use self::cluster::Cluster;
 use self::plan::{Event, Join, Plan};
 
-fn run(name: &str, plan: &Plan) {
+/// Returns which hosts have become mesh nodes.
+fn run(name: &str, plan: &Plan) -> Vec<bool> {
     eprintln!("{name}: {plan:?}");
     tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
         let mut cluster = Cluster::form(name, plan).await;
@@ -22,7 +23,8 @@ fn run(name: &str, plan: &Plan) {
             cluster.apply(*event).await;
         }
         checks::doctor_passes(&cluster).await;
-    });
+        cluster.model.is_mesh.clone()
+    })
 }
 
 mod tier_ci {
@@ -32,7 +34,8 @@ mod tier_ci {
     fn every_pair_with_a_path_transfers_and_doctor_names_the_others() {
         // A plan depends only on its seed, so there are no steps to replay.
         let no_steps = |_| Vec::<()>::new();
-        seeds::run_all_on(4, 0..2, no_steps, |seed, _| {
+        // The default seeds have three hosts each, and six kinds of event between them.
+        seeds::run_all_on(4, 106..108, no_steps, |seed, _| {
             run(&format!("seed {seed}"), &Plan::generate(seed));
         });
     }
@@ -48,7 +51,8 @@ mod tier_long {
         let sites = [Nat::OneToOne, Nat::PortPreserving].map(|nat| Site::behind(nat).hosts(2));
         let joins = [0, 0, 1].map(|issuer| Join { issuer, is_ipv6: false });
         let events = vec![Event::ExpireMappings(2), Event::Renumber(2), Event::RebootAll(2)];
-        run("two sites", &Plan { sites: sites.into(), joins: joins.into(), events });
+        let is_mesh = run("two sites", &Plan { sites: sites.into(), joins: joins.into(), events });
+        assert_eq!(is_mesh, [false, false, true, true]);
     }
 
     /// Small enough for an emulated guest, where it runs on the kernel's WireGuard.

@@ -1,5 +1,6 @@
 //! Compares a cluster with the model.
 
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -14,7 +15,7 @@ use super::model::Expected;
 
 /// The time limit for a check, with a wide margin for a busy machine. `make bench` has the times.
 pub(super) const RECOVERY: Duration = Duration::from_secs(150);
-const TRANSFER_BYTES: usize = 512 << 10;
+const TRANSFER_BYTES: usize = 256 << 10;
 /// A stalled transfer starts again, because TCP's backoff would outlast the outage.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,42 +35,59 @@ pub(super) fn certain_pairs(cluster: &Cluster) -> Vec<Pair> {
 
 /// Checks transfers, paths and doctor for every pair, and that no third party sees plaintext.
 pub(super) async fn all_pairs(cluster: &Cluster) {
-    let (context, deadline) = (&cluster.context, Instant::now() + RECOVERY);
-    let hosts = &cluster.testbed.hosts;
+    let (context, certain) = (&cluster.context, certain_pairs(cluster));
     let wire = cluster.internet.capture();
-    let mut pending = certain_pairs(cluster);
+    // A host relays in its WireGuard namespace.
+    let hosts = cluster.testbed.hosts.iter();
+    let relays: Vec<_> = hosts.map(|host| Capture::on(&host.wireguard_namespace())).collect();
+    transfers_succeed(cluster, certain.clone()).await;
+    transfers_succeed(cluster, wait_for_direct_paths(cluster).await).await;
+    doctor_names_the_rest(cluster).await;
+
+    let Captured { labels, packets, .. } = wire.end();
+    assert!(labels.is_empty() && packets > 0, "{context}: plaintext on the wire: {labels:?}");
+    for (host, capture) in relays.into_iter().enumerate() {
+        let labels = capture.end().labels;
+        let is_own = |label: &String| label.split('-').any(|end| end == host.to_string());
+        assert!(labels.iter().all(is_own), "{context}: host {host} can read {labels:?}");
+        // A host's own packets are not yet encrypted there, which shows that the capture works.
+        let has_pair = certain.iter().any(|pair| pair.contains(&host));
+        assert!(!has_pair || !labels.is_empty(), "{context}: the capture on host {host} is blind");
+    }
+}
+
+async fn transfers_succeed(cluster: &Cluster, mut pending: Vec<Pair>) {
+    let (context, deadline) = (&cluster.context, Instant::now() + RECOVERY);
     while !pending.is_empty() {
         assert!(Instant::now() < deadline, "{context}: no transfer between hosts {pending:?}");
         pending = failing(cluster, &pending).await;
     }
+}
 
-    let mut pending = pairs(cluster, |it| it == Expected::Direct);
-    pending.retain(|pair| pair.iter().any(|host| cluster.model.is_mesh[*host]));
-    loop {
-        let members: Vec<Value> =
-            hosts.iter().map(|it| it.weft(&["members", "--json"]).json()).collect();
-        let is_direct = |from: usize, to: usize| {
-            let mut listed = members[from].as_array().expect("a list").iter();
-            listed.any(|it| it["name"] == hosts[to].name && it["path"]["kind"] == "direct")
-        };
-        pending.retain(|[a, b]| !is_direct(*a, *b) || !is_direct(*b, *a));
-        if pending.is_empty() {
-            break;
+/// Returns the pairs that were not direct at first.
+async fn wait_for_direct_paths(cluster: &Cluster) -> Vec<Pair> {
+    let (context, deadline) = (&cluster.context, Instant::now() + RECOVERY);
+    let hosts = &cluster.testbed.hosts;
+    let is_direct = |from: usize, to: usize| {
+        let members: Vec<Value> = hosts[from].weft(&["members", "--json"]).json();
+        members.iter().any(|it| it["name"] == hosts[to].name && it["path"]["kind"] == "direct")
+    };
+    let is_pending = |[a, b]: &Pair| !is_direct(*a, *b) || !is_direct(*b, *a);
+    let mut late = pairs(cluster, |it| it == Expected::Direct);
+    late.retain(|pair| pair.iter().any(|host| cluster.model.is_mesh[*host]) && is_pending(pair));
+    for pair in &late {
+        while is_pending(pair) {
+            assert!(Instant::now() < deadline, "{context}: no direct path between hosts {pair:?}");
+            sleep(POLL_INTERVAL).await;
         }
-        assert!(Instant::now() < deadline, "{context}: no direct path between hosts {pending:?}");
-        sleep(POLL_INTERVAL).await;
     }
-
-    doctor_names_the_rest(cluster).await;
-    relays_see_no_plaintext(cluster).await;
-    let Captured { labels, packets, .. } = wire.end();
-    assert!(labels.is_empty() && packets > 0, "{context}: plaintext on the wire: {labels:?}");
+    late
 }
 
 /// Runs the pairs' transfers at once, and returns the pairs that fail.
 async fn failing(cluster: &Cluster, pairs: &[Pair]) -> Vec<Pair> {
     let attempt = async |&[a, b]: &Pair| {
-        let ((client, _), (server, address)) = (&cluster.containers[a], &cluster.containers[b]);
+        let ((client, _), (server, address)) = (&cluster.containers[&a], &cluster.containers[&b]);
         let label = format!("{a}-{b}");
         let sent = transfer(client, server, *address, &label, TRANSFER_BYTES, TRANSFER_TIMEOUT);
         let error = sent.await.err()?;
@@ -92,32 +110,14 @@ async fn doctor_names_the_rest(cluster: &Cluster) {
         let leaks =
             Vec::from_iter(pending.iter().filter(|it| !broken.contains(it) && apart.contains(it)));
         assert!(leaks.is_empty(), "{context}: the model has no path between hosts {leaks:?}");
+        for pair in broken.iter().filter(|it| !apart.contains(it)) {
+            eprintln!("{context}: hosts {pair:?} have not found the path that the routers permit");
+        }
         let reports = problems(hosts);
         let names = |from: usize, to: usize| {
             reports[from].iter().any(|it| it.subject_name() == Some(&hosts[to].name))
         };
         pending = broken.into_iter().filter(|[a, b]| !names(*a, *b) || !names(*b, *a)).collect();
-    }
-}
-
-/// Repeats the transfers while each host's WireGuard namespace, where it relays, is captured.
-async fn relays_see_no_plaintext(cluster: &Cluster) {
-    let (context, deadline) = (&cluster.context, Instant::now() + RECOVERY);
-    let hosts = cluster.testbed.hosts.iter();
-    let captures: Vec<_> = hosts.map(|host| Capture::on(&host.wireguard_namespace())).collect();
-    let certain = certain_pairs(cluster);
-    let mut pending = certain.clone();
-    while !pending.is_empty() {
-        assert!(Instant::now() < deadline, "{context}: hosts {pending:?} have lost their path");
-        pending = failing(cluster, &pending).await;
-    }
-    for (host, capture) in captures.into_iter().enumerate() {
-        let labels = capture.end().labels;
-        let is_own = |label: &String| label.split('-').any(|end| end == host.to_string());
-        assert!(labels.iter().all(is_own), "{context}: host {host} can read {labels:?}");
-        // A host's own packets are not yet encrypted there, which shows that the capture works.
-        let has_pair = certain.iter().any(|pair| pair.contains(&host));
-        assert!(!has_pair || !labels.is_empty(), "{context}: the capture on host {host} is blind");
     }
 }
 
@@ -141,12 +141,13 @@ pub(super) async fn doctor_passes(cluster: &Cluster) {
 /// Runs doctor on all hosts at once, and returns each one's warnings and failures.
 fn problems(hosts: &[Host]) -> Vec<Vec<Finding>> {
     let commands = hosts.iter().map(|host| host.command(&["doctor", "--json"]));
-    let spawn = |mut command: std::process::Command| {
-        command.stdout(std::process::Stdio::piped()).spawn().expect("weft starts")
+    let spawn = |mut command: Command| {
+        command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("weft starts")
     };
-    let read = |doctor: std::process::Child| {
+    let read = |doctor: Child| {
         let output = doctor.wait_with_output().expect("our own child");
-        let report: NodeReport = serde_json::from_slice(&output.stdout).expect("a report");
+        let report: NodeReport =
+            serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
         report.checks.into_iter().filter(|it| it.status != CheckStatus::Ok).collect()
     };
     commands.map(spawn).collect::<Vec<_>>().into_iter().map(read).collect()

@@ -1,5 +1,6 @@
 //! Builds a plan's cluster with the commands of the manual, and applies its events.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
@@ -8,7 +9,8 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use weft_api::control::MemberState;
 use weft_tests::testbed::{
-    Fault, Internet, PATIENCE, Sandbox, Testbed, addresses, bind_in, eventually_within, knows,
+    Fault, Internet, PATIENCE, Sandbox, Testbed, addresses, bind_in, eventually_within,
+    kernel_has_wireguard, knows,
 };
 
 use super::checks::{self, RECOVERY};
@@ -21,7 +23,7 @@ const RESTART_OBSERVATION: Duration = Duration::from_secs(8);
 
 /// An encrypted cluster with one container on each host.
 pub(super) struct Cluster {
-    pub(super) containers: Vec<(Sandbox, IpAddr)>,
+    pub(super) containers: BTreeMap<usize, (Sandbox, IpAddr)>,
     pub(super) testbed: Testbed,
     pub(super) internet: Internet,
     pub(super) model: Model,
@@ -38,7 +40,7 @@ impl Cluster {
         let (testbed, internet) = Internet::build(&plan.sites).await;
         let count = testbed.hosts.len();
         let mut cluster = Self {
-            containers: Vec::new(),
+            containers: BTreeMap::new(),
             testbed,
             internet,
             model: Model::new(plan, vec![false; count]),
@@ -61,11 +63,13 @@ impl Cluster {
         let mut is_mesh = Vec::new();
         for host in 0..count {
             is_mesh.push(cluster.is_mesh_node(host).await);
-            let container = cluster.attach(host).await;
-            cluster.containers.push(container);
+            cluster.attach(host).await;
         }
         cluster.model = Model::new(plan, is_mesh);
         cluster.check("the new cluster").await;
+        let is_kernel = kernel_has_wireguard();
+        eprintln!("{name}: the kernel has WireGuard: {is_kernel}");
+        assert!(cluster.testbed.hosts.iter().all(|it| it.wireguard_go().is_empty() == is_kernel));
         cluster
     }
 
@@ -88,12 +92,13 @@ impl Cluster {
         !self.testbed.hosts[host].addresses().contains(&status.advertise.ip())
     }
 
-    async fn attach(&mut self, host: usize) -> (Sandbox, IpAddr) {
+    async fn attach(&mut self, host: usize) {
+        self.begin(&format!("a container on h{}", host + 1));
         knows(&self.testbed.hosts[host].client, NETWORK).await;
         self.attached += 1;
         let name = format!("c{}", self.attached);
         let (sandbox, endpoint) = self.testbed.attach(host, NETWORK, &name).await;
-        (sandbox, addresses(&endpoint)[0])
+        self.containers.insert(host, (sandbox, addresses(&endpoint)[0]));
     }
 
     fn begin(&mut self, step: &str) {
@@ -160,7 +165,7 @@ impl Cluster {
     }
 
     fn socket(&self, host: usize) -> UdpSocket {
-        let (sandbox, address) = &self.containers[host];
+        let (sandbox, address) = &self.containers[&host];
         let socket = bind_in(sandbox.namespace(), || std::net::UdpSocket::bind((*address, 0)));
         socket.set_nonblocking(true).expect("a socket option");
         UdpSocket::from_std(socket).expect("a socket")
@@ -169,14 +174,14 @@ impl Cluster {
     async fn reboot(&mut self, hosts: &[usize]) {
         for host in hosts {
             // The old container's namespace must end with its host.
-            self.containers[*host].0 = self.testbed.sandbox(&format!("{}-{host}", self.attached));
+            self.containers.remove(host);
             self.testbed.hosts[*host].power_off();
         }
         for host in hosts {
             self.start(*host).await;
         }
         for host in hosts {
-            self.containers[*host] = self.attach(*host).await;
+            self.attach(*host).await;
         }
     }
 
