@@ -80,12 +80,16 @@ pub(crate) async fn exec(args: JoinArgs, flags: JoinMesh) -> Result<(), Failure>
 
 /// Warns if a needed VXLAN tunnel does not work. Joining tests only the gossip port.
 pub(super) async fn check_tunnel(client: &Client) {
+    let members = client.members().await.unwrap_or_default();
     if Encryption(client).status().await.is_ok_and(|status| !status.expects_plaintext()) {
+        // A firewall that lists the members would lock out a mesh node whose address changes.
+        if members.iter().any(|member| is_mesh_address(member.address.ip())) {
+            return;
+        }
         let ports = firewall::allow("the WireGuard port (UDP 51820)");
         output::say(&format!("encrypted tunnels are tested once containers use them; {ports}"));
         return;
     }
-    let members = client.members().await.unwrap_or_default();
     let peer = members.iter().find(|member| {
         !member.this && member.state == MemberState::Alive && !is_mesh_address(member.address.ip())
     });

@@ -85,6 +85,7 @@ fn remotely(machines: &Machines, block: &str) {
             let ran = machines.sh(machine, &script);
             eprint!("{stage}\n{}", ran.stderr);
             ran.done();
+            assert!(!ran.stderr.contains("members' addresses"), "the homes' addresses can change");
         }
     }
 }
