@@ -86,7 +86,7 @@ enum Part {
 }
 
 /// The parts of the benchmark and their names, in the order of the result table.
-const PARTS: [(&str, Part); 29] = [
+const PARTS: [(&str, Part); 30] = [
     ("entries", Part::Entries),
     ("attach", Part::Attach),
     ("peers", Part::Peers),

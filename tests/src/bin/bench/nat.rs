@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use tokio::time::sleep;
 use weft_tests::testbed::{Fault, Nat};
 
+use self::flow::Pace;
 use self::overlay::{HOMES, Overlay, Product};
 use crate::table::{Row, short};
 
@@ -29,6 +30,7 @@ struct Run {
     relay_fails_in_use: Option<f64>,
     direct_after_join: Option<f64>,
     direct_after_move: Option<f64>,
+    direct_after_outage: Option<f64>,
     /// The numbers of lost datagrams.
     lost_by_daemon: Option<f64>,
     lost_by_switch: Option<f64>,
@@ -59,12 +61,13 @@ pub(crate) async fn measure() -> anyhow::Result<Vec<Row>> {
     let no_loss = (0.0, "datagrams");
     Ok(vec![
         row("the relay fails while backends are in use", seconds(2.0), |it| it.relay_fails_in_use),
-        row("the relay fails otherwise", seconds(10.0), |it| it.relay_fails),
+        row("the relay of an idle pair fails", seconds(10.0), |it| it.relay_fails),
         row("loss after the last relay's daemon is killed", no_loss, |it| it.lost_by_daemon),
         row("the sender's public address changes", seconds(1.0), |it| it.sender_moves),
         row("the receiver's public address changes", seconds(12.0), |it| it.receiver_moves),
         row("a direct path after a join", seconds(30.0), |it| it.direct_after_join),
         row("a direct path after an address change", seconds(30.0), |it| it.direct_after_move),
+        row("a direct path after its outage", seconds(600.0), |it| it.direct_after_outage),
         row("loss while switching to the direct path", no_loss, |it| it.lost_by_switch),
         row("adding a host", seconds(20.0), |it| it.join)
             .against("Nebula: a certificate and a configuration file".to_owned()),
@@ -82,7 +85,7 @@ fn range(values: &[Option<f64>], unit: &str) -> String {
         Some((least, most)) => {
             format!("{} to {} {unit} ({}{timeouts})", short(*least), short(*most), values.len())
         }
-        None => format!("over {} s ({})", OUTAGE_MAX.as_secs(), values.len()),
+        None => format!("timed out ({})", values.len()),
     }
 }
 
@@ -90,33 +93,38 @@ async fn one(product: Product) -> Run {
     let mut run = Run::default();
     relayed(product, &mut run).await;
     punched(product, &mut run).await;
+    eprintln!("bench: {product:?}: {run:.2?}");
     run
 }
 
-/// Symmetric NAT on both sides permits no direct path.
-async fn relayed(product: Product, run: &mut Run) {
+/// Symmetric NAT on both sides permits no direct path. The run ends early if traffic stays away.
+async fn relayed(product: Product, run: &mut Run) -> Option<()> {
     let mut overlay = Overlay::start(product, Nat::Symmetric).await;
     run.join = Some(overlay.join_time.as_secs_f64());
-    let [sender, receiver] = HOMES;
-    run.sender_moves = outage(&mut overlay, |it| _ = it.internet.renumber(sender)).await;
-    run.receiver_moves = outage(&mut overlay, |it| _ = it.internet.renumber(receiver)).await;
-
-    let relay = overlay.relay_in_use().await.unwrap_or_default();
     let fail = |relay| move |it: &mut Overlay| it.internet.set_faults(&[Fault::Down(relay)]);
-    run.relay_fails = outage(&mut overlay, fail(relay)).await;
+    let [sender, receiver] =
+        HOMES.map(|host| move |it: &mut Overlay| _ = it.internet.renumber(host));
+    run.sender_moves = outage(&mut overlay, Pace::BUSY, sender).await;
+    run.receiver_moves = outage(&mut overlay, Pace::BUSY, receiver).await;
+
+    let relay = overlay.relay_in_use().await?;
+    // The pair must count as idle again.
+    sleep(OBSERVATION).await;
+    run.relay_fails = outage(&mut overlay, Pace::IDLE, fail(relay)).await;
     overlay.internet.set_faults(&[]);
     let client = overlay.use_backend().await;
     // The relay that has failed must be trusted again.
     sleep(OUTAGE_MAX).await;
-    let relay = overlay.relay_in_use().await.unwrap_or_default();
-    run.relay_fails_in_use = outage(&mut overlay, fail(relay)).await;
+    let relay = overlay.relay_in_use().await?;
+    run.relay_fails_in_use = outage(&mut overlay, Pace::BUSY, fail(relay)).await;
     drop(client);
 
+    let last = overlay.relay_in_use().await?;
     let flow = overlay.flow();
-    flow.arrives_after(Instant::now(), OUTAGE_MAX).await;
-    overlay.kill_daemon(1 - relay);
+    overlay.kill_daemon(last);
     sleep(OBSERVATION * 2).await;
     run.lost_by_daemon = Some(flow.end().await.lost.into());
+    Some(())
 }
 
 /// Port-preserving NAT on both sides permits a direct path.
@@ -124,27 +132,32 @@ async fn punched(product: Product, run: &mut Run) {
     let mut overlay = Overlay::start(product, Nat::PortPreserving).await;
     let flow = overlay.flow();
     run.direct_after_join = overlay.is_direct(&flow, overlay.joined, OUTAGE_MAX).await;
-    flow.end().await;
+    overlay.internet.renumber(HOMES[1]);
+    run.direct_after_move = overlay.is_direct(&flow, Instant::now(), OUTAGE_MAX).await;
 
     // The pair uses a relay until its own line works again.
     overlay.internet.set_faults(&[Fault::Between(HOMES[0], HOMES[1])]);
-    overlay.flow().arrives_after(Instant::now() + Duration::from_secs(1), OUTAGE_MAX).await;
+    sleep(OUTAGE_MAX).await;
+    flow.end().await;
     let flow = overlay.flow();
     overlay.internet.set_faults(&[]);
-    let has_switched = overlay.is_direct(&flow, Instant::now(), OUTAGE_MAX * 2).await;
+    run.direct_after_outage = overlay.is_direct(&flow, Instant::now(), OUTAGE_MAX * 3).await;
     let lost = flow.end().await.lost;
-    run.lost_by_switch = has_switched.map(|_| lost.into());
-
-    sleep(OUTAGE_MAX).await;
-    let flow = overlay.flow();
-    overlay.internet.renumber(HOMES[1]);
-    run.direct_after_move = overlay.is_direct(&flow, Instant::now(), OUTAGE_MAX).await;
+    run.lost_by_switch = run.direct_after_outage.map(|_| lost.into());
 }
 
 /// Returns the longest time without a datagram after an event.
-async fn outage(overlay: &mut Overlay, event: impl FnOnce(&mut Overlay)) -> Option<f64> {
-    let flow = overlay.flow();
-    flow.arrives_after(Instant::now() + Duration::from_secs(2), OUTAGE_MAX).await?;
+async fn outage(
+    overlay: &mut Overlay,
+    pace: Pace,
+    event: impl FnOnce(&mut Overlay),
+) -> Option<f64> {
+    // Both products may still be setting up their tunnels.
+    let warm_up = overlay.flow_at(pace);
+    warm_up.arrives_after(Instant::now() + Duration::from_secs(2), OUTAGE_MAX).await?;
+    drop(warm_up);
+    let flow = overlay.flow_at(pace);
+    flow.arrives_after(Instant::now(), OUTAGE_MAX).await?;
     event(overlay);
     flow.arrives_after(Instant::now() + OBSERVATION, OUTAGE_MAX).await?;
     Some(flow.end().await.longest_gap.as_secs_f64())

@@ -13,6 +13,16 @@ pub(super) const DATAGRAM_BYTES: usize = 1000;
 /// How long the last datagrams may be under way.
 const GRACE: Duration = Duration::from_secs(1);
 
+/// The size of a flow's datagrams, and the time between them.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Pace(usize, Duration);
+
+impl Pace {
+    pub(super) const BUSY: Self = Self(DATAGRAM_BYTES, INTERVAL);
+    /// So little traffic that Weft probes the path as if it were unused.
+    pub(super) const IDLE: Self = Self(1, Duration::from_millis(500));
+}
+
 #[derive(Debug, Default)]
 struct Counts {
     sent: u32,
@@ -32,7 +42,7 @@ pub(super) struct Summary {
 }
 
 impl Flow {
-    pub(super) fn start(ends: [&Namespace; 2], to: IpAddr) -> Self {
+    pub(super) fn start(ends: [&Namespace; 2], to: IpAddr, Pace(bytes, interval): Pace) -> Self {
         let [from, receiver] = ends.map(|it| bind_in(it, || UdpSocket::bind("0.0.0.0:0")));
         let port = receiver.local_addr().expect("a bound socket").port();
         receiver.set_read_timeout(Some(INTERVAL)).expect("a socket option");
@@ -46,9 +56,9 @@ impl Flow {
         });
         let sender = Server::poll(from, move |socket| {
             // A refused datagram counts as lost.
-            drop(socket.send_to(&[0; DATAGRAM_BYTES], (to, port)));
+            drop(socket.send_to(&[0; DATAGRAM_BYTES][..bytes], (to, port)));
             sent.lock().expect("a lock").sent += 1;
-            std::thread::sleep(INTERVAL);
+            std::thread::sleep(interval);
             true
         });
         Self { sender, _receiver, counts }

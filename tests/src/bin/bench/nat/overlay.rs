@@ -11,7 +11,7 @@ use weft_tests::testbed::{
     Capture, Internet, Nat, PATIENCE, Sandbox, Server, Site, Testbed, addresses, bind_in, knows,
 };
 
-use super::flow::{DATAGRAM_BYTES, Flow};
+use super::flow::{DATAGRAM_BYTES, Flow, Pace};
 
 const RELAYS: [usize; 2] = [0, 1];
 /// The sender and the receiver.
@@ -121,7 +121,11 @@ impl Overlay {
     }
 
     pub(super) fn flow(&self) -> Flow {
-        Flow::start(self.ends(), self.receiver)
+        self.flow_at(Pace::BUSY)
+    }
+
+    pub(super) fn flow_at(&self, pace: Pace) -> Flow {
+        Flow::start(self.ends(), self.receiver, pace)
     }
 
     /// Makes the receiver the backend of a service, and connects to it until the result is dropped.
@@ -148,7 +152,7 @@ impl Overlay {
         vec![server, Server::poll(idle, connect)]
     }
 
-    /// Returns the relay that carries a flow, `None` for a direct path, or an error without traffic.
+    /// Returns the relay of a flow, `None` for a direct path, or an error without traffic.
     async fn carrier(&self, flow: &Flow) -> Result<Option<usize>, ()> {
         let captures = RELAYS.map(|host| Capture::on(&self.testbed.hosts[host].namespace));
         let begin = Instant::now();
@@ -161,10 +165,15 @@ impl Overlay {
         Ok(RELAYS.into_iter().filter(|it| bytes[*it] > delivered / 2).max_by_key(|it| bytes[*it]))
     }
 
+    /// Returns `None` if no relay comes to carry a flow.
     pub(super) async fn relay_in_use(&self) -> Option<usize> {
-        let flow = self.flow();
-        flow.arrives_after(Instant::now(), PATIENCE).await?;
-        self.carrier(&flow).await.ok()?
+        let (flow, deadline) = (self.flow(), Instant::now() + PATIENCE);
+        while Instant::now() < deadline {
+            if let Ok(Some(relay)) = self.carrier(&flow).await {
+                return Some(relay);
+            }
+        }
+        None
     }
 
     /// Returns the seconds from `since` until a flow avoids the relays.
