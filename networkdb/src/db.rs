@@ -84,8 +84,8 @@ pub struct NetworkDb {
     sync: Sync,
     claims: Claims,
     keyring: Keyring,
-    /// Whether `Output::Outdated` was emitted for the current key ring.
-    outdated: bool,
+    /// The peer for which `Output::Outdated` was emitted, until it returns or the keys change.
+    outdated: Option<NodeId>,
     /// Whether a peer dialled for the current join rejected all of this node's keys.
     wrong_key: bool,
     definitions: Definitions,
@@ -221,7 +221,7 @@ impl NetworkDb {
             sync,
             claims,
             keyring,
-            outdated: false,
+            outdated: None,
             wrong_key: false,
             definitions: Definitions::default(),
             definition_rule: |_, _| false,

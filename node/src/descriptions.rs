@@ -25,6 +25,12 @@ impl Node {
         known.or_else(endpoint).unwrap_or_else(|| id.short())
     }
 
+    /// Returns the alarms about a member's keys, which end when it returns or is removed.
+    #[doc(hidden)]
+    pub fn lockout_alarms(&self, member: NodeId) -> [String; 2] {
+        [Outdated::This(member), Outdated::Other(member)].map(|who| self.outdated(who))
+    }
+
     /// Describes which node has outdated keys and must rejoin.
     pub(crate) fn outdated(&self, who: Outdated) -> String {
         let rejoin =

@@ -273,7 +273,7 @@ impl NetworkDb {
         match output {
             keys::Output::Persist(write) => self.writes.push_back(write),
             keys::Output::Changed(ring) => {
-                self.outdated = false;
+                self.outdated = None;
                 self.outputs.push_back(Output::Keys(ring));
             }
             keys::Output::Switched { .. } => {
@@ -315,8 +315,8 @@ impl NetworkDb {
             Some(Phase::Probing) => return self.on_probe_reply(stream, &[], now),
             // Do not fail the join yet, because a peer at another join address may accept the key.
             Some(Phase::Opening(Target::Seed(_))) => self.wrong_key = true,
-            Some(Phase::Opening(Target::Node(node))) if !self.outdated => {
-                self.outdated = true;
+            Some(Phase::Opening(Target::Node(node))) if self.outdated.is_none() => {
+                self.outdated = Some(node);
                 self.outputs.push_back(Output::Outdated(lockout::outdated_side(self, node)));
             }
             Some(

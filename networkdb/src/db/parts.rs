@@ -191,6 +191,7 @@ impl NetworkDb {
                     self.dialer.retry_now(now);
                 }
                 self.flapping.on_up(node, boot, now);
+                self.outdated.take_if(|peer| *peer == node);
                 (MemberChange::Up { boot }, MemberEvent::Up(member))
             }
             Change::Failed(_) => {
@@ -202,6 +203,7 @@ impl NetworkDb {
                 self.dialer.drop_target(Target::Node(node));
                 self.streams.take_queue(node);
                 self.flapping.remove(node);
+                self.outdated.take_if(|peer| *peer == node);
                 let event = match gone {
                     Gone::Left => MemberEvent::Left(node),
                     Gone::Forgotten => {

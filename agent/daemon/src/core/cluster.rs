@@ -476,8 +476,11 @@ pub(super) fn report_failed_dial_back(core: &mut Core) {
     if let Some(node) = core.node.as_mut().filter(|node| node.db().has_failed_dial_back())
         && let Some((name, cause)) = node.with_db(Instant::now(), NetworkDb::take_failed_dial_back)
     {
-        let text = format!("was refused, because its advertised address is unreachable: {cause}");
-        core.journal.record((Severity::Warning, Topic::Member), None, &name, &text);
+        let text =
+            format!("was refused as a direct node, because its address is unreachable: {cause}");
+        // In such a cluster, the host goes on to join as a mesh node.
+        let severity = if cluster_encrypts(core) { Severity::Info } else { Severity::Warning };
+        core.journal.record((severity, Topic::Member), None, &name, &text);
     }
 }
 

@@ -10,7 +10,7 @@ use nix::sys::socket::{ControlMessage, MsgFlags, SockaddrStorage, sendmsg};
 use tokio::net::UdpSocket;
 use weft_agent_client::error::AgentError;
 use weft_agent_client::views::{Severity, Topic};
-use weft_networkdb::{MemberEvent, TableEvent};
+use weft_networkdb::{Member, MemberEvent, TableEvent};
 use weft_node::Effect;
 use weft_node::endpoints::{Operation, OperationId};
 use weft_node::release::{self, UNSUPPORTED, UPGRADE_PATH};
@@ -35,6 +35,7 @@ impl Core {
             Effect::Watch { id, event } => self.notify_watcher(id, event),
             Effect::Member(event) => {
                 log_member(self.node.as_ref(), &event);
+                self.end_alarms(&event);
                 self.pending_events.push(CoreEvent::Member(event));
             }
             Effect::Claim { id, outcome, asked } => {
@@ -93,6 +94,18 @@ impl Core {
                 self.count(&counter);
             }
             _ => unreachable!("clippy checks that this match names every effect"),
+        }
+    }
+
+    fn end_alarms(&mut self, event: &MemberEvent) {
+        if let Some(node) = &self.node
+            && let MemberEvent::Up(Member { id, .. })
+            | MemberEvent::Left(id)
+            | MemberEvent::Forgotten(id) = event
+        {
+            for alarm in node.lockout_alarms(*id) {
+                self.alarms.remove(&alarm);
+            }
         }
     }
 

@@ -113,7 +113,8 @@ pub fn note_mesh_pairs(checks: &mut [Finding], members: &[MemberResource], forge
         let moved = if is_mesh_address(peer.address.ip()) {
             ""
         } else {
-            "; if all public addresses have changed, run `weft join NEW_ADDRESS` here"
+            "; if all public addresses have changed, run \
+             `ssh NEW_ADDRESS weft invite | weft join NEW_ADDRESS` here"
         };
         let hint = format!(
             "check that host's agent and internet connection; gossip with it needs a WireGuard \

@@ -24,10 +24,13 @@ mod tier_ci {
 
         start(&mut testbed.hosts[2]).await;
         testbed.hosts[2].finds("alarm", "this node missed an eviction").await;
+        testbed.hosts[0].finds("alarm", "`h3` accepts none of the cluster's keys").await;
         testbed.invite_and_join(0, 2, &[]).done();
         assert_eq!(node_id(&testbed.hosts[2]).await, id);
         testbed.hosts[2].is_one_of(2).await;
         absent.exchanges_with(&server).await;
+        let checks = testbed.hosts[0].doctor().checks;
+        assert!(checks.iter().all(|check| check.check != "alarm"), "{checks:#?}");
     }
 }
 
