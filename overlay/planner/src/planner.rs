@@ -27,7 +27,7 @@ use crate::peer_db::Conflict;
 use crate::publish::PublishedPort;
 use crate::reconcile::{self, Repair, SyncState};
 use crate::record::PEER_TABLE;
-use crate::wireguard::{self, Encryption, PublicKey, Wireguard};
+use crate::wireguard::{Encryption, Wireguard};
 
 /// This node's data plane settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -163,29 +163,6 @@ impl Planner {
                 ops.extend(joined.filter_map(|id| network.ensure_endpoint(id)));
             }
         }
-    }
-
-    /// Sets this node's keys and peers for encrypted networks.
-    pub fn set_encryption(&mut self, encryption: Encryption) {
-        if self.encryption.as_ref() == Some(&encryption) {
-            return;
-        }
-        let moved = wireguard::moved(self.encryption.as_ref(), &encryption);
-        self.encryption = Some(encryption);
-        self.ops.extend(self.ensure_wireguard(moved));
-        self.plan_all_hosts();
-    }
-
-    /// The desired WireGuard device. It is kept while any encrypted network exists, because a new
-    /// device has no sessions and cannot decrypt packets until the peers repeat the handshake.
-    fn wireguard(&self) -> Option<Wireguard> {
-        let encryption = self.encryption.as_ref().filter(|_| self.has_wireguard)?;
-        Some(Wireguard::new(encryption, &self.host))
-    }
-
-    fn ensure_wireguard(&self, moved: BTreeSet<PublicKey>) -> Option<KernelOp> {
-        let device = Box::new(self.wireguard()?);
-        Some(KernelOp::EnsureWireguard { device, moved })
     }
 
     /// Registers a network. Its kernel objects are created at the first join.

@@ -1,4 +1,4 @@
-//! Moves running networks into WireGuard (ADR 99). No network ever moves back.
+//! Plans the WireGuard device, and moves running networks into it (ADR 99). None ever moves back.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -12,6 +12,7 @@ use crate::names;
 use crate::network::Network;
 use crate::observed::{Observed, ObservedNamespace};
 use crate::op::{KernelOp, Origin, Place};
+use crate::wireguard::{self, Encryption, PublicKey, Wireguard};
 
 /// What `weft network encrypt` requires of the data path.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -47,6 +48,29 @@ fn has_tunnel(namespace: &ObservedNamespace, origin: Origin) -> bool {
 }
 
 impl Planner {
+    /// Sets this node's keys and peers for encrypted networks.
+    pub fn set_encryption(&mut self, encryption: Encryption) {
+        if self.encryption.as_ref() == Some(&encryption) {
+            return;
+        }
+        let moved = wireguard::moved(self.encryption.as_ref(), &encryption);
+        self.encryption = Some(encryption);
+        self.ops.extend(self.ensure_wireguard(moved));
+        self.plan_all_hosts();
+    }
+
+    /// The desired WireGuard device. It is kept while any encrypted network exists, because a new
+    /// device has no sessions and cannot decrypt packets until the peers repeat the handshake.
+    pub(super) fn wireguard(&self) -> Option<Wireguard> {
+        let encryption = self.encryption.as_ref().filter(|_| self.has_wireguard)?;
+        Some(Wireguard::new(encryption, &self.host))
+    }
+
+    pub(super) fn ensure_wireguard(&self, moved: BTreeSet<PublicKey>) -> Option<KernelOp> {
+        let device = Box::new(self.wireguard()?);
+        Some(KernelOp::EnsureWireguard { device, moved })
+    }
+
     /// Keeps the networks encrypted whose devices already are, even if the state file was restored
     /// from before their change. Call it before creating networks.
     #[doc(hidden)]
@@ -91,6 +115,12 @@ impl Planner {
         if !std::mem::replace(&mut self.has_wireguard, true) {
             self.ops.extend(self.ensure_wireguard(BTreeSet::new()));
         }
+    }
+
+    /// Plans the WireGuard device again, if it is needed.
+    #[doc(hidden)]
+    pub fn retry_wireguard(&mut self) {
+        self.ops.extend(self.ensure_wireguard(BTreeSet::new()));
     }
 
     /// Removes the WireGuard device if nothing needs it.

@@ -171,8 +171,8 @@ impl Configurator {
     }
 
     pub(super) async fn change(&mut self, changes: Vec<PeerChange>) -> Result<(), NetlinkError> {
-        /// A peer takes up to about 150 octets, and each further allowed IP 28. A request thus stays
-        /// below a netlink attribute's 64 KiB limit.
+        /// A peer takes up to about 150 octets, and each further allowed IP 28. A request thus
+        /// stays below a netlink attribute's 64 KiB limit.
         const ITEMS_PER_REQUEST: usize = 256;
         let (mut first, mut items) = (0, 0);
         for (index, change) in changes.iter().enumerate() {

@@ -6,7 +6,7 @@ use super::*;
 use crate::EncryptionPlan;
 use crate::op::Origin;
 use crate::reconcile::Kind;
-use crate::wireguard::{Peer, Secret};
+use crate::wireguard::{Peer, PublicKey, Secret};
 
 fn encryption(port: u16, peers: &[u8]) -> Encryption {
     let peer = |n: &u8| {
