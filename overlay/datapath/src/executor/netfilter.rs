@@ -80,6 +80,7 @@ impl Netfilter {
     pub(super) async fn verify(&mut self, sockets: &mut Connections, observed: &Observed) {
         let mut devices = observed.namespaces.values().flat_map(|there| there.vxlans.values());
         if !devices.any(|device| device.shape.origin == Origin::Host) {
+            self.untracked.forget_vxlan_port();
             self.clean_up_without_networks(sockets).await;
         }
         self.untracked.verify(sockets).await;

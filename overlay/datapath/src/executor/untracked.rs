@@ -11,6 +11,8 @@ pub(super) struct Untracked {
     exempt: Tunnels,
     /// The last flows that were offered for an exemption.
     offered: Option<WireguardFlows>,
+    /// False until the first change. The previous agent's exemption stays until then.
+    owns_table: bool,
 }
 
 impl Untracked {
@@ -31,15 +33,22 @@ impl Untracked {
         }
     }
 
-    /// Repairs the exemption, and removes the parts that the host's firewall no longer permits.
+    /// Makes the next update end the exemption of VXLAN.
+    pub(super) const fn forget_vxlan_port(&mut self) {
+        self.exempt.vxlan_port = None;
+    }
+
+    /// Repairs the exemption, and removes the parts that the host's firewall no longer permits,
+    /// also if a saved ruleset has brought them back.
     pub(super) async fn verify(&mut self, sockets: &mut Connections) {
-        if !self.exempt.is_empty() {
+        if self.owns_table {
             self.apply(sockets).await;
         }
     }
 
     /// Only logs a failure, which the next scan retries.
     async fn apply(&mut self, sockets: &mut Connections) {
+        self.owns_table = true;
         let applied = async {
             let host = sockets.host.try_clone()?;
             sockets.outside().await?.1.ensure_notrack(&host, &mut self.exempt).await

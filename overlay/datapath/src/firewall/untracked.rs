@@ -98,7 +98,7 @@ impl WireguardFlows {
 }
 
 impl Tunnels {
-    pub(crate) const fn is_empty(&self) -> bool {
+    const fn is_empty(&self) -> bool {
         self.vxlan_port.is_none() && self.wireguard.is_none()
     }
 

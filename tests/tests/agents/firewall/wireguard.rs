@@ -74,6 +74,18 @@ async fn wireguard_skips_conntrack_until_a_firewall_accepts_only_replies() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_saved_ruleset_does_not_bring_the_exemption_back_beside_a_stateful_firewall() {
+    let pair = Pair::on(Testbed::cluster(2).await).await;
+    let host = &pair.testbed.hosts[0];
+    pair.talks_in_state("untracked").await;
+    let saved = host.nft("list table inet weft-tunnels").stdout;
+    host.nft(REPLIES_ONLY).done();
+    pair.talks_in_state("established").await;
+    host.nft(&saved).done();
+    pair.talks_in_state("established").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_encrypted_network_starts_behind_a_firewall_that_accepts_only_replies() {
     let testbed = Testbed::cluster(2).await;
     testbed.hosts[0].nft(REPLIES_ONLY).done();
