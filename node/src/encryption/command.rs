@@ -27,6 +27,9 @@ const SWITCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// The limit of a command, which is below that of the control API.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(100);
 const COMMANDS_MAX: usize = 16;
+/// The most networks that switch together. A host switches them in turn, and a network's traffic
+/// pauses until its slowest host has reached it.
+const BATCH_MAX: usize = 8;
 /// The most committed records in a request.
 const COMMITTED_MAX: usize = 256;
 
@@ -76,7 +79,7 @@ struct Command {
     request: Request,
     /// Each member's last report in this step, and the number of its reports.
     reports: SortedMap<NodeId, (Report, u32)>,
-    /// The names of the unencrypted networks that all members have checked.
+    /// The names of the networks that all members have checked, and that are not committed yet.
     checked: SortedSet<String>,
     encrypted: SortedSet<String>,
     step_deadline: Instant,
@@ -127,8 +130,9 @@ pub fn start(node: &mut Node, scope: Scope, now: Instant) -> Result<CommandId, S
         return Err(StartError::Busy);
     }
     let round = commands.next_serial();
+    let (step, committed) = (Step::Check, Vec::new());
     let command = Command {
-        request: Request { round, scope, step: Step::Check, committed: Vec::new() },
+        request: Request { round, scope, step, committed, is_partial: false },
         reports: SortedMap::new(),
         checked,
         encrypted: SortedSet::new(),
@@ -179,6 +183,9 @@ impl Command {
                 Step::Start => self.begin(node, Step::Connect, now),
                 Step::Connect => self.begin(node, Step::ConnectBack, now),
                 Step::ConnectBack => self.commit(node, now).map_err(Failure::Record)?,
+                Step::Switch if self.request.is_partial => {
+                    self.commit(node, now).map_err(Failure::Record)?;
+                }
                 Step::Switch => return Ok(Some(self.encrypted.iter().cloned().collect())),
             }
         } else if self.has_timed_out(&obstacles, now) {
@@ -201,7 +208,11 @@ impl Command {
         let is_missed = |it: &Definition| {
             is_unencrypted_in(&self.request.scope, it) && !records::is_required(node, &it.name)
         };
-        self.request.step == Step::Switch && node.db.definitions().any(is_missed)
+        self.is_last_step() && node.db.definitions().any(is_missed)
+    }
+
+    fn is_last_step(&self) -> bool {
+        self.request.step == Step::Switch && !self.request.is_partial
     }
 
     fn has_timed_out(&mut self, obstacles: &[(NodeId, Obstacle)], now: Instant) -> bool {
@@ -221,25 +232,29 @@ impl Command {
         self.request.round = node.encryption.commands.next_serial();
         self.request.step = step;
         self.request.committed.clear();
+        self.request.is_partial = false;
         self.reports.clear();
         self.step_deadline = now + if step == Step::Switch { SWITCH_TIMEOUT } else { STEP_TIMEOUT };
         (self.blocked_since, self.repeat_at) = (None, now);
     }
 
-    /// Writes the records that cannot be removed.
+    /// Writes the records that cannot be removed, for the scope and for the next batch of networks.
     fn commit(&mut self, node: &mut Node, now: Instant) -> Result<(), FactError> {
         let scope = self.request.scope.clone();
         let encrypted = node.db.definitions().filter(|it| it.is_encrypted());
         let encrypted = encrypted.map(|it| it.name.clone()).filter(|it| scope.includes(it));
+        let batch: Vec<String> = self.checked.iter().take(BATCH_MAX).cloned().collect();
         let mut keys = vec![scope.key().to_owned()];
-        keys.extend(self.checked.iter().cloned().chain(encrypted).filter(|it| it != scope.key()));
+        keys.extend(batch.iter().cloned().chain(encrypted).filter(|it| it != scope.key()));
         records::set_unfinished(node, &scope, true, now)?;
         for key in &keys {
             let (subject, state) = records::requirement(key);
             node.db.put_fact(FactKind::ACCESS, &subject, &state, now)?;
         }
-        self.encrypted.extend(std::mem::take(&mut self.checked));
+        self.checked.retain(|name| !batch.contains(name));
+        self.encrypted.extend(batch);
         self.begin(node, Step::Switch, now);
+        self.request.is_partial = !self.checked.is_empty();
         keys.truncate(COMMITTED_MAX);
         self.request.committed = keys;
         Ok(())
@@ -272,9 +287,9 @@ impl Command {
     fn obstacles_of(&self, node: &Node, member: &Member, members: u64) -> Vec<Obstacle> {
         let report = self.reports.get(&member.id).map(|it| &it.0);
         let is_complete = report.is_some_and(|it| it.members == members && it.obstacles.is_empty());
-        // A member that fails after its switch stays encrypted. One that fails before the commit
+        // A member that fails after its switch stays encrypted. One that fails before a commit
         // would lose its traffic until it returns.
-        if is_complete && (self.request.step == Step::Switch || member.state.is_live()) {
+        if is_complete && (self.is_last_step() || member.state.is_live()) {
             return Vec::new();
         }
         if release::is_unsupported_member(node, member)

@@ -123,13 +123,15 @@ fn plan(node: &Node) -> EncryptionPlan {
 }
 
 /// Finds what the node's own state lacks for a step.
-fn obstacle_in_records(node: &Node, Request { scope, step, .. }: &Request) -> Option<Obstacle> {
+fn obstacle_in_records(node: &Node, request: &Request) -> Option<Obstacle> {
+    let Request { scope, step, is_partial, .. } = request;
     match step {
         Step::Check => None,
         Step::Start | Step::Connect | Step::ConnectBack => {
             (!records::is_unfinished(node, scope)).then_some(Obstacle::MissingRecord)
         }
         Step::Switch if !records::is_committed(node, scope) => Some(Obstacle::MissingRecord),
+        Step::Switch if *is_partial => None,
         Step::Switch => {
             // A pending proposal could still become an unencrypted network after the report.
             let proposed = node.drafts.values().map(|draft| draft.definition());
@@ -145,13 +147,15 @@ pub(super) fn is_unencrypted_in(scope: &Scope, network: &Definition) -> bool {
 }
 
 fn inspection(node: &Node, requester: NodeId, request: &Request) -> Inspection {
-    let Request { round, step, ref scope, .. } = *request;
+    let Request { round, step, ref scope, ref committed, is_partial } = *request;
+    let is_included =
+        |name: &String| if is_partial { committed.contains(name) } else { scope.includes(name) };
     let built_in = node.db.definitions().filter(|it| Definition::is_built_in(&it.driver));
     let deleted = node.endpoints.all().filter(|it| node.db.definition(it.network).is_none());
     let named = built_in.map(|it| (it.id, &it.name));
     let named = named.chain(deleted.map(|it| (it.network, &it.network_name)));
     let networks: SortedMap<_, _> =
-        named.filter(|it| scope.includes(it.1)).map(|(id, name)| (id, name.clone())).collect();
+        named.filter(|it| is_included(it.1)).map(|(id, name)| (id, name.clone())).collect();
     let unencrypted = node.db.definitions().filter(|it| is_unencrypted_in(scope, it));
     let unencrypted: Vec<Definition> = unencrypted.cloned().collect();
     let used = unencrypted.iter().filter(|it| node.db.is_attached(it.id));

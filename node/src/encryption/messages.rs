@@ -148,6 +148,8 @@ pub(super) struct Request {
     /// In [`Step::Switch`], keys of the committed records. A lost push would otherwise interrupt
     /// the member's traffic until its next comparison of records.
     pub(super) committed: Vec<String>,
+    /// In [`Step::Switch`], another batch of networks follows, so only the committed ones count.
+    pub(super) is_partial: bool,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -89,6 +89,32 @@ fn a_crash_at_any_commit_leaves_a_working_network_and_a_repeat_finishes() {
 }
 
 #[test]
+fn all_switches_a_few_networks_at_a_time_and_stops_at_a_failed_member() {
+    let mut nodes = cluster(5);
+    for number in 0..20 {
+        let name = format!("net-{number}-{number}");
+        nodes.create(0, &name, None);
+        nodes.quiet(TIMEOUT);
+        let network = nodes.network_named(0, &name).expect("the network");
+        (0..3).for_each(|host| nodes.attach(host, network));
+    }
+    nodes.quiet(TIMEOUT);
+    let encrypted =
+        |nodes: &Nodes| nodes.node(0).db().definitions().filter(|it| it.is_encrypted()).count();
+    assert_eq!(encrypted(&nodes), 0);
+    nodes.encrypt(0, Scope::All);
+    nodes.until(TIMEOUT, "the first commit", |nodes| encrypted(nodes) > 0);
+    nodes.crash(2, Crash::Now);
+    nodes.until(TIMEOUT, "the command ends", |nodes| !nodes.is_encrypting());
+    assert!(encrypted(&nodes) <= 16, "the other networks still reach the failed member");
+    assert_eq!(encryption::unfinished(nodes.node(1)), [Scope::All]);
+    nodes.mend();
+    nodes.quiet(TIMEOUT);
+    encrypt(&mut nodes, 1, Scope::All);
+    assert_eq!((nodes.tally().encryptions, encrypted(&nodes)), (1, 21));
+}
+
+#[test]
 fn a_failed_member_prevents_any_change() {
     let mut nodes = cluster(4);
     nodes.crash(2, Crash::Now);
