@@ -2,7 +2,7 @@
 
 mod image;
 mod interruptions;
-mod overlay;
+pub(super) mod overlay;
 pub(super) mod package;
 mod platforms;
 mod pools;

@@ -178,6 +178,22 @@ mod tier_long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn an_adopted_overlay_is_encrypted_and_undo_warns_of_plaintext() {
+        use crate::adoption::overlay::{adopt, swarm};
+        let docker = swarm(2).await;
+        docker.engines[0].docker(&["network", "create", "-d", "overlay", "shop"]).done();
+        docker.engines[0].create_service(&["--name=web", "--mode=global", "--network=shop"]);
+        tasks(&docker, "web").await;
+        adopt(&docker, "shop --yes").done();
+        let webs = tasks(&docker, "web").await;
+        assert!(leaks(&docker, &webs, "shop").await);
+        encrypt(&docker.testbed.hosts[0], "shop");
+        assert!(!leaks(&docker, &webs, "shop").await);
+        let ran = adopt(&docker, "shop --undo --yes");
+        assert!(ran.code == 0 && ran.stderr.contains("`shop` loses its encryption"), "{ran:?}");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn an_unchanged_stack_file_is_redeployed_encrypted() {
         const NETWORK: &str = "shop_default";
         let docker = swarm().await;

@@ -8,7 +8,8 @@ use weft_agent_client::docker_names::ADOPTION;
 use weft_agent_client::engine::swarm::SwarmNode;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::views::{Code, DoctorQuery, Finding, Findings, SubjectKind, Views};
-use weft_api::control::{CheckStatus, ListFilter, NetworkCreate, SubnetRequest};
+use weft_api::Definition;
+use weft_api::control::{CheckStatus, ListFilter, NetworkCreate, NetworkResource, SubnetRequest};
 use weft_networkdb::SWARM_NETWORK_OPTION;
 
 use super::engine::{AGENT_TIMEOUT, Pending};
@@ -50,10 +51,28 @@ pub(super) fn agents<'a>(
         }
         if plan.target == Driver::Overlay {
             warnings.push("Docker's overlay ignores Weft's policies and labels".to_owned());
+            warnings.extend(lost_encryption(node, plan).await);
         }
         stopped_containers(node, plan, &mut warnings).await?;
         Ok(warnings)
     })
+}
+
+/// Warns if Weft encrypts a network whose original overlay is unencrypted. The Swarm's options do
+/// not show the effect of `weft network encrypt`.
+async fn lost_encryption(node: &LocalNode, plan: &Plan) -> Option<String> {
+    if plan.new.is_encrypted() || plan.origin() != Driver::Weft {
+        return None;
+    }
+    let name = &plan.new.name;
+    let verb = match timeout(AGENT_TIMEOUT, node.agent.networks(&ListFilter::default())).await {
+        Ok(Ok(all)) => {
+            let is_encrypted = |it: &NetworkResource| it.driver == Definition::ENCRYPTED_OVERLAY;
+            all.iter().any(|it| it.name == *name && is_encrypted(it)).then_some("loses")?
+        }
+        Ok(Err(_)) | Err(_) => "may lose",
+    };
+    Some(format!("`{name}` {verb} its encryption, because the original overlay is unencrypted"))
 }
 
 /// Fails unless the leader's agent responds. If the Swarm removes a Weft network without that

@@ -10,7 +10,7 @@ pub(super) const CREATE: &str = "service create --detach --no-resolve-image";
 pub(super) const SERVER: &str = "httpd -f -h /etc";
 
 /// Starts a Swarm of one manager and workers, and waits until it has noticed Weft's plugins.
-pub(super) async fn swarm(nodes: usize) -> Docker {
+pub(crate) async fn swarm(nodes: usize) -> Docker {
     let mut docker = Docker::without_weft(nodes).await;
     (1..nodes).for_each(|host| docker.join_swarm(host, Role::Worker));
     for host in 0..nodes {
@@ -41,7 +41,7 @@ pub(super) fn engine_socket(docker: &Docker, host: usize) -> PathBuf {
 }
 
 /// Runs `weft swarm adopt` on the manager.
-pub(super) fn adopt(docker: &Docker, line: &str) -> Ran {
+pub(crate) fn adopt(docker: &Docker, line: &str) -> Ran {
     let host = &docker.testbed.hosts[0];
     let mut command = host.command(&["swarm", "adopt"]);
     command.args(line.split(' ')).env("WEFT_DOCKER_ENGINE", engine_socket(docker, 0));
