@@ -23,6 +23,18 @@ pub fn is_engine_local(name: &str) -> bool {
     id.len() == SHORT_ID_LENGTH && id.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
+/// Returns the suffix of a Swarm network whose name another network already has.
+pub fn name_suffix(swarm_id: &str) -> String {
+    const DIGITS: usize = 5;
+    format!("-{}", swarm_id.get(..DIGITS).unwrap_or(swarm_id))
+}
+
+/// Returns whether a network's name derives from its id in Docker, which each deployment changes.
+pub fn is_generated(name: &str, swarm_id: Option<&str>) -> bool {
+    is_engine_local(name)
+        || swarm_id.is_some_and(|id| name == id || name.ends_with(&name_suffix(id)))
+}
+
 /// Returns the socket on which the agent accepts the calls that Weft's Swarm plugin relays.
 ///
 /// Docker treats any `NAME/NAME.sock` in its plugin directory as a plugin, so the socket's name

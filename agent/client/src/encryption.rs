@@ -108,6 +108,9 @@ pub struct Encrypted {
     pub already_encrypted: Vec<String>,
     /// The networks of third-party drivers, which Weft cannot encrypt.
     pub skipped: Vec<String>,
+    /// The newly encrypted networks that get another name, and no encryption, if they are deployed
+    /// again. Empty for [`EncryptRequest::All`].
+    pub generated_names: Vec<String>,
 }
 
 impl EncryptionStatus {

@@ -16,6 +16,13 @@ pub(super) async fn exec(args: NetworkEncryptArgs) -> Result<(), Failure> {
     for name in &done.skipped {
         output::say(&format!("warning: `{name}` has a third-party driver, and was not encrypted"));
     }
+    for name in &done.generated_names {
+        output::say(&format!(
+            "warning: `{name}` is a generated name, so its encryption does not apply to the next \
+             deployment; run `{}`, or add `-o encrypted` to the network",
+            EncryptRequest::All.command()
+        ));
+    }
     if args.output.json {
         return output::json(&done);
     }

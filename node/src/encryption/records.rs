@@ -29,6 +29,11 @@ pub fn is_required(node: &Node, name: &str) -> bool {
     !name.is_empty() && has(node.db.records(), REQUIRED, name)
 }
 
+/// Returns whether any name [`is_required`].
+pub fn is_any_required(node: &Node) -> bool {
+    access::records::<bool>(node, REQUIRED).any(|(_, name, _)| !name.is_empty())
+}
+
 /// Returns whether `weft network encrypt --all` has made encryption the cluster's default.
 pub fn is_default(node: &Node) -> bool {
     has_default(node.db.records())

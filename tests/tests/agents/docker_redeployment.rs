@@ -6,8 +6,10 @@ use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
+use weft_api::Definition;
 use weft_api::control::{CheckStatus, MemberState};
 use weft_tests::callers::{engine_id, plugins, socket, start_again};
+use weft_tests::live_encryption::{encrypt, is_readable};
 use weft_tests::testbed::{Cut, Sandbox, Testbed, eventually, knows};
 use weft_tests::transcript::Caller;
 
@@ -194,6 +196,63 @@ async fn a_swarm_network_gets_a_suffix_only_if_it_evades_no_policy() {
     engines[0].call("NetworkDriver.AllocateNetwork", request("kept", "10.0.2.0/24"));
     rebuilt["Options"] = json!({"network": "other"});
     engines[0].call("NetworkDriver.AllocateNetwork", rebuilt);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_swarm_network_does_not_evade_encryption_under_another_name() {
+    let (testbed, engines) = plugins(2, "global", "").await;
+    serve_manager(&testbed, "h1", "ours");
+    let is_encrypted = async |host: usize, id: &str, subnet: &str, name: &str| {
+        let (options, data) = (json!({"encrypted": "false"}), json!([{"Pool": subnet}]));
+        let request = json!({"NetworkID": id, "Options": options, "IPv4Data": data});
+        engines[host].call("NetworkDriver.AllocateNetwork", request);
+        knows(&testbed.hosts[host].client, name).await.driver == Definition::ENCRYPTED_OVERLAY
+    };
+    // The second host has no engine API, so it cannot read a network's name.
+    assert!(!is_encrypted(1, "before", "10.0.2.0/24", "before").await);
+    testbed.hosts[0].weft(&["network", "create", NAME]).done();
+    let ran = testbed.hosts[0].weft(&["network", "encrypt", NAME]);
+    assert!(ran.code == 0 && !ran.stderr.contains("warning"), "{ran:?}");
+    assert!(is_encrypted(0, "kept", "10.0.3.0/24", "shop-kept").await);
+    assert!(is_encrypted(1, "after", "10.0.4.0/24", "after").await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn encrypting_a_generated_name_warns_about_the_next_deployment() {
+    let warns = |testbed: &Testbed, name: &str| {
+        let ran = testbed.hosts[0].weft(&["network", "encrypt", name]);
+        let is_warned = ran.stderr.contains(&format!("warning: `{name}` is a generated name"));
+        assert!(ran.code == 0 && is_warned, "{ran:?}");
+    };
+    let (testbed, engines) = plugins(1, "local", "").await;
+    let (_, subnet, gateway) = any_pool(&engines[0], "weft-local", json!({}));
+    engines[0].network(&engine_id(1), &subnet, &gateway, json!({}));
+    warns(&testbed, &format!("docker-{}", &engine_id(1)[..12]));
+
+    let (testbed, engines) = plugins(1, "global", "").await;
+    serve_manager(&testbed, "h1", "ours");
+    testbed.hosts[0].weft(&["network", "create", NAME]).done();
+    for (id, subnet) in [("kept", "10.0.2.0/24"), ("unreadable", "10.0.3.0/24")] {
+        let request = json!({"NetworkID": id, "Options": {}, "IPv4Data": [{"Pool": subnet}]});
+        engines[0].call("NetworkDriver.AllocateNetwork", request);
+    }
+    warns(&testbed, "shop-kept");
+    warns(&testbed, "unreadable");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_stopping_tasks_of_a_removed_network_are_encrypted_with_its_successor() {
+    for scope in [NAME, "--all"] {
+        let (testbed, engines) = plugins(2, "global", "").await;
+        let network = allocate(&engines[0], "old", NAME);
+        let old = [start_task(&testbed, 0, &network, 2), start_task(&testbed, 1, &network, 3)];
+        free(&engines[0], "old");
+        allocate(&engines[0], "new", NAME);
+        let leaks = async || is_readable(&testbed, [&old[0], &old[1]], &[address(3)]).await;
+        assert!(leaks().await);
+        encrypt(&testbed.hosts[0], scope);
+        assert!(!leaks().await, "{scope}");
+    }
 }
 
 mod tier_ci {

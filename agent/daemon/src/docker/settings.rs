@@ -100,6 +100,14 @@ impl Settings {
         Ok(())
     }
 
+    /// Enables encryption, and removes the options that disable it.
+    pub(super) fn enable_encryption(&mut self) {
+        self.encrypted = Some(true);
+        self.others.retain(|key, value| {
+            network_options::encryption(key, value) != EncryptionRequest::Unwanted
+        });
+    }
+
     /// Lists the settings that differ from `before`. libnetwork's labels are ignored, because they
     /// vary between engine versions.
     pub(super) fn changes_since(&self, before: &Self) -> Vec<String> {

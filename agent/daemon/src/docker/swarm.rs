@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnetwork::IpNetwork;
+use weft_agent_client::docker_names::name_suffix;
 use weft_agent_client::docker_networks::{SWARM_OPTION, is_provisioned};
 use weft_agent_client::engine::{Engine, EngineError};
 use weft_agent_client::error::AgentError;
@@ -14,9 +15,9 @@ use weft_api::plugin::network::{
     AllocateNetworkRequest, AllocateNetworkResponse, DiscoveryNotification,
 };
 use weft_networkdb::SWARM_NETWORK_OPTION;
-use weft_node::Node;
 use weft_node::policies::{self, waiting};
 use weft_node::swarm::{SWARM_IPAM_OPTION, swarm_network_id};
+use weft_node::{Node, encryption};
 use weft_policy::Policy;
 
 use super::leader_addresses::Registration;
@@ -36,8 +37,6 @@ use crate::networks::check_network_name;
 pub(super) const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for reading a new network's name.
 const NAME_TIMEOUT: Duration = Duration::from_secs(10);
-/// How many characters of a Swarm id distinguish networks with the same name.
-const SUFFIX_LENGTH: usize = 5;
 /// The only discovery type that engines send to remote drivers: a node joined or left.
 const NODE: i64 = 1;
 
@@ -135,26 +134,29 @@ impl Plugin {
             Origin::Named(name) => Some(name),
             Origin::Found(_) | Origin::Asked | Origin::Default => None,
         });
+        let mut spec = spec.clone();
         let name = match (reserved.or_else(|| spec.settings.network.clone()), existing) {
             (Some(name), _) => name,
             (None, Some(existing)) => existing.name.clone(),
-            (None, None) => self.default_name(id).await?,
+            (None, None) => {
+                let docker_name = self.docker_name(id).await?;
+                if self.may_be_encrypted_name(docker_name.clone()).await? {
+                    spec.settings.enable_encryption();
+                }
+                self.default_name(id, docker_name).await?
+            }
         };
         // If the network is being recreated, ignore the VNIs in the request, because VNIs are never
         // reused. They are the old network's VNIs: the Swarm leader sends back the options that
         // this driver returned earlier.
-        let mut spec = spec.clone();
         if known.is_some() {
             spec.settings.vnis = None;
         }
         self.find_or_create(&name, &spec, options).await
     }
 
-    /// Chooses a new cluster network's name, preferably the Swarm network's name.
-    ///
-    /// If another cluster network has that name, a suffix is added. A Swarm network shares an
-    /// existing cluster network only if the user requests that with the option `network`.
-    async fn default_name(&self, id: &str) -> Answer<String> {
+    /// Reads a new Swarm network's name. Returns `None` if the engine does not provide it.
+    async fn docker_name(&self, id: &str) -> Answer<Option<String>> {
         // Policies apply by name, so wait for a busy engine longer than usual.
         let mut name = self.engine_name(id, NAME_TIMEOUT).await;
         if name.is_none() && self.engine.socket().exists() {
@@ -164,7 +166,24 @@ impl Plugin {
         if name.is_none() {
             self.check_no_policy_waits().await?;
         }
-        let name = name.filter(|name| check_network_name(name).is_ok());
+        Ok(name)
+    }
+
+    /// Returns whether `weft network encrypt` may have encrypted a Swarm network's name. The
+    /// cluster's network must then be encrypted, even if it gets another name.
+    async fn may_be_encrypted_name(&self, name: Option<String>) -> Answer<bool> {
+        match name {
+            Some(name) => self.definitions.requires_encryption(&name).await,
+            None => self.core.with_node(|node, _| encryption::is_any_required(node)).await,
+        }
+    }
+
+    /// Chooses a new cluster network's name, preferably the Swarm network's name.
+    ///
+    /// If another cluster network has that name, a suffix is added. A Swarm network shares an
+    /// existing cluster network only if the user requests that with the option `network`.
+    async fn default_name(&self, id: &str, docker_name: Option<String>) -> Answer<String> {
+        let name = docker_name.filter(|name| check_network_name(name).is_ok());
         let Some(name) = name else { return Ok(own_name(id)) };
         self.deletions.delete_predecessors(Some(&name), None).await?;
         self.deletions.finish_deletions(Some(&name), None).await?;
@@ -176,7 +195,7 @@ impl Plugin {
             }
             self.check_has_no_policy(&holder).await?;
         }
-        let suffixed = format!("{name}-{}", id.get(..SUFFIX_LENGTH).unwrap_or(id));
+        let suffixed = format!("{name}{}", name_suffix(id));
         for name in [name, suffixed] {
             if self.definitions.named(&name).await?.is_none() {
                 return Ok(name);

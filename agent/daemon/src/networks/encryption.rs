@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use weft_agent_client::docker_names::is_generated;
 use weft_agent_client::encryption::{EncryptRequest, Encrypted};
 use weft_agent_client::error::AgentError;
 use weft_agent_client::firewall;
 use weft_api::{Definition, NodeId};
 use weft_collections::SortedSet;
 use weft_node::encryption::{self, Failure, Obstacle, Scope, StartError};
+use weft_node::swarm::swarm_network_id;
 use weft_node::{Node, tunnel_ends};
 
 use super::Networks;
@@ -92,6 +94,11 @@ fn summary(node: &Node, scope: &Scope, encrypted: Vec<String>) -> Encrypted {
     Encrypted {
         already_encrypted: names(&|it| it.is_encrypted() && !encrypted.contains(&it.name)),
         skipped: names(&|it| !Definition::is_built_in(&it.driver)),
+        generated_names: names(&|it| {
+            *scope != Scope::All
+                && encrypted.contains(&it.name)
+                && is_generated(&it.name, swarm_network_id(it))
+        }),
         encrypted,
     }
 }
