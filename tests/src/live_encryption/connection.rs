@@ -1,7 +1,7 @@
 //! A TCP connection that keeps echoing large blocks.
 
 use std::io::{self, Read, Write};
-use std::net::{IpAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
@@ -30,8 +30,16 @@ impl Connection {
     /// # Panics
     /// The connection fails.
     pub fn open(client: &Namespace, server: &Namespace, to: IpAddr) -> Self {
-        let listener = bind_in(server, || TcpListener::bind(("::", 0)));
-        let to = (to, listener.local_addr().expect("an address").port()).into();
+        Self::open_at(client, server, (to, 0).into())
+    }
+
+    /// Like [`Self::open`], with a fixed port, which a host may have published.
+    ///
+    /// # Panics
+    /// The connection fails.
+    pub fn open_at(client: &Namespace, server: &Namespace, to: SocketAddr) -> Self {
+        let listener = bind_in(server, || TcpListener::bind(("::", to.port())));
+        let to = (to.ip(), listener.local_addr().expect("an address").port()).into();
         let stream = bind_in(client, || TcpStream::connect_timeout(&to, PATIENCE));
         let accepted = listener.accept().expect("a connection").0;
         for end in [&stream, &accepted] {

@@ -1,5 +1,7 @@
 //! `weft network encrypt` (ADR 99).
 
+mod features;
+
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -61,6 +63,11 @@ async fn a_running_network_is_encrypted_and_its_connections_survive() {
         for host in &testbed.hosts {
             doctor_is_silent(host).await;
         }
+        eventually("VXLAN's port is no longer exempt from conntrack", async || {
+            let rules = testbed.hosts[0].nft("list table inet weft-tunnels").stdout;
+            (!rules.contains("4789")).then_some(())
+        })
+        .await;
         eventually("the host without containers has removed WireGuard", async || {
             testbed.hosts[2].kernel().await.observed.wireguard.is_none().then_some(())
         })
@@ -165,6 +172,14 @@ async fn the_command_names_what_cannot_follow_and_changes_nothing() {
     }
     refuses(&testbed, "blue", &["container `odd` on `h2`", "nothing has changed"]);
     testbed.hosts[1].detach("odd").await;
+    testbed.hosts[0].weft(&["network", "rm", "wide"]).done();
+    testbed.hosts[0].weft(&["network", "create", "secret", "--encrypted"]).done();
+    let (odd, _) = testbed.attach(0, "secret", "odd").await;
+    for line in ["link set eth0 down", "link set eth0 name lan up"] {
+        ip(&odd, line);
+    }
+    refuses(&testbed, "--all", &["container `odd` on `h1`", "nothing has changed"]);
+    testbed.hosts[0].detach("odd").await;
 
     testbed.hosts[2].kill();
     refuses(&testbed, "blue", &["node `h3` is unreachable", "weft forget"]);
@@ -188,8 +203,12 @@ async fn all_encrypts_every_network_and_those_of_a_later_member() {
         [Pair::create(&testbed, "blue", &[]).await, Pair::create(&testbed, "red", &[]).await];
     testbed.hosts[0].weft(&["network", "create", "secret", "--encrypted"]).done();
     let done: Value = testbed.hosts[0].weft(&["network", "encrypt", "--all", "--json"]).json();
-    let expected =
-        json!({"encrypted": ["blue", "red"], "already_encrypted": ["secret"], "skipped": []});
+    let expected = json!({
+        "encrypted": ["blue", "red"],
+        "already_encrypted": ["secret"],
+        "skipped": [],
+        "generated_names": [],
+    });
     assert_eq!(done, expected);
     for pair in &pairs {
         assert!(!pair.is_readable(&testbed).await);
@@ -217,6 +236,9 @@ async fn doctor_reports_an_interrupted_command_and_a_repetition_finishes_it() {
 }
 
 mod tier_ci {
+    use std::fs::Permissions;
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
@@ -233,6 +255,27 @@ mod tier_ci {
         for step in STEPS {
             survives_a_kill(&mut testbed, 1, step).await;
         }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_command_names_why_wireguard_does_not_start() {
+        let mut testbed = Testbed::cluster(1).await;
+        let directory = testbed.path("bin");
+        let program = directory.join("wireguard-go");
+        std::fs::create_dir(&directory).expect("a directory");
+        std::fs::write(&program, "#!/bin/sh\ntest \"$1\" = --version\n").expect("a file");
+        std::fs::set_permissions(&program, Permissions::from_mode(0o755)).expect("a mode");
+        let host = &mut testbed.hosts[0];
+        host.stop();
+        host.set_variable("PATH", &directory);
+        host.start(&[]);
+        host.is_one_of(1).await;
+        host.weft(&["network", "create", "blue"]).done();
+        let ran = host.weft(&["network", "encrypt", "blue"]);
+        if !kernel_has_wireguard() {
+            ran.refuses(&["nothing has changed", "stopped at startup"]);
+        }
+        assert_eq!(is_encrypted(host, "blue").await, kernel_has_wireguard());
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -315,6 +358,25 @@ mod tier_long {
             assert_eq!(pair.near.0.link("eth0").await.mtu, 1390);
             assert_eq!(pair.far.0.link("eth0").await.mtu, 1390);
         }
+    }
+
+    /// The second host has one of the networks, so the first host reaches that one much later.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn fifty_networks_follow() {
+        let testbed = Testbed::cluster(2).await;
+        let mut networks = Vec::new();
+        for name in (0..50).map(|number| format!("net-{number}")) {
+            testbed.hosts[0].weft(&["network", "create", &name]).done();
+            let near = testbed.attach(0, &name, &name).await;
+            networks.push((knows(&testbed.hosts[1].client, &name).await.id, name, near));
+        }
+        networks.sort_by_key(|it| it.0);
+        let (_, name, near) = networks.pop().expect("a network");
+        let pair = Pair { near, far: testbed.attach(1, &name, "far").await };
+        let connection = pair.connect();
+        encrypt(&testbed.hosts[0], "--all");
+        eprintln!("the connection paused for {:?}", connection.end().await);
+        assert!(!pair.is_readable(&testbed).await);
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -109,6 +109,9 @@ async fn a_third_party_driver_serves_a_network() {
         ..from("third", "red")
     };
     let network = testbed.hosts[0].client.create_network(&request).await.expect("red");
+    testbed.hosts[0].weft(&["network", "encrypt", "red"]).refuses(&["third-party driver"]);
+    let all: Value = testbed.hosts[0].weft(&["network", "encrypt", "--all", "--json"]).json();
+    assert_eq!(all["skipped"], json!(["red"]));
     let (here, one) = testbed.attach(0, "red", "one").await;
     let (there, two) = testbed.attach(0, "red", "two").await;
     {

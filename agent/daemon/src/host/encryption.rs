@@ -65,7 +65,7 @@ impl EncryptionTasks {
                 found.extend(self.mtu_obstacles(inspection).await?);
             }
             Step::Start => {
-                if !self.overlay.has_wireguard().await.map_err(driver_error)? {
+                if !self.overlay.ensure_wireguard().await.map_err(driver_error)? {
                     found.push(Obstacle::Kernel("the WireGuard device is missing".to_owned()));
                 }
             }
@@ -96,10 +96,8 @@ impl EncryptionTasks {
         let mut found: Vec<_> = networks
             .map(|(network, error)| Obstacle::Mtu { network, error: error.to_string() })
             .collect();
-        let mut ids: Vec<_> = inspection.unencrypted.iter().map(|it| it.id).collect();
-        if inspection.step == Step::Switch {
-            ids.extend(inspection.networks.iter().map(|it| it.0));
-        }
+        // All steps test the same containers, so that none fails only after the commit.
+        let ids = inspection.networks.iter().map(|it| it.0).collect();
         for (id, error) in self.overlay.fixed_mtus(ids).await.map_err(driver_error)? {
             let name = self.core.with_endpoints(move |all| all.get(id).map(|it| it.called()));
             let error = error.to_string();

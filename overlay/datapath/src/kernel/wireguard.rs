@@ -302,7 +302,9 @@ async fn try_kernel(host: &Namespace, port: u16) -> Result<(), NetlinkError> {
     let mut connection = Connection::open(&namespace).await?;
     let device = link::get(&mut connection, DEVICE).await?;
     Configurator::open(&namespace, &device).await?.listen(port).await?;
-    link::set_up(&mut connection, DEVICE).await.map_err(|error| port_taken(error, port))
+    link::set_up(&mut connection, DEVICE).await.map_err(|error| port_taken(error, port))?;
+    // The kernel deletes a namespace in the background, so the port would stay in use for a while.
+    link::remove(&mut connection, DEVICE).await
 }
 
 /// Starts no device, because its process would remain if the agent were killed meanwhile.

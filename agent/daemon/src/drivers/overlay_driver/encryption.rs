@@ -26,8 +26,14 @@ impl EncryptionDriver {
             .await
     }
 
-    /// Returns whether the WireGuard device is up.
-    pub(crate) async fn has_wireguard(&self) -> Result<bool, DriverError> {
+    /// Creates the plan's WireGuard device if an earlier attempt has failed. Returns whether the
+    /// device is up.
+    pub(crate) async fn ensure_wireguard(&self) -> Result<bool, DriverError> {
+        let retry = |task: &mut OverlayTask| {
+            task.planner.retry_wireguard();
+            Ok(())
+        };
+        self.0.plan(retry).await?;
         let observed = self.0.query(|task| Box::pin(task.executor.observe())).await?;
         Ok(observed.map_err(|error| netlink_error(&error))?.wireguard.is_some())
     }
