@@ -21,7 +21,7 @@ pub use self::command::{
 pub use self::member::{Inspection, Task, finish_inspection, has_task, poll_task};
 pub use self::messages::{Obstacle, Scope, Step};
 pub(crate) use self::records::has_default;
-pub use self::records::{is_any_required, is_default, is_required, unfinished};
+pub use self::records::{is_default, is_required, required_names, unfinished};
 
 use self::command::Commands;
 use self::member::Member;

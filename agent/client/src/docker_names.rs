@@ -14,6 +14,8 @@ pub const SHORT_ID_LENGTH: usize = 12;
 /// The name of the Swarm config that records an unfinished `weft swarm adopt`, and of the label
 /// with that record.
 pub const ADOPTION: &str = "weft-adoption";
+/// The label of a network that `weft swarm adopt` has created.
+pub const ADOPTED: &str = "weft-adopted";
 /// The label of an overlay that `weft swarm adopt --undo` has created.
 pub const ADOPTION_UNDONE: &str = "weft-adoption-undone";
 

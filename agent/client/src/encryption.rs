@@ -61,6 +61,9 @@ pub struct EncryptionStatus {
     pub public_address: Option<IpAddr>,
     /// Whether this node's operator has accepted the risk of unencrypted networks.
     pub accept_plaintext: bool,
+    /// The names that `weft network encrypt` has encrypted, whether or not a network has them.
+    #[serde(default)]
+    pub encrypted_names: Vec<String>,
     /// The commands that are running or were interrupted.
     #[serde(default)]
     pub unfinished: Vec<EncryptRequest>,
@@ -111,6 +114,11 @@ pub struct Encrypted {
     /// The newly encrypted networks that get another name, and no encryption, if they are deployed
     /// again. Empty for [`EncryptRequest::All`].
     pub generated_names: Vec<String>,
+    /// The stacks' networks that `weft swarm adopt` has moved. Their files may still select
+    /// Docker's overlay.
+    pub adopted: Vec<String>,
+    /// For [`EncryptRequest::All`], the unencrypted Docker overlays that this node's engine knows.
+    pub docker_overlays: Vec<String>,
 }
 
 impl EncryptionStatus {

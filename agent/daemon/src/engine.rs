@@ -8,7 +8,7 @@ mod watchdog;
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
@@ -16,8 +16,8 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::{Notify, watch};
 use weft_agent_client::engine::{ConnectionGate, Engine, EngineError};
 use weft_agent_docker::engine::{
-    Containers, Failure, Follower, Gate, ImageTrust, Listener, Outage, Part, Request, Response,
-    Snapshot, Status,
+    Containers, Failure, Follower, Gate, ImageTrust, Listener, Network, Outage, Part, Request,
+    Response, Snapshot, Status,
 };
 
 use crate::runtime::clock::sleep_until;
@@ -153,6 +153,17 @@ impl EngineApi {
         parts.iter().for_each(|part| self.refresh_later(*part, since));
         let is_fresh = |it: &Snapshot| parts.iter().all(|part| it.read_at(*part) >= Some(since));
         snapshots.wait_for(is_fresh).await.map(|fresh| fresh.clone()).unwrap_or_default()
+    }
+
+    /// Reads the engine's networks. Returns the last known ones if that exceeds `timeout`, and none
+    /// if the engine's API is unavailable.
+    pub(crate) async fn current_networks(&self, timeout: Duration) -> Vec<Network> {
+        if self.is_stopped() || !self.socket().exists() {
+            return Vec::new();
+        }
+        let fresh = tokio::time::timeout(timeout, self.refresh(&[Part::Networks])).await;
+        let snapshot = fresh.unwrap_or_else(|_| self.subscribe().borrow().clone());
+        snapshot.networks.get().map(|all| all.to_vec()).unwrap_or_default()
     }
 
     /// Sends the follower's requests, and passes it the responses and events. Never returns.

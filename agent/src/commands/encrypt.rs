@@ -1,5 +1,6 @@
 //! `weft network encrypt`.
 
+use weft_agent_client::docker_names::SWARM_PLUGIN;
 use weft_agent_client::encryption::{EncryptRequest, Encryption};
 use weft_agent_client::failure::Failure;
 use weft_agent_client::progress::with_progress;
@@ -21,6 +22,18 @@ pub(super) async fn exec(args: NetworkEncryptArgs) -> Result<(), Failure> {
             "warning: `{name}` is a generated name, so its encryption does not apply to the next \
              deployment; run `{}`, or add `-o encrypted` to the network",
             EncryptRequest::All.command()
+        ));
+    }
+    for name in &done.adopted {
+        output::say(&format!(
+            "warning: unless its stack's file gives `{name}` the driver `{SWARM_PLUGIN}`, a \
+             deployment after `docker stack rm` creates Docker's overlay again"
+        ));
+    }
+    for name in &done.docker_overlays {
+        output::say(&format!(
+            "warning: `{name}` uses Docker's overlay, and stays unencrypted; run `weft swarm adopt \
+             {name}` on a manager"
         ));
     }
     if args.output.json {

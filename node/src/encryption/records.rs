@@ -29,9 +29,10 @@ pub fn is_required(node: &Node, name: &str) -> bool {
     !name.is_empty() && has(node.db.records(), REQUIRED, name)
 }
 
-/// Returns whether any name [`is_required`].
-pub fn is_any_required(node: &Node) -> bool {
-    access::records::<bool>(node, REQUIRED).any(|(_, name, _)| !name.is_empty())
+/// Lists the names for which [`is_required`] holds.
+pub fn required_names(node: &Node) -> impl Iterator<Item = &str> {
+    let keys = access::records::<bool>(node, REQUIRED).map(|(_, key, _)| key);
+    keys.filter_map(|key| std::str::from_utf8(key).ok()).filter(|name| !name.is_empty())
 }
 
 /// Returns whether `weft network encrypt --all` has made encryption the cluster's default.

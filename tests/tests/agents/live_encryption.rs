@@ -148,6 +148,8 @@ async fn cni_configurations_keep_working_and_a_redeployment_is_encrypted_at_once
     assert!(!is_readable(&testbed, ends, &far).await);
     let created = testbed.hosts[0].weft(&["network", "create", "pods", "--encrypted=false"]);
     assert!(created.code == 0 && created.stderr.contains("`pods` is encrypted"), "{created:?}");
+    let status: Value = testbed.hosts[0].weft(&["status", "--json"]).json();
+    assert_eq!(status["encryption"]["encrypted_names"], json!(["pods"]));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -208,6 +210,8 @@ async fn all_encrypts_every_network_and_those_of_a_later_member() {
         "already_encrypted": ["secret"],
         "skipped": [],
         "generated_names": [],
+        "adopted": [],
+        "docker_overlays": [],
     });
     assert_eq!(done, expected);
     for pair in &pairs {

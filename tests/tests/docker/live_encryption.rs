@@ -91,6 +91,19 @@ mod tier_long {
         docker
     }
 
+    /// Removes the stack `shop`, whose network has these names.
+    async fn remove_stack(docker: &Docker, in_weft: &str, in_docker: &str) {
+        docker.engines[0].docker(&["stack", "rm", "shop"]).done();
+        is_removed(docker, in_weft).await;
+        eventually("the stack's tasks and network are gone", async || {
+            let has_network = |it: &weft_tests::testbed::Engine| {
+                it.docker(&["network", "inspect", in_docker]).code == 0
+            };
+            (!docker.engines.iter().any(has_network)).then_some(())
+        })
+        .await;
+    }
+
     /// The plugin contains no `wireguard-go`.
     #[tokio::test(flavor = "multi_thread")]
     async fn the_managed_plugin_reaches_its_containers_and_needs_only_the_kernels_wireguard() {
@@ -178,19 +191,44 @@ mod tier_long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn an_adopted_overlay_is_encrypted_and_undo_warns_of_plaintext() {
+    async fn each_return_of_an_adopted_network_to_plaintext_is_reported() {
         use crate::adoption::overlay::{adopt, swarm};
+        const NETWORK: &str = "shop_default";
         let docker = swarm(2).await;
-        docker.engines[0].docker(&["network", "create", "-d", "overlay", "shop"]).done();
-        docker.engines[0].create_service(&["--name=web", "--mode=global", "--network=shop"]);
-        tasks(&docker, "web").await;
-        adopt(&docker, "shop --yes").done();
-        let webs = tasks(&docker, "web").await;
-        assert!(leaks(&docker, &webs, "shop").await);
-        encrypt(&docker.testbed.hosts[0], "shop");
-        assert!(!leaks(&docker, &webs, "shop").await);
-        let ran = adopt(&docker, "shop --undo --yes");
-        assert!(ran.code == 0 && ran.stderr.contains("`shop` loses its encryption"), "{ran:?}");
+        let (host, engine) = (&docker.testbed.hosts[0], &docker.engines[0]);
+        let service =
+            json!({"image": IMAGE, "deploy": {"mode": "global"}, "stop_grace_period": "1s"});
+        let file = project(&docker, service, json!({})).join("docker-compose.yml");
+        let file = file.to_str().expect("a path");
+        let deploy = async || {
+            engine.docker(&["stack", "deploy", "--resolve-image=never", "-c", file, "shop"]).done();
+            tasks(&docker, "shop_web").await;
+        };
+        deploy().await;
+        adopt(&docker, "shop_default --yes").done();
+        assert!(leaks(&docker, &tasks(&docker, "shop_web").await, NETWORK).await);
+        engine.docker(&["network", "create", "-d", "overlay", "other"]).done();
+        engine.docker(&["network", "create", "-d", "overlay", "-o", "encrypted", "ipsec"]).done();
+        let ran = host.weft(&["network", "encrypt", "--all", "--json"]);
+        let done: Value = ran.json();
+        assert_eq!(
+            [&done["adopted"], &done["docker_overlays"]],
+            [&json!([NETWORK]), &json!(["other"])]
+        );
+        assert!(ran.stderr.contains("`weft:latest`") && ran.stderr.contains("adopt other"));
+        assert!(!leaks(&docker, &tasks(&docker, "shop_web").await, NETWORK).await);
+
+        remove_stack(&docker, NETWORK, NETWORK).await;
+        deploy().await;
+        host.finds("network shop_default", "no longer encrypted").await;
+        adopt(&docker, "shop_default --yes").done();
+        assert!(!leaks(&docker, &tasks(&docker, "shop_web").await, NETWORK).await);
+        host.finds_well("network shop_default").await;
+
+        let ran = adopt(&docker, "shop_default --undo --yes");
+        assert!(ran.code == 0 && ran.stderr.contains("loses its encryption"), "{ran:?}");
+        is_removed(&docker, NETWORK).await;
+        host.finds_well("network shop_default").await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -218,15 +256,7 @@ mod tier_long {
         assert!(!leaks(&docker, &webs, NETWORK).await);
         eprintln!("the connection paused for {:?}", connection.end().await);
 
-        docker.engines[0].docker(&["stack", "rm", "shop"]).done();
-        is_removed(&docker, "shop").await;
-        eventually("the stack's tasks and network are gone", async || {
-            let has_network = |it: &weft_tests::testbed::Engine| {
-                it.docker(&["network", "inspect", NETWORK]).code == 0
-            };
-            (!docker.engines.iter().any(has_network)).then_some(())
-        })
-        .await;
+        remove_stack(&docker, "shop", NETWORK).await;
         assert!(!leaks(&docker, &deploy().await, NETWORK).await);
     }
 }

@@ -320,6 +320,8 @@ codes! {
     EncryptionIgnored(name): Network, "network" + name;
     /// A `weft network encrypt` is running or was interrupted.
     EncryptionUnfinished: Cluster, "encryption change";
+    /// An unencrypted Docker overlay has the name of a network that Weft had encrypted.
+    EncryptionNetworkReplaced(name): Network, "network" + name;
     /// Unencrypted networks use public addresses.
     PlaintextPublic: Cluster, "plaintext";
 

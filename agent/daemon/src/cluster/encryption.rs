@@ -40,6 +40,7 @@ impl Cluster {
                 public_address: members.map(|one| one.addr.ip()).filter(|ip| is_public(*ip)).min(),
                 accept_plaintext,
                 wireguard,
+                encrypted_names: encryption::required_names(node).map(str::to_owned).collect(),
                 unfinished: encryption::unfinished(node).iter().map(request_of).collect(),
             }
         });

@@ -174,7 +174,11 @@ impl Plugin {
     async fn may_be_encrypted_name(&self, name: Option<String>) -> Answer<bool> {
         match name {
             Some(name) => self.definitions.requires_encryption(&name).await,
-            None => self.core.with_node(|node, _| encryption::is_any_required(node)).await,
+            None => {
+                self.core
+                    .with_node(|node, _| encryption::required_names(node).next().is_some())
+                    .await
+            }
         }
     }
 

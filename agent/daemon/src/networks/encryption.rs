@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use weft_agent_client::docker_names::is_generated;
+use weft_agent_client::docker_names::{ADOPTED, is_generated};
 use weft_agent_client::encryption::{EncryptRequest, Encrypted};
 use weft_agent_client::error::AgentError;
 use weft_agent_client::firewall;
+use weft_agent_docker::engine::Network;
 use weft_api::{Definition, NodeId};
 use weft_collections::SortedSet;
 use weft_node::encryption::{self, Failure, Obstacle, Scope, StartError};
@@ -14,14 +15,20 @@ use weft_node::{Node, tunnel_ends};
 
 use super::Networks;
 use crate::control::{Answer, NetworkRef};
+use crate::engine::EngineApi;
 use crate::runtime::errors::{no_cluster, record_error};
 
 /// The most obstacles that an error lists.
 const LISTED_MAX: usize = 10;
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(3);
 const RECORD: &str = "the encryption of a network";
 
 /// Encrypts networks, and returns once no member can send or accept their plaintext.
-pub(crate) async fn encrypt(networks: &Networks, request: EncryptRequest) -> Answer<Encrypted> {
+pub(crate) async fn encrypt(
+    networks: &Networks,
+    engine: Option<&EngineApi>,
+    request: EncryptRequest,
+) -> Answer<Encrypted> {
     let (core, scope) = (&networks.core, scope_of(networks, request).await?);
     let own = scope.clone();
     let started = core.with_node(move |node, now| encryption::start(node, own, now)).await?;
@@ -30,19 +37,36 @@ pub(crate) async fn encrypt(networks: &Networks, request: EncryptRequest) -> Ans
         StartError::Record(error) => record_error(RECORD, &error),
     })?;
     core.wait_until(Duration::MAX, move |node, _| encryption::has_outcome(node, id)).await?;
+    let is_all = scope == Scope::All;
     let outcome = core.with_node(move |node, _| {
         match encryption::take_outcome(node, id).ok_or_else(no_cluster)? {
             Ok(encrypted) => Ok(summary(node, &scope, encrypted)),
             Err(failure) => Err(error_of(node, &scope, failure)),
         }
     });
-    let outcome =
+    let mut outcome =
         outcome.await?.inspect_err(|error| tracing::warn!(%error, "encryption failed"))?;
     for name in &outcome.encrypted {
         tracing::info!(name, "network encrypted");
         networks.settings.journal.note_network(name, "was encrypted");
     }
+    if let Some(engine) = engine {
+        add_docker_networks(&mut outcome, &engine.current_networks(ENGINE_TIMEOUT).await, is_all);
+    }
     Ok(outcome)
+}
+
+/// Lists the networks that use Docker's overlay, or may return to it.
+fn add_docker_networks(outcome: &mut Encrypted, networks: &[Network], is_all: bool) {
+    let names = |is_wanted: &dyn Fn(&Network) -> bool| {
+        let wanted = networks.iter().filter(|it| is_wanted(it));
+        Vec::from_iter(wanted.map(|it| it.name().to_owned()).collect::<SortedSet<_>>())
+    };
+    outcome.docker_overlays = names(&|it| is_all && it.is_unencrypted_overlay());
+    outcome.adopted = names(&|it| {
+        it.label(ADOPTED).and(it.stack()).is_some()
+            && outcome.encrypted.iter().any(|name| name == it.name())
+    });
 }
 
 async fn scope_of(networks: &Networks, request: EncryptRequest) -> Answer<Scope> {
@@ -100,6 +124,7 @@ fn summary(node: &Node, scope: &Scope, encrypted: Vec<String>) -> Encrypted {
                 && is_generated(&it.name, swarm_network_id(it))
         }),
         encrypted,
+        ..Encrypted::default()
     }
 }
 

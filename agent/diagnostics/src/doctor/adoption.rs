@@ -1,5 +1,5 @@
 //! Checks for unfinished moves of `weft swarm adopt`, and for networks that have left Weft while
-//! their policies remain.
+//! their policies or their encryption remain.
 
 use serde::Deserialize;
 use weft_agent_client::docker_names::{ADOPTION, SWARM_PLUGIN};
@@ -69,32 +69,51 @@ pub struct Replacement<'a> {
 
 /// Reports a policy that waits for a network whose name is taken.
 pub fn replaced(policy: &str, network: Replacement<'_>) -> Finding {
-    let Replacement { name, driver, stack, is_undone } = network;
+    let Replacement { name, driver, is_undone, .. } = network;
     let discard = format!("or discard the policy with `weft policy rm {policy} --network {name}`");
-    let adopt = format!("run `weft swarm adopt {name}` on a manager");
     let effect = format!("policy `{policy}` is not in force, because");
     if is_undone {
         return Finding::warn(
             Condition::PolicyAdoptionUndone(policy, name),
             format!("{effect} `--undo` has returned network `{name}` to Docker's overlay"),
-            format!("{adopt}; {discard}"),
+            format!("{}; {discard}", adopt(name)),
         );
     }
-    let remedy = match stack {
+    Finding::fail(
+        Condition::PolicyNetworkReplaced(policy, name),
+        format!("{effect} Docker's network `{name}` has the driver `{driver}`"),
+        format!("{}; {discard}", remedy(network)),
+    )
+}
+
+/// Reports an unencrypted overlay whose name `weft network encrypt` has encrypted. That record is
+/// permanent, so the result of `--undo`, which has warned already, is not reported.
+pub fn unencrypted(network: Replacement<'_>) -> Option<Finding> {
+    let Replacement { name, is_undone, .. } = network;
+    let detail = format!(
+        "the traffic of `{name}` is no longer encrypted, because an unencrypted Docker overlay has \
+         replaced Weft's network"
+    );
+    let condition = Condition::EncryptionNetworkReplaced(name);
+    (!is_undone).then(|| Finding::fail(condition, detail, remedy(network)))
+}
+
+fn adopt(name: &str) -> String {
+    format!("run `weft swarm adopt {name}` on a manager")
+}
+
+fn remedy(Replacement { name, driver, stack, .. }: Replacement<'_>) -> String {
+    match stack {
         _ if driver != "overlay" => format!(
             "remove the network's containers, run `docker network rm {name}` and `weft network \
              create {name} --docker`, and declare the network as external in Compose files"
         ),
         Some(stack) => format!(
-            "{adopt}, and give the network `driver: {SWARM_PLUGIN}` in the file of stack `{stack}`"
+            "{}, and give the network `driver: {SWARM_PLUGIN}` in the file of stack `{stack}`",
+            adopt(name)
         ),
-        None => adopt,
-    };
-    Finding::fail(
-        Condition::PolicyNetworkReplaced(policy, name),
-        format!("{effect} Docker's network `{name}` has the driver `{driver}`"),
-        format!("{remedy}; {discard}"),
-    )
+        None => adopt(name),
+    }
 }
 
 #[cfg(test)]

@@ -92,6 +92,7 @@ pub struct Network {
     /// Empty until a Swarm's leader has allocated the network.
     pub(crate) driver: String,
     scope: String,
+    ingress: bool,
     pub(crate) internal: bool,
     #[serde(deserialize_with = "nullable")]
     pub(crate) labels: BTreeMap<String, String>,
@@ -125,6 +126,16 @@ impl Network {
     pub fn other_driver(&self) -> Option<&str> {
         let is_wefts = self.target().is_some() || self.driver.split(':').next() == Some("weft");
         Some(self.driver.as_str()).filter(|driver| !driver.is_empty() && !is_wefts)
+    }
+
+    /// Returns whether this is an application's network on Docker's overlay, without encryption.
+    pub fn is_unencrypted_overlay(&self) -> bool {
+        self.driver == "overlay" && !self.ingress && self.option("encrypted").is_none()
+    }
+
+    /// Returns the stack whose file defines the network.
+    pub fn stack(&self) -> Option<&str> {
+        self.label("com.docker.stack.namespace")
     }
 
     /// Returns a label.

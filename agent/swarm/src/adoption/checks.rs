@@ -27,7 +27,8 @@ const TOLERATED: &[Code] = &[
     Code::PublishedPortWrongFamily,
 ];
 /// The failures that a move repairs.
-const REPAIRED: &[Code] = &[Code::SwarmAdoptionUnfinished, Code::PolicyNetworkReplaced];
+const REPAIRED: &[Code] =
+    &[Code::SwarmAdoptionUnfinished, Code::PolicyNetworkReplaced, Code::EncryptionNetworkReplaced];
 /// The agents notice within 30 s that the Swarm has removed a network.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(40);
 

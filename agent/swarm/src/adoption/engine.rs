@@ -145,7 +145,9 @@ pub(super) fn swarm<'a>(node: &'a LocalNode, name: &'a str, target: Driver) -> P
         // A return to an existing Weft network must work without the agent.
         let is_weft = swarm.network.as_ref().is_some_and(|it| it.driver() == Driver::Weft);
         if target == Driver::Weft && !is_weft {
-            swarm.encrypts_by_default = Encryption(&node.agent).status().await?.by_default;
+            let status = Encryption(&node.agent).status().await?;
+            swarm.encrypts_by_default =
+                status.by_default || status.encrypted_names.iter().any(|it| it == name);
         }
         Ok(swarm)
     })

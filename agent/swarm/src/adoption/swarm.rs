@@ -44,7 +44,7 @@ pub(crate) struct Swarm {
     pub task_containers: Vec<TaskContainer>,
     /// The address of the overlay's load balancer on this host.
     pub balancer: Option<Ipv4Addr>,
-    /// Whether the Weft cluster encrypts new networks. Not read for a move to Docker's overlay.
+    /// Whether Weft encrypts a new network of this name. Not read for a move to Docker's overlay.
     pub encrypts_by_default: bool,
 }
 

@@ -71,7 +71,9 @@ pub(super) fn cluster(api: &Arc<Handlers>) -> Router<Context> {
 pub(super) fn data_path(api: &Arc<Handlers>) -> Router<Context> {
     routes! { api;
         POST "/cluster/encryption" (Body(body))
-            => found(api.run(|it| async move { encrypt(&it.networks, body).await }));
+            => found(api.run(|it| async move {
+                encrypt(&it.networks, it.docker.as_ref().map(|docker| &*docker.engine), body).await
+            }));
         GET "/exposures" () => found(api.access.exposures());
         PUT "/networks/{network}/exposure" (Path(network), Body(body))
             => found(api.run(|it| async move { it.access.expose_network(network, body).await }));

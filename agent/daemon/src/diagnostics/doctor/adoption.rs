@@ -1,21 +1,19 @@
-//! Observes unfinished moves of networks, and the Docker networks for whose names policies wait.
+//! Observes unfinished moves of networks, and the Docker networks that have replaced Weft's.
 
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
-use tokio::time::timeout;
 use weft_agent_client::docker_names::{ADOPTION, ADOPTION_UNDONE};
 use weft_agent_client::engine::Engine;
 use weft_agent_client::engine::swarm::SwarmNode;
 use weft_agent_client::views::Finding;
 use weft_agent_diagnostics::doctor::adoption::{self, Replacement};
-use weft_agent_docker::engine::Part;
-use weft_node::policies::waiting::{self, Unbound};
+use weft_agent_docker::engine::Network;
+use weft_node::encryption;
+use weft_node::policies::waiting;
 
 use super::{Doctor, ENGINE_TIMEOUT};
 use crate::control::Answer;
-
-const STACK_LABEL: &str = "com.docker.stack.namespace";
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -38,34 +36,41 @@ pub(super) async fn unfinished_move(engine: &Engine, nodes: &[SwarmNode]) -> Opt
 }
 
 impl Doctor {
-    /// Reports the waiting policies whose network's name has another driver in this host's engine.
+    /// Reports the policies and the encryption of names that have another driver in this host's
+    /// engine.
     pub(super) async fn replaced_network_checks(&self) -> Answer<Vec<Finding>> {
-        let Some(plugin) = self.docker.as_ref().filter(|plugin| !plugin.engine.is_stopped()) else {
-            return Ok(Vec::new());
-        };
-        // Another check reports the policies that no longer wait.
-        let policies = self.core.with_node(|node, _| {
-            let mut all = waiting::unbound(node);
-            all.retain(|it| !it.is_lost && node.db().definition_by_name(&it.network).is_none());
-            all
+        let Some(plugin) = &self.docker else { return Ok(Vec::new()) };
+        let waiting = self.core.with_node(|node, _| {
+            let is_missing = |name: &str| node.db().definition_by_name(name).is_none();
+            // Another check reports the policies that no longer wait.
+            let mut policies = waiting::unbound(node);
+            policies.retain(|it| !it.is_lost && is_missing(&it.network));
+            let encrypted = encryption::required_names(node).filter(|name| is_missing(name));
+            (policies, Vec::from_iter(encrypted.map(str::to_owned)))
         });
-        let policies = policies.await?;
-        if policies.is_empty() || !plugin.engine.socket().exists() {
+        let (policies, encrypted) = waiting.await?;
+        if policies.is_empty() && encrypted.is_empty() {
             return Ok(Vec::new());
         }
         // The check `docker names` reports an engine whose API cannot be read.
-        let fresh = timeout(ENGINE_TIMEOUT, plugin.engine.refresh(&[Part::Networks])).await;
-        let engine = fresh.unwrap_or_else(|_| self.engine.snapshot());
-        let check = |policy: &Unbound| {
-            let network = engine.networks.get()?.iter().find(|it| it.name() == policy.network)?;
-            let replacement = Replacement {
-                name: network.name(),
-                driver: network.other_driver()?,
-                stack: network.label(STACK_LABEL),
-                is_undone: network.label(ADOPTION_UNDONE).is_some(),
-            };
-            Some(adoption::replaced(&policy.name, replacement))
-        };
-        Ok(policies.iter().filter_map(check).collect())
+        let networks = plugin.engine.current_networks(ENGINE_TIMEOUT).await;
+        let named = |name: &str| networks.iter().find(|it| it.name() == name);
+        let policies = policies.iter().filter_map(|policy| {
+            Some(adoption::replaced(&policy.name, replacement(named(&policy.network)?)?))
+        });
+        let encrypted = encrypted.iter().filter_map(|name| {
+            let overlay = named(name).filter(|it| it.is_unencrypted_overlay())?;
+            adoption::unencrypted(replacement(overlay)?)
+        });
+        Ok(policies.chain(encrypted).collect())
     }
+}
+
+fn replacement(network: &Network) -> Option<Replacement<'_>> {
+    Some(Replacement {
+        name: network.name(),
+        driver: network.other_driver()?,
+        stack: network.stack(),
+        is_undone: network.label(ADOPTION_UNDONE).is_some(),
+    })
 }
