@@ -10,6 +10,7 @@ use weft_agent_client::failure::Failure;
 use weft_agent_client::views::{Code, DoctorQuery, Finding, Findings, SubjectKind, Views};
 use weft_api::Definition;
 use weft_api::control::{CheckStatus, ListFilter, NetworkCreate, NetworkResource, SubnetRequest};
+use weft_api::mesh::is_mesh_address;
 use weft_networkdb::SWARM_NETWORK_OPTION;
 
 use super::engine::{AGENT_TIMEOUT, Pending};
@@ -53,6 +54,7 @@ pub(super) fn agents<'a>(
         if plan.target == Driver::Overlay {
             warnings.push("Docker's overlay ignores Weft's policies and labels".to_owned());
             warnings.extend(lost_encryption(node, plan).await);
+            warnings.extend(mesh_nodes(node).await);
         }
         stopped_containers(node, plan, &mut warnings).await?;
         Ok(warnings)
@@ -74,6 +76,17 @@ async fn lost_encryption(node: &LocalNode, plan: &Plan) -> Option<String> {
         Ok(Err(_)) | Err(_) => "may lose",
     };
     Some(format!("`{name}` {verb} its encryption, because the original overlay is unencrypted"))
+}
+
+/// Names the hosts that only Weft's tunnels reach. The move itself does not need their list.
+async fn mesh_nodes(node: &LocalNode) -> Option<String> {
+    let mut members = timeout(AGENT_TIMEOUT, node.agent.members()).await.ok()?.ok()?;
+    members.retain(|it| is_mesh_address(it.address.ip()) && !it.state.is_gone());
+    let names = Vec::from_iter(members.into_iter().map(|it| it.name));
+    let names = Some(names).filter(|names| !names.is_empty()).map(list)?;
+    Some(format!(
+        "Docker's overlay does not cross NAT, so these nodes may lose the network: {names}"
+    ))
 }
 
 /// Fails unless the leader's agent responds. If the Swarm removes a Weft network without that
