@@ -9,7 +9,8 @@ use weft_tests::live_encryption::{
 };
 use weft_tests::testbed::web::fetches;
 use weft_tests::testbed::{
-    Capture, Container, Docker, IMAGE, Podman, Role, eventually, kernel_has_wireguard,
+    Capture, Container, Docker, IMAGE, Podman, Release, Role, eventually, kernel_has_wireguard,
+    weft_binary,
 };
 
 /// Writes a Compose or stack file, and returns its directory.
@@ -102,6 +103,29 @@ mod tier_long {
             (!docker.engines.iter().any(has_network)).then_some(())
         })
         .await;
+    }
+
+    /// Release 0.5.0 cannot use `wireguard-go`, and detaches the containers of encrypted networks.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn doctor_names_the_container_that_a_rollback_has_detached() {
+        let old = Release::V0_5_0.binary();
+        let mut docker = Docker::cluster(1).await;
+        docker.engines[0].create_network("blue", &[]);
+        docker.engines[0].run_program(&["--name=web", "--network=blue"], &["sleep", "1000"]);
+        encrypt(&docker.testbed.hosts[0], "blue");
+        for program in [old, weft_binary()] {
+            docker.testbed.hosts[0].stop();
+            docker.testbed.hosts[0].install(&program);
+            docker.start_agent(0).await;
+            docker.testbed.hosts[0].is_one_of(1).await;
+        }
+        let host = &docker.testbed.hosts[0];
+        if !kernel_has_wireguard() {
+            host.finds("endpoint web", "has lost its interface in `blue`").await;
+            docker.engines[0].docker(&["restart", "-t", "0", "web"]).done();
+        }
+        host.finds_well("endpoint web").await;
+        assert_eq!(docker.engines[0].container("web").sandbox().link("eth0").await.mtu, 1390);
     }
 
     /// The plugin contains no `wireguard-go`.

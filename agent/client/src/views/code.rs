@@ -539,6 +539,8 @@ codes! {
     DockerNetworkBlocked(name): Network, "docker network" + name;
     /// Endpoints have lost their interface.
     DockerEndpointsOrphaned(name): Network, "docker network" + name;
+    /// A running Docker container has lost its interface.
+    ContainerDetached(name): Container, "endpoint" + name;
     /// Docker networks with this name are separate networks on different hosts.
     DockerNetworkUnconnected(name): Network, "unconnected network";
     /// A stopped container cannot start, because its network was re-created.

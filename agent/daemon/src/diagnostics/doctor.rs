@@ -3,6 +3,7 @@
 mod adoption;
 mod allocations;
 mod containers;
+mod detached;
 mod engine;
 mod engine_settings;
 mod gossip;
@@ -284,9 +285,13 @@ impl Doctor {
         checks.extend(self.surveys.checks().await?);
         checks.extend(doctor::programs::checks(&self.overlay.programs().await));
         checks.extend(self.added_address_checks().await?);
-        // Both wait for the engine, and their timeouts must not add up.
-        let (swarm, replaced) = tokio::join!(self.swarm_checks(), self.replaced_network_checks());
-        checks.extend([swarm?, replaced?].concat());
+        // These wait for the engine, and their timeouts must not add up.
+        let (swarm, replaced, detached) = tokio::join!(
+            self.swarm_checks(),
+            self.replaced_network_checks(),
+            Box::pin(self.detached_container_checks())
+        );
+        checks.extend([swarm?, replaced?, detached?].concat());
         checks.extend(Box::pin(engine_settings::checks(self)).await?);
         checks.extend(self.compose_checks(&members, &networks).await?);
         let routes: Vec<(String, IpNetwork)> =

@@ -181,6 +181,15 @@ pub fn networks(networks: &EngineNetworks) -> Vec<Finding> {
     checks
 }
 
+/// Reports a running container that the engine regards as connected, although it has no interface.
+pub fn detached(container: &str, network: &str) -> Finding {
+    Finding::fail(
+        Condition::ContainerDetached(container),
+        format!("container `{container}` is running, but has lost its interface in `{network}`"),
+        format!("run `docker restart {container}`"),
+    )
+}
+
 fn counted(networks: &EngineNetworks) -> String {
     let joined: usize = networks.values().map(|network| network.in_containers).sum();
     let apart: usize = networks.values().map(|network| network.apart).sum();

@@ -1,0 +1,56 @@
+//! Finds running Docker containers that have lost their interface in a Weft network.
+
+use futures_util::future::join_all;
+use serde_json::Value;
+use weft_agent_client::views::Finding;
+use weft_agent_diagnostics::doctor::engine;
+use weft_agent_docker::engine::ContainerNetwork;
+use weft_collections::SortedSet;
+
+use super::Doctor;
+use crate::control::Answer;
+
+/// The most containers that one run inspects.
+const INSPECTED_MAX: usize = 32;
+
+/// A container's name, and its attachment according to the engine.
+type Attachment = (String, ContainerNetwork);
+
+impl Doctor {
+    pub(super) async fn detached_container_checks(&self) -> Answer<Vec<Finding>> {
+        let listed = self.engine.containers();
+        let running = listed.running().flat_map(|(details, places)| {
+            places.iter().map(|place| (details.name.clone(), place.clone()))
+        });
+        let suspects = self.without_interface(running.collect()).await?;
+        // The engine's events lag behind a container that stops, but an inspection waits for it.
+        let confirmed = suspects.into_iter().take(INSPECTED_MAX).map(async |(name, place)| {
+            let now: Value = self.read_engine(&format!("/containers/{name}/json")).await?;
+            let endpoint = &now["NetworkSettings"]["Networks"][&place.network_name]["EndpointID"];
+            let is_same = now["State"]["Running"] == true && *endpoint == *place.endpoint;
+            is_same.then_some((name, place))
+        });
+        let confirmed = join_all(confirmed).await.into_iter().flatten().collect();
+        let detached = self.without_interface(confirmed).await?.into_iter();
+        Ok(detached.map(|(name, place)| engine::detached(&name, &place.network_name)).collect())
+    }
+
+    /// Keeps the attachments to Weft's networks that have no endpoint in a container.
+    async fn without_interface(&self, mut all: Vec<Attachment>) -> Answer<Vec<Attachment>> {
+        if all.is_empty() {
+            return Ok(all);
+        }
+        let kept = self.core.with_endpoints(move |endpoints| {
+            let joined = endpoints.all().filter(|it| it.sandbox.is_some());
+            let joined: SortedSet<_> =
+                joined.filter_map(|it| Some(&it.engine.as_ref()?.engine_endpoint)).collect();
+            all.retain(|(_, place)| {
+                !place.endpoint.is_empty()
+                    && endpoints.hold(&place.network).is_some()
+                    && !joined.contains(&&place.endpoint)
+            });
+            all
+        });
+        kept.await
+    }
+}
