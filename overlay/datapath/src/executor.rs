@@ -37,6 +37,8 @@ use self::entries::Entry;
 use self::flooding::Flooding;
 pub use self::host_access::AccessStatus;
 use self::host_access::HostAccess;
+#[doc(hidden)]
+pub use self::mesh::MeshExecutor;
 use self::netfilter::Netfilter;
 use self::wireguard_source::WireguardSource;
 pub use crate::bpf::desired::DesiredServices;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weft_api::driver::DriverError;
+use weft_datapath::executor::MeshExecutor;
 use weft_datapath::kernel::wireguard::PeerState;
 use weft_planner::mesh::{Change, Layout, Observation};
 use weft_planner::wireguard::{Encryption, PublicKey};
@@ -26,7 +27,8 @@ impl MeshTunnels<'_> {
         self.0
             .plan(move |task| {
                 let has_mesh = layout.is_some();
-                let is_changed = task.executor.set_mesh(layout.unwrap_or_default());
+                let is_changed =
+                    MeshExecutor(&mut task.executor).set_layout(layout.unwrap_or_default());
                 task.planner.set_address(address);
                 task.planner.set_encryption(encryption);
                 if is_changed || has_mesh != task.planner.has_mesh() {
@@ -38,17 +40,18 @@ impl MeshTunnels<'_> {
     }
 
     pub(crate) async fn observe_paths(self) -> Result<Observation, DriverError> {
-        let read = self.0.query(|task| Box::pin(task.executor.observe_paths()));
+        let read = self.0.query(|task| Box::pin(MeshExecutor(&mut task.executor).observe_paths()));
         read.await?.map_err(|error| netlink_error(&error).into())
     }
 
     pub(crate) async fn relayed_peers(self) -> Result<BTreeMap<PublicKey, PeerState>, DriverError> {
-        let read = self.0.query(|task| Box::pin(task.executor.relayed_peers()));
+        let read = self.0.query(|task| Box::pin(MeshExecutor(&mut task.executor).relayed_peers()));
         read.await?.map_err(|error| netlink_error(&error).into())
     }
 
     pub(crate) async fn forwarded_bytes(self) -> Result<Vec<(PublicKey, u64)>, DriverError> {
-        let read = self.0.query(|task| Box::pin(task.executor.forwarded_bytes()));
+        let read =
+            self.0.query(|task| Box::pin(MeshExecutor(&mut task.executor).forwarded_bytes()));
         read.await?.map_err(|error| netlink_error(&error).into())
     }
 
@@ -56,9 +59,9 @@ impl MeshTunnels<'_> {
         self,
         changes: Vec<(PublicKey, Change)>,
     ) -> Result<(), DriverError> {
-        let changed = self
-            .0
-            .query(|task| Box::pin(async move { task.executor.change_paths(&changes).await }));
+        let changed = self.0.query(|task| {
+            Box::pin(async move { MeshExecutor(&mut task.executor).change_paths(&changes).await })
+        });
         changed.await?.map_err(|error| netlink_error(&error).into())
     }
 }
