@@ -10,58 +10,17 @@
 //! - Optionally, `explained by` and the groups of codes that can cause the condition. A finding
 //!   about a named node is explained only by a problem of that node.
 
+mod causes;
 mod table;
 
 use serde::{Deserialize, Serialize};
 
+use self::causes::{
+    ALL_TUNNELS, BAD_SERVICE, BLOCKED_GOSSIP, BUSY_PORT, DOWN_IN_SWARM, FAILED_PEER,
+};
+pub use self::causes::{BROKEN_EGRESS, TUNNEL_FAULT};
 use self::table::{codes, for_each, is_present};
 use super::{Subject, SubjectKind};
-
-/// A peer is marked as failed.
-const FAILED_PEER: &[Code] = &[
-    Code::PeerUnreachable,
-    Code::PeerFlapping,
-    Code::PeerReplaced,
-    Code::PeerInOtherCluster,
-    Code::PeerReleaseUnsupported,
-];
-/// The gossip path to a live peer is blocked.
-const BLOCKED_GOSSIP: &[Code] = &[Code::PeerGossipBlocked];
-/// The Swarm has given up on a node.
-const DOWN_IN_SWARM: &[Code] = &[Code::SwarmNodeDown];
-/// Another program has a port of Weft.
-const BUSY_PORT: &[Code] = &[Code::PortInUse];
-/// A service lacks healthy backends.
-const BAD_SERVICE: &[Code] = &[Code::ServiceDown, Code::ServiceDegraded];
-/// Containers' packets do not leave the host.
-pub const BROKEN_EGRESS: &[Code] = &[
-    Code::FirewallBlocks,
-    Code::FirewallLegacyBlocks,
-    Code::GatewayBridgeBroken,
-    Code::GatewayRulesMissing,
-    Code::UplinkNotForwarding,
-    Code::RoutingRuleDiverts,
-];
-/// The state of all of a node's tunnels is bad or unknown.
-const ALL_TUNNELS: &[Code] = &[Code::TunnelsFaulty, Code::TunnelsNotProbed, Code::UplinkCongested];
-/// The tunnel to one peer has a fault.
-pub const TUNNEL_FAULT: &[Code] = &[
-    Code::TunnelCongested,
-    Code::TunnelLossy,
-    Code::TunnelProbeLate,
-    Code::TunnelMtuTooSmall,
-    Code::TunnelHandshakeFailed,
-    Code::TunnelRejected,
-    Code::TunnelNoReply,
-    Code::TunnelSourceRejected,
-    Code::TunnelPortClosed,
-    Code::TunnelPortMismatch,
-    Code::TunnelNoRoute,
-    Code::TunnelBlockedLocally,
-    Code::TunnelFlapping,
-    Code::PathMissing,
-    Code::PathMtuTooSmall,
-];
 
 /// The properties of one [`Code`].
 #[derive(Debug)]

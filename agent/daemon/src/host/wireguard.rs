@@ -124,7 +124,7 @@ impl WireGuard {
         };
         let layout = topology.as_ref().map(|topology| topology.layout().clone());
         let applied = MeshTunnels(&self.overlay).set_tunnels((address, encryption), layout).await;
-        // The overlay task reports its failures. Only gossip with mesh nodes cannot wait for a repair.
+        // The overlay task reports its failures. Only mesh gossip cannot wait for a repair.
         let applied = applied.or_else(|error| if topology.is_some() { Err(error) } else { Ok(()) });
         self.paths.set_topology(topology);
         applied
