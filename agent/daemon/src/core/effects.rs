@@ -35,7 +35,9 @@ impl Core {
             Effect::Watch { id, event } => self.notify_watcher(id, event),
             Effect::Member(event) => {
                 log_member(self.node.as_ref(), &event);
-                self.end_alarms(&event);
+                for alarm in ended_alarms(self.node.as_ref(), &event).into_iter().flatten() {
+                    self.alarms.remove(&alarm);
+                }
                 self.pending_events.push(CoreEvent::Member(event));
             }
             Effect::Claim { id, outcome, asked } => {
@@ -94,18 +96,6 @@ impl Core {
                 self.count(&counter);
             }
             _ => unreachable!("clippy checks that this match names every effect"),
-        }
-    }
-
-    fn end_alarms(&mut self, event: &MemberEvent) {
-        if let Some(node) = &self.node
-            && let MemberEvent::Up(Member { id, .. })
-            | MemberEvent::Left(id)
-            | MemberEvent::Forgotten(id) = event
-        {
-            for alarm in node.lockout_alarms(*id) {
-                self.alarms.remove(&alarm);
-            }
         }
     }
 
@@ -198,4 +188,14 @@ pub(crate) fn send_from(
         })),
         None => socket.try_send_to(bytes, to),
     }
+}
+
+/// Returns the alarms about a locked-out member that has returned or is gone.
+fn ended_alarms(node: Option<&weft_node::Node>, event: &MemberEvent) -> Option<[String; 2]> {
+    let (MemberEvent::Up(Member { id, .. }) | MemberEvent::Left(id) | MemberEvent::Forgotten(id)) =
+        event
+    else {
+        return None;
+    };
+    Some(node?.lockout_alarms(*id))
 }
