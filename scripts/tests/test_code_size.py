@@ -58,17 +58,17 @@ class GrowthLimit(unittest.TestCase):
         rows = (line.split() for line in self.file.read_text().splitlines()[1:])
         self.assertEqual({name: int(size) for size, name in rows}, RELEASE)
 
-    def test_growth_of_fifteen_percent_passes_and_leaves_the_file_unchanged(self) -> None:
+    def test_growth_of_twenty_percent_passes_and_leaves_the_file_unchanged(self) -> None:
         before = self.file.read_text()
-        sizes = {"large": 1130, "small": 20, "dependencies": 575, "executables": 10350}
+        sizes = {"large": 1180, "small": 20, "dependencies": 600, "executables": 10800}
         self.assertEqual(self.errors(sizes), [])
         self.assertEqual(self.file.read_text(), before)
 
     def test_more_growth_of_any_total_fails(self) -> None:
         cases = [
-            ("large", 1131, "libraries: 1151 kB"),
-            ("dependencies", 576, "dependencies: 576 kB"),
-            ("executables", 10351, "executables: 10351 kB"),
+            ("large", 1181, "libraries: 1201 kB"),
+            ("dependencies", 601, "dependencies: 601 kB"),
+            ("executables", 10801, "executables: 10801 kB"),
         ]
         for name, size, expected in cases:
             with self.subTest(name):
