@@ -83,7 +83,7 @@ fn records_without_an_announcement_imply_the_capabilities_of_their_release() {
 
 #[test]
 fn unknown_capabilities_and_keys_are_ignored() {
-    let later = br#"{"paths":[{"relay":1}],"capabilities":["future","vote_ranks"]}"#;
+    let later = br#"{"future":[{"key":1}],"capabilities":["future","vote_ranks"]}"#;
     let record = [&record_of_0_5(), &later[..]].concat();
     assert_eq!(capabilities(Some(&record), BOOT), [Capability::VoteRanks]);
 }
