@@ -160,16 +160,16 @@ impl Mutation {
             Self::TellsVniTwice => Invariant::VniForEver,
             Self::LosesAcceptance => Invariant::ClaimsKnown,
             Self::MixesNetworks => Invariant::NetworksApart,
-            Self::SendsPlain
-            | Self::ReportsSwitchEarly
-            | Self::LosesEncryption
-            | Self::CreatesFromOldDefinition => Invariant::EncryptedStaysSo,
+            Self::SendsPlain | Self::ReportsSwitchEarly | Self::CreatesFromOldDefinition => {
+                Invariant::EncryptedStaysSo
+            }
             Self::ForgetsEntry | Self::KeepsHistory => Invariant::EntriesWhole,
             Self::ForgetsFdbDelete => Invariant::KernelAsPlanned,
             Self::ForgetsGone => Invariant::ResolverKnows,
             Self::LosesCatalog | Self::SkipsStoredEntries => Invariant::RestartsLoseNothing,
             Self::Floods => Invariant::QueuesBounded,
-            Self::AcknowledgesRefused => Invariant::NodesEqualModel,
+            // The comparison with the model finds the lost records before a reboot needs them.
+            Self::AcknowledgesRefused | Self::LosesEncryption => Invariant::NodesEqualModel,
             Self::DamagesRecord => Invariant::NoFault,
         }
     }

@@ -384,8 +384,11 @@ fn random_schedules_hold_every_invariant() {
     assert!(sum.tally.endpoints > SEEDS, "schedules do something");
     assert_eq!(sum.hosts.1, 25, "some are large");
     for (name, count) in sum.tally.rows() {
-        // The schedules of replacements and of a cluster's lifetime cover these.
-        if ["replacements", "duplicates", "records_max", "range_bytes"].contains(&name) {
+        // The schedules of replacements, of a cluster's lifetime and of encryption cover these.
+        if ["replacements", "duplicates", "records_max", "range_bytes"].contains(&name)
+            || name.starts_with("encryptions")
+            || name == "tunnels_switched"
+        {
             continue;
         }
         assert!(count > 0, "{name} never happens");
