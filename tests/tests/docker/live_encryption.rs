@@ -153,7 +153,8 @@ mod tier_long {
             .done();
         podman.serve("web", "--network blue").done();
         engine.create_network("blue", &[]);
-        let serve = "yes '<plaintext page>' | head -n 9999 > /page; exec httpd -f -h /";
+        // The capture finds a label only directly after another one.
+        let serve = "yes '<plaintext a><plaintext b>' | head -n 9999 >/page; exec httpd -f -h /";
         let options = ["--name=db", "--hostname=db", "--network=blue"];
         engine.run_program(&options, &["sh", "-c", serve]);
         let is_readable = async || {
