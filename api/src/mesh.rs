@@ -27,10 +27,10 @@ impl Family {
     }
 }
 
-/// Returns whether an address is in 240.0.0.0/5 or fd77:6566:746d::/64.
+/// Returns whether an address is in 0.128.0.0/9 or fd77:6566:746d::/64.
 pub const fn is_mesh_address(address: IpAddr) -> bool {
     match address {
-        IpAddr::V4(address) => matches!(address.octets(), [240..=247, ..]),
+        IpAddr::V4(address) => matches!(address.octets(), [0, 128..=255, ..]),
         IpAddr::V6(address) => (address.to_bits() >> 64) as u64 == PREFIX_V6,
     }
 }
@@ -58,7 +58,7 @@ pub fn is_global(address: IpAddr) -> bool {
 pub fn mesh_address(node: NodeId, family: Family) -> IpAddr {
     let random = u128::from_be_bytes(*node.as_bytes()) as u64;
     match family {
-        Family::V4 => Ipv4Addr::from_bits(0xf000_0000 | (random as u32 & 0x07ff_ffff)).into(),
+        Family::V4 => Ipv4Addr::from_bits(0x0080_0000 | (random as u32 & 0x007f_ffff)).into(),
         Family::V6 => Ipv6Addr::from_bits(u128::from(PREFIX_V6) << 64 | u128::from(random)).into(),
     }
 }
@@ -73,7 +73,7 @@ mod tests {
             let address = mesh_address(NodeId::from_bytes([byte; 16]), family);
             assert!(is_mesh_address(address) && Family::of(address) == family, "{address}");
         }
-        for other in ["239.255.255.255", "248.0.0.0", "10.0.0.1", "fd77:6566:746d:1::1", "::1"] {
+        for other in ["0.127.255.255", "1.128.0.0", "240.0.0.1", "fd77:6566:746d:1::1", "::1"] {
             assert!(!is_mesh_address(other.parse().unwrap()), "{other}");
         }
     }

@@ -97,7 +97,7 @@ mod tests {
             assert_eq!(parse_endpoint(text), Ok((host.to_owned(), port)));
         }
         let long = ["a".repeat(60), "b".repeat(60)].join(".");
-        for text in ["", "a:0", "a:70000", "http://a", "0.0.0.0", "240.0.0.1", "224.0.0.1", &long] {
+        for text in ["", "a:0", "a:70000", "http://a", "0.0.0.0", "0.128.0.1", "224.0.0.1", &long] {
             assert!(parse_endpoint(text).is_err(), "{text}");
         }
         assert!(check_endpoints(&vec!["a.example".to_owned(); 5]).is_err());

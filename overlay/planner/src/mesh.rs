@@ -198,8 +198,8 @@ mod tests {
     #[test]
     fn a_relayed_route_leaves_room_for_the_second_header() {
         let mtu = |peer: &str, path| PeerRoute::new(peer.parse().unwrap(), Device::Relayed, path);
-        assert_eq!(mtu("240.0.0.1", 1440).mtu, 1376);
-        assert_eq!(mtu("240.0.0.1", UNMEASURED_MTU).mtu, 1136);
+        assert_eq!(mtu("0.128.0.1", 1440).mtu, 1376);
+        assert_eq!(mtu("0.128.0.1", UNMEASURED_MTU).mtu, 1136);
         assert_eq!(mtu("fd00::1", UNMEASURED_MTU).mtu, MINIMUM_V6);
     }
 }

@@ -185,7 +185,7 @@ mod tests {
             Found { device: device("198.51.100.9:7"), silent }.repair(&device("192.0.2.2:51820"))
         };
         assert_eq!(stale("192.0.2.1").map(|peers| peers.len()), Some(1));
-        assert_eq!(stale("240.0.0.1"), None);
+        assert_eq!(stale("0.128.0.1"), None);
     }
 
     #[test]

@@ -82,7 +82,7 @@ fn describe(internet: &Internet, host: usize) -> MeshPeer {
     let kind = if is_public { CandidateKind::Public } else { CandidateKind::Local };
     MeshPeer {
         node: node_id(host),
-        address: if is_public { endpoint.ip() } else { IpAddr::from([240, 0, 0, host as u8]) },
+        address: if is_public { endpoint.ip() } else { IpAddr::from([0, 128, 0, host as u8]) },
         // A relay with a key of zeros would get the path addresses of the direct paths.
         key: std::array::from_fn(|index| if index == 0 { host as u8 } else { 1 }),
         port: internet::PORT,

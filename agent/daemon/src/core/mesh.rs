@@ -100,13 +100,13 @@ pub(crate) struct StartAddress {
     obstacle: Option<String>,
 }
 
-/// Refuses a host address that peers would take for a mesh node's. Release 0.5.0 has allowed it.
+/// Refuses a host address that peers would take for a mesh node's.
 pub(crate) fn check_host_address(address: IpAddr) -> Result<(), Failure> {
     if !is_mesh_address(address) {
         return Ok(());
     }
     let message = format!(
-        "cannot advertise {address}, because 240.0.0.0/5 and fd77:6566:746d::/64 are reserved for \
+        "cannot advertise {address}, because 0.128.0.0/9 and fd77:6566:746d::/64 are reserved for \
          mesh nodes"
     );
     Err(Failure::usage(message).with_hint("set `advertise` to another address of this host"))

@@ -72,7 +72,7 @@ async fn an_unencrypted_cluster_admits_a_mesh_node_only_on_request() {
 }
 
 mod tier_ci {
-    use weft_tests::testbed::Release;
+    use weft_tests::testbed::{Release, Testbed, Underlay, weft_binary};
 
     use super::*;
 
@@ -112,9 +112,42 @@ mod tier_ci {
     async fn a_host_cannot_advertise_a_mesh_address() {
         let (testbed, _internet) = Internet::build(&[Site::public()]).await;
         let host = &testbed.hosts[0];
-        host.run("ip", &["address", "add", "240.0.0.1/24", "dev", "eth0"]);
-        let mut agent = host.agent_command(&["--advertise", "240.0.0.1"]);
+        host.run("ip", &["address", "add", "0.128.0.1/24", "dev", "eth0"]);
+        let mut agent = host.agent_command(&["--advertise", "0.128.0.1"]);
         host.run_agent(&mut agent).fails(2, "reserved for mesh nodes");
+    }
+
+    /// Some providers assign addresses in 240.0.0.0/4.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_cluster_with_class_e_addresses_upgrades() {
+        let mut testbed = Testbed::new(Underlay::V4).await;
+        let addresses = ["240.0.0.1", "240.0.0.2"];
+        for address in addresses {
+            let index = testbed.add_host().await;
+            let host = &mut testbed.hosts[index];
+            host.run("ip", &["address", "add", &format!("{address}/24"), "dev", "eth0"]);
+            host.install(&Release::Last.binary());
+            host.start(&["--advertise", address]);
+            host.answers().await;
+        }
+        testbed.hosts[0].weft(&["init"]).done();
+        testbed.hosts[0].weft(&["network", "create", NETWORK]).done();
+        testbed.invite_and_join(0, 1, &[]).done();
+        let [one, other] = connect(&testbed, [0, 1], "web").await;
+
+        for (index, address) in addresses.into_iter().enumerate() {
+            let host = &mut testbed.hosts[index];
+            host.stop();
+            host.install(&weft_binary());
+            host.start(&["--advertise", address]);
+            testbed.settled().await;
+        }
+        testbed.hosts[0].weft(&["network", "encrypt", NETWORK]).done();
+        one.exchanges_with(&other).await;
+        for (host, address) in testbed.hosts.iter().zip(addresses) {
+            assert_eq!(advertised(host).await.to_string(), address);
+            has_silent_doctor(host).await;
+        }
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -50,8 +50,8 @@ impl Cluster {
             started: Instant::now(),
         };
         for host in &cluster.testbed.hosts {
-            // A provider may use the range of the mesh addresses, which must not matter.
-            host.run("ip", &["route", "add", "blackhole", "240.0.0.0/4"]);
+            // A host's route that covers the mesh addresses must not matter.
+            host.run("ip", &["route", "add", "blackhole", "0.0.0.0/8"]);
         }
         cluster.testbed.start_agents(&[]).await;
         cluster.testbed.hosts[0].weft(&["init", "--encrypted"]).done();
