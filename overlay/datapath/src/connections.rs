@@ -13,6 +13,7 @@ use crate::firewall::Firewall;
 use crate::firewall::claims::Claims;
 use crate::kernel::cache::Cache;
 use crate::kernel::connection::{Connection, Side};
+use crate::kernel::endpoint::peer_namespaces::PeerNamespaces;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::namespace::{self, Namespace};
 use crate::kernel::wireguard::Place;
@@ -43,6 +44,7 @@ pub(crate) struct Network {
     pub(crate) connection: Connection,
     /// The rules against ARP and NDP spoofing. Only networks that flood ARP and NDP have them.
     pub(crate) claims: Claims,
+    peers: PeerNamespaces,
     firewall: Option<Firewall>,
     monitor: Option<Monitor>,
 }
@@ -71,6 +73,7 @@ pub(crate) struct HostAndNetwork<'a> {
     pub(crate) host: Side<'a>,
     pub(crate) firewall: &'a mut Firewall,
     pub(crate) network: Side<'a>,
+    pub(crate) peers: &'a mut PeerNamespaces,
     pub(crate) wireguard: Option<&'a mut Place>,
 }
 
@@ -173,8 +176,8 @@ impl Connections {
             connection.cache = Some(Cache::open(&namespace)?);
             let monitor = self.monitors.as_ref().map(|_| Monitor::open(&namespace, Scope::Network));
             let monitor = monitor.transpose()?;
-            let claims = Claims::default();
-            let network = Network { namespace, connection, claims, firewall: None, monitor };
+            let (claims, peers) = Default::default();
+            let network = Network { namespace, connection, claims, peers, firewall: None, monitor };
             self.networks.insert(name.to_owned(), network);
         }
         Ok(self.networks.get_mut(name).expect("it was opened above"))
@@ -208,6 +211,7 @@ impl Connections {
             host: Side { connection: host, namespace: &self.host },
             firewall: self.firewall.as_mut().expect("it was opened above"),
             network: Side { connection: &mut network.connection, namespace: &network.namespace },
+            peers: &mut network.peers,
             wireguard: self.wireguard.as_mut(),
         })
     }

@@ -250,8 +250,8 @@ impl Executor {
                 let both = self.connections.both(namespace).await?;
                 let host = (both.host.connection, both.host.namespace);
                 let filters = self.filters.for_port(namespace, op);
-                endpoint::ensure_filtered_for_engine(both.network.connection, host, link, filters)
-                    .await
+                let network = both.network.connection;
+                endpoint::ensure_filtered_for_engine(network, host, both.peers, link, filters).await
             }
             KernelOp::EnsureLimits { namespace, port, shaper, limits } => {
                 let network = self.connections.network(namespace).await?;

@@ -1,7 +1,7 @@
 //! Endpoints that Weft hands over to a Docker engine. The container's end of the veth pair stays on
 //! the host until the engine moves it into the container.
 
-use weft_overlay::netlink::namespace::{make_anonymous, make_pinned};
+use weft_overlay::netlink::namespace::{make_anonymous, make_pinned, unpin};
 use weft_overlay::netlink::sandbox::{self, Interface};
 use weft_overlay::netlink::{Connection, Namespace, NetlinkError, link, veth};
 use weft_overlay::op::{HandOver, KernelOp, Place};
@@ -135,6 +135,32 @@ async fn an_mtu_change_reaches_running_and_starting_containers() {
         assert_eq!(in_host(host, &starting).await.unwrap().mtu, mtu);
         udp_round_trip(&containers[0], &containers[1], v4(1, 21), 20_000).unwrap();
     }
+}
+
+#[tokio::test]
+async fn an_mtu_change_finds_a_container_whose_mount_point_has_been_reused() {
+    let mut bed = Testbed::new(1, Underlay::V4).await;
+    let host = &mut bed.hosts[0];
+    host.build().await;
+    host.apply(vec![ensure(host, 20, HandOver::First)]).await;
+    let [first, second] = ["c1", "c2"].map(|name| host.executor.pin_path(name));
+    let container = take_into(host, 20, make_pinned(&first).unwrap()).await;
+    let mut set_mtu = async |mtu| {
+        let mut link = host.handed_link(20, HandOver::Adopted);
+        link.mtu = mtu;
+        host.apply(vec![KernelOp::EnsureHanded { namespace: NETWORK.to_owned(), link }]).await;
+        sh(&container, &format!("ip link show eth0 | grep -q 'mtu {mtu} '"));
+    };
+    set_mtu(1350).await;
+
+    std::fs::write(&second, "").unwrap();
+    let mut mount = std::process::Command::new("mount");
+    assert!(mount.arg("--bind").args([&first, &second]).status().unwrap().success());
+    unpin(&first).unwrap();
+    let other = make_pinned(&first).unwrap();
+    sh(&other, "ip link add eth0 type veth");
+    set_mtu(1300).await;
+    sh(&other, "ip link show eth0 | grep -q 'mtu 1500 '");
 }
 
 #[tokio::test]

@@ -17,7 +17,8 @@ impl Executor {
     pub async fn check_mtu_change(&mut self, op: &KernelOp, mtu: u32) -> Result<(), NetlinkError> {
         if let KernelOp::EnsureHanded { namespace, link } = op {
             let both = self.connections.both(namespace).await?;
-            mtu::check_handed(both.network.connection, both.host.namespace, &link.port, mtu).await
+            let (network, host) = (both.network.connection, both.host.namespace);
+            mtu::check_handed(network, host, both.peers, &link.port, mtu).await
         } else if let KernelOp::EnsureEndpoint { namespace, link } = op {
             let sandbox = self.open_place(&link.sandbox);
             let network = &mut self.connections.network(namespace).await?.connection;

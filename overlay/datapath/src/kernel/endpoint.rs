@@ -5,11 +5,13 @@
 //! [`HANDED_GROUP`], and leaves any other link of that name alone.
 
 pub(crate) mod mtu;
+pub(crate) mod peer_namespaces;
 
 use weft_api::Mac;
 use weft_planner::names;
 use weft_planner::op::{EndpointLink, EngineLink, HandOver};
 
+use self::peer_namespaces::PeerNamespaces;
 use super::connection::Connection;
 use super::error::NetlinkError;
 use super::link::{self, Link, PrepareLink};
@@ -112,12 +114,13 @@ pub async fn ensure_handed(
     host: (&mut Connection, &Namespace),
     wanted: &EngineLink,
 ) -> Result<(), NetlinkError> {
-    ensure_filtered_for_engine(network, host, wanted, ()).await
+    ensure_filtered_for_engine(network, host, &mut PeerNamespaces::default(), wanted, ()).await
 }
 
 pub(crate) async fn ensure_filtered_for_engine(
     network: &mut Connection,
     (host, host_namespace): (&mut Connection, &Namespace),
+    peers: &mut PeerNamespaces,
     wanted: &EngineLink,
     filters: impl PrepareLink,
 ) -> Result<(), NetlinkError> {
@@ -126,7 +129,7 @@ pub(crate) async fn ensure_filtered_for_engine(
     let is_new = match (link::find(network, &wanted.port).await?, wanted.hand_over) {
         (Some(port), HandOver::First | HandOver::Adopted) => {
             port.expect_kind("veth")?;
-            if !mtu::update_peer(network, host_namespace, &port.name, mtu).await {
+            if !mtu::update_peer(network, host_namespace, peers, &port.name, mtu).await {
                 // The MTU of the veth pair's container end could not be changed, so leave the
                 // bridge end's MTU unchanged too. The ends must match, because a veth silently
                 // drops packets that exceed the receiving end's MTU.

@@ -4,11 +4,10 @@
 //! that way: in `RTM_SETLINK` the id means "move the link there". So the container's namespace must
 //! be found and entered.
 
-use std::fs;
-
 use weft_planner::op::EndpointLink;
 
 use super::are_pair;
+use super::peer_namespaces::PeerNamespaces;
 use crate::kernel::connection::Connection;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::link::{self, Link};
@@ -29,11 +28,12 @@ pub(super) fn for_interface(port: &Link, interface: &Link, network_mtu: u32) -> 
 pub(super) async fn update_peer(
     network: &mut Connection,
     host: &Namespace,
+    peers: &mut PeerNamespaces,
     port: &str,
     mtu: u32,
 ) -> bool {
     for attempt in 1..=ATTEMPTS {
-        match try_update_peer(network, host, port, mtu).await {
+        match try_update_peer(network, host, peers, port, mtu).await {
             Ok(()) => return true,
             Err(error) if attempt == ATTEMPTS => {
                 tracing::warn!(%error, port, mtu, "cannot change a container's MTU; restart it");
@@ -47,6 +47,7 @@ pub(super) async fn update_peer(
 async fn try_update_peer(
     network: &mut Connection,
     host: &Namespace,
+    peers: &mut PeerNamespaces,
     port: &str,
     mtu: u32,
 ) -> Result<(), NetlinkError> {
@@ -56,7 +57,7 @@ async fn try_update_peer(
     if peer.mtu == mtu {
         return Ok(());
     }
-    let namespace = peer_namespace(network, host, &port).await?;
+    let namespace = peers.find(network, host, &port).await?;
     link::set_mtu(&mut Connection::open(&namespace).await?, &peer.name, mtu).await
 }
 
@@ -64,6 +65,7 @@ async fn try_update_peer(
 pub(crate) async fn check_handed(
     network: &mut Connection,
     host: &Namespace,
+    peers: &mut PeerNamespaces,
     port: &str,
     mtu: u32,
 ) -> Result<(), NetlinkError> {
@@ -72,7 +74,7 @@ pub(crate) async fn check_handed(
     if peer.mtu == for_interface(&port, &peer, mtu) {
         return Ok(());
     }
-    peer_namespace(network, host, &port).await.map(drop)
+    peers.find(network, host, &port).await.map(drop)
 }
 
 /// Checks that an interface is still where Weft has placed it. Otherwise the change of its MTU
@@ -92,33 +94,4 @@ pub(crate) async fn check_placed(
     }
     let doing = format!("find interface `{}`", wanted.ifname);
     Err(NetlinkError::io(doing, std::io::Error::other("it was renamed or moved")))
-}
-
-/// Finds the namespace that holds the veth peer of `port`. Searches the host's namespace and all
-/// bind-mounted namespaces, because container engines mount every container's namespace.
-async fn peer_namespace(
-    network: &mut Connection,
-    host: &Namespace,
-    port: &Link,
-) -> Result<Namespace, NetlinkError> {
-    let failed = |error| NetlinkError::io("find the container's network namespace", error);
-    if link::number_of(network, host).await? == port.peer_namespace {
-        return host.try_clone();
-    }
-    let mounts = fs::read("/proc/thread-self/mountinfo").map_err(failed)?;
-    for line in String::from_utf8_lossy(&mounts).lines() {
-        if let Some(namespace) = open_mounted(line)
-            && link::number_of(network, &namespace).await? == port.peer_namespace
-        {
-            return Ok(namespace);
-        }
-    }
-    Err(failed(std::io::Error::other("the agent sees no matching mount in /run/docker/netns")))
-}
-
-/// Opens the network namespace that a line of `mountinfo` describes, if any.
-fn open_mounted(line: &str) -> Option<Namespace> {
-    let mut fields = line.split(' ');
-    fields.nth(3).filter(|root| root.starts_with("net:["))?;
-    Namespace::open(fields.next()?.replace("\\040", " ")).ok()
 }
