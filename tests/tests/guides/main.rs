@@ -4,6 +4,7 @@
 mod compose;
 mod dns;
 mod docker;
+mod encryption;
 mod firewalls;
 mod getting_started;
 mod maintenance;

@@ -49,7 +49,11 @@ pub(crate) fn install_command() -> String {
 }
 
 /// Adapts a command that installs the package to this machine's architecture and build directory.
-fn in_package_directory(command: &str) -> String {
-    let command = command.replace("_amd64", &format!("_{ARCHITECTURE}"));
-    format!("cd {}; {command}", Machines::packages().display())
+pub(crate) fn in_package_directory(command: &str) -> String {
+    format!("cd {}; {}", Machines::packages().display(), for_architecture(command))
+}
+
+/// Replaces the architecture in the name of a package with this machine's.
+pub(crate) fn for_architecture(text: &str) -> String {
+    text.replace("_amd64", &format!("_{ARCHITECTURE}"))
 }

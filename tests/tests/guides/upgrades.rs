@@ -1,15 +1,59 @@
-//! Upgrades of a Swarm from the package and from the full plugin of the last release.
+//! The upgrade guide, and upgrades of a Swarm from the last release's package and full plugin.
 
 use serde_json::{Value, json};
 use weft_tests::testbed::{Machines, Release, eventually};
 
-use crate::page::{blocks, install, install_release};
+use crate::page::{blocks, for_architecture, in_package_directory, install, install_release};
+use crate::shell::{paste, run, run_check};
 use crate::swarm::{ENTRY, PLUGIN_REFERENCE, Swarm};
+
+const GUIDE: &str = "docs/guides/upgrade.md";
 
 async fn form_a_cluster(machines: &Machines, weft: &str) {
     let are_two = format!("{weft} members | grep -c alive | grep 2");
     let succeeds = async || (machines.sh(0, &are_two).code == 0).then_some(());
     eventually("the cluster has two members", succeeds).await;
+}
+
+fn start_pings(machines: &Machines) {
+    machines.sh(0, "docker run -d --name target --network blue busybox sleep inf").done();
+    machines.sh(1, "docker run --rm --network blue busybox ping -c 1 -w 30 target").done();
+    machines.sh(1, "docker run -d --name ping --network blue busybox ping -i 0.02 target").done();
+}
+
+fn assert_no_ping_was_lost(machines: &Machines) {
+    let replies = machines.sh(1, "docker logs ping | grep -o 'seq=[0-9]*'").stdout;
+    let expected: String = (0..replies.lines().count()).map(|n| format!("seq={n}\n")).collect();
+    assert!(!replies.is_empty() && replies == expected, "pings were lost");
+    machines.sh(1, "docker exec ping ping -c 1 -w 30 target").done();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_guide_upgrades_each_node_and_rolls_one_back_under_traffic() {
+    let machines = Machines::boot(2).await;
+    (0..2).for_each(|node| install_release(&machines, node, Release::Last));
+    let [cluster] = blocks("docs/guides/install.md", "Create the cluster", "sh");
+    paste(&machines, 0, &cluster);
+    run(&machines, 0, "weft network create blue --docker");
+    start_pings(&machines);
+    let [check] = blocks(GUIDE, "Check the node", "sh");
+    let old_version = run_check(&machines, 0, &check);
+
+    let [upgrade] = blocks(GUIDE, "Upgrade a node", "sh");
+    for node in 0..2 {
+        run(&machines, node, &in_package_directory(&upgrade));
+        let printed = run(&machines, node, &check);
+        assert!(printed.starts_with(concat!("weft ", env!("CARGO_PKG_VERSION"))), "{printed}");
+    }
+
+    let [roll_back] = blocks(GUIDE, "Roll back a node", "sh");
+    let roll_back = for_architecture(&roll_back);
+    let file = roll_back.split_whitespace().last().expect("a file name");
+    let package = Release::Last.packages().join("weft.deb");
+    // `apt` asks before a downgrade.
+    run(&machines, 1, &format!("cp {} {file}; echo y | {roll_back}", package.display()));
+    assert!(run(&machines, 1, &check).starts_with(&old_version));
+    assert_no_ping_was_lost(&machines);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -27,9 +71,7 @@ async fn the_last_package_upgrades_under_traffic_and_then_serves_the_swarm() {
     machines.sh(1, &format!("weft join --token-file token {}", swarm.address(0))).done();
     form_a_cluster(machines, "weft").await;
     (0..2).for_each(|node| machines.sh(node, &create).done());
-    machines.sh(0, "docker run -d --name target --network blue busybox sleep inf").done();
-    machines.sh(1, "docker run --rm --network blue busybox ping -c 1 -w 30 target").done();
-    machines.sh(1, "docker run -d --name ping --network blue busybox ping -i 0.02 target").done();
+    start_pings(machines);
 
     for node in 0..2 {
         install(machines, node);
@@ -37,10 +79,7 @@ async fn the_last_package_upgrades_under_traffic_and_then_serves_the_swarm() {
     }
     let [network] = blocks(PLUGIN_REFERENCE, "Networks in a stack file", "yaml");
     swarm.deploy(&network, "shop_default").await;
-    let replies = machines.sh(1, "docker logs ping | grep -o 'seq=[0-9]*'").stdout;
-    let expected: String = (0..replies.lines().count()).map(|n| format!("seq={n}\n")).collect();
-    assert!(!replies.is_empty() && replies == expected, "pings were lost");
-    machines.sh(1, "docker exec ping ping -c 1 -w 30 target").done();
+    assert_no_ping_was_lost(machines);
 }
 
 #[tokio::test(flavor = "multi_thread")]
