@@ -82,7 +82,7 @@ impl Cluster {
     ) -> Answer<ClusterResource> {
         let pools = merge_pools(&self.settings.pools, &request)?;
         if is_encrypted {
-            self.require_wireguard("create").await?;
+            self.require_wireguard("create an encrypted cluster").await?;
         }
         self.core
             .with_core(move |core, now| {
@@ -105,7 +105,7 @@ impl Cluster {
     ) -> Answer<ClusterResource> {
         let credential: Credential = token.reveal().parse().map_err(invalid_credential)?;
         if is_encrypted_cluster(credential.cluster()) {
-            self.require_wireguard("join").await?;
+            self.require_wireguard("join an encrypted cluster").await?;
         }
         if let Credential::Invitation(invitation) = &credential {
             options.add_endpoints(&invitation.endpoints, &mut seeds).await;
@@ -167,7 +167,12 @@ impl Cluster {
             let keys = KeyRing::of_token(FIRST_KEY, Key::from_bytes(token.key));
             let secrets = Secrets { cluster: token.cluster, keys };
             match both_ways::check_seeds(self.settings.local_address, seeds, &secrets).await? {
-                Ok(checked) => seeds = checked,
+                Ok(checked) => {
+                    if checked.has_mesh_node {
+                        self.require_wireguard("join a cluster with mesh nodes").await?;
+                    }
+                    seeds = checked.seeds;
+                }
                 Err(one_way) => return Ok(Err(one_way)),
             }
         }

@@ -241,6 +241,9 @@ impl NetworkDb {
     pub(super) fn answer_probe(&mut self, stream: StreamId) {
         let Some(source) = self.streams.source(stream) else { return };
         let records = [self.membership.own_record()].into_iter().chain(self.private_peers());
+        let mesh_node =
+            self.members().find(|it| is_mesh_address(it.addr.ip()) && !it.state.is_gone());
+        let records = records.chain(mesh_node.and_then(|it| self.membership.record(it.id)));
         let records = JoinMessage::Members(records.collect());
         self.put_frame(stream, &Message::Join(records));
         self.reply_and_close(stream, JoinMessage::SeenAt(source));

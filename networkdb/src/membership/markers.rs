@@ -3,6 +3,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use weft_api::mesh::is_mesh_address;
 use weft_api::{Boot, NodeId};
 
 use crate::membership::identity::Identity;
@@ -46,6 +47,8 @@ pub struct ProbeReply {
     /// The names and addresses of some live peers with private addresses, if the node has a public
     /// one. Releases before 0.6.0 send none.
     pub private_peers: Vec<(String, SocketAddr)>,
+    /// Whether the cluster has a mesh node.
+    pub has_mesh_node: bool,
 }
 
 impl ProbeReply {
@@ -54,13 +57,16 @@ impl ProbeReply {
         let JoinMessage::Members(records) = join_message(frame)? else { return None };
         let identity = records.first()?.id();
         let peers = records.iter().skip(1).map(|peer| (peer.id().name.clone(), peer.id().addr));
+        let (mesh_nodes, private_peers): (Vec<_>, _) =
+            peers.partition(|(_, address)| is_mesh_address(address.ip()));
         Some(Self {
             node: identity.node,
             name: identity.name.clone(),
             advertised: identity.addr,
             markers: Markers::of(identity),
             source: None,
-            private_peers: peers.collect(),
+            private_peers,
+            has_mesh_node: !mesh_nodes.is_empty(),
         })
     }
 

@@ -95,7 +95,15 @@ pub(super) fn public_addresses_hint(cluster: ClusterId) -> String {
     format!("{remedy}; unencrypted networks then cross the internet (docs/guides/encryption.md)")
 }
 
-/// Returns the seeds that may receive this node's hello.
+/// The result of probing the seeds of a join.
+#[derive(Debug)]
+pub(super) struct CheckedSeeds {
+    /// The seeds that may receive this node's hello.
+    pub(super) seeds: Vec<SocketAddr>,
+    pub(super) has_mesh_node: bool,
+}
+
+/// Checks that this host reaches the members at their advertised addresses.
 ///
 /// # Errors
 /// Only unsupported releases answer, which would keep this node as a failed member; or the seeds
@@ -104,7 +112,7 @@ pub(super) async fn check_seeds(
     source: IpAddr,
     seeds: Vec<SocketAddr>,
     secrets: &Secrets,
-) -> Answer<Result<Vec<SocketAddr>, OneWay>> {
+) -> Answer<Result<CheckedSeeds, OneWay>> {
     let (mut answered, mut unsupported, mut silent) = (Vec::new(), None, None);
     let (mut deadline, mut is_key_refused) = (None, false);
     let probes = stream::iter(seeds.clone())
@@ -136,9 +144,10 @@ pub(super) async fn check_seeds(
             }
             (None, Some(reason)) => Err(membership_error(JoinRefusal::Unreachable(reason).into())),
             // Every seed has refused the probe at once. The handshake reports the exact reason.
-            (None, None) => Ok(Ok(seeds)),
+            (None, None) => Ok(Ok(CheckedSeeds { seeds, has_mesh_node: false })),
         };
     }
+    let has_mesh_node = answered.iter().any(|(_, reply)| reply.has_mesh_node);
     let (mesh, direct): (Vec<_>, Vec<_>) =
         answered.into_iter().partition(|(_, reply)| is_mesh_address(reply.advertised.ip()));
     let Some((first, ProbeReply { private_peers, .. })) = direct.first().cloned() else {
@@ -148,7 +157,8 @@ pub(super) async fn check_seeds(
     let checks =
         direct.into_iter().map(|(seed, reply)| dial_advertised(source, seed, reply, secrets));
     let peers = dial_private_peers(source, first, private_peers, secrets);
-    Ok(tokio::try_join!(try_join_all(checks), peers).map(|(seeds, ())| seeds))
+    Ok(tokio::try_join!(try_join_all(checks), peers)
+        .map(|(seeds, ())| CheckedSeeds { seeds, has_mesh_node }))
 }
 
 /// Fails if one of the `peers` does not answer, although `seed` still reaches it.

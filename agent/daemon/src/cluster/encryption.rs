@@ -15,13 +15,13 @@ use crate::host::kernel_release;
 use crate::networks::encryption::request_of;
 
 impl Cluster {
-    /// Refuses to `action` an encrypted cluster if this host could not attach any container in it.
+    /// Refuses `action` if this host cannot use WireGuard, and is not yet a member.
     pub(super) async fn require_wireguard(&self, action: &str) -> Answer<()> {
         if self.core.is_member().await {
             return Ok(());
         }
         self.wireguard.try_encryption().await.map_err(|error| {
-            AgentError::forbidden(format!("cannot {action} an encrypted cluster: {error}"))
+            AgentError::forbidden(format!("cannot {action}: {error}"))
                 .with_hint(remedy(error.obstacle, &kernel_release()))
         })
     }

@@ -57,7 +57,7 @@ impl Cluster {
     }
 
     async fn accept(&self, token: &Token, offer: Offer) -> Answer<()> {
-        self.require_wireguard("join").await?;
+        self.require_wireguard("join as a mesh node").await?;
         self.mesh.join(token, offer).await
     }
 }

@@ -247,6 +247,26 @@ mod tier_long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn a_host_without_wireguard_cannot_join_a_cluster_with_mesh_nodes() {
+        let mut testbed = Testbed::new(Underlay::V4).await;
+        while testbed.hosts.len() < 3 {
+            testbed.add_host().await;
+        }
+        testbed.hosts[2].hide_wireguard_go();
+        testbed.start_agents(&[]).await;
+        testbed.hosts[0].weft(&["init"]).done();
+        testbed.invite_and_join(0, 1, &["--mesh"]).done();
+        let joined = testbed.invite_and_join(0, 2, &[]);
+        if kernel_has_wireguard() {
+            joined.done();
+        } else {
+            joined.refuses(&["a cluster with mesh nodes: this kernel has no WireGuard"]);
+            assert_eq!(testbed.hosts[0].client.members().await.unwrap().len(), 2);
+        }
+        testbed.hosts[1].weft(&["network", "create", NETWORK, "--encrypted"]).done();
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn the_setting_converts_a_member_and_keeps_its_containers() {
         let (mut testbed, _internet) = cluster(&[Site::public(), Site::public()]).await;
         let [one, other] = connect(&testbed, [0, 1], "web").await;
