@@ -225,13 +225,14 @@ async fn scraped_metrics_are_accurate_and_pass_promtool() {
     let page = eventually("the checks have run", async || Some(scrape(one)).filter(has_all)).await;
     promtool(&["check", "metrics"], Path::new("/"), &page);
 
-    // The scrape has every documented metric, except those of encrypted networks.
+    // The scrape has every documented metric, except those of encrypted networks and relays.
     let kind = |kind| match kind {
         Kind::Counter => "counter",
         Kind::Gauge => "gauge",
         Kind::Histogram => "histogram",
     };
-    let all = ALL.iter().filter(|family| !family.name.starts_with("weft_encrypted_"));
+    let absent = ["weft_encrypted_", "weft_relay_"];
+    let all = ALL.iter().filter(|family| !absent.iter().any(|it| family.name.starts_with(it)));
     let all = all.map(|family| (family.name.to_owned(), kind(family.kind).to_owned()));
     assert_eq!(names(&page), all.collect());
     let documented = documented();
