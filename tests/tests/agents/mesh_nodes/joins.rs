@@ -117,15 +117,15 @@ mod tier_ci {
         host.run_agent(&mut agent).fails(2, "reserved for mesh nodes");
     }
 
-    /// Some providers assign addresses in 240.0.0.0/4.
+    /// Some providers assign addresses in 240.0.0.0/4, which includes the path addresses.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_cluster_with_class_e_addresses_upgrades() {
         let mut testbed = Testbed::new(Underlay::V4).await;
-        let addresses = ["240.0.0.1", "240.0.0.2"];
+        let addresses = ["240.0.0.1", "248.0.0.2"];
         for address in addresses {
             let index = testbed.add_host().await;
             let host = &mut testbed.hosts[index];
-            host.run("ip", &["address", "add", &format!("{address}/24"), "dev", "eth0"]);
+            host.run("ip", &["address", "add", &format!("{address}/4"), "dev", "eth0"]);
             host.install(&Release::Last.binary());
             host.start(&["--advertise", address]);
             host.answers().await;

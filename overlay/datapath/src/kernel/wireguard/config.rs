@@ -57,6 +57,8 @@ impl ConfiguredPeer {
         let mut others = self.allowed.iter().filter(|it| !is_path_address(it.ip()));
         match (others.next(), others.next()) {
             (Some(only), None) => only.ip(),
+            // A host's own address can be in that range. Weft sets it before the path addresses.
+            (None, _) if !self.allowed.is_empty() => self.allowed[0].ip(),
             _ => Ipv4Addr::UNSPECIFIED.into(),
         }
     }
