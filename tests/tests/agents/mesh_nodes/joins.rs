@@ -72,6 +72,7 @@ async fn an_unencrypted_cluster_admits_a_mesh_node_only_on_request() {
 }
 
 mod tier_ci {
+    use weft_api::control::{Check, CheckStatus};
     use weft_tests::testbed::{Release, Testbed, Underlay, weft_binary};
 
     use super::*;
@@ -146,7 +147,10 @@ mod tier_ci {
         one.exchanges_with(&other).await;
         for (host, address) in testbed.hosts.iter().zip(addresses) {
             assert_eq!(advertised(host).await.to_string(), address);
-            has_silent_doctor(host).await;
+            // The check `mounts` depends on the test machine.
+            let is_ok = |it: &Check| it.status == CheckStatus::Ok || it.check == "mounts";
+            let is_silent = async || host.doctor().checks.iter().all(is_ok).then_some(());
+            eventually("doctor is silent", is_silent).await;
         }
     }
 
