@@ -3,6 +3,7 @@
 mod compose;
 mod connections;
 mod map;
+mod paths;
 mod swarm;
 mod wording;
 
