@@ -145,16 +145,17 @@ weft_verdict() {
 }
 
 check_diagnostics() {
-  local node
+  local node trace
+  read -ra trace < <(guide_command 'weft trace')
   check 'weft trace, pod to ClusterIP, same node' 'exit code 0' \
     weft_verdict 1 trace client "$SERVICES.11:80"
-  check 'weft trace, pod to ClusterIP, other node' 'exit code 0' \
-    weft_verdict 1 trace client "$SERVICES.12:80"
+  check 'weft trace, pod to ClusterIP, other node' 'exit code 0' weft_verdict 1 "${trace[@]:1}"
   check 'weft trace names the backend of a ClusterIP' '*forwarded the connection, and 10.244.*' \
     on_node 1 weft trace --verbose client "$SERVICES.12:80"
   for node in "${NODES[@]}"; do
     check "weft doctor on node$node" 'exit code 0' weft_verdict "$node" doctor
   done
+  check 'weft doctor --cluster' 'ok*' on_node 1 weft doctor --cluster
 }
 
 # check_data_path CONDITION

@@ -6,6 +6,7 @@ readonly NODES=(1 2 3)
 # /24 prefixes. Host 100 of the LAN is the nodes' default gateway, and the external client.
 readonly LAN=10.198.0 SERVICES=10.96.0
 readonly POD_PREFIX=10.244
+# The guide's commands contain this range, and a ClusterIP in SERVICES.
 readonly POD_RANGE=$POD_PREFIX.0.0/16
 readonly WAIT_SECONDS=180
 
@@ -30,6 +31,12 @@ on_node() {
   nsenter --target "$(cat "$state/$1/pid")" --mount --net --pid --uts --ipc --cgroup -- \
     env -i HOME=/root KUBECONFIG=/shared/kubeconfig \
     PATH=/usr/local/bin:/usr/sbin:/usr/bin:/tools/bin "${@:2}"
+}
+
+# guide_command PREFIX: prints the command of the Kubernetes guide that starts with PREFIX.
+guide_command() {
+  grep --max-count 1 "^ *$1" docs/guides/kubernetes.md ||
+    fail "docs/guides/kubernetes.md has no command \"$1\""
 }
 
 # start_daemon NODE NAME COMMAND...: the node's init starts it, so that it is in the node's cgroups.
@@ -194,14 +201,15 @@ start_agent() {
 }
 
 install_weft() {
-  local node=$1
+  local node=$1 install
+  install=$(guide_command 'weft cni install')
   start_agent "$node"
   if ((node == 1)); then
     on_node 1 weft init
   else
     on_node 1 weft token | on_node "$node" weft join "$LAN.1"
   fi
-  on_node "$node" weft cni install --kubernetes --subnet "$POD_RANGE"
+  on_node "$node" sh -c "$install"
 }
 
 install_bridge() {
