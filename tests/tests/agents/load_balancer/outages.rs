@@ -1,10 +1,13 @@
 //! Names and backends while a peer's agent, a peer's host or the local resolver is out of service.
 
 use std::net::IpAddr;
+use std::os::unix::fs::MetadataExt;
+use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::net::UnixStream;
+use tokio::task::yield_now;
 use weft_overlay::names::PROBE_NAMESPACE;
 use weft_overlay::netlink::namespace::unpin;
 use weft_tests::testbed::lookup::{Client, SERVER};
@@ -151,6 +154,58 @@ mod tier_long {
         eventually("the stuck resolver has exited", has_exited).await;
         host.finds("lookups", "stopped responding, and was replaced").await;
         resolves(&fixture.client, "db", db.addresses[0]).await;
+    }
+
+    /// The pause exceeds the time for which a resolver waits for its successor's confirmation.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_resolver_that_pauses_during_its_setup_takes_over_without_losing_queries() {
+        let mut fixture = Fixture::new().await;
+        let names = (0..40).map(|number| format!("db-{number}"));
+        let containers = Vec::from_iter(names.map(|it| fixture.testbed.container(0, &it, "blue")));
+        let address = containers[0].addresses[0];
+        resolves(&fixture.client, "db-0", address).await;
+        let connect = |namespace| Client::inside(namespace, SERVER, None).unwrap();
+        let clients = Vec::from_iter(containers.iter().map(|it| connect(it.namespace())));
+
+        let host = &mut fixture.testbed.hosts[0];
+        let run_dir = host.run_dir();
+        let listener_of = async |socket| {
+            UnixStream::connect(run_dir.join(socket)).await.ok()?.peer_cred().ok()?.pid()
+        };
+        let old = listener_of("dns.sock").await.unwrap();
+        let inode = || std::fs::metadata(run_dir.join("dns.sock")).unwrap().ino();
+        let old_inode = inode();
+        host.kill();
+        host.start(&[]);
+        // The setup is short, so these loops do not sleep.
+        let find_successor = async {
+            let new = loop {
+                let socket = if inode() == old_inode { "dns.new" } else { "dns.sock" };
+                match listener_of(socket).await {
+                    Some(new) => break new,
+                    None => yield_now().await,
+                }
+            };
+            // Each container needs several descriptors, so the setup has then just begun.
+            while std::fs::read_dir(format!("/proc/{new}/fd")).unwrap().count() < clients.len() {
+                yield_now().await;
+            }
+            new
+        };
+        let new = tokio::time::timeout(PATIENCE, find_successor).await.unwrap();
+        let paused = Stopped(Pid::from_raw(new));
+        kill(paused.0, Signal::SIGSTOP).unwrap();
+        tokio::time::sleep(Duration::from_secs(11)).await;
+        drop(paused);
+
+        eventually("the old resolver has exited", async || {
+            for client in &clients {
+                let answer = client.ask("db-0", PATIENCE).unwrap().expect("an answer");
+                assert_eq!(answer.addresses, [address]);
+            }
+            std::fs::read_link(format!("/proc/{old}/exe")).err()
+        })
+        .await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
