@@ -1,7 +1,8 @@
 //! Handover from a running DNS resolver process to its replacement.
 //!
 //! The new resolver fetches the old resolver's records and starts serving the same containers. Only
-//! then does it let the old resolver exit, so no query is lost.
+//! then does it let the old resolver exit, so no query is lost. It does so over a second connection,
+//! because its setup can take longer than the old resolver keeps a connection.
 
 use std::fs::File;
 use std::io;
@@ -11,19 +12,20 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, copy, sink};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use weft_names::Update;
 
 use super::Shared;
 
-/// How long the new resolver waits for the old one's records.
+/// How long the new resolver waits for each of the old one's records.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the new resolver may take to start serving all sandboxes. This timeout plus
-/// `SNAPSHOT_TIMEOUT` must be below `HANDOVER_TIMEOUT`.
-const SETUP_TIMEOUT: Duration = Duration::from_secs(7);
-/// How long the old resolver waits for the new one.
+/// After this many checks without a newly served sandbox, the new resolver stops waiting for the
+/// remaining ones, whose namespaces may never appear. Unlike a deadline, this count ignores a pause
+/// of the process.
+const IDLE_CHECKS_MAX: u32 = 7;
+/// How long the old resolver keeps a connection from the new one.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the new resolver waits for another new resolver to finish its handover.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -32,11 +34,11 @@ const END: u8 = b'\n';
 
 /// The state of the old resolver.
 enum Predecessor {
-    /// There is none, or its records did not all arrive.
+    /// There is none, or it exited before it had sent all records.
     Absent,
     /// It serves queries until it receives `END`.
-    Waiting(UnixStream),
-    /// It did not respond at all.
+    Serving,
+    /// It stopped responding, and was killed.
     Stuck,
 }
 
@@ -48,7 +50,8 @@ enum Predecessor {
 pub(super) struct Takeover {
     predecessor: Predecessor,
     was_lock_stuck: bool,
-    begun: Instant,
+    idle_checks: u32,
+    settled_sandboxes: usize,
     own: PathBuf,
     socket: PathBuf,
     _lock: File,
@@ -74,8 +77,16 @@ pub(super) async fn take_over(
     let _lock = locked.map_err(io::Error::other)??;
     let handover = HandoverListener::listen(&own)?;
     let predecessor = fetch_snapshot(socket, shared).await;
-    let (begun, socket) = (Instant::now(), socket.to_owned());
-    Ok((Takeover { predecessor, was_lock_stuck, begun, own, socket, _lock }, handover))
+    let takeover = Takeover {
+        predecessor,
+        was_lock_stuck,
+        idle_checks: 0,
+        settled_sandboxes: 0,
+        own,
+        socket: socket.to_owned(),
+        _lock,
+    };
+    Ok((takeover, handover))
 }
 
 /// Opens the lock file, which only its owner may open, because any reader can hold the lock.
@@ -94,17 +105,31 @@ impl Takeover {
         self.was_lock_stuck || matches!(self.predecessor, Predecessor::Stuck)
     }
 
-    /// Returns whether the new resolver has used up its time to start serving all sandboxes.
-    pub(super) fn is_timed_out(&self) -> bool {
-        self.begun.elapsed() > SETUP_TIMEOUT
+    /// Records a periodic check of the number of sandboxes whose setup has finished.
+    pub(super) const fn check_progress(&mut self, settled_sandboxes: usize) {
+        let has_progressed = settled_sandboxes > self.settled_sandboxes;
+        self.idle_checks = if has_progressed { 0 } else { self.idle_checks + 1 };
+        self.settled_sandboxes = settled_sandboxes;
+    }
+
+    /// Returns whether the setup of the remaining sandboxes makes no progress.
+    pub(super) const fn is_stalled(&self) -> bool {
+        self.idle_checks > IDLE_CHECKS_MAX
     }
 
     /// Replaces the old resolver's socket, and lets that resolver exit.
     pub(super) async fn finish(self) -> io::Result<()> {
+        let predecessor = match self.predecessor {
+            Predecessor::Serving => UnixStream::connect(&self.socket).await.ok(),
+            Predecessor::Absent | Predecessor::Stuck => None,
+        };
         std::fs::rename(&self.own, &self.socket)?;
-        if let Predecessor::Waiting(mut predecessor) = self.predecessor {
-            // A write error means that the old resolver has already exited.
-            let _ = predecessor.write_all(&[END]).await;
+        // An error means that the old resolver has already exited.
+        if let Some(mut predecessor) = predecessor
+            && predecessor.write_all(&[END]).await.is_ok()
+        {
+            // The old resolver sends its records again before it reads `END`.
+            tokio::spawn(async move { copy(&mut predecessor, &mut sink()).await });
         }
         Ok(())
     }
@@ -113,37 +138,27 @@ impl Takeover {
 /// Fetches all of the old resolver's records. Kills an old resolver that is stuck, which would
 /// keep its sockets, and serve outdated records if it resumed.
 async fn fetch_snapshot(socket: &Path, shared: &Shared) -> Predecessor {
-    let Ok(mut stream) = UnixStream::connect(socket).await else { return Predecessor::Absent };
-    let mut has_responded = false;
-    let learn = async {
-        let mut lines = BufReader::new(&mut stream).lines();
-        let mut is_incomplete = false;
-        while let Ok(Some(line)) = lines.next_line().await {
-            has_responded = true;
-            match serde_json::from_str(&line) {
-                Ok(Update::Incomplete) => is_incomplete = true,
-                Ok(Update::SyncEnd) => {
-                    if !is_incomplete {
-                        shared.apply_update(Update::SyncEnd);
-                    }
-                    return true;
+    let Ok(stream) = UnixStream::connect(socket).await else { return Predecessor::Absent };
+    let mut lines = BufReader::new(stream).lines();
+    let mut is_incomplete = false;
+    while let Ok(line) = timeout(SNAPSHOT_TIMEOUT, lines.next_line()).await {
+        let Ok(Some(line)) = line else { return Predecessor::Absent };
+        match serde_json::from_str(&line) {
+            Ok(Update::Incomplete) => is_incomplete = true,
+            Ok(Update::SyncEnd) => {
+                if !is_incomplete {
+                    shared.apply_update(Update::SyncEnd);
                 }
-                Ok(update) => drop(shared.write().apply(update)),
-                // Ignore an update that cannot be parsed. The old resolver may be from another Weft
-                // release.
-                Err(_) => {}
+                return Predecessor::Serving;
             }
+            Ok(update) => drop(shared.write().apply(update)),
+            // Ignore an update that cannot be parsed. The old resolver may be from another Weft
+            // release.
+            Err(_) => {}
         }
-        false
-    };
-    match timeout(SNAPSHOT_TIMEOUT, learn).await {
-        Ok(true) => Predecessor::Waiting(stream),
-        Err(_) if !has_responded => {
-            kill_peer(&stream);
-            Predecessor::Stuck
-        }
-        Ok(false) | Err(_) => Predecessor::Absent,
     }
+    kill_peer(lines.get_ref().get_ref());
+    Predecessor::Stuck
 }
 
 fn kill_peer(stream: &UnixStream) {

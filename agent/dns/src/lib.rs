@@ -386,12 +386,16 @@ async fn serve(socket: &Path) -> io::Result<()> {
                 agent.report(&report);
             },
             () = &mut succeeded => break,
-            _ = look.tick() => if agent.is_none() && !sandboxes.is_any_there() {
-                return Ok(());
-            },
+            _ = look.tick() => {
+                if agent.is_none() && !sandboxes.is_any_there() {
+                    return Ok(());
+                }
+                if let Some(takeover) = &mut taking_over {
+                    takeover.check_progress(sandboxes.settled_count());
+                }
+            }
         }
-        if let Some(done) = taking_over.take_if(|one| sandboxes.is_settled() || one.is_timed_out())
-        {
+        if let Some(done) = taking_over.take_if(|one| sandboxes.is_settled() || one.is_stalled()) {
             done.finish().await?;
         }
     }

@@ -142,6 +142,10 @@ impl Sandboxes {
         self.all.keys().all(|path| self.settled.contains(path))
     }
 
+    pub(super) fn settled_count(&self) -> usize {
+        self.settled.len()
+    }
+
     /// Returns whether any sandbox's namespace may still exist.
     pub(super) fn is_any_there(&self) -> bool {
         self.all.keys().any(|path| !matches!(open_namespace(path), Ok(None)))
