@@ -240,7 +240,7 @@ async fn scraped_metrics_are_accurate_and_pass_promtool() {
     for family in ALL {
         let labels = documented.get(family.name);
         let labels = labels.unwrap_or_else(|| panic!("metrics.md lacks {}", family.name));
-        let is_there = !family.name.starts_with("weft_encrypted_");
+        let is_there = !absent.iter().any(|it| family.name.starts_with(it));
         assert!(!is_there || *labels == labels_of(&page, family.name), "{}", family.name);
     }
 
