@@ -6,14 +6,12 @@ use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 use std::thread::JoinHandle;
 
 use nix::errno::Errno;
-use nix::sys::socket::{MsgFlags, recv, setsockopt, sockopt};
+use nix::sys::socket::{MsgFlags, recv};
 use weft_overlay::netlink::Namespace;
 
 use super::tap::{PACKET_MAX, packet_socket};
 use super::transfer::{LABEL_END, LABEL_START};
 
-/// The socket's buffer holds several large transfers, in case the thread gets no CPU time.
-const BUFFER_BYTES: usize = 64 << 20;
 /// A label repeats throughout a payload, so this much of a packet contains it behind any headers.
 const SEARCHED_BYTES: usize = 400;
 
@@ -44,7 +42,6 @@ impl Capture {
     /// The process may not open a packet socket.
     pub fn on(namespace: &Namespace) -> Self {
         let socket = packet_socket(namespace);
-        setsockopt(&socket, sockopt::RcvBufForce, &BUFFER_BYTES).expect("an option");
         let (running, stopped) = channel();
         Self { running, work: std::thread::spawn(move || search(&socket, &stopped)) }
     }

@@ -15,6 +15,8 @@ use weft_overlay::netlink::namespace::run_in;
 
 /// The capture buffer's size in bytes. It fits any packet, including large GSO packets.
 pub(super) const PACKET_MAX: usize = 70_000;
+/// The socket's buffer holds several large transfers, in case the thread gets no CPU time.
+const BUFFER_BYTES: usize = 64 << 20;
 const ETHERNET: usize = 14;
 const IPV4: [u8; 2] = [0x08, 0x00];
 const TCP: u8 = 6;
@@ -64,7 +66,7 @@ impl Tap {
         Self { ends, work }
     }
 
-    /// Stops the capture, and returns the packets.
+    /// Stops the capture once it has read the packets so far, and returns them.
     ///
     /// # Panics
     /// The capture failed.
@@ -81,20 +83,23 @@ pub(super) fn packet_socket(namespace: &Namespace) -> OwnedFd {
     let socket = run_in(namespace, open).expect("the namespace").expect("a packet socket");
     // The timeout lets the thread see the stop flag when no packets arrive.
     setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::milliseconds(50)).expect("an option");
+    setsockopt(&socket, sockopt::RcvBufForce, &BUFFER_BYTES).expect("an option");
     socket
 }
 
 fn record(socket: &OwnedFd, ends: &AtomicBool) -> Vec<Overheard> {
     let mut buffer = vec![0; PACKET_MAX];
     let mut all = Vec::new();
-    while !ends.load(Ordering::Relaxed) {
-        match recv(socket.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
+    loop {
+        let is_stopped = ends.load(Ordering::Relaxed);
+        let flags = if is_stopped { MsgFlags::MSG_DONTWAIT } else { MsgFlags::empty() };
+        match recv(socket.as_raw_fd(), &mut buffer, flags) {
             Ok(length) => all.extend(read(&buffer[..length])),
+            Err(nix::errno::Errno::EAGAIN) if is_stopped => return all,
             Err(nix::errno::Errno::EAGAIN | nix::errno::Errno::EINTR) => {}
             Err(error) => panic!("the packet socket: {error}"),
         }
     }
-    all
 }
 
 /// Parses a frame. Returns `None` unless it has a UDP or TCP payload over IPv4.
