@@ -2,17 +2,16 @@
 
 use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::net::UnixStream;
-use tokio::task::yield_now;
 use weft_overlay::names::PROBE_NAMESPACE;
 use weft_overlay::netlink::namespace::unpin;
 use weft_tests::testbed::lookup::{Client, SERVER};
 use weft_tests::testbed::reporter::{self, ATTEMPT};
-use weft_tests::testbed::{Cut, PATIENCE, Runtime, eventually, pod};
+use weft_tests::testbed::{Cut, Host, PATIENCE, Runtime, eventually, pod};
 
 use super::fixture::{Container, Fixture, weft};
 
@@ -156,6 +155,35 @@ mod tier_long {
         resolves(&fixture.client, "db", db.addresses[0]).await;
     }
 
+    /// Restarts the agent, and stops its resolver once it has `descriptors` open files. Returns the
+    /// old resolver's process ID and the new resolver, or `None` if the setup had already ended.
+    async fn restart_and_pause_setup(
+        host: &mut Host,
+        descriptors: usize,
+    ) -> Option<(i32, Stopped)> {
+        let [socket, new_socket] = ["dns.sock", "dns.new"].map(|it| host.run_dir().join(it));
+        let listener_of =
+            async |path| UnixStream::connect(path).await.ok()?.peer_cred().ok()?.pid();
+        let inode = || std::fs::metadata(&socket).unwrap().ino();
+        let (old, old_inode) = (listener_of(&socket).await?, inode());
+        host.kill();
+        host.start(&[]);
+        // The setup is short, so this loop does not sleep.
+        let (begun, mut new) = (Instant::now(), None);
+        while inode() == old_inode && begun.elapsed() < PATIENCE {
+            let Some(id) = new else {
+                new = listener_of(&new_socket).await;
+                continue;
+            };
+            if std::fs::read_dir(format!("/proc/{id}/fd")).unwrap().count() >= descriptors {
+                let paused = Stopped(Pid::from_raw(id));
+                kill(paused.0, Signal::SIGSTOP).unwrap();
+                return new_socket.exists().then_some((old, paused));
+            }
+        }
+        None
+    }
+
     /// The pause exceeds the time for which a resolver waits for its successor's confirmation.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_resolver_that_pauses_during_its_setup_takes_over_without_losing_queries() {
@@ -168,35 +196,13 @@ mod tier_long {
         let clients = Vec::from_iter(containers.iter().map(|it| connect(it.namespace())));
 
         let host = &mut fixture.testbed.hosts[0];
-        let run_dir = host.run_dir();
-        let listener_of = async |socket| {
-            UnixStream::connect(run_dir.join(socket)).await.ok()?.peer_cred().ok()?.pid()
-        };
-        let old = listener_of("dns.sock").await.unwrap();
-        let inode = || std::fs::metadata(run_dir.join("dns.sock")).unwrap().ino();
-        let old_inode = inode();
-        host.kill();
-        host.start(&[]);
-        // The setup is short, so these loops do not sleep.
-        let find_successor = async {
-            let new = loop {
-                let socket = if inode() == old_inode { "dns.new" } else { "dns.sock" };
-                match listener_of(socket).await {
-                    Some(new) => break new,
-                    None => yield_now().await,
-                }
-            };
-            // Each container needs several descriptors, so the setup has then just begun.
-            while std::fs::read_dir(format!("/proc/{new}/fd")).unwrap().count() < clients.len() {
-                yield_now().await;
-            }
-            new
-        };
-        let new = tokio::time::timeout(PATIENCE, find_successor).await.unwrap();
-        let paused = Stopped(Pid::from_raw(new));
-        kill(paused.0, Signal::SIGSTOP).unwrap();
+        let attempt = async || restart_and_pause_setup(host, clients.len()).await;
+        let (old, paused) = eventually("a resolver is paused during its setup", attempt).await;
+        // A running agent would replace the paused resolver.
+        host.freeze();
         tokio::time::sleep(Duration::from_secs(11)).await;
         drop(paused);
+        host.thaw();
 
         eventually("the old resolver has exited", async || {
             for client in &clients {
