@@ -25,6 +25,6 @@ mod tier_long {
         browser.shows("relay h1");
 
         internet.set_faults(&[Fault::Down(0)]);
-        browser.shows("h3 is unreachable");
+        browser.shows(&format!("no reply from {}:51820", internet.public_address(0)));
     }
 }
