@@ -163,6 +163,25 @@ fn a_stopped_container_hides_other_projects_until_its_project_loses_the_name() {
 }
 
 #[test]
+fn another_projects_alias_does_not_take_a_qualified_name() {
+    let mut resolver = Resolver::new();
+    let aliases = ["db.apps", "blog_web.apps", "blog-db-1.apps", "tasks.db.apps", "other.apps"];
+    resolver.compose(SHARED, 5, ("shop", "web"), &aliases, &[]);
+    resolver.expect(BLOG_WEB, "DB.apps", &[2]);
+    resolver.expect(PROXY, "blog_web.apps", &[BLOG_WEB]);
+    resolver.expect(PROXY, "blog-db-1.apps", &[2]);
+    assert_ne!(resolver.resolve(BLOG_WEB, "tasks.db.apps"), Some(vec![5]));
+    // The alias still works in its own project, and where it takes no project's name.
+    resolver.expect(5, "db.apps", &[5]);
+    resolver.expect(PROXY, "other.apps", &[5]);
+
+    resolver.stop(BLOG_WEB, "blog", "web");
+    resolver.expect(PROXY, "blog_web.apps", &[]);
+    resolver.apply(ProjectUpdate::Networks([].into()));
+    resolver.expect(WIKI_WEB, "db.apps", &[5]);
+}
+
+#[test]
 fn an_own_container_in_a_later_network_precedes_another_projects() {
     let mut resolver = Resolver::new();
     resolver.0.apply(Update::ContainerRemoved { network: SHARED, endpoint: endpoint(2) });
