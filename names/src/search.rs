@@ -8,7 +8,7 @@ use weft_api::{EndpointId, NetworkId};
 use weft_collections::{SortedMap, SortedSet};
 
 use crate::projects::Project;
-use crate::view::View;
+use crate::view::{View, ViewNetwork};
 use crate::zone::swarm::service_of_task;
 use crate::zone::{Selection, Zone};
 
@@ -65,9 +65,10 @@ pub(crate) struct Found {
 impl Search<'_> {
     /// Searches the networks in order for a name. As in Docker, a match of the whole name takes
     /// precedence over reading it as `NAME.NETWORK`, and `--link` aliases take precedence over
-    /// container names.
+    /// container names. The exception is a name that [qualifies a project's](Self::is_claimed).
     pub(crate) fn find(&self, name: &str) -> Option<Found> {
         let name = name.to_ascii_lowercase();
+        let is_claimed = self.is_claimed(&name);
         for (is_complete, is_link) in [(true, true), (true, false), (false, true), (false, false)] {
             for (position, network) in self.view.networks.iter().enumerate() {
                 let name = if is_complete { Some(&*name) } else { network.unqualified(&name) };
@@ -87,6 +88,9 @@ impl Search<'_> {
                     }
                     continue;
                 };
+                if is_complete && !is_link && is_claimed {
+                    continue;
+                }
                 let Some(selected) = self.select(id, name) else { continue };
                 // A query for a bare name (`web`) gets the container's address in an encrypted
                 // network, if there is one. A query for `NAME.NETWORK` always gets the address in
@@ -136,6 +140,17 @@ impl Search<'_> {
         self.project().filter(|project| self.zone.project_has(project, name))
     }
 
+    /// Whether a lower-case name is `NAME.NETWORK` for a name that the client's project has, or that
+    /// is unique. Another project must not take it with an alias that has the network's suffix.
+    fn is_claimed(&self, name: &str) -> bool {
+        let is_claimed_in = |network: &ViewNetwork| {
+            let Some((id, bare)) = network.id.zip(network.unqualified(name)) else { return false };
+            self.zone.projects.covers(id)
+                && (self.owner_of(bare).is_some() || self.zone.is_unique(id, bare))
+        };
+        self.view.networks.iter().any(is_claimed_in) && self.owner_of(name).is_none()
+    }
+
     /// Whether the client's project is unknown, because its record has not arrived.
     pub(crate) fn is_unidentified(&self) -> bool {
         self.own_endpoints().next().is_some()
@@ -148,6 +163,9 @@ impl Search<'_> {
         let name = name.to_ascii_lowercase();
         self.view.networks.iter().any(|network| {
             let Some(id) = network.id else { return false };
+            if self.zone.select(id, &name).is_some() && self.is_claimed(&name) {
+                return true;
+            }
             network.targets(&name).any(|name| {
                 self.standby_projects(id, name).is_some()
                     || (self.zone.is_contested(id, name, self.project())

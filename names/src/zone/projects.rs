@@ -180,6 +180,12 @@ impl Zone {
         self.services.contains_key(&(network, name.to_owned()))
     }
 
+    /// Whether a lower-case name is a service's or a container's own, and not only an alias.
+    pub(crate) fn is_unique(&self, network: NetworkId, name: &str) -> bool {
+        self.is_network_service(network, name)
+            || self.choose(network, name).rule != crate::NameRule::AllProjects
+    }
+
     /// Selects the projects for a client whose project lacks a lower-case name.
     pub(super) fn choose(&self, network: NetworkId, name: &str) -> Choice {
         let bare = name.strip_prefix(TASKS).unwrap_or(name);
