@@ -182,11 +182,17 @@ pub fn networks(networks: &EngineNetworks) -> Vec<Finding> {
 }
 
 /// Reports a running container that the engine regards as connected, although it has no interface.
-pub fn detached(container: &str, network: &str) -> Finding {
+pub fn detached(container: &str, network: &str, is_swarm_task: bool) -> Finding {
+    // A restarted task would run beside its replacement, outside the Swarm's control.
+    let hint = if is_swarm_task {
+        format!("run `docker rm --force {container}`, so that the Swarm replaces the task")
+    } else {
+        format!("run `docker restart {container}`")
+    };
     Finding::fail(
         Condition::ContainerDetached(container),
         format!("container `{container}` is running, but has lost its interface in `{network}`"),
-        format!("run `docker restart {container}`"),
+        hint,
     )
 }
 
@@ -281,6 +287,13 @@ mod tests {
         let engine = "ur8tmux5x1o7sl8c5ckjx1a5d";
         let swarms = named("docker-ur8tmux5x1o7");
         assert_eq!(networks(&EngineNetworks::from([(engine.to_owned(), swarms)])).len(), 1);
+    }
+
+    #[test]
+    fn a_detached_swarm_task_is_removed_instead_of_restarted() {
+        let hint = |is_swarm_task| detached("web", "blue", is_swarm_task).hint.unwrap();
+        assert!(hint(false).contains("`docker restart web`"));
+        assert!(hint(true).contains("`docker rm --force web`"));
     }
 
     const WARN: CheckStatus = CheckStatus::Warn;
