@@ -140,8 +140,8 @@ impl Search<'_> {
         self.project().filter(|project| self.zone.project_has(project, name))
     }
 
-    /// Whether a lower-case name is `NAME.NETWORK` for a name that the client's project has, or that
-    /// is unique. Another project must not take it with an alias that has the network's suffix.
+    /// Whether a lower-case name is `NAME.NETWORK` for a name that the client's project has, or
+    /// that is unique. Another project must not take it with an alias that has this suffix.
     fn is_claimed(&self, name: &str) -> bool {
         let is_claimed_in = |network: &ViewNetwork| {
             let Some((id, bare)) = network.id.zip(network.unqualified(name)) else { return false };
