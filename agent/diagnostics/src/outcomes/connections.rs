@@ -43,6 +43,9 @@ pub struct FailingConnection {
     pub outage: Outage,
     /// Whether a policy denies the connection.
     pub is_denied: bool,
+    /// For a denial, the workload that the client reached under the destination's name, if it is
+    /// gone. A project's name leads to other projects once its own container is removed.
+    pub lost_server: Option<String>,
     /// `None` for a warning.
     pub excuse: Option<Excuse>,
 }
@@ -215,13 +218,28 @@ impl Connections {
                 pair.connect.has_failed_recently(now) && self.history.get(key, to).is_none()
             });
             let is_scanner = pairs.has_overflowed(now) || unknown.count() > SCAN_DESTINATIONS;
+            let mut lost_servers = None;
             for (to, pair) in pairs.by_destination.iter_mut() {
                 let Some((stage, outage)) = pair.outage(now) else { continue };
                 let (client, to, excuse) = (pairs.client.clone(), *to, None);
                 let destination = known.destination(&client, to.ip());
                 let is_denied = known.denies(&client, to, &destination);
-                let failing =
-                    FailingConnection { client, to, destination, stage, outage, is_denied, excuse };
+                let lost_server = is_denied.then(|| {
+                    let all =
+                        lost_servers.get_or_insert_with(|| evidence.lost_servers(&client, known));
+                    all.namesake(&destination, to.port(), outage.since)
+                });
+                let lost_server = lost_server.flatten();
+                let failing = FailingConnection {
+                    client,
+                    to,
+                    destination,
+                    stage,
+                    outage,
+                    is_denied,
+                    lost_server,
+                    excuse,
+                };
                 // The server may have accepted its first connection just after the last failure.
                 let is_new = pair.verdict == Verdict::None && evidence.is_in_grace(&failing);
                 let excuse = evidence.excuse(&failing, is_scanner);

@@ -6,9 +6,11 @@ use std::time::{Duration, Instant};
 use weft_agent_client::views::FailureReason;
 use weft_collections::SortedMap;
 
-use super::connections::{FailingConnection, Stage};
-use super::destination::{Owner, Server};
+use super::Client;
+use super::connections::{FailingConnection, Stage, Surroundings};
+use super::destination::{Destination, Owner, Server};
 use super::history::History;
+use super::owners::FormerOwner;
 
 /// How long a new container may refuse connections, until it has accepted one.
 const START_GRACE: Duration = Duration::from_secs(120);
@@ -41,6 +43,21 @@ pub enum Excuse {
     NeverAnswered,
 }
 
+/// The servers that a client has reached and that are gone, each with the port and the time of the
+/// last success.
+pub(super) struct LostServers(Vec<(FormerOwner, u16, Instant)>);
+
+impl LostServers {
+    /// Returns the workload that had one of the destination's names until an outage began.
+    pub(super) fn namesake(&self, to: &Destination, port: u16, since: Instant) -> Option<String> {
+        let names = &to.server()?.names;
+        let (former, ..) = self.0.iter().find(|(former, used_port, last)| {
+            *used_port == port && *last < since && former.names.iter().any(|it| names.contains(it))
+        })?;
+        Some(former.workload.clone())
+    }
+}
+
 /// The successes of this host's containers.
 pub(super) struct Evidence<'a> {
     history: &'a History<SocketAddr>,
@@ -59,20 +76,30 @@ impl<'a> Evidence<'a> {
         Self { history, accepted, now }
     }
 
+    pub(super) fn lost_servers(&self, client: &Client, known: &dyn Surroundings) -> LostServers {
+        let all = self.history.of(client.key()).filter_map(|(to, successes)| {
+            let destination = known.destination(client, to.ip());
+            let former = destination.former.filter(|it| it.moved_to.is_none())?;
+            Some((former, to.port(), successes.last))
+        });
+        LostServers(all.collect())
+    }
+
     pub(super) fn excuse(&self, failing: &FailingConnection, is_scanner: bool) -> Option<Excuse> {
         let FailingConnection { client, to, destination, outage, .. } = failing;
         let (successes, names) = (self.history.get(client.key(), to), destination.names());
         if client.mutes.iter().any(|mute| mute.matches_connection(*to, &names)) {
             return Some(Excuse::Muted);
         }
-        if is_scanner && successes.is_none() {
+        let has_worked = successes.is_some() || failing.lost_server.is_some();
+        if is_scanner && !has_worked {
             return Some(Excuse::Scan);
         }
         if failing.stage == Stage::Connect && self.has_alternative(failing) {
             return Some(Excuse::OtherAddressWorks);
         }
         if failing.is_denied {
-            let is_new = successes.is_some() && self.now < outage.since + DENIAL_PERIOD;
+            let is_new = has_worked && self.now < outage.since + DENIAL_PERIOD;
             return (!is_new).then_some(Excuse::Denied);
         }
         let has_started = destination.server().is_some_and(|it| self.has_accepted(it, to.ip()));

@@ -116,7 +116,9 @@ fn connection(group: &[&FailingConnection]) -> Finding {
         (None, Stage::Transfer) => "sent data has not been acknowledged for over 30 s".to_owned(),
     };
     let denial = first.is_denied.then(|| "a policy denies the connection".to_owned());
-    let notes = [facts(&first.destination, first.to), denial, first.excuse.and_then(excuse)];
+    let lost = first.lost_server.as_ref();
+    let lost = lost.map(|server| format!("the client used {server} before, which is gone"));
+    let notes = [facts(&first.destination, first.to), denial, lost, first.excuse.and_then(excuse)];
     notes.into_iter().flatten().for_each(|note| specifics += &format!("; {note}"));
     let summary = format!("{clients} {verb} {target}");
     if first.excuse.is_some() {

@@ -33,13 +33,20 @@ struct Replay {
     to: SocketAddr,
     destination: Destination,
     is_denied: bool,
+    /// The container that has released the addresses of `others`.
+    former: Option<FormerOwner>,
     /// Further pairs of the client, each with its outcomes in every sample.
     others: Vec<(SocketAddr, &'static [(Outcome, u32)])>,
 }
 
 impl Surroundings for Replay {
-    fn destination(&self, _: &Client, _: IpAddr) -> Destination {
-        self.destination.clone()
+    fn destination(&self, _: &Client, address: IpAddr) -> Destination {
+        match &self.former {
+            Some(former) if address != self.to.ip() => {
+                Destination { owner: Owner::Nobody, network: None, former: Some(former.clone()) }
+            }
+            Some(_) | None => self.destination.clone(),
+        }
     }
 
     fn denies(&self, _: &Client, _: SocketAddr, _: &Destination) -> bool {
@@ -65,7 +72,7 @@ impl Replay {
         };
         let destination = Destination { owner: Owner::Server(server), ..Destination::default() };
         let (start, client) = (Instant::now(), web());
-        Self { start, client, to, destination, is_denied: false, others: Vec::new() }
+        Self { start, client, to, destination, is_denied: false, former: None, others: Vec::new() }
     }
 
     fn outside(address: &str) -> Self {
@@ -280,6 +287,33 @@ fn one_hanging_socket_is_reported_unless_the_client_has_reconnected() {
         })
     };
     assert_eq!((period(stalled(false)), stalled(true)), (Some((50, 105)), None));
+}
+
+#[test]
+fn a_denial_is_reported_if_the_destination_has_the_name_of_a_server_that_is_gone() {
+    let warning = |name: &str, moved_to: Option<&str>, port: u16| {
+        let former = FormerOwner {
+            name: "blog-db-1".to_owned(),
+            workload: "blog/db".to_owned(),
+            names: vec![name.to_owned()],
+            moved_to: moved_to.map(|it| it.parse().unwrap()),
+        };
+        let replay = Replay { is_denied: true, former: Some(former), ..Replay::new() };
+        let (mut connections, client) = (Connections::default(), Arc::new(web()));
+        let successes = Successes { count: 1, is_answered: true, last: replay.start };
+        connections.history.record(client.key(), ([10, 64, 0, 3], port).into(), successes);
+        let times = [70, 85, 100].map(|seconds| replay.start + Duration::from_secs(seconds));
+        for now in times {
+            connections.record((&client, replay.to), TIMES_OUT, now);
+        }
+        let findings = report::connections(&connections.evaluate(&replay, times[2]));
+        findings.into_iter().find(|it| it.status != CheckStatus::Ok)
+    };
+    let detail = warning("db", None, 5432).expect("a warning").detail;
+    assert!(detail.ends_with("the client used blog/db before, which is gone"), "{detail}");
+    assert_eq!(warning("cache", None, 5432), None);
+    assert_eq!(warning("db", Some("10.64.0.4"), 5432), None);
+    assert_eq!(warning("db", None, 6379), None);
 }
 
 #[test]
