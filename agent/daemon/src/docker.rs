@@ -29,7 +29,7 @@ mod provisioner;
 mod recent_subnets;
 mod reconciler;
 mod records;
-mod recovery;
+pub(crate) mod recovery;
 mod refusals;
 mod server;
 mod settings;

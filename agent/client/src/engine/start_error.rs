@@ -20,6 +20,11 @@ impl StartError {
         self.0.contains(driver) && (self.0.contains("driver") || self.0.contains("plugin"))
     }
 
+    /// Returns whether the start failed because a published port was in use.
+    pub fn names_port_in_use(&self) -> bool {
+        self.0.contains("address already in use") || self.0.contains("port is already allocated")
+    }
+
     /// Returns whether the start failed for lack of another container, as with
     /// `--network container:OTHER`.
     pub fn names_container(&self, id: &str, name: &str) -> bool {

@@ -504,6 +504,8 @@ codes! {
     DockerNetworkUnconnected(name): Network, "unconnected network";
     /// A stopped container cannot start, because its network was re-created.
     ContainerStranded(name, network): Container, "stopped container";
+    /// A container with a restart policy is stopped, because one of its `-p` ports was in use.
+    ContainerPortInUse(name): Container, "stopped container";
     /// The engine's `daemon.json` is unreadable or invalid, or its `--config-file` is missing.
     DockerSettingsUnreadable: Node, "docker settings";
     /// A setting of the engine applies to its bridges, but not to containers in Weft networks.

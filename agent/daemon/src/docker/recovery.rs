@@ -39,9 +39,10 @@ struct Summary {
     labels: Option<SortedMap<String, String>>,
 }
 
+/// The result of a container's inspection.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Container {
+pub(crate) struct Container {
     id: String,
     name: String,
     state: ContainerState,
@@ -70,6 +71,12 @@ struct RestartPolicy {
 impl Container {
     fn name(&self) -> &str {
         self.name.trim_start_matches('/')
+    }
+
+    /// Returns why the last start failed, if the container has a restart policy.
+    pub(crate) fn failed_restart(&self) -> Option<&StartError> {
+        let has_policy = !["", "no"].contains(&self.host_config.restart_policy.name.as_str());
+        Some(&self.state.error).filter(|error| has_policy && error.is_set())
     }
 }
 
@@ -144,10 +151,7 @@ async fn failed_restarts(engine: &Engine) -> Result<Vec<Container>, EngineError>
     for Summary { id, labels } in exited {
         if !labels.is_some_and(|labels| labels.contains_key(TASK_LABEL)) {
             let found = engine.find(&format!("/containers/{}/json", segment(&id))).await?;
-            failed.extend(found.filter(|one: &Container| {
-                let policy = one.host_config.restart_policy.name.as_str();
-                !["", "no"].contains(&policy) && one.state.error.is_set()
-            }));
+            failed.extend(found.filter(|one: &Container| one.failed_restart().is_some()));
         }
     }
     Ok(failed)

@@ -122,6 +122,16 @@ pub fn stranded((container, network): (&str, &str)) -> Finding {
     Finding::warn(Condition::ContainerStranded(container, network), detail, hint)
 }
 
+/// Reports a container whose last start failed for a port. Docker does not repeat a failed start.
+pub fn port_in_use(container: &str) -> Finding {
+    let detail = format!("`{container}` did not start, because one of its `-p` ports was in use");
+    let hint = format!(
+        "`docker start {container}` names the port; look for it in `weft service ls` and in \
+         `ss -ltnup`, and free it"
+    );
+    Finding::warn(Condition::ContainerPortInUse(container), detail, hint)
+}
+
 /// Reports Docker networks that have the same name on this host and on a peer, but use different
 /// Weft networks, so that their containers cannot reach each other.
 pub fn unconnected(own: &NetworksByName, peers: &[(String, NetworksByName)]) -> Vec<Finding> {

@@ -1,4 +1,4 @@
-//! Doctor's warnings about split databases, and about containers that a prune has stranded.
+//! Doctor's warnings about split databases, and about containers that cannot start.
 
 use weft_tests::testbed::{Docker, IMAGE, eventually};
 
@@ -46,6 +46,32 @@ async fn a_name_with_separate_volumes_on_two_hosts_is_reported_until_they_are_re
 
 mod tier_long {
     use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_container_whose_port_a_label_has_taken_is_reported() {
+        let docker = Docker::cluster(1).await;
+        let (host, engine) = (&docker.testbed.hosts[0], &docker.engines[0]);
+        weft(host, "network create shop --docker").done();
+        engine.run(&["--network=shop", "--name=proxy", "--restart=always", "-p", "8080:80"]);
+        cli(engine, "stop -t0 proxy").done();
+        host.finds_well("stopped container").await;
+
+        engine.run(&["--network=shop", "--name=web", "--label=weft.publish=8080:80"]);
+        let is_published = async || weft(host, "service ls").stdout.find("8080");
+        eventually("the label has published the port", is_published).await;
+        let fails = async || {
+            let has_failed = cli(engine, "start proxy").code != 0;
+            cli(engine, "stop -t0 proxy").done();
+            has_failed.then_some(())
+        };
+        eventually("the proxy cannot start", fails).await;
+        host.finds("stopped container", "`proxy` did not start").await;
+
+        cli(engine, "rm --force web").done();
+        let starts = async || (cli(engine, "start proxy").code == 0).then_some(());
+        eventually("the proxy starts", starts).await;
+        host.finds_well("stopped container").await;
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn the_hint_repairs_a_container_that_was_stopped_during_a_prune() {

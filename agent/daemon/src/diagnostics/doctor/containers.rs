@@ -20,10 +20,13 @@ use weft_collections::{SortedMap, SortedSet};
 use super::Doctor;
 use super::engine::TIMEOUTS;
 use crate::control::Answer;
+use crate::docker::recovery::Container;
 use crate::peer_calls::combine;
 
 /// The limit for one request to the engine. It is below the timeout of a peer's call.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// The most stopped containers that one run inspects. The engine lists the newest first.
+const INSPECTED_MAX: usize = 64;
 
 impl Doctor {
     /// Checks the names that this host's stateful containers share with other hosts' containers.
@@ -72,19 +75,29 @@ impl Doctor {
         by_endpoint.await
     }
 
-    /// Reports the containers that were stopped when `docker network prune` removed their network.
-    pub(super) async fn stranded_containers(&self) -> Vec<Finding> {
+    /// Reports the stopped containers that `docker network prune` has left without their network,
+    /// and those that did not start because a port was in use.
+    pub(super) async fn stopped_container_checks(&self) -> Vec<Finding> {
         let snapshot = self.engine.snapshot();
         let networks = snapshot.networks.get().into_iter().flat_map(|all| all.iter());
-        let networks: Vec<_> = networks.filter(|it| it.is_provisioned()).collect();
+        let networks: Vec<_> = networks.filter(|it| it.other_driver().is_none()).collect();
         if networks.is_empty() {
             return Vec::new();
         }
         let all: Vec<ContainerSummary> =
             self.read_engine("/containers/json?all=1").await.unwrap_or_default();
-        let found =
-            all.iter().flat_map(|one| networks.iter().filter_map(move |it| one.stranded(it)));
-        found.map(compose::stranded).collect()
+        let provisioned = || networks.iter().filter(|it| it.is_provisioned());
+        let stranded = all.iter().flat_map(|one| provisioned().filter_map(|it| one.stranded(it)));
+        let mut checks: Vec<_> = stranded.map(compose::stranded).collect();
+
+        let stopped =
+            all.iter().filter_map(|one| networks.iter().find_map(|it| one.stopped_in(it.name())));
+        let inspections = stopped.take(INSPECTED_MAX).map(async |name| {
+            let found: Container = self.read_engine(&format!("/containers/{name}/json")).await?;
+            found.failed_restart()?.names_port_in_use().then(|| compose::port_in_use(name))
+        });
+        checks.extend(join_all(Vec::from_iter(inspections)).await.into_iter().flatten());
+        checks
     }
 
     /// Lists the stopped standalone containers in a Docker network on all other nodes.

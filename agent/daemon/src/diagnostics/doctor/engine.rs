@@ -80,7 +80,7 @@ impl Doctor {
             };
             let result = timeout(ENGINE_TIMEOUT, read).await;
             if matches!(result, Ok(Ok(()))) {
-                checks.extend(self.stranded_containers().await);
+                checks.extend(self.stopped_container_checks().await);
             }
             let result = result.unwrap_or_else(|_| {
                 Err(Failure {
