@@ -53,8 +53,13 @@ async fn hosts_behind_nat_run_a_compose_project_and_a_swarm() {
     for line in swarm.lines().filter(|line| line.contains("h2")) {
         remotely(&machines, &line.replace("h2", "h3"));
     }
-    let services = "weft network create stack --docker
-        for node in h2 h3; do
+    // A worker's first container in a network waits for Docker's gossip with the network's other
+    // nodes, and `docker run` fails if a node cannot reply.
+    let server = "weft network create stack --docker
+        docker run --detach --network stack --name first busybox httpd -f -h /bin";
+    machines.sh(PUBLIC, server).done();
+    machines.sh(HOMES[0], "docker run --rm --network stack busybox true").done();
+    let services = "for node in h2 h3; do
             docker service create --detach --no-resolve-image --network stack --name on-$node \
                 --constraint node.hostname==$node busybox httpd -f -h /bin
         done";
@@ -67,6 +72,12 @@ async fn hosts_behind_nat_run_a_compose_project_and_a_swarm() {
     internet.renumber(HOMES[1]);
     machines.power_on(HOMES[1]).await;
     succeeds(&machines, HOMES[0], download).await;
+
+    let rules = "nft list table inet weft-swarm";
+    machines.sh(HOMES[1], rules).done();
+    machines.sh(PUBLIC, &format!("! {rules}")).done();
+    machines.sh(HOMES[1], "docker swarm leave").done();
+    succeeds(&machines, HOMES[1], &format!("! {rules}")).await;
 }
 
 /// Runs lines of the form `ssh h1 COMMAND | ssh h2 COMMAND`. The machines have no SSH server.
