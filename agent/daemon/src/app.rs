@@ -47,6 +47,7 @@ use crate::core::store::Store;
 use crate::core::{Channels, Core, CoreEvent, Inputs, Task};
 use crate::core::{mesh, quorum, release_check, state_guard};
 use crate::diagnostics::MetricsServer;
+use crate::docker::swarm_gossip::SwarmGossipGuard;
 use crate::docker::{Plugin, PluginServer};
 use crate::drivers::ipam_driver::{self, WeftIpam};
 use crate::drivers::overlay_driver::encryption::EncryptionDriver;
@@ -503,6 +504,8 @@ async fn start_docker(
     background.supervise("Docker reconciler", docker, |this, _| this.reconciler.clone().run());
     background.supervise("Docker networks", docker, |this, _| this.provisioner.clone().run());
     background.supervise("Docker garbage collection", docker, |this, _| this.collect_garbage());
+    let guard = SwarmGossipGuard { core: controller.core.clone(), engine: plugin.engine.clone() };
+    background.supervise("Docker gossip", &guard, |this, _| this.maintain());
     let local = controller.settings.docker.as_ref().filter(|one| one.scope == Scope::Local);
     match local.map(|docker| PluginServer::bind(&relay_socket(&docker.socket))) {
         Some(Ok(relay)) => {

@@ -34,6 +34,7 @@ mod refusals;
 mod server;
 mod settings;
 mod swarm;
+pub(crate) mod swarm_gossip;
 mod tasks;
 mod transient;
 

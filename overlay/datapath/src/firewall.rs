@@ -39,6 +39,8 @@ pub mod services;
 mod set;
 mod socket;
 pub(crate) mod stale_flows;
+#[doc(hidden)]
+pub mod swarm_gossip;
 mod table;
 pub(crate) mod trace;
 pub(crate) mod untracked;
