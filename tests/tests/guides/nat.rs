@@ -50,15 +50,15 @@ async fn hosts_behind_nat_run_a_compose_project_and_a_swarm() {
     let [swarm] = blocks(GUIDE, "Add a Swarm worker", "sh");
     let swarm = swarm.replace("192.0.2.1", &public);
     remotely(&machines, &swarm);
-    for line in swarm.lines().filter(|line| line.contains("h2")) {
-        remotely(&machines, &line.replace("h2", "h3"));
-    }
-    // A worker's first container in a network waits for Docker's gossip with the network's other
-    // nodes, and `docker run` fails if a node cannot reply.
     let server = "weft network create stack --docker
         docker run --detach --network stack --name first busybox httpd -f -h /bin";
     machines.sh(PUBLIC, server).done();
-    machines.sh(HOMES[0], "docker run --rm --network stack busybox true").done();
+    for line in swarm.lines().filter(|line| line.contains("h2")) {
+        remotely(&machines, &line.replace("h2", "h3"));
+    }
+    // In its join, Docker's gossip has learnt that h1 uses the network. The first container then
+    // waits for a connection from h1, for longer than `docker run` does.
+    machines.sh(HOMES[1], "docker run --rm --network stack busybox true").done();
     let services = "for node in h2 h3; do
             docker service create --detach --no-resolve-image --network stack --name on-$node \
                 --constraint node.hostname==$node busybox httpd -f -h /bin
