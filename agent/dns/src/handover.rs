@@ -1,8 +1,8 @@
 //! Handover from a running DNS resolver process to its replacement.
 //!
 //! The new resolver fetches the old resolver's records and starts serving the same containers. Only
-//! then does it let the old resolver exit, so no query is lost. It does so over a second connection,
-//! because its setup can take longer than the old resolver keeps a connection.
+//! then does it let the old resolver exit, so no query is lost. It does so over a second
+//! connection, because its setup can take longer than the old resolver keeps a connection.
 
 use std::fs::File;
 use std::io;
@@ -107,9 +107,12 @@ impl Takeover {
 
     /// Records a periodic check of the number of sandboxes whose setup has finished.
     pub(super) const fn check_progress(&mut self, settled_sandboxes: usize) {
-        let has_progressed = settled_sandboxes > self.settled_sandboxes;
-        self.idle_checks = if has_progressed { 0 } else { self.idle_checks + 1 };
-        self.settled_sandboxes = settled_sandboxes;
+        // Only a new maximum counts, because short jobs make the number fall and rise for ever.
+        if settled_sandboxes > self.settled_sandboxes {
+            (self.settled_sandboxes, self.idle_checks) = (settled_sandboxes, 0);
+        } else {
+            self.idle_checks += 1;
+        }
     }
 
     /// Returns whether the setup of the remaining sandboxes makes no progress.

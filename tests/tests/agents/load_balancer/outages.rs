@@ -164,7 +164,7 @@ mod tier_long {
         let [socket, new_socket] = ["dns.sock", "dns.new"].map(|it| host.run_dir().join(it));
         let listener_of =
             async |path| UnixStream::connect(path).await.ok()?.peer_cred().ok()?.pid();
-        let inode = || std::fs::metadata(&socket).unwrap().ino();
+        let inode = || std::fs::metadata(&socket).expect("the socket").ino();
         let (old, old_inode) = (listener_of(&socket).await?, inode());
         host.kill();
         host.start(&[]);
@@ -175,9 +175,9 @@ mod tier_long {
                 new = listener_of(&new_socket).await;
                 continue;
             };
-            if std::fs::read_dir(format!("/proc/{id}/fd")).unwrap().count() >= descriptors {
+            if std::fs::read_dir(format!("/proc/{id}/fd")).ok()?.count() >= descriptors {
                 let paused = Stopped(Pid::from_raw(id));
-                kill(paused.0, Signal::SIGSTOP).unwrap();
+                kill(paused.0, Signal::SIGSTOP).ok()?;
                 return new_socket.exists().then_some((old, paused));
             }
         }
