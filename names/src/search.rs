@@ -145,8 +145,9 @@ impl Search<'_> {
     fn is_claimed(&self, name: &str) -> bool {
         let is_claimed_in = |network: &ViewNetwork| {
             let Some((id, bare)) = network.id.zip(network.unqualified(name)) else { return false };
+            let may_be_own = || self.is_unidentified() && self.zone.is_contested(id, bare, None);
             self.zone.projects.covers(id)
-                && (self.owner_of(bare).is_some() || self.zone.is_unique(id, bare))
+                && (self.owner_of(bare).is_some() || self.zone.is_unique(id, bare) || may_be_own())
         };
         self.view.networks.iter().any(is_claimed_in) && self.owner_of(name).is_none()
     }

@@ -171,6 +171,8 @@ fn another_projects_alias_does_not_take_a_qualified_name() {
     resolver.expect(PROXY, "blog_web.apps", &[BLOG_WEB]);
     resolver.expect(PROXY, "blog-db-1.apps", &[2]);
     assert_ne!(resolver.resolve(BLOG_WEB, "tasks.db.apps"), Some(vec![5]));
+    let unidentified = 77;
+    resolver.expect(unidentified, "db.apps", &[]);
     // The alias still works in its own project, and where it takes no project's name.
     resolver.expect(5, "db.apps", &[5]);
     resolver.expect(PROXY, "other.apps", &[5]);
