@@ -204,7 +204,7 @@ impl Connections {
         })
     }
 
-    /// Returns the addresses that [`Self::evaluate`] looks up.
+    /// Returns the addresses whose current owners [`Self::evaluate`] looks up.
     pub fn failing_addresses(&self, now: Instant) -> SortedSet<IpAddr> {
         let pairs = self.failing.values().flat_map(|it| &it.by_destination);
         pairs.filter(|(_, pair)| pair.outage(now).is_some()).map(|(to, _)| to.ip()).collect()
@@ -218,6 +218,7 @@ impl Connections {
                 pair.connect.has_failed_recently(now) && self.history.get(key, to).is_none()
             });
             let is_scanner = pairs.has_overflowed(now) || unknown.count() > SCAN_DESTINATIONS;
+            let ports = pairs.by_destination.keys().map(SocketAddr::port).collect();
             let mut lost_servers = None;
             for (to, pair) in pairs.by_destination.iter_mut() {
                 let Some((stage, outage)) = pair.outage(now) else { continue };
@@ -225,8 +226,8 @@ impl Connections {
                 let destination = known.destination(&client, to.ip());
                 let is_denied = known.denies(&client, to, &destination);
                 let lost_server = is_denied.then(|| {
-                    let all =
-                        lost_servers.get_or_insert_with(|| evidence.lost_servers(&client, known));
+                    let all = lost_servers
+                        .get_or_insert_with(|| evidence.lost_servers(&client, &ports, known));
                     all.namesake(&destination, to.port(), outage.since)
                 });
                 let lost_server = lost_server.flatten();

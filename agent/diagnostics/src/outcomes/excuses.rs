@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use weft_agent_client::views::FailureReason;
-use weft_collections::SortedMap;
+use weft_collections::{SortedMap, SortedSet};
 
 use super::Client;
 use super::connections::{FailingConnection, Stage, Surroundings};
@@ -76,10 +76,16 @@ impl<'a> Evidence<'a> {
         Self { history, accepted, now }
     }
 
-    pub(super) fn lost_servers(&self, client: &Client, known: &dyn Surroundings) -> LostServers {
-        let all = self.history.of(client.key()).filter_map(|(to, successes)| {
+    pub(super) fn lost_servers(
+        &self,
+        client: &Client,
+        ports: &SortedSet<u16>,
+        known: &dyn Surroundings,
+    ) -> LostServers {
+        let reached = self.history.of(client.key()).filter(|(to, _)| ports.contains(&to.port()));
+        let all = reached.filter_map(|(to, successes)| {
             let destination = known.destination(client, to.ip());
-            let former = destination.former.filter(|it| it.moved_to.is_none())?;
+            let former = destination.former.filter(|it| !it.has_successor)?;
             Some((former, to.port(), successes.last))
         });
         LostServers(all.collect())

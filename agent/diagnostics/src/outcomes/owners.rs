@@ -24,6 +24,8 @@ pub struct FormerOwner {
     pub names: Vec<String>,
     /// The address of a running container that has its name, or that runs its service.
     pub moved_to: Option<IpAddr>,
+    /// Whether such a container runs, also at the same address.
+    pub has_successor: bool,
 }
 
 impl FormerOwner {
@@ -62,7 +64,13 @@ impl Owners {
                 let (name, names) = (old.display_name(endpoint), old.names.clone());
                 let keys = names.iter().map(|name| (network, name.to_ascii_lowercase()));
                 self.released_names.extend(keys.map(|key| (key, *address)));
-                let owner = FormerOwner { name, workload: workload(old), names, moved_to: None };
+                let owner = FormerOwner {
+                    name,
+                    workload: workload(old),
+                    names,
+                    moved_to: None,
+                    has_successor: false,
+                };
                 self.released.insert((network, *address), (owner, now));
             }
         }
@@ -90,9 +98,10 @@ impl Owners {
                 || it.names.iter().any(|name| owner.names.contains(name))
                     && workload(it) == owner.workload
         });
-        let mut addresses = successors.flat_map(|it| it.addresses.iter().copied());
+        let mut addresses = successors.flat_map(|it| it.addresses.iter().copied()).peekable();
+        let has_successor = addresses.peek().is_some();
         let moved_to = addresses.find(|ip| *ip != address && ip.is_ipv4() == address.is_ipv4());
-        Some(FormerOwner { moved_to, ..owner.clone() })
+        Some(FormerOwner { moved_to, has_successor, ..owner.clone() })
     }
 
     /// Returns the last container that released a lower-case DNS name. Others may still have it.

@@ -291,12 +291,13 @@ fn one_hanging_socket_is_reported_unless_the_client_has_reconnected() {
 
 #[test]
 fn a_denial_is_reported_if_the_destination_has_the_name_of_a_server_that_is_gone() {
-    let warning = |name: &str, moved_to: Option<&str>, port: u16| {
+    let warning = |name: &str, has_successor: bool, port: u16| {
         let former = FormerOwner {
             name: "blog-db-1".to_owned(),
             workload: "blog/db".to_owned(),
             names: vec![name.to_owned()],
-            moved_to: moved_to.map(|it| it.parse().unwrap()),
+            moved_to: None,
+            has_successor,
         };
         let replay = Replay { is_denied: true, former: Some(former), ..Replay::new() };
         let (mut connections, client) = (Connections::default(), Arc::new(web()));
@@ -309,11 +310,11 @@ fn a_denial_is_reported_if_the_destination_has_the_name_of_a_server_that_is_gone
         let findings = report::connections(&connections.evaluate(&replay, times[2]));
         findings.into_iter().find(|it| it.status != CheckStatus::Ok)
     };
-    let detail = warning("db", None, 5432).expect("a warning").detail;
+    let detail = warning("db", false, 5432).expect("a warning").detail;
     assert!(detail.ends_with("the client used blog/db before, which is gone"), "{detail}");
-    assert_eq!(warning("cache", None, 5432), None);
-    assert_eq!(warning("db", Some("10.64.0.4"), 5432), None);
-    assert_eq!(warning("db", None, 6379), None);
+    assert_eq!(warning("cache", false, 5432), None);
+    assert_eq!(warning("db", true, 5432), None);
+    assert_eq!(warning("db", false, 6379), None);
 }
 
 #[test]
@@ -353,7 +354,8 @@ fn happy_eyeballs_scans_muted_destinations_and_health_checks_are_silent() {
 
 #[test]
 fn a_finding_says_what_is_known_about_the_address() {
-    let former = |moved_to| FormerOwner {
+    let former = |moved_to: Option<IpAddr>| FormerOwner {
+        has_successor: moved_to.is_some(),
         name: "shop-db-1".to_owned(),
         workload: "shop/db".to_owned(),
         names: Vec::new(),
