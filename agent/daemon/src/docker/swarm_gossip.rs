@@ -41,6 +41,9 @@ impl SwarmGossipGuard {
             let wanted = is_mesh_node && is_private_worker(&snapshot).unwrap_or(is_rejected);
             // The record outlasts the rules, so that the next start removes them after a crash.
             if wanted && !is_rejected {
+                tracing::info!(
+                    "rejecting Docker's gossip, because this Swarm worker is behind NAT"
+                );
                 self.store(true).await?;
                 is_rejected = true;
             }
@@ -56,10 +59,12 @@ impl SwarmGossipGuard {
                 }
                 last_error = error;
             }
-            if is_mesh_node || is_rejected {
-                self.wait_for_engine(&snapshot).await;
-            } else {
-                self.core.wait_until_core(Duration::MAX, is_mesh).await?;
+            let has_changed = move |core: &Core| is_mesh(core) != is_mesh_node;
+            tokio::select! {
+                changed = self.core.wait_until_core(Duration::MAX, has_changed) => {
+                    changed?;
+                }
+                () = self.wait_for_engine(&snapshot), if is_mesh_node || is_rejected => {}
             }
         }
     }
