@@ -127,7 +127,8 @@ pub fn port_in_use(container: &str) -> Finding {
     let detail = format!("`{container}` did not start, because one of its `-p` ports was in use");
     let hint = format!(
         "`docker start {container}` names the port; look for it in `weft service ls` and in \
-         `ss -ltnup`, and free it"
+         `ss -ltnup`, free it, and create the container again; if you no longer need the \
+         container, run `docker rm {container}`"
     );
     Finding::warn(Condition::ContainerPortInUse(container), detail, hint)
 }

@@ -73,6 +73,15 @@ impl ContainerSummary {
         self.standalone_name().filter(|_| !self.status.starts_with("Up"))
     }
 
+    /// Returns the name of a standalone container in one of these networks whose last start may
+    /// have failed. Such a container never has the exit code 0, and can lack its networks.
+    pub fn possibly_failed_in(&self, networks: &[&Network]) -> Option<&str> {
+        let own = self.network_settings.networks.as_ref().filter(|all| !all.is_empty());
+        let is_in = own.is_none_or(|all| networks.iter().any(|it| all.contains_key(&it.name)));
+        let is_normal = ["Up", "Exited (0)"].iter().any(|status| self.status.starts_with(status));
+        self.standalone_name().filter(|_| is_in && !is_normal)
+    }
+
     pub(super) fn label(&self, key: &str) -> Option<&str> {
         self.labels.get(key).map(String::as_str)
     }

@@ -90,8 +90,7 @@ impl Doctor {
         let stranded = all.iter().flat_map(|one| provisioned().filter_map(|it| one.stranded(it)));
         let mut checks: Vec<_> = stranded.map(compose::stranded).collect();
 
-        let stopped =
-            all.iter().filter_map(|one| networks.iter().find_map(|it| one.stopped_in(it.name())));
+        let stopped = all.iter().filter_map(|one| one.possibly_failed_in(&networks));
         let inspections = stopped.take(INSPECTED_MAX).map(async |name| {
             let found: Container = self.read_engine(&format!("/containers/{name}/json")).await?;
             found.failed_restart()?.names_port_in_use().then(|| compose::port_in_use(name))
