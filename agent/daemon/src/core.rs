@@ -14,6 +14,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
+use weft_api::access::PortMapping;
 use weft_api::{Definition, NetworkId, NodeId, Space, Write};
 use weft_collections::SortedMap;
 use weft_networkdb::{ClaimId, MemberEvent, StreamId, StreamInput, TableEvent, WatchId};
@@ -171,6 +172,9 @@ pub struct Core {
     rejoin_seeds: Vec<SocketAddr>,
     /// The `Node` was replaced, and only a restart of the agent restores its endpoints.
     pub(crate) needs_restart: bool,
+    /// The published ports in the state file, before any peer's records have arrived. `None` if the
+    /// agent started outside a cluster.
+    pub(crate) restored_ports: Option<Vec<PortMapping>>,
     leaving: Option<oneshot::Sender<Result<(), cluster::MembershipError>>>,
     counters: BTreeMap<String, u64>,
     alarms: BTreeMap<String, u64>,
@@ -256,6 +260,7 @@ impl Core {
             other_seeds: Vec::new(),
             rejoin_seeds: Vec::new(),
             needs_restart: false,
+            restored_ports: None,
             leaving: None,
             counters: BTreeMap::new(),
             alarms: BTreeMap::new(),

@@ -293,7 +293,7 @@ impl Controller {
         }));
         let sync = Arc::new(cloned!(self => AccessSync {
             core, settings, own_ports, overlay, engine, access_changes;
-            state: Default::default()
+            state: Default::default(), new_ports: Default::default()
         }));
         let access = Arc::new(cloned!(self => HostAccess {
             core, settings, journal, engine, definitions, services;

@@ -12,7 +12,7 @@ use weft_api::{Space, Write};
 use weft_ipam::ClusterPools;
 use weft_networkdb::{JoinRefusal, Key, KeyRing, MemberState, NetworkDb, RolledBackBy};
 use weft_node::policies::waiting::end_after_rollback;
-use weft_node::{Effect, Node, NodeConfig, release};
+use weft_node::{Effect, Node, NodeConfig, access, release};
 
 use super::{Core, CoreEvent, Settings, mesh, quorum};
 use crate::core::gossip::noise::Secrets;
@@ -143,6 +143,8 @@ impl Core {
         if was_unsupported && let Err(error) = end_after_rollback(&mut node, now) {
             tracing::warn!(%error, "cannot update the waiting policies and exposures");
         }
+        let published = access::published(&node).into_values();
+        self.restored_ports = Some(published.flat_map(|it| it.publication.ports).collect());
         self.run_node(node, identity, now)
     }
 

@@ -5,6 +5,7 @@
 
 mod host_servers;
 mod labels;
+mod new_ports;
 mod own_ports;
 mod port_ranges;
 mod sync;
@@ -225,7 +226,9 @@ impl HostAccess {
     pub(crate) async fn check_own(&self, ranges: Vec<PortRange>) -> Answer<()> {
         let ports = PortRange::expand(&ranges);
         ports.iter().try_for_each(|port| self.sync.own_ports.check(port))?;
-        self.sync.overlay.check_access(ports).await
+        self.sync.overlay.check_access(ports.clone()).await?;
+        self.sync.note_check(&ports);
+        Ok(())
     }
 
     /// Checks that every live node can load the eBPF programs that route replies, and can open

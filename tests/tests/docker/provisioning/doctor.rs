@@ -1,6 +1,6 @@
 //! Doctor's warnings about split databases, and about containers that cannot start.
 
-use weft_tests::testbed::{Docker, IMAGE, eventually};
+use weft_tests::testbed::{Docker, Host, IMAGE, eventually};
 
 use super::{cli, id, weft};
 
@@ -71,6 +71,30 @@ mod tier_long {
         let starts = async || (cli(engine, "start proxy").code == 0).then_some(());
         eventually("the proxy starts", starts).await;
         host.finds_well("stopped container").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_proxy_keeps_the_port_that_a_label_published_while_its_host_was_down() {
+        let mut docker = Docker::cluster(2).await;
+        weft(&docker.testbed.hosts[0], "network create shop --docker").done();
+        let flags = ["--network=shop", "--name=proxy", "--restart=always", "-p", "8080:80"];
+        let proxy = docker.engines[1].run(&flags);
+        docker.power_off(1);
+        docker.engines[0].run(&["--network=shop", "--name=web", "--label=weft.publish=8080:80"]);
+        let has_record = async |host: &Host| {
+            let is_listed = async || weft(host, "service ls").stdout.find("8080");
+            eventually("the label has published the port", is_listed).await;
+        };
+        has_record(&docker.testbed.hosts[0]).await;
+
+        docker.start_agent(1).await;
+        has_record(&docker.testbed.hosts[1]).await;
+        docker.engines[1].start(&[]);
+        docker.engines[1].answers().await;
+        assert!(proxy.runs(), "{}", proxy.inspect()["State"]);
+        let reports_port = async || weft(&docker.testbed.hosts[1], "doctor").stdout.find("8080");
+        eventually("doctor names the port that the label has lost", reports_port).await;
+        assert!(proxy.runs());
     }
 
     #[tokio::test(flavor = "multi_thread")]

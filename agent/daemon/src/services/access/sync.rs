@@ -9,7 +9,8 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};
 use weft_agent_client::backoff::Backoff;
 use weft_agent_client::error::AgentError;
-use weft_agent_docker::engine::Containers;
+use weft_agent_docker::engine::{Containers, Status};
+use weft_api::access::PortMapping;
 use weft_api::{EndpointId, Mac, NetworkId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::routing::reply_routes::{self, ReplyRoutes};
@@ -19,11 +20,13 @@ use weft_planner::access::Access;
 
 use super::OwnPorts;
 use super::host_servers::has_server;
+use super::new_ports::NewPorts;
 use crate::control::Answer;
 use crate::core::catalog::CatalogHandle;
 use crate::core::{Core, CoreHandle};
 use crate::drivers::overlay_driver::OverlayDriver;
 use crate::engine::EngineState;
+use crate::runtime::locks::locked;
 use crate::runtime::settings::Settings;
 
 /// The first retry delay while the engine is still setting up an interface.
@@ -53,6 +56,7 @@ pub(crate) struct AccessSync {
     pub(crate) access_changes: watch::Sender<()>,
     /// The state of the last update. The lock is held during an update, so updates run in order.
     pub(crate) state: Mutex<State>,
+    pub(crate) new_ports: std::sync::Mutex<NewPorts>,
 }
 
 #[derive(Debug, Default)]
@@ -73,6 +77,12 @@ impl State {
     fn due(&self) -> Option<Instant> {
         let poll = self.source.as_ref().map(|(_, at)| *at + POLL_INTERVAL);
         self.replacements.values().copied().chain(poll).min()
+    }
+
+    fn open_ports(&self) -> Vec<PortMapping> {
+        let networks = self.applied.iter().flat_map(|applied| applied.networks.values());
+        let services = networks.flat_map(|network| network.published.values());
+        services.flat_map(|service| &service.publication.ports).copied().collect()
     }
 
     /// Marks the published services that have recently lost a backend.
@@ -99,6 +109,45 @@ impl AccessSync {
     pub(super) fn address_behind_nat(&self) -> Option<IpAddr> {
         let settings = &self.settings;
         Some(settings.local_address).filter(|local| *local != settings.advertise.ip())
+    }
+
+    /// Records that this host has found ports to be free.
+    pub(super) fn note_check(&self, ports: &[PortMapping]) {
+        locked(&self.new_ports).handle_check(ports, self.engine_runs());
+    }
+
+    fn engine_runs(&self) -> bool {
+        self.engine.0.borrow().status == Status::Running
+    }
+
+    /// Removes the ports of labels that must stay closed while this host starts.
+    async fn omit_waiting_ports(&self, desired: &mut Access, state: &State) -> Answer<()> {
+        let restored = match state.applied {
+            None => self.core.with_core(|core, _| core.restored_ports.take()).await?,
+            Some(_) => None,
+        };
+        let is_waiting = {
+            let (mut new_ports, now) = (locked(&self.new_ports), Instant::now());
+            if let Some(restored) = restored {
+                new_ports.begin_wait(&restored, now);
+            }
+            new_ports.update(self.engine_runs(), &|| state.open_ports(), now);
+            new_ports.has_wait()
+        };
+        if !is_waiting {
+            return Ok(());
+        }
+        let records = self.core.with_core(|core, _| core.node().map(access::published)).await?;
+        let new_ports = locked(&self.new_ports);
+        for (id, network) in &mut desired.networks {
+            for (key, service) in &mut network.published {
+                let record = records.as_ref().and_then(|all| all.get(&(*id, key.clone())));
+                if record.is_none_or(|record| record.labels_of.is_some()) {
+                    service.publication.ports.retain(|port| !new_ports.is_waiting(port));
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Runs until the agent stops, which leaves the kernel state as it is.
@@ -207,6 +256,7 @@ impl AccessSync {
         for service in desired.networks.values_mut().flat_map(|it| it.published.values_mut()) {
             service.publication.ports.retain(|port| self.own_ports.check(port).is_ok());
         }
+        self.omit_waiting_ports(&mut desired, &state).await?;
         state.mark_replacements(&mut desired, Instant::now());
         let mut outcome = Ok(());
         if state.applied.as_deref() != Some(&desired) {
