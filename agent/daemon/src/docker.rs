@@ -202,7 +202,20 @@ impl Plugin {
         let is_global = scope == Scope::Global;
         let state = Arc::new(State { is_global, ..State::default() });
         let engine = Arc::new(EngineApi::new(&config.engine, trust));
-        let recovery = Arc::new(cloned!(Recovery { engine, journal, state, name }));
+        let multicast = Arc::new(MulticastRoutes::new(core.clone()));
+        let endpoints = Arc::new(cloned!(EndpointDriver {
+            multicast,
+            tasks,
+            dns,
+            definitions,
+            holds,
+            engine_endpoints,
+            engine,
+            engine_state,
+            state
+        }));
+        let recovery =
+            Arc::new(cloned!(Recovery { core, endpoints, engine, journal, state, name }));
         let swarm = if is_global { name } else { SWARM_PLUGIN }.to_owned();
         let provisioner = Arc::new(cloned!(Provisioner {
             core, journal, definitions, routing, holds, engine, recovery;
@@ -222,18 +235,6 @@ impl Plugin {
         let pools = Arc::new(cloned!(Pools {
             core, definitions, addresses, routing, networks, holds, deletions, state;
             unused_s_max
-        }));
-        let multicast = Arc::new(MulticastRoutes::new(core.clone()));
-        let endpoints = Arc::new(cloned!(EndpointDriver {
-            multicast,
-            tasks,
-            dns,
-            definitions,
-            holds,
-            engine_endpoints,
-            engine,
-            engine_state,
-            state
         }));
         let reconciler = Arc::new(cloned!(Reconciler {
             core,

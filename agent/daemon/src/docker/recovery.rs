@@ -20,9 +20,13 @@ use weft_agent_client::docker_names::SWARM_PLUGIN;
 use weft_agent_client::engine::start_error::StartError;
 use weft_agent_client::engine::{Engine, EngineError};
 use weft_agent_client::views::{Severity, Topic};
+use weft_agent_docker::orphans::Orphans;
 use weft_collections::SortedMap;
+use weft_node::endpoints::Endpoint;
 
 use super::State;
+use super::endpoints::EndpointDriver;
+use crate::core::CoreHandle;
 use crate::engine::EngineApi;
 use crate::runtime::journal::Journal;
 
@@ -31,6 +35,8 @@ const TASK_LABEL: &str = "com.docker.swarm.task.id";
 const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(8));
 /// A socket proxy may refuse the requests for ever.
 const ATTEMPTS_MAX: usize = 3;
+/// How long the containers wait for the sync that the deletion of an endpoint needs.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -82,6 +88,8 @@ impl Container {
 
 #[derive(Debug)]
 pub(super) struct Recovery {
+    pub(super) core: CoreHandle,
+    pub(super) endpoints: Arc<EndpointDriver>,
     pub(super) engine: Arc<EngineApi>,
     pub(super) journal: Journal,
     pub(super) state: Arc<State>,
@@ -125,7 +133,14 @@ impl Recovery {
     async fn start_in_order(&self, engine: &Engine, mut failed: Vec<Container>) {
         let mut due: Vec<_> =
             failed.extract_if(.., |one| one.state.error.names_driver(&self.name)).collect();
+        if due.is_empty() {
+            return;
+        }
+        let mut stale = self.stale_endpoints().await;
         while let Some(container) = due.pop() {
+            // The other containers' addresses stay reserved, so that this one cannot get them.
+            let is_own = |endpoint: &mut Endpoint| endpoint.called() == container.name();
+            self.delete(stale.extract_if(.., is_own).collect()).await;
             let path = format!("/containers/{}/start", segment(&container.id));
             let (severity, text) = match engine.post(&path).await {
                 Ok(()) => {
@@ -139,6 +154,28 @@ impl Recovery {
             let subject = format!("container {}", container.name());
             tracing::info!("{subject} {text}");
             self.journal.record((severity, Topic::Endpoint), None, &subject, &text);
+        }
+        self.delete(stale).await;
+    }
+
+    /// Lists the endpoints that an engine without Weft's driver could not delete at its start. The
+    /// list is empty if the tables are not synced in time, and the endpoints then expire later.
+    async fn stale_endpoints(&self) -> Vec<Endpoint> {
+        if self.core.wait_until(SYNC_TIMEOUT, |node, _| node.db().is_ready()).await != Ok(true) {
+            return Vec::new();
+        }
+        let stale = self.core.with_endpoints(|all| {
+            Vec::from_iter(all.all().filter(|it| it.stale && it.engine.is_some()).cloned())
+        });
+        stale.await.unwrap_or_default()
+    }
+
+    async fn delete(&self, endpoints: Vec<Endpoint>) {
+        for endpoint in endpoints {
+            let deleted = self.endpoints.delete_unjoined(&endpoint, Orphans::is_past_joining).await;
+            if let Err(error) = deleted {
+                tracing::warn!(%error, "cannot delete a stale endpoint; will retry");
+            }
         }
     }
 }

@@ -200,6 +200,30 @@ mod tier_long {
         client.reaches(2).await;
     }
 
+    #[tokio::test(flavor = "multi_thread")]
+    async fn local_containers_on_a_swarm_host_keep_their_addresses_after_a_power_loss() {
+        let mut docker = Docker::without_weft(2).await;
+        docker.join_swarm(1, Role::Worker);
+        set_up(&mut docker).await;
+        docker.engines[1].create_network("local", &[]);
+        let run = |name| docker.engines[1].run(&[name, "--network=local", "--restart=always"]);
+        let containers = ["--name=db", "--name=cache", "--name=web"].map(run);
+        let addresses = || containers.each_ref().map(|container| container.addresses("local"));
+        let before = addresses();
+        let is_named = async || docker.testbed.hosts[1].weft(&["ps"]).stdout.find("web");
+        eventually("the agent knows the containers' names", is_named).await;
+
+        docker.power_off(1);
+        docker.start_packaged_agent(1).await;
+        docker.engines[1].start(&[]);
+        docker.engines[1].answers().await;
+        let all_run = async || containers.iter().all(|it| it.runs()).then_some(());
+        eventually("the containers run", all_run).await;
+        assert_eq!(addresses(), before);
+        let listed = docker.testbed.hosts[1].weft(&["endpoint", "ls"]).stdout;
+        assert!(!listed.contains("stale"), "{listed}");
+    }
+
     async fn migrate_full_plugin(release: Release, nodes: usize) {
         let mut docker = Docker::without_weft(nodes).await;
         (1..nodes).for_each(|host| docker.join_swarm(host, Role::Worker));
