@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::time::timeout;
+use weft_agent_client::error::AgentError;
 use weft_agent_docker::engine::{Part, Snapshot, Status};
 use weft_api::{Space, Write};
 use weft_datapath::firewall::swarm_gossip::{is_private, set_rejected};
@@ -32,9 +33,9 @@ pub(crate) struct SwarmGossipGuard {
 }
 
 impl SwarmGossipGuard {
+    /// Fails if the kernel refuses the rules. The supervisor retries, and doctor shows the error.
     pub(crate) async fn maintain(self) -> Answer<()> {
         let mut is_rejected = !self.core.records(KEY).await?.is_empty();
-        let mut last_error = None;
         loop {
             let is_mesh_node = self.core.with_core(|core, _| is_mesh(core)).await?;
             let snapshot = self.engine.subscribe().borrow().clone();
@@ -49,15 +50,13 @@ impl SwarmGossipGuard {
             }
             if is_rejected {
                 let applied = async { set_rejected(&Namespace::current()?, wanted).await }.await;
-                let error = applied.err().map(|error| error.to_string());
-                if let Some(error) = error.as_ref().filter(|_| error != last_error) {
-                    tracing::warn!(%error, "cannot update the rules for Docker's gossip; retrying");
-                }
-                if !wanted && error.is_none() {
+                applied.map_err(|error| {
+                    AgentError::internal(format!("cannot update the rules for port 7946: {error}"))
+                })?;
+                if !wanted {
                     self.store(false).await?;
                     is_rejected = false;
                 }
-                last_error = error;
             }
             let has_changed = move |core: &Core| is_mesh(core) != is_mesh_node;
             tokio::select! {
