@@ -29,6 +29,8 @@ const IDLE_CHECKS_MAX: u32 = 7;
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the new resolver waits for another new resolver to finish its handover.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often the new resolver requests the records, if the old one closes the connection early.
+const SNAPSHOT_ATTEMPTS_MAX: usize = 3;
 /// The byte that the new resolver sends to let the old resolver exit.
 const END: u8 = b'\n';
 
@@ -131,7 +133,7 @@ impl Takeover {
         if let Some(mut predecessor) = predecessor
             && predecessor.write_all(&[END]).await.is_ok()
         {
-            // The old resolver sends its records again before it reads `END`.
+            // Release 0.5.0 sends all of its records again before it reads `END`.
             tokio::spawn(async move { copy(&mut predecessor, &mut sink()).await });
         }
         Ok(())
@@ -141,18 +143,41 @@ impl Takeover {
 /// Fetches all of the old resolver's records. Kills an old resolver that is stuck, which would
 /// keep its sockets, and serve outdated records if it resumed.
 async fn fetch_snapshot(socket: &Path, shared: &Shared) -> Predecessor {
-    let Ok(stream) = UnixStream::connect(socket).await else { return Predecessor::Absent };
-    let mut lines = BufReader::new(stream).lines();
-    let mut is_incomplete = false;
+    let mut attempts = 0;
+    // The old resolver closes the connection if it exits, but also if this process was paused.
+    while let Ok(stream) = UnixStream::connect(socket).await {
+        attempts += 1;
+        let mut stream = BufReader::new(stream);
+        match read_snapshot(&mut stream, shared).await {
+            Transfer::Complete => return Predecessor::Serving,
+            Transfer::Closed if attempts < SNAPSHOT_ATTEMPTS_MAX => {}
+            Transfer::Closed | Transfer::Stalled => {
+                kill_peer(stream.get_ref());
+                return Predecessor::Stuck;
+            }
+        }
+    }
+    Predecessor::Absent
+}
+
+/// How a transfer of the old resolver's records has ended.
+enum Transfer {
+    Complete,
+    Closed,
+    Stalled,
+}
+
+async fn read_snapshot(stream: &mut BufReader<UnixStream>, shared: &Shared) -> Transfer {
+    let (mut lines, mut is_incomplete) = (stream.lines(), false);
     while let Ok(line) = timeout(SNAPSHOT_TIMEOUT, lines.next_line()).await {
-        let Ok(Some(line)) = line else { return Predecessor::Absent };
+        let Ok(Some(line)) = line else { return Transfer::Closed };
         match serde_json::from_str(&line) {
             Ok(Update::Incomplete) => is_incomplete = true,
             Ok(Update::SyncEnd) => {
                 if !is_incomplete {
                     shared.apply_update(Update::SyncEnd);
                 }
-                return Predecessor::Serving;
+                return Transfer::Complete;
             }
             Ok(update) => drop(shared.write().apply(update)),
             // Ignore an update that cannot be parsed. The old resolver may be from another Weft
@@ -160,8 +185,7 @@ async fn fetch_snapshot(socket: &Path, shared: &Shared) -> Predecessor {
             Err(_) => {}
         }
     }
-    kill_peer(lines.get_ref().get_ref());
-    Predecessor::Stuck
+    Transfer::Stalled
 }
 
 fn kill_peer(stream: &UnixStream) {
@@ -208,5 +232,34 @@ async fn hand_over(mut stream: UnixStream, shared: &Shared) -> bool {
     let updates: Vec<Update> = shared.read().snapshot().chain([Update::SyncEnd]).collect();
     let lines = updates.iter().filter_map(|update| serde_json::to_string(update).ok());
     let text: String = lines.flat_map(|line| [line, "\n".to_owned()]).collect();
-    stream.write_all(text.as_bytes()).await.is_ok() && stream.read_u8().await.ok() == Some(END)
+    let (mut reader, mut writer) = stream.split();
+    let mut end = std::pin::pin!(async { reader.read_u8().await.ok() == Some(END) });
+    // On its second connection, the new resolver sends `END` before it reads anything.
+    tokio::select! {
+        is_end = &mut end => is_end,
+        _ = writer.write_all(text.as_bytes()) => end.await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_interrupted_transfer_is_repeated() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("dns.sock");
+        let (old, new) = (Shared::default(), Shared::default());
+        let listener = HandoverListener::listen(&socket).unwrap();
+        let serve = async {
+            drop(listener.0.accept().await);
+            listener.wait_for_successor(&old).await;
+        };
+        let replace = async {
+            let (takeover, _listener) = take_over(&socket, &new).await.unwrap();
+            assert!(matches!(takeover.predecessor, Predecessor::Serving));
+            takeover.finish().await.unwrap();
+        };
+        tokio::join!(serve, replace);
+    }
 }
