@@ -221,6 +221,10 @@ fn version(policies: &PolicySet<'_>) -> u32 {
         if *interfaces == Interfaces::All {
             hash.update(b"all");
         }
+        // Release 0.5.0 derived other class ids for `same`, so its table needs another version.
+        if policy.allow.iter().any(|rule| rule.same().is_some()) {
+            hash.update(b"sha-256");
+        }
     }
     (hash.digest() >> 32) as u32
 }

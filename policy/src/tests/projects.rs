@@ -25,6 +25,13 @@ fn same_needs_an_equal_trusted_label_at_both_ends() {
     assert_eq!(Vec::from_iter(allowed), [(2, 9), (3, 7), (7, 3), (9, 2)]);
 }
 
+/// Within one version, the data path replaces classes one at a time, and would deny packets.
+#[test]
+fn a_table_with_same_does_not_share_its_version_with_release_0_5() {
+    let released = (xxhash_rust::xxh3::xxh3_64(&same_env().to_json()) >> 32) as u32;
+    assert_ne!(Table::compile(&[&same_env()], &topology()).unwrap().version, released);
+}
+
 fn tcp(number: u16) -> Port {
     Port { protocol: Protocol::TCP, number }
 }
