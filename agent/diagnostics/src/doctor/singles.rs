@@ -171,6 +171,12 @@ impl Service<'_> {
             format!(
                 "to give each project its own names, run `weft network names {network} project`"
             )
+        } else if serving.is_empty() {
+            format!(
+                "start the service's container on `{owner}`; or if `{container}` on `{host}` has \
+                 your data, run {}",
+                self.move_command(&host)
+            )
         } else {
             format!(
                 "on `{host}`, run `docker rm --force {container}`; or if that container has your \
