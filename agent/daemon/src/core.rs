@@ -172,8 +172,8 @@ pub struct Core {
     rejoin_seeds: Vec<SocketAddr>,
     /// The `Node` was replaced, and only a restart of the agent restores its endpoints.
     pub(crate) needs_restart: bool,
-    /// The published ports in the state file, before any peer's records have arrived. `None` if the
-    /// agent started outside a cluster.
+    /// This host's published ports in the state file, before any peer's records have arrived.
+    /// `None` if the agent started outside a cluster.
     pub(crate) restored_ports: Option<Vec<PortMapping>>,
     leaving: Option<oneshot::Sender<Result<(), cluster::MembershipError>>>,
     counters: BTreeMap<String, u64>,

@@ -111,6 +111,16 @@ pub fn closed(node: &Node, key: &(NetworkId, String), record: &Published) -> Vec
     ports.filter(|port| lost.iter().any(|one| one.overlaps(port))).collect()
 }
 
+/// Lists the published ports that this node has not lost.
+pub fn remaining(node: &Node) -> Vec<PortMapping> {
+    let mut all = Vec::new();
+    for (key, record) in published(node) {
+        let lost = closed(node, &key, &record);
+        all.extend(record.publication.ports.into_iter().filter(|port| !lost.contains(port)));
+    }
+    all
+}
+
 /// Records the ports of labels that this host's programs use, and deletes the records that a
 /// redeployment has ended.
 ///

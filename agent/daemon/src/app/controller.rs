@@ -275,6 +275,7 @@ impl Controller {
         let doctor = Arc::new(cloned!(self => Doctor {
             core, settings, overlay, dns, engine, definitions, uplink, wireguard, cluster, networks,
             services, failures, own_ports;
+            new_ports: Default::default(),
             docker: docker.clone(), peers: peers.clone(), prober: prober.clone(),
             monitor: monitor.clone(), surveys: surveys.clone(), outcomes: outcomes.clone(),
             host_paths: Arc::new(HostPaths::new(engine.clone(), self.accept_firewall_blocks)),
@@ -293,7 +294,7 @@ impl Controller {
         }));
         let sync = Arc::new(cloned!(self => AccessSync {
             core, settings, own_ports, overlay, engine, access_changes;
-            state: Default::default(), new_ports: Default::default()
+            state: Default::default(), new_ports: doctor.new_ports.clone()
         }));
         let access = Arc::new(cloned!(self => HostAccess {
             core, settings, journal, engine, definitions, services;

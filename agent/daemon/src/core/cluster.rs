@@ -143,8 +143,7 @@ impl Core {
         if was_unsupported && let Err(error) = end_after_rollback(&mut node, now) {
             tracing::warn!(%error, "cannot update the waiting policies and exposures");
         }
-        let published = access::published(&node).into_values();
-        self.restored_ports = Some(published.flat_map(|it| it.publication.ports).collect());
+        self.restored_ports = Some(access::lost_ports::remaining(&node));
         self.run_node(node, identity, now)
     }
 

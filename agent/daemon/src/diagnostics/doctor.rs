@@ -57,9 +57,10 @@ use crate::host::{Uplink, WireGuard};
 use crate::networks::Networks;
 use crate::peer_calls::{PeerCalls, Timeouts};
 use crate::policies::Surveys;
+use crate::runtime::locks::locked;
 use crate::runtime::settings::Settings;
 use crate::runtime::supervisor::TaskFailures;
-use crate::services::access::OwnPorts;
+use crate::services::access::{NewPorts, OwnPorts};
 use crate::services::discovery::{Services, monitored, without_pending_tasks};
 
 pub(super) use self::engine::ENGINE_TIMEOUT;
@@ -76,6 +77,7 @@ pub(crate) struct Doctor {
     pub(crate) core: CoreHandle,
     pub(crate) settings: Arc<Settings>,
     pub(crate) own_ports: OwnPorts,
+    pub(crate) new_ports: Arc<Mutex<NewPorts>>,
     pub(crate) overlay: OverlayDriver,
     pub(crate) dns: Arc<DnsState>,
     pub(crate) engine: EngineState,
@@ -385,8 +387,8 @@ impl Doctor {
         let (is_used, refused) = state.await?;
         let refused = refused.map(|name| format!("the devices of `{name}` cannot be created"));
         status.error = status.error.or(refused);
-        let own_ports = self.own_ports;
-        let closed = self.core.with_node(move |node, _| closed_ports(node, own_ports)).await?;
+        let (own, new) = (self.own_ports, locked(&self.new_ports).clone());
+        let closed = self.core.with_node(move |node, _| closed_ports(node, own, &new)).await?;
         Ok([doctor::access::checks(&status, is_used && closed.is_empty()), closed].concat())
     }
 }
@@ -509,7 +511,7 @@ fn host_name(node: &Node, address: IpAddr) -> String {
 }
 
 /// Reports the published ports that this node does not try to open.
-fn closed_ports(node: &Node, own_ports: OwnPorts) -> Vec<Finding> {
+fn closed_ports(node: &Node, own_ports: OwnPorts, new_ports: &NewPorts) -> Vec<Finding> {
     let mut checks = Vec::new();
     for (key, published) in access::published(node) {
         let Some(network) = node.db().definition(key.0) else { continue };
@@ -523,6 +525,10 @@ fn closed_ports(node: &Node, own_ports: OwnPorts) -> Vec<Finding> {
                         "find that program with `ss -lntup`, stop it, and redeploy `{}`",
                         access::service_of(&key.1)
                     ),
+                ),
+                Ok(()) if published.labels_of.is_some() && new_ports.is_withheld(port) => (
+                    "it was published while this host or its engine was down".to_owned(),
+                    "wait up to a minute; the host's own programs start first".to_owned(),
                 ),
                 Ok(()) => continue,
             };

@@ -36,6 +36,7 @@ use crate::runtime::settings::Settings;
 use crate::services::discovery::Services;
 
 pub(crate) use labels::follow_labels;
+pub(crate) use new_ports::NewPorts;
 pub(crate) use own_ports::OwnPorts;
 pub(crate) use sync::AccessSync;
 

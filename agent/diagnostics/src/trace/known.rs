@@ -210,7 +210,7 @@ pub fn backend_hint(
             format!("run `weft ping {host}`, because the host has not answered recent probes")
         }
         BackendState::Standby => {
-            format!("remove `{name}` on `{host}`, or use `weft service move` if it has your data")
+            format!("if `{name}` on `{host}` has your data, use `weft service move`; or remove it")
         }
         BackendState::DockerUnhealthy => BackendView::inspect_hint(name, host),
         BackendState::PortCheckFailed => {

@@ -1,6 +1,6 @@
 //! Doctor's warnings about split databases, and about containers that cannot start.
 
-use weft_tests::testbed::{Docker, Host, IMAGE, eventually};
+use weft_tests::testbed::{Docker, IMAGE, eventually};
 
 use super::{cli, id, weft};
 
@@ -81,20 +81,27 @@ mod tier_long {
         let proxy = docker.engines[1].run(&flags);
         docker.power_off(1);
         docker.engines[0].run(&["--network=shop", "--name=web", "--label=weft.publish=8080:80"]);
-        let has_record = async |host: &Host| {
-            let is_listed = async || weft(host, "service ls").stdout.find("8080");
-            eventually("the label has published the port", is_listed).await;
-        };
-        has_record(&docker.testbed.hosts[0]).await;
+        let is_published =
+            async || weft(&docker.testbed.hosts[0], "service ls").stdout.find("8080");
+        eventually("the label has published the port", is_published).await;
 
         docker.start_agent(1).await;
-        has_record(&docker.testbed.hosts[1]).await;
+        docker.testbed.hosts[1]
+            .finds("host-access", "while this host or its engine was down")
+            .await;
         docker.engines[1].start(&[]);
         docker.engines[1].answers().await;
         assert!(proxy.runs(), "{}", proxy.inspect()["State"]);
-        let reports_port = async || weft(&docker.testbed.hosts[1], "doctor").stdout.find("8080");
-        eventually("doctor names the port that the label has lost", reports_port).await;
-        assert!(proxy.runs());
+        docker.testbed.hosts[1].finds("host-access", "another program had it first").await;
+
+        // A redeployment makes the label try again.
+        docker.power_off(1);
+        cli(&docker.engines[0], "restart -t0 web").done();
+        docker.start_agent(1).await;
+        docker.testbed.hosts[1].finds("host-access", "`8080:80` is closed here").await;
+        docker.engines[1].start(&[]);
+        docker.engines[1].answers().await;
+        assert!(proxy.runs(), "{}", proxy.inspect()["State"]);
     }
 
     #[tokio::test(flavor = "multi_thread")]

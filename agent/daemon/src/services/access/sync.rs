@@ -56,7 +56,7 @@ pub(crate) struct AccessSync {
     pub(crate) access_changes: watch::Sender<()>,
     /// The state of the last update. The lock is held during an update, so updates run in order.
     pub(crate) state: Mutex<State>,
-    pub(crate) new_ports: std::sync::Mutex<NewPorts>,
+    pub(crate) new_ports: Arc<std::sync::Mutex<NewPorts>>,
 }
 
 #[derive(Debug, Default)]
@@ -70,13 +70,15 @@ pub(crate) struct State {
     requested: Option<(BTreeSet<NetworkId>, Instant)>,
     /// When `REPLACEMENT_PERIOD` ends for each published service.
     replacements: SortedMap<(NetworkId, String), Instant>,
+    /// When the labels' new ports stop waiting.
+    wait_end: Option<Instant>,
 }
 
 impl State {
     /// Returns when the state must be derived again, even without a change.
     fn due(&self) -> Option<Instant> {
         let poll = self.source.as_ref().map(|(_, at)| *at + POLL_INTERVAL);
-        self.replacements.values().copied().chain(poll).min()
+        self.replacements.values().copied().chain(poll).chain(self.wait_end).min()
     }
 
     fn open_ports(&self) -> Vec<PortMapping> {
@@ -121,29 +123,29 @@ impl AccessSync {
     }
 
     /// Removes the ports of labels that must stay closed while this host starts.
-    async fn omit_waiting_ports(&self, desired: &mut Access, state: &State) -> Answer<()> {
+    async fn omit_waiting_ports(&self, desired: &mut Access, state: &mut State) -> Answer<()> {
         let restored = match state.applied {
             None => self.core.with_core(|core, _| core.restored_ports.take()).await?,
             Some(_) => None,
         };
-        let is_waiting = {
+        state.wait_end = {
             let (mut new_ports, now) = (locked(&self.new_ports), Instant::now());
             if let Some(restored) = restored {
                 new_ports.begin_wait(&restored, now);
             }
             new_ports.update(self.engine_runs(), &|| state.open_ports(), now);
-            new_ports.has_wait()
+            new_ports.deadline()
         };
-        if !is_waiting {
+        if state.wait_end.is_none() {
             return Ok(());
         }
         let records = self.core.with_core(|core, _| core.node().map(access::published)).await?;
-        let new_ports = locked(&self.new_ports);
+        let mut new_ports = locked(&self.new_ports);
         for (id, network) in &mut desired.networks {
             for (key, service) in &mut network.published {
                 let record = records.as_ref().and_then(|all| all.get(&(*id, key.clone())));
                 if record.is_none_or(|record| record.labels_of.is_some()) {
-                    service.publication.ports.retain(|port| !new_ports.is_waiting(port));
+                    service.publication.ports.retain(|port| new_ports.admit(port));
                 }
             }
         }
@@ -256,7 +258,7 @@ impl AccessSync {
         for service in desired.networks.values_mut().flat_map(|it| it.published.values_mut()) {
             service.publication.ports.retain(|port| self.own_ports.check(port).is_ok());
         }
-        self.omit_waiting_ports(&mut desired, &state).await?;
+        self.omit_waiting_ports(&mut desired, &mut state).await?;
         state.mark_replacements(&mut desired, Instant::now());
         let mut outcome = Ok(());
         if state.applied.as_deref() != Some(&desired) {
