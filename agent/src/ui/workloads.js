@@ -128,6 +128,7 @@ const backends = (service) => [...service.containers, ...(service.unhealthy ?? [
 const FAULTS = new Map([
   ["engine_unresponsive", "unchecked"],
   ["agent_silent", "unchecked"],
+  ["restarted", "unchecked"],
   ["stopping", "stopping"],
   ["paused", "paused"],
   ["swarm_node_down", "node_down"],

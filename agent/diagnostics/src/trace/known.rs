@@ -204,6 +204,7 @@ pub fn backend_hint(
             format!("check Docker on `{host}`")
         }
         BackendState::AgentSilent => agent_hint(host),
+        BackendState::Restarted => format!("run `docker logs {name}` on `{host}`"),
         BackendState::Stopping => "wait until the container has stopped".to_owned(),
         BackendState::Paused => format!("run `docker unpause {name}` on `{host}`"),
         BackendState::Unreachable | BackendState::Offline => {

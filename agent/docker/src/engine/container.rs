@@ -54,6 +54,8 @@ pub struct Inspection {
     pub(super) host_config: HostConfig,
     #[serde(default)]
     pub(super) state: State,
+    #[serde(default)]
+    restart_count: u64,
     pub(super) network_settings: NetworkSettings,
     pub(super) mounts: Option<Vec<Mount>>,
 }
@@ -339,6 +341,7 @@ fn places_of(container: Inspection) -> Vec<ContainerNetwork> {
             is_unhealthy,
             is_paused,
             is_starting,
+            has_restarted: container.restart_count > 0,
             service: service.clone(),
             service_id: service_id.clone(),
         }

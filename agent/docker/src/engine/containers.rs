@@ -53,6 +53,8 @@ pub struct ContainerNetwork {
     pub is_paused: bool,
     /// The container has a health check that has not succeeded yet.
     pub is_starting: bool,
+    /// The container's restart policy has restarted it since its last start by a user.
+    pub has_restarted: bool,
     /// The Swarm service, if the container is a task.
     pub service: Option<String>,
     /// The Swarm's id of that service.
@@ -293,7 +295,8 @@ impl Containers {
         if place.is_unhealthy {
             return Some(if place.is_paused { Fault::Paused } else { Fault::DockerUnhealthy });
         }
-        self.is_stopping(endpoint).then_some(Fault::Stopping)
+        let restarted = (place.has_restarted && place.is_starting).then_some(Fault::Restarted);
+        self.is_stopping(endpoint).then_some(Fault::Stopping).or(restarted)
     }
 
     /// Whether the engine has reported this endpoint.

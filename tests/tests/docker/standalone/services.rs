@@ -27,6 +27,40 @@ mod tier_long {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn a_crashed_backend_gets_clients_again_once_it_is_healthy_or_the_last_one() {
+        let docker = Docker::cluster(1).await;
+        let (host, engine) = (&docker.testbed.hosts[0], &docker.engines[0]);
+        engine.create_network(NETWORK, &[]);
+        let flags = [
+            "--network=blue",
+            "--network-alias=web",
+            "--restart=always",
+            "--health-cmd=test -e /ready",
+            "--health-interval=1s",
+            "--health-start-period=1h",
+        ];
+        let program = format!("({SERVER}) & until rm /crash; do sleep 0.2; done 2>&-; exit 1");
+        let run = || engine.run_program(&flags, &["sh", "-c", &program]);
+        let (stable, crashing) = (run(), run());
+        let client = engine.run(&["--network", NETWORK]);
+        let caller = Caller::inside(client.sandbox().namespace());
+        let create = ["service", "create", SERVICE, "--network", NETWORK, "--port", "80"];
+        let address: IpAddr = host.weft(&create).line().parse().expect("an address");
+        answered_by(&caller, address, &[&stable, &crashing]).await;
+
+        crashing.exec(&["touch", "/crash"]);
+        host.finds("services", "restarted").await;
+        assert_eq!(caller.calls(address, 30).expect("responses").0, [id(&stable)].into());
+        engine.docker(&["pause", &stable.id]).done();
+        answered_by(&caller, address, &[&crashing]).await;
+        engine.docker(&["unpause", &stable.id]).done();
+        for server in [&stable, &crashing] {
+            server.exec(&["touch", "/ready"]);
+        }
+        answered_by(&caller, address, &[&stable, &crashing]).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn service_vip_reaches_all_healthy_containers_of_an_alias() {
         let mut docker = Docker::cluster(2).await;
         for engine in &docker.engines {
