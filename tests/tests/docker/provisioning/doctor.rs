@@ -98,7 +98,7 @@ mod tier_long {
         docker.power_off(1);
         cli(&docker.engines[0], "restart -t0 web").done();
         docker.start_agent(1).await;
-        docker.testbed.hosts[1].finds("host-access", "`8080:80` is closed here").await;
+        docker.testbed.hosts[1].finds("host-access", "`8080:80/tcp` is closed here").await;
         docker.engines[1].start(&[]);
         docker.engines[1].answers().await;
         assert!(proxy.runs(), "{}", proxy.inspect()["State"]);
