@@ -34,6 +34,7 @@ use crate::drivers::ipam_driver::GLOBAL_SPACE;
 use crate::drivers::overlay_driver::{DataPathStatus, OverlayDriver};
 use crate::host::WireGuard;
 use crate::networks::requests;
+use crate::peer_calls::PeerCalls;
 use crate::runtime::errors::{container_names, no_cluster, stopping};
 use crate::runtime::settings::Settings;
 
@@ -45,6 +46,7 @@ mod invitations;
 mod join_mode;
 mod keys;
 pub(crate) mod mesh;
+pub(crate) mod relay_check;
 
 use both_ways::OneWay;
 pub(crate) use forget::only_named;
@@ -189,7 +191,7 @@ impl Cluster {
         joined.map(Ok).map_err(membership_error)
     }
 
-    pub(crate) async fn leave(&self, request: LeaveRequest) -> Answer<()> {
+    pub(crate) async fn leave(&self, request: LeaveRequest, peers: &PeerCalls) -> Answer<()> {
         let names = self.core.with_endpoints(|all| container_names(all.all())).await?;
         if !names.is_empty() && !request.force {
             return Err(AgentError::forbidden(format!("this node has containers: {names}"))
@@ -202,6 +204,9 @@ impl Cluster {
                 "no peer is reachable, so data that only this node has would be lost",
             )
             .with_hint("wait for a peer (`weft members`), or run `weft leave --force`"));
+        }
+        if !request.force {
+            relay_check::check_leave(&self.core, peers).await?;
         }
         let closed =
             self.core.with_node(|node, _| (!node.endpoints().is_closed()).then(|| node.close()));

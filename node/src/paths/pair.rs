@@ -286,12 +286,20 @@ impl Pair {
             let measured = self.selected_path().and_then(|path| path.mtu.get());
             measured.map_or(route.mtu, |mtu| device.room(mtu).min(route.mtu))
         });
+        let answering = self.paths().filter(|path| path.health.answers()).count();
         PathStatus {
             selected,
             mtu,
             obstacle,
             candidates: candidates.unwrap_or_default(),
             relays: self.relays.keys().copied().collect(),
+            only_relay: match selected {
+                Selected::Relay(relay) if answering <= 1 => Some(relay),
+                Selected::Relay(_)
+                | Selected::Direct(_)
+                | Selected::Pending
+                | Selected::Unreachable => None,
+            },
         }
     }
 

@@ -17,6 +17,8 @@ pub struct PathStatus {
     pub candidates: Vec<SocketAddr>,
     /// The members that could relay for this pair.
     pub relays: Vec<NodeId>,
+    /// The relay in use, if no other path answers.
+    pub only_relay: Option<NodeId>,
 }
 
 impl PathStatus {

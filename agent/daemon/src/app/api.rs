@@ -161,7 +161,7 @@ impl<S: HandlerSource> ControlApi for S {
     }
 
     async fn leave(&self, request: LeaveRequest) -> ApiResult<()> {
-        self.run(|api| async move { api.cluster.leave(request).await }).await
+        self.run(|api| async move { api.cluster.leave(request, &api.peers).await }).await
     }
 
     async fn forget(&self, request: ForgetRequest) -> ApiResult<Vec<MemberResource>> {

@@ -90,6 +90,9 @@ pub enum Call {
     /// Lists the services of the receiver's stopped standalone containers in Weft's networks. The
     /// response is a `Vec<ExpectedService>`.
     StoppedServices,
+    /// Lists the peers that the receiver reaches only through this relay. The response is a
+    /// `Vec<String>` of their names.
+    ReachedOnlyThrough(weft_api::NodeId),
 }
 
 /// The creation or deletion of a network with `--docker`.

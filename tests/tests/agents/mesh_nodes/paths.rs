@@ -68,6 +68,7 @@ mod tier_ci {
         let trace = testbed.hosts[1].weft(&["trace", "web-a", "web-b", "--json"]);
         assert!(trace.code == 0 && trace.stdout.contains("path_relayed"), "{trace:?}");
         testbed.hosts[1].weft(&["ping", "h3"]).done();
+        testbed.hosts[0].weft(&["leave"]).fails(1, "only working relay between `h2` and `h3`");
 
         testbed.hosts[0].kill();
         other.exchanges_with(&one).await;

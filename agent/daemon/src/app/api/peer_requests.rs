@@ -12,6 +12,7 @@ use weft_api::NodeId;
 use weft_node::Node;
 
 use super::Handlers;
+use crate::cluster::relay_check::reached_only_through;
 use crate::control::Answer;
 use crate::diagnostics::local_endpoints;
 use crate::peer_calls::Handler;
@@ -40,6 +41,9 @@ impl Handler for Handlers {
             Call::TaskContainers => json(self.doctor.task_containers().await),
             Call::HasSwarmPlugin => json(Ok(self.doctor.has_swarm_plugin().await)),
             Call::StoppedServices => json(self.doctor.stopped_services().await),
+            Call::ReachedOnlyThrough(relay) => {
+                json(self.core.with_node(move |node, _| reached_only_through(node, relay)).await)
+            }
             Call::Containers(network) => json(self.listings.attached_containers(network).await),
             Call::Connections => json(self.doctor.outcomes.connections().await),
             Call::Doctor(depth) => json(self.doctor.diagnose(depth).await),
