@@ -256,6 +256,18 @@ fn an_alias_never_takes_another_projects_unique_names() {
 }
 
 #[test]
+fn a_service_named_after_an_alias_does_not_take_another_projects_unique_name() {
+    let mut resolver = Resolver::new();
+    resolver.compose(SHARED, 5, ("blog_pr", "web"), &[], &[105]);
+    resolver.service("blog_pr", "web", 105);
+    resolver.compose(SHARED, 6, ("blog", "copy"), &["pr_web"], &[106]);
+    resolver.service("blog", "pr_web", 106);
+    resolver.expect(PROXY, "blog_pr_web", &[105]);
+    resolver.stop(5, "blog_pr", "web");
+    resolver.expect(PROXY, "blog_pr_web", &[105]);
+}
+
+#[test]
 fn each_project_has_its_own_virtual_ip() {
     let mut resolver = Resolver::new();
     resolver.service("blog", "db", 102);

@@ -200,10 +200,14 @@ impl Zone {
                 (self.projects.of(network, id), kind)
             })
         });
-        let services = self.projects.services_named(network, bare, None);
-        let unique = services.into_iter().filter(|it| it.name != bare);
-        let holders = holders.chain(unique.map(|it| (it.project.as_ref(), NameKind::Service)));
-        Choice::among(&mut holders.chain(self.reserving(network, bare)))
+        let choice = Choice::among(&mut holders.chain(self.reserving(network, bare)));
+        // A label can name its service after any alias, so `a_b` and `c` precede `a` and `b_c`.
+        let mut services = self.projects.services_named(network, bare, None);
+        services.retain(|it| it.name != bare && choice.rule != crate::NameRule::ServiceName);
+        if services.is_empty() {
+            return choice;
+        }
+        Choice::among(&mut services.into_iter().map(|it| (it.project.as_ref(), NameKind::Service)))
     }
 
     /// Looks up a lower-case name. `own` is the client's project, if that project has the name.

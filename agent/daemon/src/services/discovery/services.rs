@@ -188,7 +188,13 @@ impl Services {
         } else if let [first, _, ..] = &found[..] {
             let error =
                 format!("several projects have a service `{name}` in `{}`", definition.name);
-            let hint = format!("add the project's name, as in `{}`", first.unique_name());
+            let example = match first.scope.project() {
+                Some(project) if first.unique_name().eq_ignore_ascii_case(name) => {
+                    format!("{project}/{}", first.name.name)
+                }
+                _ => first.unique_name(),
+            };
+            let hint = format!("add the project's name, as in `{example}`");
             return Err(AgentError::conflict(error).with_hint(hint));
         }
         Ok(found.first().copied().cloned())
