@@ -16,7 +16,7 @@ use crate::health::outages::{self, Evidence, Monitored};
 
 /// Like [`checks`], for services that commands have created.
 pub fn service_health(all: &[ServiceView]) -> Vec<Finding> {
-    let all = all.iter().map(|view| Monitored { view: view.clone(), follows_labels: false });
+    let all = all.iter().map(|view| Monitored { view: view.clone(), is_optional: false });
     checks(&Vec::from_iter(all))
 }
 

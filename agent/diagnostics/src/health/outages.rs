@@ -13,8 +13,9 @@ use weft_names::Project;
 pub struct Monitored {
     /// The service, without the unhealthy backends that are stopping.
     pub view: ServiceView,
-    /// Labels created the service, so it outlives the removal of its containers.
-    pub follows_labels: bool,
+    /// The removal of its containers is no outage, because labels created the service. That does
+    /// not hold for a single service whose project still runs.
+    pub is_optional: bool,
 }
 
 /// What is known about some networks. Missing evidence makes no service count as down.
@@ -38,13 +39,13 @@ pub fn find(
 ) -> Vec<ServiceOutage> {
     let mut causes = SortedMap::<(&str, String), (OutageCause, Vec<(String, String)>)>::new();
     let mut has_backends = SortedMap::new();
-    for Monitored { view, follows_labels } in services {
+    for Monitored { view, is_optional } in services {
         let Some(unhealthy) = &view.unhealthy else { continue };
         let key = (view.service.network.as_str(), view.service.name.clone());
         has_backends.insert(key.clone(), view.is_served() || !unhealthy.is_empty());
         if !view.is_served() && !unhealthy.is_empty() {
             causes.insert(key, (OutageCause::Backends, Vec::new()));
-        } else if !view.is_served() && !follows_labels {
+        } else if !view.is_served() && !is_optional {
             causes.insert(key, (OutageCause::Empty, Vec::new()));
         }
     }
@@ -173,12 +174,12 @@ mod tests {
         })
     }
 
-    fn service(follows_labels: bool, healthy: &[Value], unhealthy: &[Value]) -> Monitored {
+    fn service(is_optional: bool, healthy: &[Value], unhealthy: &[Value]) -> Monitored {
         let view = json!({
             "name": "db", "network": "shop", "network_id": NetworkId::default(), "addresses": [],
             "containers": healthy, "unhealthy": unhealthy,
         });
-        Monitored { view: from_value(view).unwrap(), follows_labels }
+        Monitored { view: from_value(view).unwrap(), is_optional }
     }
 
     fn stopped(exit: Exit) -> ExpectedService {

@@ -199,6 +199,19 @@ mod tier_long {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn a_removed_database_is_down_until_its_project_is_removed_too() {
+        for names in ["project", "shared"] {
+            let shop = Shop::new(names).await;
+            shop.up(0, "db", &single_labels());
+            shop.clients_reach(&[0, 1], Some("h1")).await;
+            shop.compose(0, &["rm", "--stop", "--force", "db"]);
+            shop.host(1).finds("services", "`db` in `shop` has no healthy backend").await;
+            (0..2).for_each(|host| shop.compose(host, &["down", "--timeout=0"]));
+            shop.host(1).finds_well("services").await;
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn the_owner_outlasts_a_power_failure_and_its_removal_until_the_service_is_moved() {
         let mut shop = Shop::new("shared").await;
         shop.add_member(None).await;

@@ -384,7 +384,14 @@ pub(crate) fn monitored(node: &Node, mut view: ServiceView) -> Monitored {
         unhealthy.retain(|one| !stopping::contains(node, network, one.container.endpoint));
     }
     let settings = declarations::settings(node, network, view.short_name());
-    Monitored { view, follows_labels: settings.is_some_and(|it| it.follows_labels) }
+    // `docker system prune` removes a stopped database, whose project still needs it.
+    let known = node.catalog().network(network);
+    let single = known.single(view.short_name(), view.project.as_ref());
+    let is_needed = single.filter(|_| !is_served).is_some_and(|single| {
+        let mut running = known.containers().filter_map(|(_, it)| it.project());
+        running.any(|project| single.projects().any(|it| it == project))
+    });
+    Monitored { view, is_optional: !is_needed && settings.is_some_and(|it| it.follows_labels) }
 }
 
 /// Omits the Swarm tasks that are starting or stopping, if their service has a healthy backend.
