@@ -7,7 +7,7 @@ use ipnetwork::IpNetwork;
 use weft_api::ranking::BackendState;
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SortedMap, SortedSet};
-use weft_names::service_of_task;
+use weft_names::{Project, service_of_task};
 use weft_node::catalog::{Catalog, Container};
 use weft_node::services::scoped::Scope;
 
@@ -131,6 +131,8 @@ pub struct Directory<'a> {
     containers: SortedMap<(NetworkId, IpAddr), (EndpointId, &'a Container)>,
     /// The name and the containers of the service that has each virtual IP.
     services: SortedMap<(NetworkId, IpAddr), (&'a str, Members<'a>)>,
+    /// The project of each virtual IP whose service's name other projects have too.
+    projects: SortedMap<(NetworkId, IpAddr), &'a Project>,
 }
 
 impl<'a> Directory<'a> {
@@ -164,7 +166,13 @@ impl<'a> Directory<'a> {
                 }
             }
         }
-        Self { layout, owners, containers, services }
+        let mut projects = SortedMap::new();
+        for service in catalog.services().filter(|it| it.has_namesake) {
+            for ip in service.addresses.iter().filter(|ip| wanted.contains(ip)) {
+                projects.extend(service.scope.project().map(|it| ((service.network, *ip), it)));
+            }
+        }
+        Self { layout, owners, containers, services, projects }
     }
 
     /// Describes an address that was in `wanted`.
@@ -212,8 +220,10 @@ impl<'a> Directory<'a> {
             |it: &Container| service_of_task(&it.names).is_some() && it.is_ready == Some(false);
         let virtual_ips =
             all().flat_map(Container::virtual_ips).collect::<SortedSet<_>>().into_iter();
+        let project = self.projects.get(&(network, address)).filter(|_| own.is_none());
+        let of_service = project.map_or_else(|| name.clone(), |it| format!("{it}/{name}"));
         Some(Server {
-            workload: workloads.iter().find(|it| is_shared(it)).unwrap_or(&name).clone(),
+            workload: workloads.iter().find(|it| is_shared(it)).cloned().unwrap_or(of_service),
             is_service: own.is_none(),
             virtual_ips: virtual_ips.filter(|_| own.is_none()).collect(),
             names: own.map_or_else(|| vec![name.clone()], |(_, it)| it.names.clone()),
@@ -223,7 +233,7 @@ impl<'a> Directory<'a> {
             state: all().map(Container::state).min(),
             started: started.min().flatten(),
             is_starting: !members.is_empty() && all().all(is_pending),
-            name,
+            name: project.map_or(name.clone(), |project| project.qualify(&name)),
         })
     }
 }
