@@ -168,9 +168,28 @@ pub fn declare_by_label(
         (_, Some(shared)) if shared.is_local => Ownership::of(node, node.id(), container.names),
         (_, Some(_)) => return Ok(()),
         (Some(last), None) if start == Start::Earlier => Ownership { has_ended: false, ..last },
+        (_, None) if blocking_project(node, (network, name), container.project).is_some() => {
+            return Ok(());
+        }
         (last, None) => first_owner::choose(node, (network, &id), container, last.is_some()),
     };
     records::write(node, &id, ownership, Writer::FirstHost, now)
+}
+
+/// Returns a project that keeps a local container's label from declaring a service single. In a
+/// network with shared names, the declaration would put some project's running database on standby.
+pub fn blocking_project(
+    node: &Node,
+    (network, name): (NetworkId, &str),
+    own: Option<&Project>,
+) -> Option<Project> {
+    let known = node.catalog().network(network);
+    if node.catalog().has_project_names(network) || known.single(name, own).is_some() {
+        return None;
+    }
+    let named = || known.containers().map(|(_, it)| it).filter(|it| it.has_name(name));
+    let other = named().filter_map(|it| it.project()).find(|it| Some(*it) != own)?;
+    named().any(|it| it.node != node.id()).then(|| other.clone())
 }
 
 /// Declares a service single for all projects, unless a service of that name already is. `running`

@@ -158,8 +158,21 @@ fn declare_single(
     let networks = Vec::from_iter(all.map(|it| it.network));
     let container =
         Labelled { project: container.project.as_ref(), names: &names, networks: &networks };
-    let error = single::declare_by_label(node, service, container, Start::Earlier, now).err()?;
-    Some(Problem::new(syntax::SINGLE, Cause::Conflict, error.to_string()))
+    if let Err(error) = single::declare_by_label(node, service, container, Start::Earlier, now) {
+        return Some(Problem::new(syntax::SINGLE, Cause::Conflict, error.to_string()));
+    }
+    let other = single::blocking_project(node, service, container.project)?;
+    let network = node.network_name(service.0);
+    let error = format!("project `{other}` runs `{name}` too, and `{network}` has shared names");
+    let hint = format!(
+        "run `weft network names {network} project`; or if both are one application, stop the \
+         containers that lack its data"
+    );
+    Some(Problem::of_error(
+        syntax::SINGLE,
+        Cause::Conflict,
+        AgentError::conflict(error).with_hint(hint),
+    ))
 }
 
 /// Reports the invalid `deploy.labels` of Swarm services that have no task. One node per network
