@@ -106,7 +106,9 @@ impl TopologySource {
 }
 
 fn member(endpoint: EndpointId, container: &Container, suffix: &str) -> Option<Member> {
-    let names = container.names.iter().map(String::as_str).chain([suffix]);
+    // A network with shared names does not resolve the unique name, but a deny rule must match it.
+    let unique = container.membership.unique_name().filter(|name| !container.has_name(name));
+    let names = container.names.iter().chain(&unique).map(String::as_str).chain([suffix]);
     let names = names.map(str::to_ascii_lowercase).collect();
     let mut labels = container.labels.clone();
     if let Some(labels) = labels.as_mut().filter(|_| container.names.len() > NAMES_MAX) {

@@ -449,6 +449,8 @@ codes! {
     PolicyAdoptionUndone(name, network): Policy, "policy";
     /// A node's release cannot read a policy, and denies all of the network's traffic.
     PolicyNeedsUpgrade(name): Network, "policy";
+    /// A node's release does not know a unique name that a policy selects.
+    PolicyNameUnsupported(name): Network, "policy";
     /// The names and labels of some containers are unknown.
     PolicyContainersUnidentified(name): Network, "policy";
     /// The `deploy.labels` of some tasks are unknown.

@@ -59,7 +59,11 @@ pub fn ambiguous_names(network: NamedNetwork<'_>, older: &[String]) -> Vec<Findi
         } else if !older.is_empty() {
             let hosts = abridged(older);
             let detail = format!("{} for the clients on {hosts}", resolves_to(&holders));
-            findings.push(shared(detail, format!("upgrade Weft on {hosts}")));
+            let hint = format!(
+                "upgrade Weft on {hosts}; until then, a project's virtual IP can lead to another \
+                 project there"
+            );
+            findings.push(Finding::fail(Condition::ComposeNameShared(&name, net), detail, hint));
         } else if unique.iter().any(|it| it.project() != unique[0].project()) {
             let detail = format!("{} for the clients outside them", resolves_to(&unique));
             let hint = "rename one of the projects, or its service";
@@ -67,6 +71,24 @@ pub fn ambiguous_names(network: NamedNetwork<'_>, older: &[String]) -> Vec<Findi
         }
     }
     findings
+}
+
+/// Fails if one of the `selected` names of a network's policies is a Compose service's unique name,
+/// which the `older` nodes do not give to their containers.
+pub fn unsupported_selector(
+    network: NamedNetwork<'_>,
+    selected: &SortedSet<String>,
+    older: &[String],
+) -> Option<Finding> {
+    let hosts = (!older.is_empty()).then(|| abridged(older))?;
+    let mut unique = network.known.containers().filter_map(|(_, it)| it.membership.unique_name());
+    let name = unique.find(|name| selected.contains(name))?;
+    let detail = format!(
+        "in `{}`, `service:{name}` is not enforced on {hosts}, whose release lacks unique names",
+        network.name
+    );
+    let hint = format!("upgrade Weft on {hosts}, or select the containers with `label:`");
+    Some(Finding::fail(Condition::PolicyNameUnsupported(network.name), detail, hint))
 }
 
 /// Reports the containers whose own name is another project's unique name, which takes precedence.

@@ -139,6 +139,55 @@ mod tier_long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn a_deny_rule_matches_a_unique_name_or_doctor_fails() {
+        let mut docker = Docker::cluster(2).await;
+        docker.testbed.hosts[0].weft(&["network", "create", "apps", "--docker"]).done();
+        let service = json!({"image": IMAGE, "stop_signal": "SIGKILL"});
+        let directory = deploy(&docker, "blog", &json!({"web": service, "db": service}));
+        let [web, db] = ["web", "db"].map(|it| container(&docker, 0, &directory, it));
+        let client = docker.engines[1].run(&["--network=apps"]).sandbox();
+        let host = &docker.testbed.hosts[1];
+        host.weft(&["network", "names", "apps", "shared"]).done();
+        host.enforce("network: apps\ndeny: [{from: containers, to: service:blog_db}]");
+        client.reaches(&web.addresses("apps")).await;
+        client.reaches_none_of(&db.addresses("apps")).await;
+
+        docker.testbed.hosts[0].stop();
+        docker.testbed.hosts[0].install(&Release::V0_5_0.binary());
+        docker.start_agent(0).await;
+        docker.testbed.hosts[1].finds("policy", "`service:blog_db` is not enforced on h1").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_label_does_not_put_another_projects_running_database_on_standby() {
+        let docker = Docker::cluster(2).await;
+        let host = &docker.testbed.hosts[0];
+        host.weft(&["network", "create", "apps", "--docker", "--names", "shared"]).done();
+        let flags = |project| {
+            format!(
+                "--network=apps --name={project}-db-1 --net-alias=db \
+                 --label=com.docker.compose.project={project} \
+                 --label=com.docker.compose.service=db --label=com.docker.compose.oneoff=False"
+            )
+        };
+        docker.engines[1].run(&Vec::from_iter(flags("wiki").split_whitespace()));
+        let is_known = async || host.weft(&["ps"]).stdout.find("wiki-db-1");
+        eventually("h1 knows the other database", is_known).await;
+        let labels = "--label=weft.service=db --label=weft.service.single=true";
+        run(&docker, &format!("{} {labels}", flags("blog")));
+        host.finds("label", "project `wiki` runs `db` too").await;
+        assert!(host.weft(&["service", "ls"]).stdout.contains("2/2"));
+
+        host.weft(&["network", "names", "apps", "project"]).done();
+        let is_owned = async || {
+            let shown = host.weft(&["service", "inspect", "blog_db", "--json"]).stdout;
+            let service: Value = serde_json::from_str(&shown).ok()?;
+            (service["single"]["host"] == "h1").then_some(())
+        };
+        eventually("the label's own host owns the service", is_owned).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn a_deny_rule_matches_a_name_after_the_limit() {
         let docker = Docker::cluster(1).await;
         docker.engines[0].create_network("apps", &[]);

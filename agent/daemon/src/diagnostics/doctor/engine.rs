@@ -211,7 +211,9 @@ impl Doctor {
             catalog.container(it.network_id, it.endpoint).is_none_or(|it| !it.is_standby())
         });
         checks.extend(compose::repeated(&containers));
-        checks.extend(self.core.with_node(|node, _| super::projects::ambiguous_names(node)).await?);
+        let enforced = self.surveys.enforcer.networks();
+        let names = move |node: &mut Node, _| super::projects::ambiguous_names(node, &enforced);
+        checks.extend(self.core.with_node(names).await?);
         checks.extend(self.stateful_names(&containers).await?);
         // Compare across hosts only the networks that Weft named after Docker's network id. If the
         // user selected a Weft network with the option `network`, any difference between hosts is

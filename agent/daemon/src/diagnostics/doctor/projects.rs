@@ -3,10 +3,13 @@
 use weft_agent_client::views::{ExpectedService, Finding};
 use weft_agent_diagnostics::doctor::projects::{self, NamedNetwork};
 use weft_api::NetworkId;
-use weft_collections::SortedMap;
+use weft_collections::{SortedMap, SortedSet};
 use weft_names::NameKind;
 use weft_node::Node;
 use weft_node::capabilities::{Capability, members_lacking};
+use weft_policy::{Policy, Selector};
+
+use crate::policies::enforcer::Networks;
 
 fn in_each_network(
     node: &Node,
@@ -19,7 +22,17 @@ fn in_each_network(
     findings.collect()
 }
 
-pub(super) fn ambiguous_names(node: &Node) -> Vec<Finding> {
+/// Lists the names in the `service:` selectors of a network's policies, in lower case.
+fn selected_names(enforced: &Networks, network: NetworkId) -> SortedSet<String> {
+    let policies = enforced.get(&network).map(|it| it.policies()).unwrap_or_default();
+    let names = policies.into_iter().flat_map(Policy::selectors).filter_map(|selector| {
+        let Selector::Service(name) = selector else { return None };
+        Some(name.to_ascii_lowercase())
+    });
+    names.collect()
+}
+
+pub(super) fn ambiguous_names(node: &Node, enforced: &Networks) -> Vec<Finding> {
     in_each_network(node, &|id, network| {
         let (attached, older) =
             (node.db().attached(id), members_lacking(node, Capability::ProjectNames));
@@ -31,10 +44,12 @@ pub(super) fn ambiguous_names(node: &Node) -> Vec<Finding> {
             let of_services = all.filter(|(_, kind)| **kind == NameKind::Service);
             unique.extend(of_services.map(|(name, _)| (name.as_str(), project)));
         }
+        let selected = selected_names(enforced, id);
         let reserving = |name: &str| unique.get(name).copied().cloned();
         [
             projects::ambiguous_names(network, &older),
             projects::overridden_names(network, &reserving),
+            Vec::from_iter(projects::unsupported_selector(network, &selected, &older)),
         ]
         .concat()
     })
