@@ -61,6 +61,8 @@ pub(super) struct Admission {
     unverified: bool,
     dial_back: bool,
     rules: Vec<HandshakeRule>,
+    /// The members whose last handshake was refused for their release, with the reasons.
+    refused: SortedMap<NodeId, &'static str>,
     /// The name of the last node that failed the dial-back, and the cause.
     unreachable: Option<(String, String)>,
 }
@@ -129,7 +131,18 @@ impl NetworkDb {
         if is_member && self.membership.exclusion_of(Markers::of(peer)).is_some() {
             self.membership.note_excluded(peer);
         }
-        self.refuses_release(peer)
+        let refusal = self.refuses_release(peer);
+        match refusal.filter(|_| is_member) {
+            Some(reason) => self.admission.refused.insert(peer.node, reason),
+            None => self.admission.refused.remove(&peer.node),
+        };
+        refusal
+    }
+
+    /// Returns why a member's last handshake was refused, if its release was the cause.
+    #[doc(hidden)]
+    pub fn release_refusal(&self, member: NodeId) -> Option<&'static str> {
+        self.admission.refused.get(&member).copied()
     }
 
     /// Returns whether this node started at a new address and has not ruled out being a clone.

@@ -452,6 +452,7 @@ mod tier_long {
         })
         .await;
         testbed.hosts[0].is_one_of(1).await;
+        testbed.hosts[0].finds("peer h2", "needs Weft 0.6.0 or later").await;
         leaks_nothing(&testbed, &pair).await;
         run_release(&mut testbed, 1, &weft_binary()).await;
         testbed.settled().await;

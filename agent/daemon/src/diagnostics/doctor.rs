@@ -197,7 +197,9 @@ impl Doctor {
             &unsupported.await?,
             failed.remedy(),
         ));
-        let silent = self.core.with_node(|node, _| silent_agents(node)).await?;
+        let read = |node: &mut Node, _| (silent_agents(node), refused_members(node));
+        let (silent, refused) = self.core.with_node(read).await?;
+        membership::explain_refusals(&mut checks, &refused);
         membership::note_silent_agents(&mut checks, &silent);
         checks.extend(membership::other_clusters(&foreign, &members));
         if let Some((from, at)) = self.core.with_node(|node, _| node.db().second_cluster()).await? {
@@ -391,6 +393,12 @@ impl Doctor {
         let closed = self.core.with_node(move |node, _| closed_ports(node, own, &new)).await?;
         Ok([doctor::access::checks(&status, is_used && closed.is_empty()), closed].concat())
     }
+}
+
+/// Returns the names of the members that are refused for their release, with the reasons.
+fn refused_members(node: &Node) -> Vec<(String, &'static str)> {
+    let db = node.db();
+    db.members().filter_map(|it| Some((it.name.clone(), db.release_refusal(it.id)?))).collect()
 }
 
 /// Returns the names of the members whose host answers tunnel probes, but whose agent is silent.

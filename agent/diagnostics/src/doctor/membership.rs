@@ -183,6 +183,20 @@ pub(super) fn failed_peer(
     finding
 }
 
+/// Replaces the findings about the unreachable peers that this node refuses. `refused` has their
+/// names and the reasons.
+pub fn explain_refusals(checks: &mut [Finding], refused: &[(String, &str)]) {
+    for check in checks.iter_mut().filter(|it| it.is_any(&[Code::PeerUnreachable])) {
+        if let Some((name, reason)) = refused.iter().find(|it| check.subject_name() == Some(&it.0))
+        {
+            let detail =
+                format!("`{name}` runs an older release, and gets the refusal \"{reason}\"");
+            let hint = format!("upgrade Weft on `{name}`; it then returns by itself");
+            *check = Finding::fail(Condition::PeerReleaseUnsupported(name), detail, hint);
+        }
+    }
+}
+
 /// Adds to the hints about failed peers that the hosts named in `silent` still answer probes.
 pub fn note_silent_agents(checks: &mut [Finding], silent: &[String]) {
     for check in checks {
