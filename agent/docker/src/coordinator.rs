@@ -40,6 +40,8 @@ pub struct Coordinator {
     session: u64,
     /// The cluster's networks at the last release of deleted ones, and its time.
     released: Option<(Vec<NetworkId>, Instant)>,
+    /// The networks whose reserves of addresses were last checked, and the number of live members.
+    reserves: (Vec<NetworkId>, usize),
     records: SwarmServices,
     lookups: Lookups,
     readiness: Readiness,
@@ -83,6 +85,7 @@ impl Coordinator {
         if node.db().is_ready() {
             orphans.decide(node, &mut plan, now);
             self.release_deleted(node, &mut plan, now);
+            self.request_reserves(node, now);
         }
         plan
     }
@@ -90,6 +93,19 @@ impl Coordinator {
     /// Handles the result of a [`Step::Resolve`]. `None` is a failure, unlike an empty answer.
     pub fn handle_answer(&mut self, query: Query, addresses: Option<Vec<IpAddr>>) {
         self.lookups.handle_answer(query, addresses);
+    }
+
+    /// Prepares the engine's local networks for their first container.
+    fn request_reserves(&mut self, node: &mut Node, now: Instant) {
+        let local = node.endpoints().holds().filter(|it| !is_swarm_network(&it.engine_network));
+        let live = node.db().members().filter(|member| member.state.is_live()).count();
+        let current = (Vec::from_iter(local.map(|hold| hold.network)), live);
+        if self.reserves != current {
+            node.with_ipam(now, |ipam| {
+                current.0.iter().for_each(|id| ipam.request_reserve(*id, now))
+            });
+            self.reserves = current;
+        }
     }
 
     fn release_deleted(&mut self, node: &Node, plan: &mut Plan, now: Instant) {

@@ -8,6 +8,8 @@
 
 use std::time::Instant;
 
+use weft_api::NetworkId;
+
 use super::Ipam;
 use super::blocks::low_water;
 use super::range_requests::{ASKS_MAX, Span, Target};
@@ -129,6 +131,21 @@ impl Ipam {
         Shares { space, total, own, largest_peer }
     }
 
+    /// Requests addresses of a network in which one peer owns all of them, as after a join. This
+    /// node could otherwise start no container there while that peer is down.
+    #[doc(hidden)]
+    pub fn request_reserve(&mut self, network: NetworkId, now: Instant) {
+        let subnets = self.definitions.get(&network).map(|it| it.subnets.clone());
+        for subnet in subnets.unwrap_or_default() {
+            let space = Space::Subnet { network, pool: subnet.pool };
+            let range = subnet.range.and_then(|it| space.sub_pool(it)).unwrap_or(space.usable());
+            let shares = self.shares(space, &[range]);
+            if shares.total > 0 && shares.largest_peer == shares.total {
+                self.ask_in_advance(space, range, now);
+            }
+        }
+    }
+
     /// Requests more addresses of `range` from a peer if few are free on this node. Later
     /// allocations then need not wait for a peer, and still succeed during a network partition.
     pub(super) fn top_up_addresses(&mut self, space: Space, range: (u128, u128), now: Instant) {
@@ -138,6 +155,10 @@ impl Ipam {
         if !is_low || pool.top_up_after.is_some() || width(range.0, range.1) <= SMALL_POOL_MAX {
             return;
         }
+        self.ask_in_advance(space, range, now);
+    }
+
+    fn ask_in_advance(&mut self, space: Space, range: (u128, u128), now: Instant) {
         let target = Target { space, span: Span::Ranges(vec![range]) };
         // Skip the advance request if local requests are waiting for the same range. They send an
         // urgent request to a peer, which would replace the advance request.

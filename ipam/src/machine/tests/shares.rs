@@ -259,3 +259,19 @@ fn ask_without_a_size_gets_a_first_grant() {
         assert_eq!(fleet.cluster.owners(0, space)[&id(node)], 16);
     }
 }
+
+#[test]
+fn a_node_that_joins_later_can_allocate_while_the_only_other_node_is_down() {
+    for pool in [SLASH_16, "10.0.0.0/24"] {
+        let mut fleet = Fleet::new(1, pool);
+        let Space::Subnet { network, .. } = fleet.space else { unreachable!() };
+        let [second, third] = [0, 0].map(|endpoints| fleet.join(endpoints));
+        for node in [second, third] {
+            fleet.cluster.act(node, |ipam, now| ipam.request_reserve(network, now));
+            fleet.cluster.run(SECOND);
+        }
+        assert_eq!(fleet.share(third), 0, "{pool}: one reserve is enough");
+        fleet.cluster.kill(0);
+        assert_eq!(fleet.allocate(second, 20), 20, "{pool}");
+    }
+}
