@@ -60,4 +60,7 @@ pub(crate) struct ResolveClient {
     /// Resolve the name as a container of this Compose project or stack does
     #[arg(long)]
     pub(crate) project: Option<Project>,
+    /// Print the virtual IP of the service with this name, instead of its containers' addresses
+    #[arg(long)]
+    pub(crate) virtual_ip: bool,
 }

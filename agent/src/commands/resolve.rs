@@ -4,7 +4,7 @@ use weft_agent_client::client::{Called, Client, ClientError};
 use weft_agent_client::failure::Failure;
 use weft_agent_client::names::{LookupQuery, Names};
 use weft_agent_client::views::{ContainerView, Listing, Views};
-use weft_api::control::{ContainerQuery, ErrorKind};
+use weft_api::control::{ContainerQuery, ErrorKind, ServiceQuery};
 use weft_collections::SortedMap;
 
 use crate::cli::{ResolveArgs, ResolveClient};
@@ -13,6 +13,9 @@ use crate::commands::{listing, output};
 /// Prints the addresses that a name resolves to.
 pub(crate) async fn exec(args: ResolveArgs, flags: ResolveClient) -> Result<(), Failure> {
     let (client, query) = (args.connection.client(), LookupQuery { project: flags.project });
+    if flags.virtual_ip {
+        return print_virtual_ips(&client, &args, &query).await;
+    }
     let listing = listing::gather(lookup(&client, &args.name, &query)).await?;
     let found = listing.items;
     if found.is_empty() {
@@ -34,6 +37,27 @@ pub(crate) async fn exec(args: ResolveArgs, flags: ResolveClient) -> Result<(), 
         .iter()
         .flat_map(|one| &one.container.addresses)
         .try_for_each(|one| output::line(&one.to_string()))
+}
+
+async fn print_virtual_ips(
+    client: &Client,
+    args: &ResolveArgs,
+    query: &LookupQuery,
+) -> Result<(), Failure> {
+    let everywhere = ServiceQuery::default();
+    let mut found = listing::gather(Views(client).service(&args.name, &everywhere)).await?.items;
+    found.retain(|it| {
+        it.project.is_none() || query.project.is_none() || it.project == query.project
+    });
+    let addresses = Vec::from_iter(found.iter().flat_map(|it| &it.service.addresses));
+    if addresses.is_empty() {
+        return Err(Failure::failed(format!("no service has the name `{}`", args.name))
+            .with_hint("`weft service ls` lists the services"));
+    }
+    if args.output.json {
+        return output::json(&addresses);
+    }
+    addresses.iter().try_for_each(|address| output::line(&address.to_string()))
 }
 
 async fn lookup(

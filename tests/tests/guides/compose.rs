@@ -161,6 +161,13 @@ async fn a_workstation_reaches_the_database_on_another_host_through_ssh() {
     on_workstation(&format!("{{ {open} }} >tunnel.log 2>&1 || ! cat tunnel.log"));
     assert_eq!(on_workstation(&query), orders);
     assert!(on_workstation(&trace).starts_with("OK"));
+    let (lookup, _) = open.split_once('\n').expect("two commands");
+    let address = on_workstation(&format!("{lookup}; echo $address"));
+    let services = shop.0.sh(H1, "weft service ls").stdout;
+    assert!(
+        services.split_whitespace().any(|word| word == address.trim()),
+        "{address}: {services}"
+    );
 
     let rule = "{from: host, to: service:db, ports: 5432}";
     let policy = format!("network: shop\nisolate: {{ingress: all}}\nallow: [{rule}]\n");
