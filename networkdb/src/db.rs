@@ -30,7 +30,7 @@ use weft_collections::SortedMap;
 pub use flapping::Symptoms;
 pub use history::History;
 pub use keys::{KeyRole, KeyStatus, RetireError};
-pub use lockout::{is_own_record, readmission_key};
+pub use lockout::{is_own_record, readmission_key, report_rejected_keys};
 
 use crate::claims::{Claims, DefinitionJoin, Definitions, DeletedJoin, GoneJoin};
 use crate::config::Config;

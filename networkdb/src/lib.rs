@@ -84,7 +84,7 @@ pub use db::History;
 pub use db::Symptoms;
 pub use db::{KeyRole, KeyStatus, NetworkDb, RetireError};
 #[doc(hidden)]
-pub use db::{is_own_record, readmission_key};
+pub use db::{is_own_record, readmission_key, report_rejected_keys};
 #[doc(hidden)]
 pub use facts::store::Store as RecordStore;
 pub use facts::{FactError, FactKind, Join, JoinError, Joined};

@@ -315,10 +315,7 @@ impl NetworkDb {
             Some(Phase::Probing) => return self.on_probe_reply(stream, &[], now),
             // Do not fail the join yet, because a peer at another join address may accept the key.
             Some(Phase::Opening(Target::Seed(_))) => self.wrong_key = true,
-            Some(Phase::Opening(Target::Node(node))) if self.outdated.is_none() => {
-                self.outdated = Some(node);
-                self.outputs.push_back(Output::Outdated(lockout::outdated_side(self, node)));
-            }
+            Some(Phase::Opening(Target::Node(node))) => lockout::report_rejected_keys(self, node),
             Some(
                 Phase::Opening(_)
                 | Phase::Greeting(_)

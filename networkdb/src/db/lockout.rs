@@ -10,7 +10,7 @@ use weft_api::{NodeId, Space};
 use crate::db::{NetworkDb, fence, history};
 use crate::facts::FactKind;
 use crate::keys::{Key, Keyring, KeysMessage, RingState, UseState};
-use crate::output::Outdated;
+use crate::output::{Outdated, Output};
 use crate::table::durable;
 use crate::wire::streams::Phase;
 
@@ -68,9 +68,18 @@ pub fn is_own_record(node: NodeId, space: Space, key: &[u8]) -> bool {
     }
 }
 
+/// Reports, once, that a member has rejected all of this node's keys.
+#[doc(hidden)]
+pub fn report_rejected_keys(db: &mut NetworkDb, peer: NodeId) {
+    if db.outdated.is_none() {
+        db.outdated = Some(peer);
+        db.outputs.push_back(Output::Outdated(outdated_side(db, peer)));
+    }
+}
+
 /// Decides which side is outdated when `peer` rejects all of this node's keys. That other peers
 /// respond proves little, because they may be evicted or locked out too.
-pub(super) fn outdated_side(db: &NetworkDb, peer: NodeId) -> Outdated {
+fn outdated_side(db: &NetworkDb, peer: NodeId) -> Outdated {
     let oldest = db.keyring.state().keys().first().map_or(0, |(rotation, _)| *rotation);
     let key_use = db.sync.fact(FactKind::KEY_USE, peer.as_bytes());
     let confirmed = key_use.and_then(|bytes| UseState::decode(bytes).ok());

@@ -33,6 +33,21 @@ mod tier_long {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn a_rebooted_mesh_node_reports_that_its_keys_were_removed() {
+        let (mut testbed, _internet) = cluster(&[Site::public(), home()]).await;
+        let id = node_id(&testbed.hosts[1]).await;
+        testbed.hosts[1].power_off();
+        sees_failed(&testbed.hosts[0], id).await;
+        let keys = testbed.hosts[0].weft(&["key", "ls"]).stdout;
+        let old = keys.lines().nth(1).and_then(|row| row.split(' ').next()).expect("a key");
+        testbed.hosts[0].weft(&["key", "rotate", "--force"]).done();
+        testbed.hosts[0].weft(&["key", "rm", "--force", old]).done();
+        start(&mut testbed.hosts[1]).await;
+        let report = async || testbed.hosts[1].weft(&["doctor"]).stdout.find("accepts none of");
+        eventually("doctor names the keys", report).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn the_cluster_returns_after_reboots_in_either_order() {
         let (mut testbed, internet) = cluster(&[Site::public(), home()]).await;
         for (order, name) in [([1, 0], "first"), ([0, 1], "second")] {

@@ -13,13 +13,16 @@ use weft_agent_client::config::SystemHost;
 use weft_api::NodeId;
 use weft_api::mesh::is_global;
 use weft_collections::SortedMap;
+use weft_networkdb::report_rejected_keys;
+use weft_node::Node;
 use weft_node::mesh::endpoints::{self, Destination};
 use weft_node::mesh::schedule::{Attempt, Schedule};
 use weft_node::mesh::{self, CandidateKind};
 use weft_planner::wireguard::PublicKey;
 
-use super::{Mesh, resolve};
+use super::{IntroductionError, Mesh, resolve};
 use crate::control::Answer;
+use crate::core::gossip::noise::NoiseError;
 use crate::core::gossip::routes::listen_on_ipv6;
 use crate::core::gossip::streams::Listener;
 use crate::core::{self, Core};
@@ -99,6 +102,16 @@ impl Mesh {
             Ok(peer) => {
                 tracing::info!(id = peer.node.short(), resets, "introduced on a silent tunnel");
                 (node, node == JOIN_ADDRESSES || peer.node == node)
+            }
+            // After a reboot, gossip has no tunnel in which it could see this rejection.
+            Err(IntroductionError::Stream(NoiseError::WrongKey)) if node != JOIN_ADDRESSES => {
+                let report = move |own: &mut Node, now| {
+                    if !own.db().is_in_contact(node) {
+                        own.with_db(now, |db| report_rejected_keys(db, node));
+                    }
+                };
+                self.core.notify_node(report).await;
+                (node, false)
             }
             Err(error) => {
                 tracing::debug!(id = node.short(), %error, "introduction failed");
