@@ -17,6 +17,7 @@ pub mod host_paths;
 pub mod limits;
 pub mod membership;
 pub mod merge;
+pub mod mesh_workers;
 pub mod nomad;
 pub mod paths;
 pub mod podman;

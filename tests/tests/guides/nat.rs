@@ -73,6 +73,12 @@ async fn hosts_behind_nat_run_a_compose_project_and_a_swarm() {
     machines.power_on(HOMES[1]).await;
     succeeds(&machines, HOMES[0], download).await;
 
+    let in_overlay = "docker network create --driver overlay old
+        docker service create --detach --no-resolve-image --network old --name stranded \
+            --endpoint-mode dnsrr --constraint node.hostname==h2 busybox httpd -f -h /bin";
+    machines.sh(PUBLIC, in_overlay).done();
+    succeeds(&machines, HOMES[0], "weft doctor | grep 'overlay `old`.*`stranded`'").await;
+
     let rules = "nft list table inet weft-swarm";
     machines.sh(HOMES[1], rules).done();
     machines.sh(PUBLIC, &format!("! {rules}")).done();

@@ -543,6 +543,10 @@ codes! {
     SwarmAdoptionUnfinished(name): Network, "swarm adoption";
     /// A manager cannot read whether a network's move is unfinished.
     SwarmAdoptionUnknown: Node, "swarm adoption";
+    /// A mesh node has just refused a Swarm's container, because its network is not encrypted.
+    MeshTasksRefused(name): Network, "mesh node";
+    /// A Swarm worker behind NAT has containers in one of Docker's overlay networks.
+    MeshOverlayUsed(name): Network, "mesh node";
     /// Weft has refused an allocation of the Swarm's leader.
     SwarmAllocationRefused: Node, "swarm allocation";
     /// The Swarm has not allocated a network.

@@ -163,7 +163,9 @@ impl Operations {
         let (id, name) = (definition.id, definition.driver.clone());
         let tables = if Definition::is_built_in(&definition.driver) {
             let network = definition.clone();
-            self.core.with_node(move |node, _| mesh::check_network(node, &network)).await??;
+            self.core
+                .with_core(move |core, now| mesh::admit_network(core, &network, now))
+                .await??;
             // The policies must be in force before the network has its first device.
             self.enforcer.update().await;
             self.overlay.make_network(definition).await.map_err(driver_error)?;

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
@@ -15,11 +15,13 @@ use weft_agent_client::mesh::{parse_endpoint, unencrypted_network};
 use weft_agent_client::seed::Seed;
 use weft_agent_client::text::listed;
 use weft_api::mesh::{Family, is_mesh_address, mesh_address};
-use weft_api::{Definition, NodeId, Space, Write};
+use weft_api::{Definition, NetworkId, NodeId, Space, Write};
+use weft_collections::SortedMap;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_networkdb::JoinRefusal;
 use weft_node::capabilities::{Capability, members_without};
 use weft_node::mesh::endpoints::{self, Destination, Endpoint};
+use weft_node::swarm::swarm_network_id;
 use weft_node::{Node, mesh};
 use weft_planner::wireguard::NAMESPACE;
 
@@ -29,11 +31,14 @@ use super::gossip::streams::{Incoming, listen};
 use super::identity::Identity;
 use super::store::{Store, StoreError};
 use super::{Core, INPUTS_PER_ROUND, Settings};
+use crate::runtime::errors::no_cluster;
 
 /// The reason for a join that has timed out inside WireGuard.
 pub(crate) const NO_ANSWER: &str = "the member's agent does not complete a handshake in the tunnel";
 /// The key in [`Space::Node`] of the address that a mesh node's host had at the last start.
 const HOST_ADDRESS_KEY: &[u8] = b"mesh host address";
+/// How long doctor reports a refused network. A Swarm retries a task every 5 s by default.
+const REFUSAL_PERIOD: Duration = Duration::from_secs(60);
 
 /// The agent's settings for mesh pairs.
 #[derive(Debug, Clone)]
@@ -90,6 +95,8 @@ pub(crate) struct State {
     pub(crate) join: Option<Join>,
     /// Accepts streams in the WireGuard namespace.
     listener: JoinSet<()>,
+    /// When this node last refused each of a Swarm's unencrypted networks.
+    refused: SortedMap<NetworkId, Instant>,
 }
 
 /// The address with which the agent starts.
@@ -314,6 +321,24 @@ pub(crate) fn check_network(node: &Node, network: &Definition) -> Answer<()> {
         return Err(AgentError::forbidden(unencrypted_network(&network.name)));
     }
     Ok(())
+}
+
+/// Like [`check_network`], and records the refusal of a Swarm's network for doctor.
+pub(crate) fn admit_network(core: &mut Core, network: &Definition, now: Instant) -> Answer<()> {
+    let checked = check_network(core.node().ok_or_else(no_cluster)?, network);
+    if checked.is_err() && swarm_network_id(network).is_some() {
+        core.mesh.refused.retain(|_, at| now < *at + REFUSAL_PERIOD);
+        core.mesh.refused.insert(network.id, now);
+    }
+    checked
+}
+
+/// Names the Swarm's networks that this node has just refused, and still would.
+pub(crate) fn recently_refused(core: &Core, now: Instant) -> Vec<String> {
+    let Some(node) = core.node() else { return Vec::new() };
+    let recent = core.mesh.refused.iter().filter(|(_, at)| now < **at + REFUSAL_PERIOD);
+    let networks = recent.filter_map(|(id, _)| node.db().definition(*id));
+    networks.filter(|it| mesh::is_unusable(node, it)).map(|it| it.name.clone()).collect()
 }
 
 /// Returns how gossip reaches this node's peers.

@@ -9,6 +9,7 @@ mod engine_settings;
 mod gossip;
 mod host_faults;
 mod host_paths;
+mod mesh_workers;
 mod outages;
 mod projects;
 

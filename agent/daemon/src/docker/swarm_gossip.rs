@@ -35,7 +35,7 @@ pub(crate) struct SwarmGossipGuard {
 impl SwarmGossipGuard {
     /// Fails if the kernel refuses the rules. The supervisor retries, and doctor shows the error.
     pub(crate) async fn maintain(self) -> Answer<()> {
-        let mut is_rejected = !self.core.records(KEY).await?.is_empty();
+        let mut is_rejected = is_behind_nat(&self.core).await?;
         loop {
             let is_mesh_node = self.core.with_core(|core, _| is_mesh(core)).await?;
             let snapshot = self.engine.subscribe().borrow().clone();
@@ -86,6 +86,11 @@ impl SwarmGossipGuard {
             self.engine.refresh_later(Part::Membership, Instant::now());
         }
     }
+}
+
+/// Returns whether the engine is a Swarm worker behind NAT.
+pub(crate) async fn is_behind_nat(core: &CoreHandle) -> Answer<bool> {
+    Ok(!core.records(KEY).await?.is_empty())
 }
 
 fn is_mesh(core: &Core) -> bool {

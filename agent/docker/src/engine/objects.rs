@@ -126,6 +126,11 @@ struct Pool {
 }
 
 impl Network {
+    /// Whether this is the network of the Swarm's routing mesh.
+    pub const fn is_ingress(&self) -> bool {
+        self.ingress
+    }
+
     /// Returns the network's name.
     pub fn name(&self) -> &str {
         &self.name

@@ -5,11 +5,14 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use weft_agent_client::client::HeldByEngine;
 use weft_agent_client::docker_names::ADOPTION;
+use weft_agent_client::encryption::Encryption;
 use weft_agent_client::engine::swarm::SwarmNode;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::views::{Code, DoctorQuery, Finding, Findings, SubjectKind, Views};
 use weft_api::Definition;
-use weft_api::control::{CheckStatus, ListFilter, NetworkCreate, NetworkResource, SubnetRequest};
+use weft_api::control::{
+    CheckStatus, ListFilter, MemberResource, NetworkCreate, NetworkResource, SubnetRequest,
+};
 use weft_api::mesh::is_mesh_address;
 use weft_networkdb::SWARM_NETWORK_OPTION;
 
@@ -48,6 +51,7 @@ pub(super) fn agents<'a>(
         if plan.needs_leader() {
             leader(node, nodes).await?;
         } else if plan.target == Driver::Weft {
+            encryption_for_mesh_nodes(node, &plan.new).await?;
             let findings = trial(node, &plan.new, nodes).await?;
             judge(&findings, nodes.len(), &mut warnings)?;
         }
@@ -78,11 +82,28 @@ async fn lost_encryption(node: &LocalNode, plan: &Plan) -> Option<String> {
     Some(format!("`{name}` {verb} its encryption, because the original overlay is unencrypted"))
 }
 
+/// Fails if mesh nodes would refuse the new network's tasks.
+async fn encryption_for_mesh_nodes(node: &LocalNode, new: &NetworkSpec) -> Outcome {
+    let names = mesh_members(node.agent.members().await?);
+    if names.is_empty() || new.is_encrypted() {
+        return Ok(());
+    }
+    let status = Encryption(&node.agent).status().await?;
+    if status.by_default || status.encrypted_names.contains(&new.name) {
+        return Ok(());
+    }
+    let hint = "run `weft network encrypt --all`, which also encrypts later networks";
+    refuse("the network would be unencrypted, so tasks could not start on mesh nodes", names, hint)
+}
+
+fn mesh_members(mut members: Vec<MemberResource>) -> Vec<String> {
+    members.retain(|it| is_mesh_address(it.address.ip()) && !it.state.is_gone());
+    members.into_iter().map(|it| it.name).collect()
+}
+
 /// Names the hosts that only Weft's tunnels reach. The move itself does not need their list.
 async fn mesh_nodes(node: &LocalNode) -> Option<String> {
-    let mut members = timeout(AGENT_TIMEOUT, node.agent.members()).await.ok()?.ok()?;
-    members.retain(|it| is_mesh_address(it.address.ip()) && !it.state.is_gone());
-    let names = Vec::from_iter(members.into_iter().map(|it| it.name));
+    let names = mesh_members(timeout(AGENT_TIMEOUT, node.agent.members()).await.ok()?.ok()?);
     let names = Some(names).filter(|names| !names.is_empty()).map(list)?;
     Some(format!(
         "Docker's overlay does not cross NAT, so these nodes may lose the network: {names}"
@@ -162,7 +183,10 @@ async fn stopped_containers(node: &LocalNode, plan: &Plan, warnings: &mut Vec<St
         subjects.push(format!("{container} on {host}"));
         commands.push(format!("`docker network disconnect {name} {container}` on `{host}`"));
     }
-    let hint = format!("run {}, and connect them after the move", list(commands));
+    let hint = format!(
+        "run {}, and connect them after the move; a drained node must be active for that",
+        list(commands)
+    );
     refuse("stopped containers on other nodes use the network", subjects, &hint)
 }
 

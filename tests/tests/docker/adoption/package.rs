@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use weft_agent_client::views::TraceStatus;
 use weft_api::control::{NetworkResource, StatusResource};
 use weft_tests::testbed::{
-    Docker, Release, Role, eventually, eventually_within, router, weft_binary,
+    Docker, IMAGE, Release, Role, eventually, eventually_within, router, weft_binary,
 };
 
 use super::stack::{self, Client, FAILOVER, NETWORK, SERVICE};
@@ -222,6 +222,30 @@ mod tier_long {
         assert_eq!(addresses(), before);
         let listed = docker.testbed.hosts[1].weft(&["endpoint", "ls"]).stdout;
         assert!(!listed.contains("stale"), "{listed}");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_mesh_workers_refusal_of_unencrypted_networks_is_reported_or_prevented() {
+        let mut docker = Docker::without_weft(2).await;
+        docker.join_swarm(1, Role::Worker);
+        for host in 0..2 {
+            docker.start_packaged_agent(host).await;
+        }
+        docker.weft_swarm(0, &["setup", "--init"]).done();
+        let (file, hosts) = (token_file(&docker, "invite"), &docker.testbed.hosts);
+        hosts[1].weft(&["join", "--mesh", "--token-file", &file]).done();
+        docker.weft_swarm(1, &["setup"]).done();
+        let manager = |line: &str| docker.engines[0].docker(&Vec::from_iter(line.split(' ')));
+        manager("network create --driver=overlay old").done();
+        docker.weft_swarm(0, &["adopt", "old", "--yes"]).fails(1, "could not start on mesh nodes");
+
+        hosts[0].weft(&["network", "create", "plain", "--docker"]).done();
+        let create = "service create --detach --no-resolve-image --name=web --network=plain";
+        manager(&format!("{create} --constraint=node.role==worker {IMAGE}")).done();
+        hosts[1].finds("mesh node", "`plain` cannot start here").await;
+        hosts[0].weft(&["network", "encrypt", "plain"]).done();
+        eventually("the task runs", async || docker.tasks("web").pop()).await;
+        hosts[1].finds_well("mesh node").await;
     }
 
     async fn migrate_full_plugin(release: Release, nodes: usize) {

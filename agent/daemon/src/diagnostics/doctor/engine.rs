@@ -129,6 +129,7 @@ impl Doctor {
     pub(super) async fn swarm_checks(&self) -> Answer<Vec<Finding>> {
         let services = self.services.list_services(ServiceQuery { network: None }).await?;
         let mut checks = swarm::virtual_ips(&services);
+        checks.extend(self.mesh_worker_checks().await?);
         let engine = self.engine.snapshot();
         let abandoned = self.core.with_node(move |node, _| abandoned_networks(node, &engine));
         checks.extend(abandoned.await?.iter().map(swarm::abandoned_network));

@@ -109,7 +109,7 @@ impl Kind {
             ),
             Self::ForeignContainer => refusal(
                 "standalone containers on other nodes use the network",
-                "run {}, and connect them after the move",
+                "run {}, and connect them after the move; a drained node must be active for that",
             ),
             Self::ContainerOnLostNode => refusal(
                 "standalone containers on nodes that are down use the network",
