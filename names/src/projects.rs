@@ -31,6 +31,11 @@ impl Project {
     pub fn qualify(&self, service: &str) -> String {
         format!("{self}_{service}").to_ascii_lowercase()
     }
+
+    /// Whether a command's argument names a service of this project, as `blog_db` or `blog/db`.
+    pub fn is_qualified_name(&self, service: &str, argument: &str) -> bool {
+        ['_', '/'].iter().any(|it| format!("{self}{it}{service}").eq_ignore_ascii_case(argument))
+    }
 }
 
 impl FromStr for Project {

@@ -83,13 +83,13 @@ impl Network {
     /// Lists the services that a user can mean by a name, such as `web` or `blog_web`.
     pub fn find_services(&self, name: &str) -> Vec<&ScopedService> {
         let name = name.to_ascii_lowercase();
-        if let Some((project, service)) = name.split_once('/') {
-            let is_own = |it: &Project| it.as_str().eq_ignore_ascii_case(project);
-            let named = self.services_named(service).iter();
-            return named.filter(|it| it.scope.project().is_some_and(is_own)).collect();
-        }
+        let is_named = |it: &&ScopedService| {
+            it.scope
+                .project()
+                .is_some_and(|project| project.is_qualified_name(&it.name.name, &name))
+        };
         match self.services_named(&name) {
-            [] => self.services.iter().filter(|it| it.unique_name() == name).collect(),
+            [] => self.services.iter().filter(is_named).collect(),
             named => named.iter().collect(),
         }
     }

@@ -44,18 +44,30 @@ async fn print_virtual_ips(
     args: &ResolveArgs,
     query: &LookupQuery,
 ) -> Result<(), Failure> {
-    let everywhere = ServiceQuery::default();
-    let mut found = listing::gather(Views(client).service(&args.name, &everywhere)).await?.items;
-    found.retain(|it| {
-        it.project.is_none() || query.project.is_none() || it.project == query.project
-    });
-    let addresses = Vec::from_iter(found.iter().flat_map(|it| &it.service.addresses));
-    if addresses.is_empty() {
-        return Err(Failure::failed(format!("no service has the name `{}`", args.name))
-            .with_hint("`weft service ls` lists the services"));
+    let (name, network) = args.name.split_once('.').unzip();
+    let (name, network) = (name.unwrap_or(&args.name), network.map(str::to_owned));
+    let filter = ServiceQuery { network };
+    let mut found = listing::gather(Views(client).service(name, &filter)).await?.items;
+    if query.project.is_some() {
+        let has_own = found.iter().any(|it| it.project == query.project);
+        found.retain(|it| it.project == query.project.clone().filter(|_| has_own));
     }
+    let addresses = match &found[..] {
+        [only] => &only.service.addresses,
+        [] => {
+            return Err(Failure::failed(format!("no service has the name `{name}`"))
+                .with_hint("`weft service ls` lists the services"));
+        }
+        [first, ..] => {
+            let hint =
+                format!("add --project, or the network, as in `{name}.{}`", first.service.network);
+            return Err(
+                Failure::failed(format!("several services have the name `{name}`")).with_hint(hint)
+            );
+        }
+    };
     if args.output.json {
-        return output::json(&addresses);
+        return output::json(addresses);
     }
     addresses.iter().try_for_each(|address| output::line(&address.to_string()))
 }

@@ -177,7 +177,7 @@ pub fn declare_by_label(
 }
 
 /// Returns a project that keeps a local container's label from declaring a service single. In a
-/// network with shared names, the declaration would put some project's running database on standby.
+/// network with shared names, the declaration could put another project's database on standby.
 pub fn blocking_project(
     node: &Node,
     (network, name): (NetworkId, &str),
@@ -187,9 +187,12 @@ pub fn blocking_project(
     if node.catalog().has_project_names(network) || known.single(name, own).is_some() {
         return None;
     }
-    let named = || known.containers().map(|(_, it)| it).filter(|it| it.has_name(name));
-    let other = named().filter_map(|it| it.project()).find(|it| Some(*it) != own)?;
-    named().any(|it| it.node != node.id()).then(|| other.clone())
+    let running = known.containers().filter(|(_, it)| it.has_name(name));
+    // A container that is restarting or being re-created counts too.
+    let existing = node.catalog().project_names().filter_map(|(project, names)| {
+        (names.networks.contains_key(&network) && names.all.contains(name)).then_some(project)
+    });
+    running.filter_map(|(_, it)| it.project()).chain(existing).find(|it| Some(*it) != own).cloned()
 }
 
 /// Declares a service single for all projects, unless a service of that name already is. `running`

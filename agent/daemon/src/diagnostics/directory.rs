@@ -325,7 +325,7 @@ impl Listings {
 pub(super) fn has_name(view: &ServiceView, name: &str) -> bool {
     let short = view.short_name();
     short.eq_ignore_ascii_case(name)
-        || view.project.as_ref().is_some_and(|it| it.qualify(short) == name)
+        || view.project.as_ref().is_some_and(|it| it.is_qualified_name(short, name))
 }
 
 /// Adds the published ports. Only the network's nodes know which of several projects requests them.

@@ -1,11 +1,14 @@
 //! Checks the names that several projects have in one network (ADR 93).
 
+use std::slice::from_ref;
+
 use weft_agent_client::failed_nodes::abridged;
 use weft_agent_client::views::{Condition, Exit, ExpectedService, Finding};
 use weft_collections::{SortedMap, SortedSet};
 use weft_names::{NameKind, Project, TASKS};
 use weft_node::catalog::{Container, Network};
 use weft_node::services::scoped::Scope;
+use weft_policy::{Policy, Selector};
 
 /// A network and its mode.
 #[derive(Debug, Clone, Copy)]
@@ -73,18 +76,33 @@ pub fn ambiguous_names(network: NamedNetwork<'_>, older: &[String]) -> Vec<Findi
     findings
 }
 
-/// Fails if one of the `selected` names of a network's policies is a Compose service's unique name,
-/// which the `older` nodes do not give to their containers.
+/// Fails if a selector of the network's policies matches a container only by its unique name, which
+/// the `older` nodes do not give to their containers.
 pub fn unsupported_selector(
     network: NamedNetwork<'_>,
-    selected: &SortedSet<String>,
+    policies: &[&Policy],
     older: &[String],
 ) -> Option<Finding> {
     let hosts = (!older.is_empty()).then(|| abridged(older))?;
-    let mut unique = network.known.containers().filter_map(|(_, it)| it.membership.unique_name());
-    let name = unique.find(|name| selected.contains(name))?;
+    let suffix = format!(".{}", network.name);
+    let selectors = Vec::from_iter(policies.iter().flat_map(|policy| policy.selectors()));
+    let selector = network.known.containers().find_map(|(_, container)| {
+        let unique = container.membership.unique_name()?;
+        // With project names, the container's node appends the unique name.
+        let own = container.names.strip_suffix(from_ref(&unique)).unwrap_or(&container.names);
+        selectors.iter().find(|selector| {
+            let Selector::Service(selected) = selector else { return false };
+            let matches = |name: &String| match selector.prefix() {
+                Some(prefix) => name.to_ascii_lowercase().starts_with(prefix),
+                None => {
+                    name.eq_ignore_ascii_case(selected.strip_suffix(&suffix).unwrap_or(selected))
+                }
+            };
+            matches(&unique) && !own.iter().any(matches)
+        })
+    })?;
     let detail = format!(
-        "in `{}`, `service:{name}` is not enforced on {hosts}, whose release lacks unique names",
+        "in `{}`, `{selector}` is not enforced on {hosts}, whose release lacks unique names",
         network.name
     );
     let hint = format!("upgrade Weft on {hosts}, or select the containers with `label:`");

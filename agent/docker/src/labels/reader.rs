@@ -163,9 +163,9 @@ fn declare_single(
     }
     let other = single::blocking_project(node, service, container.project)?;
     let network = node.network_name(service.0);
-    let error = format!("project `{other}` runs `{name}` too, and `{network}` has shared names");
+    let error = format!("project `{other}` has `{name}` too, and `{network}` has shared names");
     let hint = format!(
-        "run `weft network names {network} project`; or if both are one application, stop the \
+        "run `weft network names {network} project`; or if both are one application, remove the \
          containers that lack its data"
     );
     Some(Problem::of_error(

@@ -8,6 +8,7 @@ use weft_agent_client::docker_names::ADOPTION;
 use weft_agent_client::encryption::Encryption;
 use weft_agent_client::engine::swarm::SwarmNode;
 use weft_agent_client::failure::Failure;
+use weft_agent_client::quorum::Quorum;
 use weft_agent_client::views::{Code, DoctorQuery, Finding, Findings, SubjectKind, Views};
 use weft_api::Definition;
 use weft_api::control::{
@@ -51,7 +52,7 @@ pub(super) fn agents<'a>(
         if plan.needs_leader() {
             leader(node, nodes).await?;
         } else if plan.target == Driver::Weft {
-            encryption_for_mesh_nodes(node, &plan.new).await?;
+            encryption_for_mesh_nodes(node, &plan.new, nodes).await?;
             let findings = trial(node, &plan.new, nodes).await?;
             judge(&findings, nodes.len(), &mut warnings)?;
         }
@@ -83,11 +84,18 @@ async fn lost_encryption(node: &LocalNode, plan: &Plan) -> Option<String> {
 }
 
 /// Fails if mesh nodes would refuse the new network's tasks.
-async fn encryption_for_mesh_nodes(node: &LocalNode, new: &NetworkSpec) -> Outcome {
-    let names = mesh_members(node.agent.members().await?);
+async fn encryption_for_mesh_nodes(
+    node: &LocalNode,
+    new: &NetworkSpec,
+    nodes: &[SwarmNode],
+) -> Outcome {
+    let mut names = mesh_members(node.agent.members().await?);
     if names.is_empty() || new.is_encrypted() {
         return Ok(());
     }
+    let mut in_swarm = Quorum(&node.agent).status().await?.nodes;
+    in_swarm.retain(|it| nodes.iter().any(|one| it.swarm_node.as_ref() == Some(&one.id)));
+    names.retain(|name| in_swarm.iter().any(|it| it.name == *name));
     let status = Encryption(&node.agent).status().await?;
     if status.by_default || status.encrypted_names.contains(&new.name) {
         return Ok(());

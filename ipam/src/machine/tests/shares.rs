@@ -266,6 +266,7 @@ fn a_node_that_joins_later_can_allocate_while_the_only_other_node_is_down() {
         let mut fleet = Fleet::new(1, pool);
         let Space::Subnet { network, .. } = fleet.space else { unreachable!() };
         let [second, third] = [0, 0].map(|endpoints| fleet.join(endpoints));
+        fleet.cluster.define(&definition(1, 0, pool));
         for node in [second, third] {
             fleet.cluster.act(node, |ipam, now| ipam.request_reserve(network, now));
             fleet.cluster.run(SECOND);

@@ -175,12 +175,16 @@ mod tier_long {
         eventually("h1 knows the other database", is_known).await;
         let labels = "--label=weft.service=db --label=weft.service.single=true";
         run(&docker, &format!("{} {labels}", flags("blog")));
-        host.finds("label", "project `wiki` runs `db` too").await;
-        assert!(host.weft(&["service", "ls"]).stdout.contains("2/2"));
+        host.finds("label", "project `wiki` has `db` too").await;
+        for (command, backends) in [("kill", "1/1"), ("start", "2/2")] {
+            docker.engines[1].docker(&[command, "wiki-db-1"]).done();
+            let is_listed = async || host.weft(&["service", "ls"]).stdout.find(backends);
+            eventually(&format!("{backends} backends are healthy"), is_listed).await;
+        }
 
         host.weft(&["network", "names", "apps", "project"]).done();
         let is_owned = async || {
-            let shown = host.weft(&["service", "inspect", "blog_db", "--json"]).stdout;
+            let shown = host.weft(&["service", "inspect", "blog/db", "--json"]).stdout;
             let service: Value = serde_json::from_str(&shown).ok()?;
             (service["single"]["host"] == "h1").then_some(())
         };

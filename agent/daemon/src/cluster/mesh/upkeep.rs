@@ -106,7 +106,8 @@ impl Mesh {
             // After a reboot, gossip has no tunnel in which it could see this rejection.
             Err(IntroductionError::Stream(NoiseError::WrongKey)) if node != JOIN_ADDRESSES => {
                 let report = move |own: &mut Node, now| {
-                    if !own.db().is_in_contact(node) {
+                    let is_member = own.db().member(node).is_some_and(|it| !it.state.is_gone());
+                    if is_member && !own.db().is_in_contact(node) {
                         own.with_db(now, |db| report_rejected_keys(db, node));
                     }
                 };

@@ -2,6 +2,7 @@
 
 use weft_agent_client::views::Finding;
 use weft_agent_diagnostics::doctor::mesh_workers;
+use weft_collections::SortedSet;
 
 use super::{Doctor, ENGINE_TIMEOUT};
 use crate::control::Answer;
@@ -22,7 +23,8 @@ impl Doctor {
         for network in networks.iter().filter(|it| it.other_driver() == Some("overlay")) {
             let attached = containers.all().filter(|it| it.network_name == network.name());
             let names = attached.filter_map(|it| it.service.as_ref().or(it.names.first()));
-            let names = Vec::from_iter(names.map(|name| format!("`{name}`")));
+            let names = SortedSet::from_iter(names.map(|name| format!("`{name}`")));
+            let names = Vec::from_iter(names);
             if !names.is_empty() {
                 checks.push(mesh_workers::in_overlay(network.name(), network.is_ingress(), &names));
             }

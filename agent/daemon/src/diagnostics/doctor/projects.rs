@@ -3,11 +3,10 @@
 use weft_agent_client::views::{ExpectedService, Finding};
 use weft_agent_diagnostics::doctor::projects::{self, NamedNetwork};
 use weft_api::NetworkId;
-use weft_collections::{SortedMap, SortedSet};
+use weft_collections::SortedMap;
 use weft_names::NameKind;
 use weft_node::Node;
 use weft_node::capabilities::{Capability, members_lacking};
-use weft_policy::{Policy, Selector};
 
 use crate::policies::enforcer::Networks;
 
@@ -22,16 +21,6 @@ fn in_each_network(
     findings.collect()
 }
 
-/// Lists the names in the `service:` selectors of a network's policies, in lower case.
-fn selected_names(enforced: &Networks, network: NetworkId) -> SortedSet<String> {
-    let policies = enforced.get(&network).map(|it| it.policies()).unwrap_or_default();
-    let names = policies.into_iter().flat_map(Policy::selectors).filter_map(|selector| {
-        let Selector::Service(name) = selector else { return None };
-        Some(name.to_ascii_lowercase())
-    });
-    names.collect()
-}
-
 pub(super) fn ambiguous_names(node: &Node, enforced: &Networks) -> Vec<Finding> {
     in_each_network(node, &|id, network| {
         let (attached, older) =
@@ -44,12 +33,12 @@ pub(super) fn ambiguous_names(node: &Node, enforced: &Networks) -> Vec<Finding> 
             let of_services = all.filter(|(_, kind)| **kind == NameKind::Service);
             unique.extend(of_services.map(|(name, _)| (name.as_str(), project)));
         }
-        let selected = selected_names(enforced, id);
+        let policies = enforced.get(&id).map(|it| it.policies()).unwrap_or_default();
         let reserving = |name: &str| unique.get(name).copied().cloned();
         [
             projects::ambiguous_names(network, &older),
             projects::overridden_names(network, &reserving),
-            Vec::from_iter(projects::unsupported_selector(network, &selected, &older)),
+            Vec::from_iter(projects::unsupported_selector(network, &policies, &older)),
         ]
         .concat()
     })

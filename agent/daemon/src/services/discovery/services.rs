@@ -14,6 +14,7 @@ use weft_api::ranking::BackendState;
 use weft_api::{Definition, NetworkId, Subnet};
 use weft_collections::SharedSort;
 use weft_ipam::Want;
+use weft_names::Project;
 use weft_node::Node;
 use weft_node::access::declarations::{self, Settings};
 use weft_node::access::{self, Published, locality, stopping};
@@ -388,8 +389,11 @@ pub(crate) fn monitored(node: &Node, mut view: ServiceView) -> Monitored {
     let known = node.catalog().network(network);
     let single = known.single(view.short_name(), view.project.as_ref());
     let is_needed = single.filter(|_| !is_served).is_some_and(|single| {
-        let mut running = known.containers().filter_map(|(_, it)| it.project());
-        running.any(|project| single.projects().any(|it| it == project))
+        let is_own = |project: &Project| single.projects().any(|it| it == project);
+        // The names end with a deleted project, whose service then costs no pass over the network.
+        let mut names = node.catalog().project_names();
+        names.any(|(project, names)| is_own(project) && names.networks.contains_key(&network))
+            && known.containers().filter_map(|(_, it)| it.project()).any(is_own)
     });
     Monitored { view, is_optional: !is_needed && settings.is_some_and(|it| it.follows_labels) }
 }

@@ -96,7 +96,8 @@ pub(crate) fn move_service(
 /// Finds the single service that matches a lower-case name, in each of its networks.
 fn find(node: &Node, only: Option<NetworkId>, name: &str) -> Answer<Vec<(Definition, Single)>> {
     let has_unique_name = |single: &Single| {
-        single.unique_name() == name || single.projects().any(|it| it.qualify(&single.name) == name)
+        single.unique_name() == name
+            || single.projects().any(|it| it.is_qualified_name(&single.name, name))
     };
     let mut found = Vec::new();
     for network in node.db().definitions().filter(|it| only.is_none_or(|id| id == it.id)) {
