@@ -8,7 +8,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::try_join_all;
 use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, timeout_at};
 use weft_agent_client::encryption::{is_encrypted_cluster, is_public};
@@ -22,6 +22,7 @@ use super::membership_error;
 use crate::control::Answer;
 use crate::core::gossip::address_probe::probe;
 use crate::core::gossip::noise::{NoiseError, Secrets};
+use crate::runtime::type_erasure::join_all;
 
 const CONCURRENT_PROBES_MAX: usize = 256;
 /// How long a join waits for the other seeds once one has answered.

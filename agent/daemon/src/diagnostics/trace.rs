@@ -22,7 +22,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use weft_agent_client::error::AgentError;
 use weft_agent_client::views::{
     Destination, HopKind, PathReport, Port, Protocol, Trace, TraceFinding, TraceStatus,
@@ -59,6 +58,7 @@ use crate::peer_calls::{PeerCalls, RequestError, Timeouts};
 use crate::policies::Surveys;
 use crate::policies::enforcer::Enforcer;
 use crate::runtime::settings::Settings;
+use crate::runtime::type_erasure::join_all;
 
 /// Timeouts of a path request to a live peer. The response timeout is long because the peer waits
 /// for its own probes before it responds.

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::BoxFuture;
 use weft_agent_docker::coordinator::needs_engine;
 use weft_agent_docker::engine::Follower;
 use weft_node::policies::unhashed_labels;
@@ -20,6 +20,7 @@ use crate::core::{Core, CoreHandle};
 use crate::engine::{EngineApi, Images};
 use crate::networks::addresses::Addresses;
 use crate::runtime::clock::sleep_until;
+use crate::runtime::type_erasure::join_all;
 
 /// The number of containers in which the agent looks for the engine's DNS server.
 const PROBES_MAX: usize = 16;

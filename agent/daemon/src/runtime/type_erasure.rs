@@ -41,3 +41,24 @@ impl<T: 'static> Future for Typed<'_, T> {
         }
     }
 }
+
+/// Runs futures concurrently, and returns their results in order. Unlike the library's function,
+/// it compiles one task queue for all callers.
+pub(crate) fn join_all<F>(
+    futures: impl IntoIterator<Item = F>,
+) -> impl Future<Output = Vec<F::Output>>
+where
+    F: Future<Output: Send> + Send,
+{
+    let futures = Vec::from_iter(futures);
+    async move {
+        let mut results = Vec::new();
+        results.resize_with(futures.len(), || None);
+        let mut boxed = Vec::<BoxFuture<'_, ()>>::new();
+        for (future, result) in futures.into_iter().zip(&mut results) {
+            boxed.push(Box::pin(async move { *result = Some(future.await) }));
+        }
+        futures_util::future::join_all(boxed).await;
+        results.into_iter().flatten().collect()
+    }
+}

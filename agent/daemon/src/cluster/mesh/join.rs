@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
-use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 use weft_agent_client::error::AgentError;
 use weft_agent_client::seed::Seed;
@@ -25,6 +24,7 @@ use crate::core::gossip::noise::{NoiseError, Secrets};
 use crate::core::mesh::Join;
 use crate::core::{self, Core};
 use crate::runtime::errors::{no_cluster, stopping};
+use crate::runtime::type_erasure::join_all;
 
 /// How long the handshake in the tunnel may take. WireGuard makes three attempts in that time.
 const TUNNEL_TIMEOUT: Duration = Duration::from_secs(12);

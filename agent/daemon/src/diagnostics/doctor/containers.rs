@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::timeout;
@@ -22,6 +21,7 @@ use super::engine::TIMEOUTS;
 use crate::control::Answer;
 use crate::docker::recovery::Container;
 use crate::peer_calls::combine;
+use crate::runtime::type_erasure::join_all;
 
 /// The limit for one request to the engine. It is below the timeout of a peer's call.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,6 +1,5 @@
 //! Finds running Docker containers that have lost their interface in a Weft network.
 
-use futures_util::future::join_all;
 use serde_json::Value;
 use weft_agent_client::views::Finding;
 use weft_agent_diagnostics::doctor::engine;
@@ -9,6 +8,7 @@ use weft_collections::SortedSet;
 
 use super::Doctor;
 use crate::control::Answer;
+use crate::runtime::type_erasure::join_all;
 
 /// The most containers that one run inspects.
 const INSPECTED_MAX: usize = 32;

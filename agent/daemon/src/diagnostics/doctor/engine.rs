@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use serde_json::Value;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
@@ -34,6 +33,7 @@ use crate::core::containers::list_containers;
 use crate::engine::describe;
 use crate::engine::has_unallocated;
 use crate::peer_calls::Timeouts;
+use crate::runtime::type_erasure::join_all;
 
 pub(super) const TIMEOUTS: Timeouts = Timeouts::from_millis(1000, 1500);
 

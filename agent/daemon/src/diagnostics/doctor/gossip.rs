@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use futures_util::future::{join_all, select_ok};
+use futures_util::future::select_ok;
 use futures_util::{StreamExt, stream};
 use tokio::time::{sleep, timeout};
 use weft_agent_client::views::{BlockedProtocols, Finding};
@@ -24,6 +24,7 @@ use crate::core::gossip::routes::Routes;
 use crate::core::mesh;
 use crate::diagnostics::tunnels::{CONCURRENT_PROBES_MAX, PROBE_TIMEOUT, QUICK_PROBES_MAX};
 use crate::peer_calls::{RequestError, Timeouts};
+use crate::runtime::type_erasure::join_all;
 
 const TIMEOUTS: Timeouts = Timeouts::from_millis(3000, 3000);
 /// Connections overlap, because TCP retransmits too slowly to tell packet loss from a firewall.

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use tokio::time::Instant;
 use weft_agent_client::error::AgentError;
 use weft_agent_client::views::{
@@ -35,6 +34,7 @@ use super::targets::{self, Host, Server, TARGETS_MAX, Target};
 use super::{DIRECTORY_TIMEOUT, Tracer, policy, walk, watches};
 use crate::control::Answer;
 use crate::diagnostics::directory::Directory;
+use crate::runtime::type_erasure::join_all;
 
 /// The maximum number of rounds of connections to reach every backend of a published port.
 const ROUNDS_MAX: usize = 4;

@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use futures_util::future::join_all;
 use tokio::time::timeout;
 use weft_agent_client::client::segment;
 use weft_agent_client::engine::EngineError;
@@ -29,6 +28,7 @@ use crate::diagnostics::doctor::ENGINE_TIMEOUT;
 use crate::diagnostics::tunnels::find_member;
 use crate::engine::EngineApi;
 use crate::peer_calls::Timeouts;
+use crate::runtime::type_erasure::join_all;
 
 const TIMEOUTS: Timeouts = Timeouts::from_millis(600, 4000);
 

@@ -3,7 +3,6 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
 use weft_agent_client::views::{
     ExpectedService, Finding, HopKind, Outcome, TraceCode, TraceFinding,
@@ -26,6 +25,7 @@ use super::targets::{Host, Server};
 use super::{Tracer, walk};
 use crate::control::Answer;
 use crate::peer_calls::Timeouts;
+use crate::runtime::type_erasure::join_all;
 
 /// A node that is silent, or runs release 0.5.0, delays a failed trace by the first timeout.
 const TIMEOUTS: Timeouts = Timeouts::from_millis(600, 3000);
@@ -154,7 +154,11 @@ impl Tracer {
     }
 
     /// Returns the responses that arrive in time, each with the name of its node.
-    async fn ask<T: DeserializeOwned>(&self, hosts: &[Host], call: Call) -> Vec<(String, T)> {
+    async fn ask<T: DeserializeOwned + Send>(
+        &self,
+        hosts: &[Host],
+        call: Call,
+    ) -> Vec<(String, T)> {
         let ask = |host: &Host| {
             let (id, name, call) = (host.id, host.name.clone(), call.clone());
             async move { Some((name, self.peers.call(id, TIMEOUTS, call).await.ok()?)) }

@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use weft_agent_client::views::{self, Trace, TraceFinding, TraceStatus};
 use weft_agent_diagnostics::peer_messages::SurveyDepth;
 use weft_agent_diagnostics::trace::denial::Denial;
@@ -19,6 +18,7 @@ use weft_policy::{Port, Predictor, Protocol, Selector, Site, Topology, Verdict, 
 use super::Tracer;
 use crate::control::Answer;
 use crate::policies::enforcer::{Enforced, selector_at};
+use crate::runtime::type_erasure::join_all;
 
 /// How long a prediction waits for the nodes to report their containers.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(4);

@@ -10,7 +10,6 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use futures_util::future::join_all;
 use weft_agent_client::error::AgentError;
 use weft_agent_client::text::listed;
 use weft_agent_client::views::{
@@ -40,6 +39,7 @@ use super::targets::{self, Host, Server, TARGETS_MAX, Target};
 use super::{Tracer, watches};
 use crate::control::Answer;
 use crate::diagnostics::directory::Directory;
+use crate::runtime::type_erasure::join_all;
 
 /// The number of connections in one round, for each backend.
 const ATTEMPTS_PER_BACKEND: usize = 6;

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use futures_util::future::join_all;
 use weft_agent_client::views::ServiceView;
 use weft_agent_diagnostics::peer_messages::Call;
 use weft_agent_diagnostics::trace::name::Expected;
@@ -20,6 +19,7 @@ use crate::control::Answer;
 use crate::core::containers::is_called;
 use crate::diagnostics::directory::Directory;
 use crate::peer_calls::Timeouts;
+use crate::runtime::type_erasure::join_all;
 
 const ADDRESS_TIMEOUTS: Timeouts = Timeouts::from_millis(400, 1000);
 /// The maximum number of addresses that one trace tests.

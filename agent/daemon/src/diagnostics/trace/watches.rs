@@ -7,7 +7,6 @@ use std::net::IpAddr;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 use tracing::info;
@@ -27,6 +26,7 @@ use crate::control::Answer;
 use crate::peer_calls::Timeouts;
 use crate::policies::enforcer::Enforced;
 use crate::runtime::locks::locked;
+use crate::runtime::type_erasure::join_all;
 
 /// If a node does not acknowledge a watch in time, the probes start without it.
 const WATCH_TIMEOUTS: Timeouts = Timeouts::from_millis(600, 3000);
