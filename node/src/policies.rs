@@ -23,7 +23,7 @@ use crate::{Node, limits};
 
 pub(crate) use identity::labels_of;
 #[doc(hidden)]
-pub use identity::{EngineLabels, unhashed_labels};
+pub use identity::{EngineLabels, is_reserved_option, unhashed_labels};
 pub use members::TopologySource;
 pub(crate) use record::PolicyJoin;
 

@@ -33,6 +33,13 @@ pub struct EngineLabels {
     pub membership: Membership,
 }
 
+/// Whether only the engine's report may set an endpoint option, because it identifies a project.
+#[doc(hidden)]
+pub fn is_reserved_option(key: &str) -> bool {
+    [ENGINE_LABELS, SERVICE_LABELS, MEMBERSHIP_OPTION].contains(&key)
+        || key.strip_prefix(LABEL_OPTION).is_some_and(|label| label.starts_with("com.docker."))
+}
+
 fn option_labels(endpoint: &Endpoint) -> impl Iterator<Item = (&str, &str)> {
     let options = endpoint.options.iter();
     options.filter_map(|(key, value)| Some((key.strip_prefix(LABEL_OPTION)?, value.as_str())))

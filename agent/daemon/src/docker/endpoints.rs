@@ -23,6 +23,7 @@ use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::error::NetlinkError;
 use weft_datapath::kernel::route;
 use weft_node::endpoints::{EgressProvider, Endpoint, EngineEndpoint, Hold};
+use weft_node::policies::is_reserved_option;
 use weft_node::swarm::has_swarm_ipam;
 use weft_policy::{Binding, Port, Protocol, Publisher};
 
@@ -324,6 +325,7 @@ fn fixed_ports(options: &Options) -> Vec<Binding> {
 /// Returns the options that the user set with `--driver-opt`.
 fn user_options(options: &Options) -> BTreeMap<String, String> {
     let own = options.iter().filter(|(key, _)| !key.starts_with(LABELS) || *key == INTERFACE_NAME);
+    let own = own.filter(|(key, _)| !is_reserved_option(key));
     own.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect()
 }
 
@@ -441,10 +443,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn user_options_exclude_libnetwork_labels() {
+    fn user_options_exclude_libnetwork_labels_and_a_projects_identity() {
         let options = serde_json::from_value(serde_json::json!({
             "com.docker.network.portmap": [], "com.docker.network.endpoint.exposedports": [],
-            "color": "red", "number": 7,
+            "color": "red", "number": 7, "weft.endpoint.service_label_digests": "0",
+            "weft.label.com.docker.compose.project": "wiki",
         }))
         .unwrap();
         assert_eq!(user_options(&options), BTreeMap::from([("color".into(), "red".into())]));
