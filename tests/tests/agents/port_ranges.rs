@@ -21,5 +21,10 @@ mod tier_long {
 
         testbed.upgrade_from(Release::Last).await;
         create(&testbed, "large", "9100-9164:9100-9164").done();
+
+        testbed.hosts[1].stop();
+        testbed.hosts[1].install(&Release::Last.binary());
+        testbed.hosts[1].start(&[]);
+        testbed.hosts[0].finds("host-access", "ports of `large` are closed on `h2`").await;
     }
 }

@@ -396,6 +396,8 @@ codes! {
     PublishedPortClosed(name): Component, "host-access";
     /// A published port's address is of an IP family that the network lacks.
     PublishedPortWrongFamily(name): Component, "host-access";
+    /// A node's release opens no port of a service that has more than 64.
+    PublishedPortsUnsupported(name): Component, "host-access";
     /// A container's label has no effect.
     ContainerLabelUnusable(name): Container, "label";
     /// A service's label has no effect.

@@ -524,6 +524,7 @@ fn closed_ports(node: &Node, own_ports: OwnPorts, new_ports: &NewPorts) -> Vec<F
     let mut checks = Vec::new();
     for (key, published) in access::published(node) {
         let Some(network) = node.db().definition(key.0) else { continue };
+        checks.extend(doctor::access::unsupported_ranges(node, &key.1, &published));
         let lost = access::lost_ports::closed(node, &key, &published);
         for port in &published.publication.ports {
             let (cause, hint) = match own_ports.check(port) {
