@@ -19,6 +19,8 @@ pub enum BackendState {
     EngineUnresponsive,
     /// Its host's kernel answers probes, but its agent is silent.
     AgentSilent,
+    /// Its Docker health check has not passed yet.
+    Starting,
     /// Its restart policy has restarted it, and its Docker health check has not passed since.
     Restarted,
     /// It has received its stop signal.
@@ -62,7 +64,9 @@ impl BackendState {
     pub const fn rank(self) -> Option<Rank> {
         match self {
             Self::Healthy => Some(Rank::Preferred),
-            Self::EngineUnresponsive | Self::AgentSilent | Self::Restarted => Some(Rank::Unchecked),
+            Self::EngineUnresponsive | Self::AgentSilent | Self::Starting | Self::Restarted => {
+                Some(Rank::Unchecked)
+            }
             Self::Stopping
             | Self::Paused
             | Self::SwarmNodeDown
@@ -88,6 +92,7 @@ impl fmt::Display for BackendState {
             Self::Healthy => "healthy",
             Self::EngineUnresponsive => "unchecked: Docker does not respond",
             Self::AgentSilent => "unchecked: agent does not respond",
+            Self::Starting => "starting: awaits Docker's health check",
             Self::Restarted => "unchecked: restarted, and awaits Docker's health check",
             Self::Stopping => "stopping",
             Self::Paused => "paused",

@@ -22,6 +22,8 @@ pub enum Fault {
     Paused,
     /// The container fails its Docker health check.
     DockerUnhealthy,
+    /// The container has not passed its Docker health check yet.
+    Starting,
     /// The container has exited and restarted, and has not passed its Docker health check since.
     Restarted,
     /// A fault of a later release.

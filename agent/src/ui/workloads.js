@@ -128,6 +128,7 @@ const backends = (service) => [...service.containers, ...(service.unhealthy ?? [
 const FAULTS = new Map([
   ["engine_unresponsive", "unchecked"],
   ["agent_silent", "unchecked"],
+  ["starting", "unchecked"],
   ["restarted", "unchecked"],
   ["stopping", "stopping"],
   ["paused", "paused"],

@@ -92,6 +92,7 @@ impl Container {
             None | Some(Fault::DockerUnhealthy) => BackendState::Healthy,
             Some(Fault::EngineUnresponsive) => BackendState::EngineUnresponsive,
             Some(Fault::Stopping | Fault::Unknown) => BackendState::Stopping,
+            Some(Fault::Starting) => BackendState::Starting,
             Some(Fault::Restarted) => BackendState::Restarted,
             Some(Fault::Paused) => BackendState::Paused,
         };

@@ -37,7 +37,7 @@ impl RankChange {
 /// Lists the changes between two snapshots that the node `own` must record.
 ///
 /// A container's own node records the faults that it reports, and each node its view of the other
-/// hosts. A container's stop is intended, and is not recorded.
+/// hosts. A container's start and stop are intended, and are not recorded.
 pub fn between(earlier: &Catalog, current: &Catalog, own: NodeId) -> Vec<RankChange> {
     let mut changes = SortedMap::<_, Vec<_>>::new();
     for (network, id, new) in current.changes_since(earlier) {
@@ -46,6 +46,7 @@ pub fn between(earlier: &Catalog, current: &Catalog, own: NodeId) -> Vec<RankCha
         let is_outranked = new.keeps_udp_flows() && !old.keeps_udp_flows();
         if (states[0].rank() == states[1].rank() && !is_outranked)
             || states.contains(&BackendState::Stopping)
+            || states.iter().all(|it| matches!(it, BackendState::Starting | BackendState::Healthy))
             || [old, new].iter().any(|one| one.virtual_ips().next().is_none())
         {
             continue;

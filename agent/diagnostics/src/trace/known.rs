@@ -218,7 +218,7 @@ pub fn backend_hint(
             let port = port.map(|port| format!(", {port}")).unwrap_or_default();
             format!("make `{name}` listen on the port of the service's health check{port}")
         }
-        BackendState::NotReady => {
+        BackendState::Starting | BackendState::NotReady => {
             format!("wait until `{name}` has started, or read its log on `{host}`")
         }
     })

@@ -295,8 +295,10 @@ impl Containers {
         if place.is_unhealthy {
             return Some(if place.is_paused { Fault::Paused } else { Fault::DockerUnhealthy });
         }
-        let restarted = (place.has_restarted && place.is_starting).then_some(Fault::Restarted);
-        self.is_stopping(endpoint).then_some(Fault::Stopping).or(restarted)
+        let starting = if place.has_restarted { Fault::Restarted } else { Fault::Starting };
+        // The Swarm decides when a task is ready.
+        let starting = (place.is_starting && place.service.is_none()).then_some(starting);
+        self.is_stopping(endpoint).then_some(Fault::Stopping).or(starting)
     }
 
     /// Whether the engine has reported this endpoint.

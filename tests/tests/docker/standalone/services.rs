@@ -27,7 +27,7 @@ mod tier_long {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_crashed_backend_gets_clients_again_once_it_is_healthy_or_the_last_one() {
+    async fn a_new_or_crashed_backend_gets_clients_once_it_is_healthy_or_the_last_one() {
         let docker = Docker::cluster(1).await;
         let (host, engine) = (&docker.testbed.hosts[0], &docker.engines[0]);
         engine.create_network(NETWORK, &[]);
@@ -47,6 +47,9 @@ mod tier_long {
         let create = ["service", "create", SERVICE, "--network", NETWORK, "--port", "80"];
         let address: IpAddr = host.weft(&create).line().parse().expect("an address");
         answered_by(&caller, address, &[&stable, &crashing]).await;
+        stable.exec(&["touch", "/ready"]);
+        answered_by(&caller, address, &[&stable]).await;
+        host.finds_well("services").await;
 
         crashing.exec(&["touch", "/crash"]);
         host.finds("services", "restarted").await;
@@ -54,9 +57,7 @@ mod tier_long {
         engine.docker(&["pause", &stable.id]).done();
         answered_by(&caller, address, &[&crashing]).await;
         engine.docker(&["unpause", &stable.id]).done();
-        for server in [&stable, &crashing] {
-            server.exec(&["touch", "/ready"]);
-        }
+        crashing.exec(&["touch", "/ready"]);
         answered_by(&caller, address, &[&stable, &crashing]).await;
     }
 

@@ -382,6 +382,7 @@ pub(crate) fn monitored(node: &Node, mut view: ServiceView) -> Monitored {
     if let Some(unhealthy) = &mut view.unhealthy {
         // Doctor reports these separately. Without a backend, they show that the service is needed.
         unhealthy.retain(|one| !is_served || one.faults.state != BackendState::Standby);
+        unhealthy.retain(|one| !is_served || one.faults.state != BackendState::Starting);
         unhealthy.retain(|one| !stopping::contains(node, network, one.container.endpoint));
     }
     let settings = declarations::settings(node, network, view.short_name());
