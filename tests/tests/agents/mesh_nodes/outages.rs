@@ -39,7 +39,7 @@ mod tier_long {
         testbed.hosts[1].power_off();
         sees_failed(&testbed.hosts[0], id).await;
         let keys = testbed.hosts[0].weft(&["key", "ls"]).stdout;
-        let old = keys.lines().nth(1).and_then(|row| row.split(' ').next()).expect("a key");
+        let old = keys.lines().last().and_then(|row| row.split(' ').next()).expect("a key");
         testbed.hosts[0].weft(&["key", "rotate", "--force"]).done();
         testbed.hosts[0].weft(&["key", "rm", "--force", old]).done();
         start(&mut testbed.hosts[1]).await;
