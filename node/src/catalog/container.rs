@@ -116,6 +116,12 @@ impl Container {
         self.serves.iter().chain(last_resort).filter(|ip| !self.foreign_ips.contains(ip)).copied()
     }
 
+    /// Whether a node of release 0.5.0 has made the container a backend only of other projects'
+    /// services. That node then creates none for the container's own project.
+    pub fn serves_only_other_projects(&self) -> bool {
+        !self.foreign_ips.is_empty() && self.virtual_ips().next().is_none()
+    }
+
     /// Whether established UDP flows must stay with the container even if it receives no new ones.
     /// It has just lost its rank, which may be a false alarm.
     pub const fn keeps_udp_flows(&self) -> bool {

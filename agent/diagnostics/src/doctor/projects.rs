@@ -128,6 +128,20 @@ pub fn overridden_names(
     findings.collect()
 }
 
+/// Fails if the `older` nodes have put a container into another project's service.
+pub fn misassigned_backends(network: NamedNetwork<'_>, older: &[String]) -> Option<Finding> {
+    let hosts = (!older.is_empty()).then(|| abridged(older))?;
+    let (id, first) = network.known.containers().find(|(_, it)| it.serves_only_other_projects())?;
+    let name = first.display_name(id);
+    let detail = format!(
+        "in `{}`, the release on {hosts} puts `{name}` into another project's service, so its \
+         published ports are closed on the other hosts",
+        network.name
+    );
+    let condition = Condition::ComposeNameShared(&name, network.name);
+    Some(Finding::fail(condition, detail, format!("upgrade Weft on {hosts}")))
+}
+
 /// Reports a project's container whose own name takes the clients of a shared server. A server
 /// counts as shared if no third project has its name, and some third project exists.
 pub fn captured_names(network: NamedNetwork<'_>) -> Vec<Finding> {

@@ -207,6 +207,25 @@ mod tier_long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn doctor_fails_if_a_rolled_back_host_reuses_a_removed_projects_service() {
+        let mut docker = Docker::cluster(2).await;
+        docker.testbed.hosts[1].weft(&["network", "create", "apps", "--docker"]).done();
+        docker.engines[1].run(&["--network=apps"]);
+        let services = json!({"web": {"image": IMAGE, "labels": {"weft.service": "web"}}});
+        let blog = deploy(&docker, "blog", &services);
+        let is_listed =
+            async || docker.testbed.hosts[1].weft(&["service", "ls"]).stdout.find("1/1");
+        eventually("the service exists", is_listed).await;
+        docker.engines[0].cli.compose(&blog, &["down", "--timeout=0"]).done();
+
+        docker.testbed.hosts[0].stop();
+        docker.testbed.hosts[0].install(&Release::V0_5_0.binary());
+        docker.start_agent(0).await;
+        deploy(&docker, "wiki", &services);
+        docker.testbed.hosts[1].finds("compose project", "into another project's service").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn a_deny_rule_matches_a_name_after_the_limit() {
         let docker = Docker::cluster(1).await;
         docker.engines[0].create_network("apps", &[]);

@@ -38,6 +38,7 @@ pub(super) fn ambiguous_names(node: &Node, enforced: &Networks) -> Vec<Finding> 
         [
             projects::ambiguous_names(network, &older),
             projects::captured_names(network),
+            Vec::from_iter(projects::misassigned_backends(network, &older)),
             projects::overridden_names(network, &reserving),
             Vec::from_iter(projects::unsupported_selector(network, &policies, &older)),
         ]
