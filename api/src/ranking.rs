@@ -80,6 +80,11 @@ impl BackendState {
         }
     }
 
+    /// Whether a fault of its host keeps the backend from being checked.
+    const fn is_unwatched(self) -> bool {
+        matches!(self, Self::EngineUnresponsive | Self::AgentSilent)
+    }
+
     /// Whether the backend is healthy, or has no fault except that nothing checks it.
     pub const fn probably_works(self) -> bool {
         matches!(self.rank(), Some(Rank::Preferred | Rank::Unchecked))
@@ -123,7 +128,7 @@ impl Ranking {
         for (node, state) in backends.filter(|(_, state)| state.rank().is_some()) {
             best = Some(best.map_or(state, |best| best.min(state)));
             if state.probably_works() {
-                hosts.push((node, state != BackendState::Healthy));
+                hosts.push((node, state.is_unwatched()));
             }
         }
         let mut are_most_unchecked = false;
@@ -140,7 +145,7 @@ impl Ranking {
     /// Returns the rank of a backend in this state, or `None` if it gets no connections.
     pub fn rank(self, state: BackendState) -> Option<Rank> {
         let rank = state.rank()?;
-        let is_promoted = rank == Rank::Unchecked && self.are_most_unchecked;
+        let is_promoted = state.is_unwatched() && self.are_most_unchecked;
         Some(if is_promoted { Rank::Preferred } else { rank })
     }
 
@@ -171,6 +176,14 @@ mod tests {
         assert_eq!(selected(&[(1, Healthy), (2, AgentSilent), (3, Paused)]), [0]);
         assert_eq!(selected(&[(1, EngineUnresponsive), (2, AgentSilent), (3, Stopping)]), [0, 1]);
         assert_eq!(selected(&[(1, PortCheckFailed), (2, Paused), (3, Paused)]), [1, 2]);
+    }
+
+    #[test]
+    fn starting_backends_do_not_count_as_a_fault_of_most_hosts() {
+        assert_eq!(selected(&[(1, Healthy), (2, Starting), (3, Restarted)]), [0]);
+        assert_eq!(selected(&[(1, Healthy), (2, Starting), (3, AgentSilent)]), [0]);
+        assert_eq!(selected(&[(1, Starting), (2, AgentSilent), (3, AgentSilent)]), [1, 2]);
+        assert_eq!(selected(&[(1, Starting), (2, Stopping)]), [0]);
     }
 
     #[test]

@@ -73,14 +73,15 @@ async fn create(args: ServiceCreateArgs, options: ServiceOptions) -> Result<(), 
         let prefer_local = matches!(scope, Some(LocalScope::Vip | LocalScope::All));
         Access(&client).set_locality(&made, Locality { prefer_local }).await?;
     }
-    let ServiceView { service, unhealthy, .. } = wait_for_backends(&client, made).await?;
-    if service.containers.is_empty() && unhealthy.is_some() {
+    let view = wait_for_backends(&client, made).await?;
+    let service = &view.service;
+    if !view.is_served() && view.unhealthy.is_some() {
         let at = service.port.map(|port| format!(" and accepts connections on port {port}"));
         let at = at.unwrap_or_default();
         output::say(&format!("no container is named `{}`{at} yet", service.name));
     }
     if args.output.json {
-        return output::json(&service);
+        return output::json(service);
     }
     service.addresses.iter().try_for_each(|address| output::line(&address.to_string()))
 }
@@ -93,7 +94,7 @@ async fn wait_for_backends(
     let (begun, query) =
         (Instant::now(), ServiceQuery { network: Some(service.network_id.to_string()) });
     let mut view = ServiceView::new(service);
-    while view.service.containers.is_empty() && begun.elapsed() < BACKENDS_TIMEOUT {
+    while !view.is_served() && begun.elapsed() < BACKENDS_TIMEOUT {
         tokio::time::sleep(POLL_INTERVAL).await;
         view = Views(client).service(&view.service.name, &query).await?.items.pop().unwrap_or(view);
     }
