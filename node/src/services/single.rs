@@ -190,7 +190,8 @@ pub fn blocking_project(
     let running = known.containers().filter(|(_, it)| it.has_name(name));
     // A container that is restarting or being re-created counts too.
     let existing = node.catalog().project_names().filter_map(|(project, names)| {
-        (names.networks.contains_key(&network) && names.all.contains(name)).then_some(project)
+        let is_service = || names.kind_in(network, &project.qualify(name)).is_some();
+        (names.all.contains(name) && is_service()).then_some(project)
     });
     running.filter_map(|(_, it)| it.project()).chain(existing).find(|it| Some(*it) != own).cloned()
 }
