@@ -530,7 +530,7 @@ codes! {
     ContainerPortUnused(name, network): Container, "unused container port";
     /// A Compose container runs on several hosts.
     ComposeContainerRepeated(name, network): Container, "compose container";
-    /// A name resolves to containers of several projects.
+    /// A name or a service leads to containers of several projects.
     ComposeNameShared(name, network): Name, "compose project";
     /// A stopped container keeps its project's clients from another project's running one.
     NameHidden(name, network): Name, "compose project";

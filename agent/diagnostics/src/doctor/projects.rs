@@ -134,42 +134,12 @@ pub fn misassigned_backends(network: NamedNetwork<'_>, older: &[String]) -> Opti
     let (id, first) = network.known.containers().find(|(_, it)| it.serves_only_other_projects())?;
     let name = first.display_name(id);
     let detail = format!(
-        "in `{}`, the release on {hosts} puts `{name}` into another project's service, so its \
-         published ports are closed on the other hosts",
+        "in `{}`, the release on {hosts} puts `{name}` into another project's service, so any \
+         ports that its labels publish are closed on the other hosts",
         network.name
     );
     let condition = Condition::ComposeNameShared(&name, network.name);
     Some(Finding::fail(condition, detail, format!("upgrade Weft on {hosts}")))
-}
-
-/// Reports a project's container whose own name takes the clients of a shared server. A server
-/// counts as shared if no third project has its name, and some third project exists.
-pub fn captured_names(network: NamedNetwork<'_>) -> Vec<Finding> {
-    let all = || network.known.containers().map(|(_, it)| it).filter(|_| network.has_project_names);
-    let projects: SortedSet<_> = all().filter_map(Container::project).collect();
-    let mut owners = SortedMap::<String, SortedSet<_>>::new();
-    for container in all() {
-        for name in &container.names {
-            owners.entry(name.to_ascii_lowercase()).or_default().insert(container.project());
-        }
-    }
-    let findings = all().filter_map(|container| {
-        let (name, own) = (container.names.first()?.to_ascii_lowercase(), container.project()?);
-        let owners = Some(&owners[&name]).filter(|all| all.len() == 2)?;
-        projects.iter().find(|project| !owners.contains(&Some(**project)))?;
-        let server = match owners.iter().find(|it| **it != Some(own))? {
-            Some(project) => format!("project `{project}`"),
-            None => "a container outside all projects".to_owned(),
-        };
-        let net = network.name;
-        let detail = format!(
-            "in `{net}`, a container of project `{own}` is named `{name}`, so it gets other \
-             projects' connections to `{name}` of {server}"
-        );
-        let hint = "rename that container, or connect to shared servers as `PROJECT_SERVICE`";
-        Some(Finding::warn(Condition::ComposeNameShared(&name, net), detail, hint))
-    });
-    findings.collect()
 }
 
 fn projects(holders: &[&Container]) -> String {

@@ -43,8 +43,8 @@ pub struct FailingConnection {
     pub outage: Outage,
     /// Whether a policy denies the connection.
     pub is_denied: bool,
-    /// For a denial, the workload that the client reached under the destination's name, if it is
-    /// gone. A project's name leads to other projects once its own container is removed.
+    /// For a denial, describes the server that the client reached under the destination's name. A
+    /// name leads to another project if its container is removed, or if that project takes it.
     pub lost_server: Option<String>,
     /// `None` for a warning.
     pub excuse: Option<Excuse>,
@@ -219,15 +219,15 @@ impl Connections {
             });
             let is_scanner = pairs.has_overflowed(now) || unknown.count() > SCAN_DESTINATIONS;
             let ports = pairs.by_destination.keys().map(SocketAddr::port).collect();
-            let mut lost_servers = None;
+            let mut used_servers = None;
             for (to, pair) in pairs.by_destination.iter_mut() {
                 let Some((stage, outage)) = pair.outage(now) else { continue };
                 let (client, to, excuse) = (pairs.client.clone(), *to, None);
                 let destination = known.destination(&client, to.ip());
                 let is_denied = known.denies(&client, to, &destination);
                 let lost_server = is_denied.then(|| {
-                    let all = lost_servers
-                        .get_or_insert_with(|| evidence.lost_servers(&client, &ports, known));
+                    let all = used_servers
+                        .get_or_insert_with(|| evidence.used_servers(&client, &ports, known));
                     all.namesake(&destination, to.port(), outage.since)
                 });
                 let lost_server = lost_server.flatten();

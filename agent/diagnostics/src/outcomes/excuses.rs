@@ -10,7 +10,6 @@ use super::Client;
 use super::connections::{FailingConnection, Stage, Surroundings};
 use super::destination::{Destination, Owner, Server};
 use super::history::History;
-use super::owners::FormerOwner;
 
 /// How long a new container may refuse connections, until it has accepted one.
 const START_GRACE: Duration = Duration::from_secs(120);
@@ -43,18 +42,37 @@ pub enum Excuse {
     NeverAnswered,
 }
 
-/// The servers that a client has reached and that are gone, each with the port and the time of the
-/// last success.
-pub(super) struct LostServers(Vec<(FormerOwner, u16, Instant)>);
+/// A server that a client has reached, and whose name may now lead elsewhere.
+struct UsedServer {
+    workload: String,
+    names: Vec<String>,
+    is_gone: bool,
+    port: u16,
+    last_success: Instant,
+}
 
-impl LostServers {
-    /// Returns the workload that had one of the destination's names until an outage began.
+/// The servers that a client has reached.
+pub(super) struct UsedServers(Vec<UsedServer>);
+
+impl UsedServers {
+    /// Describes the server whose name has led to the destination since an outage began. Any of a
+    /// removed server's names can do that, but only a container's own name displaces a running one.
     pub(super) fn namesake(&self, to: &Destination, port: u16, since: Instant) -> Option<String> {
-        let names = &to.server()?.names;
-        let (former, ..) = self.0.iter().find(|(former, used_port, last)| {
-            *used_port == port && *last < since && former.names.iter().any(|it| names.contains(it))
-        })?;
-        Some(former.workload.clone())
+        let server = to.server()?;
+        let own_name = server.names.first().filter(|_| !server.is_service);
+        self.0.iter().filter(|used| used.port == port).find_map(|used| {
+            let has_ended = used.last_success < since;
+            if used.is_gone {
+                let is_shared = used.names.iter().any(|it| server.names.contains(it));
+                return (has_ended && is_shared)
+                    .then(|| format!("{} before, which is gone", used.workload));
+            }
+            let name = own_name
+                .filter(|name| used.names.contains(name) && used.workload != server.workload)?;
+            has_ended.then(|| {
+                format!("{} before, whose name `{name}` this container has", used.workload)
+            })
+        })
     }
 }
 
@@ -76,19 +94,29 @@ impl<'a> Evidence<'a> {
         Self { history, accepted, now }
     }
 
-    pub(super) fn lost_servers(
+    pub(super) fn used_servers(
         &self,
         client: &Client,
         ports: &SortedSet<u16>,
         known: &dyn Surroundings,
-    ) -> LostServers {
+    ) -> UsedServers {
         let reached = self.history.of(client.key()).filter(|(to, _)| ports.contains(&to.port()));
         let all = reached.filter_map(|(to, successes)| {
             let destination = known.destination(client, to.ip());
-            let former = destination.former.filter(|it| !it.has_successor)?;
-            Some((former, to.port(), successes.last))
+            let (workload, names, is_gone) = match (destination.former, destination.owner) {
+                (Some(former), _) if !former.has_successor => (former.workload, former.names, true),
+                (_, Owner::Server(server)) => (server.workload, server.names, false),
+                _ => return None,
+            };
+            Some(UsedServer {
+                workload,
+                names,
+                is_gone,
+                port: to.port(),
+                last_success: successes.last,
+            })
         });
-        LostServers(all.collect())
+        UsedServers(all.collect())
     }
 
     pub(super) fn excuse(&self, failing: &FailingConnection, is_scanner: bool) -> Option<Excuse> {

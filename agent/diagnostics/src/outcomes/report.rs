@@ -117,7 +117,7 @@ fn connection(group: &[&FailingConnection]) -> Finding {
     };
     let denial = first.is_denied.then(|| "a policy denies the connection".to_owned());
     let lost = first.lost_server.as_ref();
-    let lost = lost.map(|server| format!("the client used {server} before, which is gone"));
+    let lost = lost.map(|server| format!("the client used {server}"));
     let notes = [facts(&first.destination, first.to), denial, lost, first.excuse.and_then(excuse)];
     notes.into_iter().flatten().for_each(|note| specifics += &format!("; {note}"));
     let summary = format!("{clients} {verb} {target}");

@@ -35,12 +35,17 @@ struct Replay {
     is_denied: bool,
     /// The container that has released the addresses of `others`.
     former: Option<FormerOwner>,
+    /// The running server that has those addresses instead.
+    other_server: Option<Server>,
     /// Further pairs of the client, each with its outcomes in every sample.
     others: Vec<(SocketAddr, &'static [(Outcome, u32)])>,
 }
 
 impl Surroundings for Replay {
     fn destination(&self, _: &Client, address: IpAddr) -> Destination {
+        if let Some(server) = self.other_server.clone().filter(|_| address != self.to.ip()) {
+            return Destination { owner: Owner::Server(server), ..Destination::default() };
+        }
         match &self.former {
             Some(former) if address != self.to.ip() => {
                 Destination { owner: Owner::Nobody, network: None, former: Some(former.clone()) }
@@ -72,7 +77,16 @@ impl Replay {
         };
         let destination = Destination { owner: Owner::Server(server), ..Destination::default() };
         let (start, client) = (Instant::now(), web());
-        Self { start, client, to, destination, is_denied: false, former: None, others: Vec::new() }
+        Self {
+            start,
+            client,
+            to,
+            destination,
+            is_denied: false,
+            former: None,
+            other_server: None,
+            others: Vec::new(),
+        }
     }
 
     fn outside(address: &str) -> Self {
@@ -287,6 +301,27 @@ fn one_hanging_socket_is_reported_unless_the_client_has_reconnected() {
         })
     };
     assert_eq!((period(stalled(false)), stalled(true)), (Some((50, 105)), None));
+}
+
+#[test]
+fn a_denial_is_reported_if_the_destinations_own_name_displaces_a_running_server() {
+    let warning = |name: &str| {
+        let (workload, names) = ("platform/db".to_owned(), vec![name.to_owned()]);
+        let other_server = Some(Server { workload, names, ..Server::default() });
+        let replay = Replay { is_denied: true, other_server, ..Replay::new() };
+        let (mut connections, client) = (Connections::default(), Arc::new(web()));
+        let successes = Successes { count: 1, is_answered: true, last: replay.start };
+        connections.history.record(client.key(), ([10, 64, 0, 3], 5432).into(), successes);
+        let times = [70, 85, 100].map(|seconds| replay.start + Duration::from_secs(seconds));
+        for now in times {
+            connections.record((&client, replay.to), TIMES_OUT, now);
+        }
+        let findings = report::connections(&connections.evaluate(&replay, times[2]));
+        findings.into_iter().find(|it| it.status != CheckStatus::Ok)
+    };
+    let detail = warning("shop-db-1").expect("a warning").detail;
+    assert!(detail.contains("used platform/db before, whose name `shop-db-1`"), "{detail}");
+    assert_eq!(warning("db"), None, "an alias displaces nothing");
 }
 
 #[test]

@@ -192,21 +192,6 @@ mod tier_long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn doctor_warns_if_a_container_takes_a_shared_servers_name() {
-        let docker = Docker::cluster(1).await;
-        let host = &docker.testbed.hosts[0];
-        host.weft(&["network", "create", "apps", "--docker"]).done();
-        let service = json!({"image": IMAGE, "stop_signal": "SIGKILL"});
-        deploy(&docker, "platform", &json!({"mariadb": service}));
-        deploy(&docker, "blog", &json!({"web": service}));
-        deploy(&docker, "wiki", &json!({"db": {"image": IMAGE, "container_name": "mariadb"}}));
-        host.finds("compose project", "a container of project `wiki` is named `mariadb`").await;
-        // A project with its own server of that name is not affected.
-        deploy(&docker, "blog", &json!({"web": service, "mariadb": service}));
-        host.finds_well("compose project").await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
     async fn doctor_fails_if_a_rolled_back_host_reuses_a_removed_projects_service() {
         let mut docker = Docker::cluster(2).await;
         docker.testbed.hosts[1].weft(&["network", "create", "apps", "--docker"]).done();

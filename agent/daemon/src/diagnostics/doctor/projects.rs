@@ -37,7 +37,6 @@ pub(super) fn ambiguous_names(node: &Node, enforced: &Networks) -> Vec<Finding> 
         let reserving = |name: &str| unique.get(name).copied().cloned();
         [
             projects::ambiguous_names(network, &older),
-            projects::captured_names(network),
             Vec::from_iter(projects::misassigned_backends(network, &older)),
             projects::overridden_names(network, &reserving),
             Vec::from_iter(projects::unsupported_selector(network, &policies, &older)),
