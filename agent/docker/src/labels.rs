@@ -17,12 +17,13 @@ use std::time::{Duration, Instant};
 use weft_agent_client::error::AgentError;
 use weft_api::EndpointId;
 use weft_collections::SortedMap;
+use weft_names::Project;
 use weft_node::Node;
 
 pub use self::new_services::{declare_new_singles, new_services};
 pub use self::placement::{check_gateway, check_service_support, check_single_support};
 pub use self::plan::{Goal, Setting};
-use self::plan::{Plan, ServiceKey};
+use self::plan::{LabelPorts, Plan, ServiceKey};
 use self::reader::Reader;
 pub use self::reports::Report;
 use self::reports::{Cause, Noun, Problem, Reports, Subject};
@@ -61,6 +62,8 @@ struct Demand {
     was_requested: bool,
     /// The container that the record names, and since when no container has requested the ports.
     missing: Option<(EndpointId, Instant)>,
+    /// The project of the container that the record names, which outlasts that container.
+    project: Option<(EndpointId, Project)>,
 }
 
 /// The work of a round, in order.
@@ -112,6 +115,9 @@ impl Labels {
         }
         plan.deadlines.extend(self.reader.settled_at().filter(|at| *at > now));
         let withdrawals = self.unrequested(&mut plan, now);
+        for (key, demand) in self.demands.iter().filter(|(_, it)| it.was_requested) {
+            plan.pass_to_renamed(key, demand.project.as_ref().map(|(_, project)| project));
+        }
         let goals = self.due_goals(&mut plan, now);
         self.round = (plan, subjects);
         Steps { withdrawals, goals }
@@ -185,7 +191,7 @@ impl Labels {
             let refusals = same.map_or(0, |it| it.refusals);
             let known = known.map(|it| (it.due.unwrap_or(now + RESTORE_DELAY), it.error));
             let (due, error) = known.unwrap_or((now, None));
-            let due = (!goal.is_met).then_some(if goal.moves_from.is_some() { now } else { due });
+            let due = (!goal.is_met).then_some(if goal.replaces.is_empty() { due } else { now });
             goals.extend(due.filter(|due| *due <= now).map(|_| goal.clone()));
             plan.deadlines.extend(due);
             let attempt = Attempt { error: error.filter(|_| !goal.is_met), due, refusals, goal };
@@ -196,10 +202,13 @@ impl Labels {
 
     fn unrequested(&mut self, plan: &mut Plan, now: Instant) -> Vec<ServiceKey> {
         self.demands
-            .retain(|key, _| plan.requested.contains_key(key) || plan.syncing.contains(&key.0));
+            .retain(|key, _| plan.published.contains_key(key) || plan.syncing.contains(&key.0));
         let mut keys = Vec::new();
-        for (key, &(holder, is_requested)) in &plan.requested {
-            let Demand { was_requested, missing } = self.demands.entry(key.clone()).or_default();
+        for (key, ports @ &LabelPorts { holder, is_requested, .. }) in &plan.published {
+            let Demand { was_requested, missing, project } =
+                self.demands.entry(key.clone()).or_default();
+            project.take_if(|(earlier, _)| *earlier != holder);
+            *project = ports.project.clone().map(|it| (holder, it)).or(project.take());
             *was_requested |= is_requested || self.attempts.contains_key(key);
             missing.take_if(|(earlier, _)| is_requested || *earlier != holder);
             // After a reboot, this node does not know the containers of unreachable peers.

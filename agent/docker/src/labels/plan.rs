@@ -9,6 +9,7 @@ use weft_agent_client::error::AgentError;
 use weft_api::access::Publication;
 use weft_api::{EndpointId, NetworkId};
 use weft_collections::{SortedMap, SortedSet};
+use weft_names::Project;
 use weft_networkdb::MemberState;
 use weft_node::access::declarations::{self, Declarer};
 use weft_node::access::lost_ports::Deployment;
@@ -46,8 +47,10 @@ pub struct Goal {
     /// What to apply.
     pub setting: Setting,
     pub(super) is_met: bool,
-    /// The network from which a Swarm service's ports move, after an update of its networks.
-    pub moves_from: Option<NetworkId>,
+    /// The container's Compose project or stack.
+    project: Option<Project>,
+    /// The records whose ports pass to this service at once, because it has a new name or network.
+    pub replaces: Vec<(ServiceKey, Published)>,
     /// The containers that request the ports, until those are published.
     pub(super) deployment: Option<Deployment>,
     /// Why a node has refused the ports. Only the ports that are already open may be published.
@@ -62,18 +65,17 @@ impl Goal {
         label: &'static str,
         setting: Setting,
     ) -> Self {
-        let (moves_from, deployment, refusal) = (None, None, None);
-        let scope = Scope::Network;
         Self {
             service,
-            scope,
+            scope: Scope::Network,
             endpoint,
             label,
             setting,
             is_met: false,
-            moves_from,
-            deployment,
-            refusal,
+            project: None,
+            replaces: Vec::new(),
+            deployment: None,
+            refusal: None,
         }
     }
 
@@ -84,13 +86,29 @@ impl Goal {
     }
 }
 
+/// The ports that a container's labels have published.
+#[derive(Debug)]
+pub(super) struct LabelPorts {
+    publication: Publication,
+    /// The container that the record names.
+    pub(super) holder: EndpointId,
+    /// That container's project, while the container runs.
+    pub(super) project: Option<Project>,
+    /// Whether any container still requests the ports.
+    pub(super) is_requested: bool,
+}
+
+impl LabelPorts {
+    fn record(&self) -> Published {
+        Published { publication: self.publication.clone(), labels_of: Some(self.holder) }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     pub(super) goals: Vec<Goal>,
     pub(super) problems: Vec<(EndpointId, Problem)>,
-    /// For the ports that labels have published: the container that the record names, and whether
-    /// any container still requests the ports.
-    pub(super) requested: SortedMap<ServiceKey, (EndpointId, bool)>,
+    pub(super) published: SortedMap<ServiceKey, LabelPorts>,
     /// The networks that the plan omits, because their declarations are still arriving.
     pub(super) syncing: BTreeSet<NetworkId>,
     /// The services whose ports an unknown container on a failed node may request, and no other
@@ -159,7 +177,14 @@ impl Plan {
                 if misses_peers && !is_contended {
                     plan.uncertain.insert(key.clone());
                 }
-                plan.requested.insert(key.clone(), (*holder, is_requested));
+                let container = node.catalog().container(key.0, *holder);
+                let ports = LabelPorts {
+                    publication: publication.clone(),
+                    holder: *holder,
+                    project: container.and_then(|it| it.project().cloned()),
+                    is_requested,
+                };
+                plan.published.insert(key.clone(), ports);
             }
         }
         plan.move_ports(node);
@@ -174,8 +199,8 @@ impl Plan {
             let (network, name) = &goal.service;
             let task = node.catalog().container(*network, goal.endpoint);
             let Some(is_ready) = task.and_then(|task| task.is_ready) else { return true };
-            let old = self.requested.iter().find(|(key, _)| key.0 != *network && key.1 == *name);
-            let Some((old, (_, is_requested))) = old else { return true };
+            let old = self.published.iter().find(|(key, _)| key.0 != *network && key.1 == *name);
+            let Some((old, ports)) = old else { return true };
             if !services.contains_key(&goal.service) {
                 return !services.contains_key(old);
             }
@@ -184,9 +209,28 @@ impl Plan {
                 // The ports may belong to standalone containers.
                 return true;
             }
-            goal.moves_from = (is_ready && (is_left || !is_requested)).then_some(old.0);
+            let is_same = matches!(&goal.setting, Setting::Ports(it) if *it == ports.publication);
+            if is_same && is_ready && (is_left || !ports.is_requested) {
+                goal.replaces.push((old.clone(), ports.record()));
+            }
             true
         });
+    }
+
+    /// Passes ports that are no longer requested to a renamed service of the same container, or of
+    /// its `project`. A service that requests only some of them is another service, and must wait
+    /// like other projects, because the holder may only be restarting.
+    pub(super) fn pass_to_renamed(&mut self, old: &ServiceKey, project: Option<&Project>) {
+        let Some(ports) = self.published.get(old).filter(|it| !it.is_requested) else { return };
+        for goal in self.goals.iter_mut().filter(|it| it.service.0 == old.0 && it.service != *old) {
+            let Setting::Ports(wanted) = &goal.setting else { continue };
+            let is_related = goal.endpoint == ports.holder
+                || project.is_some_and(|it| goal.project.as_ref() == Some(it));
+            let is_wanted = |port| wanted.ports.iter().any(|it| it.overlaps(port));
+            if is_related && ports.publication.ports.iter().all(is_wanted) {
+                goal.replaces.push((old.clone(), ports.record()));
+            }
+        }
     }
 
     /// Adds a goal that removes the health check port of each service that no label declares any
@@ -352,6 +396,7 @@ impl Group<'_> {
                 is_met: same.is_some_and(|record| record.labels_of == Some(first.endpoint)),
                 refusal: deployment.as_ref().and_then(|it| it.refusal(self.node).map(Into::into)),
                 deployment,
+                project: first.project.clone(),
                 ..Goal::new(self.key.clone(), first.endpoint, PUBLISH, setting)
             });
         }
@@ -400,5 +445,46 @@ impl Group<'_> {
         let error = AgentError::conflict(format!("the labels of `{name}` on `{host}` override it"))
             .with_hint("give all containers of the service the same labels");
         Problem::of_error(label, Cause::Pending, error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_api::access::PortRange;
+
+    use super::*;
+
+    fn ports(text: &str) -> Publication {
+        let mut publication = Publication::default();
+        publication.ports = PortRange::expand(&[text.parse().unwrap()]);
+        publication
+    }
+
+    /// Returns whether a goal takes ports 80 and 81 from the first container of project `shop`.
+    fn takes_port(endpoint: u8, project: Option<&str>, wanted: &str, is_requested: bool) -> bool {
+        let key = |name: &str| (NetworkId::default(), name.to_owned());
+        let id = |number| EndpointId::from_bytes([number; 16]);
+        let old = LabelPorts {
+            publication: ports("80-81:80-81"),
+            holder: id(1),
+            project: None,
+            is_requested,
+        };
+        let goal = Goal::new(key("new"), id(endpoint), PUBLISH, Setting::Ports(ports(wanted)));
+        let goal = Goal { project: project.map(|it| it.parse().unwrap()), ..goal };
+        let mut plan = Plan { goals: vec![goal], ..Plan::default() };
+        plan.published.insert(key("old"), old);
+        plan.pass_to_renamed(&key("old"), Some(&"shop".parse().unwrap()));
+        !plan.goals[0].replaces.is_empty()
+    }
+
+    #[test]
+    fn only_a_renamed_service_takes_ports_during_their_grace_period() {
+        assert!(takes_port(1, None, "80-81:80-81", false), "the container has a new name");
+        assert!(takes_port(2, Some("shop"), "80-82:90-92", false), "the project has a new service");
+        assert!(!takes_port(2, Some("shop"), "80-81:80-81", true), "the old service still runs");
+        assert!(!takes_port(2, Some("shop"), "80:80", false), "another service needs a port");
+        assert!(!takes_port(2, Some("blog"), "80-81:80-81", false));
+        assert!(!takes_port(2, None, "80-81:80-81", false));
     }
 }

@@ -228,6 +228,38 @@ mod tier_long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn ports_follow_a_renamed_service() {
+        let docker = cluster().await;
+        let run = |name: &str, project: &str| {
+            let flags = format!(
+                "--network=edge --name={project}-{name}-1 --net-alias={name} -lweft.publish=80:80 \
+                 -lcom.docker.compose.project={project} -lcom.docker.compose.service={name} \
+                 -lcom.docker.compose.oneoff=False"
+            );
+            let container = docker.engines[0].run(&Vec::from_iter(flags.split_whitespace()));
+            (serve(&container, name), container)
+        };
+        let (_server, old) = run("web", "shop");
+        reaches(&docker, 1, 80, &["web"]).await;
+        // The other project has waited longer, but must not get the port.
+        let _other = run("admin", "blog");
+        let _renamed = run("proxy", "shop");
+        docker.testbed.hosts[0].finds("label", "service `proxy` has an unusable label").await;
+        old.remove();
+        reaches(&docker, 1, 80, &["proxy"]).await;
+
+        let named = docker.engines[0].run(&["--network=edge", "--name=a", "-lweft.publish=81:80"]);
+        let _server = serve(&named, "named");
+        reaches(&docker, 1, 81, &["named"]).await;
+        docker.engines[0].docker(&["rename", "a", "b"]).done();
+        eventually("the new service has the port", async || {
+            docker.testbed.hosts[1].weft(&["service", "inspect", "b"]).stdout.find("81:80")
+        })
+        .await;
+        reaches(&docker, 1, 81, &["named"]).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn doctor_suggests_removing_dockers_port_beside_a_label() {
         let docker = Docker::cluster(1).await;
         docker.engines[0].create_network("edge", &[]);

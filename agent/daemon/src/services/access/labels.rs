@@ -80,13 +80,9 @@ async fn apply(host: &HostAccess, goal: &Goal) -> Answer<Option<AgentError>> {
         Some(record) if record.labels_of.is_none() => return Ok(None),
         record => record.map(|record| record.publication.ports).unwrap_or_default(),
     };
-    if let Some(from) = goal.moves_from
-        && let Some(old) = records.remove(&(from, name.clone()))
-        && old.labels_of.is_some()
-        && old.publication == *publication
-    {
-        host.services.set_published(from, name, None).await?;
-        open.extend(old.publication.ports);
+    for (key, old) in goal.replaces.iter().filter(|(key, old)| records.get(key) == Some(old)) {
+        host.services.set_published(key.0, &key.1, None).await?;
+        open.extend(&old.publication.ports);
     }
     // A node that does not respond must not delay a change to ports that are already open.
     let is_open = |new: &PortMapping| {
