@@ -164,13 +164,20 @@ pub(crate) struct ServiceMoveArgs {
 /// The service's name resolves to the containers' own addresses again. A single service loses its
 /// owner, unless a running container's label declares it.
 #[derive(Debug, Args)]
-#[command(after_help = "Examples:\n  weft service rm web\n  weft service rm web --network blue")]
+#[command(after_help = "\
+Examples:
+  weft service rm web
+  weft service rm web --network blue
+  weft service rm --project blog          # after `docker compose -p blog down`")]
 pub(crate) struct ServiceRemoval {
     #[command(flatten)]
     pub(crate) connection: Connection,
     /// Names of the services to remove
-    #[arg(required = true, value_parser = name, value_name = "NAME")]
+    #[arg(required_unless_present = "project", value_parser = name, value_name = "NAME")]
     pub(crate) names: Vec<String>,
+    /// Remove all services that the labels of this Compose project have created
+    #[arg(long, value_parser = name, conflicts_with = "names")]
+    pub(crate) project: Option<String>,
     /// Network of the service; required if several networks have a service with this name
     #[arg(long, value_parser = name)]
     pub(crate) network: Option<String>,

@@ -233,6 +233,9 @@ async fn move_service(args: ServiceMoveArgs) -> Result<(), Failure> {
 
 async fn remove(args: ServiceRemoval) -> Result<(), Failure> {
     let client = args.connection.client();
+    if let Some(project) = &args.project {
+        return remove_project(&client, project, args.network).await;
+    }
     for name in &args.names {
         let network = match &args.network {
             Some(network) => network.clone(),
@@ -240,6 +243,34 @@ async fn remove(args: ServiceRemoval) -> Result<(), Failure> {
         };
         client.delete_service(&network, name).await?;
         output::say(&format!("removed `{name}`"));
+    }
+    Ok(())
+}
+
+async fn remove_project(
+    client: &Client,
+    project: &str,
+    network: Option<String>,
+) -> Result<(), Failure> {
+    let mut listing = listing::gather(Views(client).services(&ServiceQuery { network })).await?;
+    if !listing.unknown.is_empty() {
+        return Err(Failure::failed(format!("cannot find all services of project `{project}`"))
+            .with_hint("select a network with --network"));
+    }
+    let is_own = |it: &ServiceView| {
+        it.project.as_ref().is_some_and(|own| own.as_str().eq_ignore_ascii_case(project))
+    };
+    listing.items.retain(is_own);
+    if listing.items.is_empty() {
+        return Err(Failure::failed(format!("project `{project}` has no services")).with_hint(
+            "list the services with `weft service ls`; in a network with shared names, they \
+             belong to no project",
+        ));
+    }
+    for view in &listing.items {
+        let (service, name) = (&view.service, format!("{project}/{}", view.short_name()));
+        client.delete_service(&service.network_id.to_string(), &name).await?;
+        output::say(&format!("removed `{name}` from `{}`", service.network));
     }
     Ok(())
 }

@@ -211,6 +211,38 @@ mod tier_long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn one_command_removes_the_services_of_a_deleted_project() {
+        let docker = Docker::cluster(2).await;
+        let host = &docker.testbed.hosts[1];
+        host.weft(&["network", "create", "apps", "--docker"]).done();
+        let service = |name, single| {
+            let labels = json!({"weft.service": name, "weft.service.single": single});
+            json!({"image": IMAGE, "labels": labels})
+        };
+        let services = json!({"web": service("web", "false"), "db": service("db", "true")});
+        let blog = deploy(&docker, "blog", &services);
+        deploy(&docker, "wiki", &json!({"db": service("db", "true")}));
+        let has_services = async |expected: &[&str]| {
+            eventually(&format!("the services belong to {expected:?}"), async || {
+                let all: Vec<Value> = host.weft(&["service", "ls", "--json"]).json();
+                let mut projects = Vec::from_iter(all.iter().map(|it| it["project"].to_string()));
+                projects.sort();
+                projects.iter().map(|it| it.trim_matches('"')).eq(expected.to_vec()).then_some(())
+            })
+            .await;
+        };
+        has_services(&["blog", "blog", "wiki"]).await;
+        docker.engines[0].cli.compose(&blog, &["down", "--timeout=0"]).done();
+        let remove = || host.weft(&["service", "rm", "--project", "blog"]);
+        remove().done();
+        has_services(&["wiki"]).await;
+        let repeated = remove();
+        assert!(repeated.code == 1 && repeated.stderr.contains("has no services"), "{repeated:?}");
+        let db: Value = host.weft(&["service", "inspect", "wiki/db", "--json"]).json();
+        assert_eq!(db["single"]["host"], "h1", "{db}");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn a_deny_rule_matches_a_name_after_the_limit() {
         let docker = Docker::cluster(1).await;
         docker.engines[0].create_network("apps", &[]);
