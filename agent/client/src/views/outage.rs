@@ -73,6 +73,9 @@ pub struct ServiceOutage {
     pub cause: OutageCause,
     /// The node and the name of each container that has exited.
     pub exited: Vec<(String, String)>,
+    /// The outage would go on after the removal of the containers, until `weft service rm`.
+    #[serde(skip)]
+    pub outlasts_containers: bool,
 }
 
 /// Why a service is down.

@@ -89,9 +89,11 @@ pub fn stopped(outage: &ServiceOutage) -> Option<Finding> {
         OutageCause::Backends | OutageCause::Empty => return None,
         OutageCause::Exited => {
             let (host, container) = outage.exited.first()?;
+            let removal = format!(", and run `weft service rm {name} --network {network}`");
+            let removal = if outage.outlasts_containers { &removal } else { "" };
             format!(
                 "on {host}, check `docker logs {container}` and start the container; if the stop \
-                 is intended, remove the service's containers with `docker rm`"
+                 is intended, remove the service's containers with `docker rm`{removal}"
             )
         }
         OutageCause::EngineStopped => format!("start Docker on {}", outage.exited.first()?.0),

@@ -38,11 +38,12 @@ pub fn find(
     Evidence { services, containers, project_networks, unknown, expected }: Evidence<'_>,
 ) -> Vec<ServiceOutage> {
     let mut causes = SortedMap::<(&str, String), (OutageCause, Vec<(String, String)>)>::new();
-    let mut has_backends = SortedMap::new();
+    let (mut has_backends, mut required) = (SortedMap::new(), SortedSet::new());
     for Monitored { view, is_optional } in services {
         let Some(unhealthy) = &view.unhealthy else { continue };
         let key = (view.service.network.as_str(), view.service.name.clone());
         has_backends.insert(key.clone(), view.is_served() || !unhealthy.is_empty());
+        required.extend((!is_optional).then(|| key.clone()));
         if !view.is_served() && !unhealthy.is_empty() {
             causes.insert(key, (OutageCause::Backends, Vec::new()));
         } else if !view.is_served() && !is_optional {
@@ -116,7 +117,8 @@ pub fn find(
     }
     let outages = causes.into_iter().map(|((network, name), (cause, mut exited))| {
         exited.sort_unstable();
-        ServiceOutage { network: network.to_owned(), name, cause, exited }
+        let outlasts_containers = required.contains(&(network, name.clone()));
+        ServiceOutage { network: network.to_owned(), name, cause, exited, outlasts_containers }
     });
     outages.collect()
 }
