@@ -16,10 +16,17 @@ pub(crate) fn reached_only_through(node: &Node, relay: NodeId) -> Vec<String> {
     node.db().members().filter(|it| depends(it.id)).map(|it| it.name.clone()).collect()
 }
 
-/// Fails if a pair has no path but through this node. One end's response is enough.
+/// Lists the live members' names, each with whether it is a mesh node, if this node can be a relay.
+fn possible_ends(node: &Node) -> Option<Vec<(String, bool)>> {
+    mesh::own(node).filter(|own| mesh::is_active(node) && own.relay_offer.exists())?;
+    let live = node.db().members().filter(|it| it.state.is_live());
+    Some(live.map(|it| (node.member_name(it.id), mesh::is_mesh_member(node, it.id))).collect())
+}
+
+/// Fails if a pair may have no path but through this node. One end's response is enough.
 pub(crate) async fn check_leave(core: &CoreHandle, peers: &PeerCalls) -> Answer<()> {
-    let own = core.with_node(|node, _| mesh::is_active(node).then(|| node.id())).await?;
-    let Some(own) = own else { return Ok(()) };
+    let read = core.with_node(|node, _| Some((node.id(), possible_ends(node)?))).await?;
+    let Some((own, mut silent)) = read else { return Ok(()) };
     let responses = peers.call_all::<Vec<String>>(Call::ReachedOnlyThrough(own)).await?;
     let mut pairs = Vec::new();
     for (one, others) in &responses.received {
@@ -31,7 +38,14 @@ pub(crate) async fn check_leave(core: &CoreHandle, peers: &PeerCalls) -> Answer<
         }
     }
     if pairs.is_empty() {
-        return Ok(());
+        silent.retain(|(name, _)| responses.received.iter().all(|(other, _)| other != name));
+        if silent.len() < 2 || !silent.iter().any(|(_, is_mesh_node)| *is_mesh_node) {
+            return Ok(());
+        }
+        let names = abridged(&Vec::from_iter(silent.into_iter().map(|(name, _)| name)));
+        let error = format!("{names} did not respond, and may need this node as their relay");
+        return Err(AgentError::unavailable(error)
+            .with_hint("repeat the command; `weft leave --force` skips this check"));
     }
     let error = format!("this node is the only working relay between {}", abridged(&pairs));
     Err(AgentError::forbidden(error).with_hint(

@@ -105,6 +105,16 @@ mod tier_ci {
 mod tier_long {
     use super::*;
 
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_relay_stays_while_neither_end_of_a_pair_responds() {
+        let (mut testbed, _internet) = cluster(&[Site::public(), home(), home()]).await;
+        let [one, other] = connect(&testbed, [1, 2], "web").await;
+        testbed.hosts[1..].iter_mut().for_each(|host| host.freeze());
+        testbed.hosts[0].weft(&["leave"]).fails(1, "may need this node as their relay");
+        one.exchanges_with(&other).await;
+        testbed.hosts[1..].iter_mut().for_each(|host| host.thaw());
+    }
+
     /// Records the destination and the source port of the next WireGuard handshake.
     const FIRST_HANDSHAKE: &str = "table ip watch {
         set first { type ipv4_addr . inet_service; size 1; flags dynamic; }
