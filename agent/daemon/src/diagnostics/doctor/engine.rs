@@ -213,7 +213,7 @@ impl Doctor {
         });
         checks.extend(compose::repeated(&containers));
         let enforced = self.surveys.enforcer.networks();
-        let names = move |node: &mut Node, _| super::projects::ambiguous_names(node, &enforced);
+        let names = move |node: &mut Node, _| super::projects::name_checks(node, &enforced);
         checks.extend(self.core.with_node(names).await?);
         checks.extend(self.stateful_names(&containers).await?);
         // Compare across hosts only the networks that Weft named after Docker's network id. If the

@@ -21,7 +21,8 @@ fn in_each_network(
     findings.collect()
 }
 
-pub(super) fn ambiguous_names(node: &Node, enforced: &Networks) -> Vec<Finding> {
+/// Reports the names that lead to another project, or that a node's release does not know.
+pub(super) fn name_checks(node: &Node, enforced: &Networks) -> Vec<Finding> {
     in_each_network(node, &|id, network| {
         let (attached, older) =
             (node.db().attached(id), members_lacking(node, Capability::ProjectNames));
