@@ -103,6 +103,14 @@ pub struct Destination {
     pub name: Option<String>,
 }
 
+impl Destination {
+    /// Returns whether a program such as SSH forwards the connection, so that the address says
+    /// nothing about the receiver.
+    pub fn is_forwarded(&self) -> bool {
+        self.address.ip().to_canonical().is_loopback()
+    }
+}
+
 /// This node's endpoints.
 #[derive(Debug, Default)]
 pub(super) struct OwnEndpoints {

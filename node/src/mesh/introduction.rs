@@ -141,7 +141,7 @@ fn reveals_address(node: &Node, own: &Contact, sender: &Contact, dialled: &Desti
     let is_published = dialled.address == own.address
         || endpoints::own_destinations(node).iter().any(|it| it.address == dialled.address);
     let is_repair = is_published && dialled.name.is_none() && is_member(node, sender.node);
-    !is_repair && node.db().unfinished_eviction().is_none()
+    !is_repair && !dialled.is_forwarded() && node.db().unfinished_eviction().is_none()
 }
 
 /// Handles the reply to `request`, from a stream that `key` has authenticated.
@@ -169,7 +169,9 @@ pub fn handle_reply(
     add(node, responder, key, now);
     endpoints::note_name(node, &request.dialled);
     let link = node.mesh.links.entry(responder.node).or_default();
-    link.contact = Some(SocketAddr::new(request.dialled.address.ip(), port));
+    // Without an endpoint, this node waits for the responder's handshake.
+    let contact = SocketAddr::new(request.dialled.address.ip(), port);
+    link.contact = (!request.dialled.is_forwarded()).then_some(contact);
     link.epoch += u64::from(request.resets);
     Ok(())
 }

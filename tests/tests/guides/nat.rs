@@ -7,6 +7,7 @@ use weft_tests::testbed::{Internet, Machines, Nat, Site, eventually_within};
 
 use crate::page::{blocks, install};
 use crate::shell::{assert_silent_doctor, save};
+use crate::ssh;
 
 const GUIDE: &str = "docs/guides/nat.md";
 const STACK_GUIDE: &str = "docs/guides/getting-started.md";
@@ -86,7 +87,47 @@ async fn hosts_behind_nat_run_a_compose_project_and_a_swarm() {
     succeeds(&machines, HOMES[1], &format!("! {rules}")).await;
 }
 
-/// Runs lines of the form `ssh h1 COMMAND | ssh h2 COMMAND`. The machines have no SSH server.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_public_host_replaces_the_lost_one() {
+    const NEW: usize = 3;
+    let home = Site::behind(Nat::Symmetric);
+    let (testbed, _internet) = Internet::build(&[Site::public(), home, home, Site::public()]).await;
+    let mut machines = Machines::boot_on(testbed).await;
+    (0..=NEW).for_each(|machine| install(&machines, machine));
+    ssh::connect(&machines, NEW + 1);
+    let [init] = blocks(GUIDE, "Prepare a public host", "sh");
+    machines.sh(PUBLIC, &init).done();
+    let [join] = blocks(GUIDE, "Join", "sh");
+    remotely(&machines, &(join.clone() + &join.replace("h2", "h3")));
+    machines.sh(PUBLIC, "weft network create shop --docker").done();
+    let server = "docker run --detach --network shop --name api busybox httpd -f -h /bin";
+    machines.sh(HOMES[0], server).done();
+    machines
+        .sh(HOMES[1], "docker run --detach --network shop --name web busybox sleep 9999")
+        .done();
+    let download = "docker exec web timeout 5 wget -q -O /dev/null http://api/busybox";
+    succeeds(&machines, HOMES[1], download).await;
+
+    machines.power_off(PUBLIC);
+    for home in HOMES {
+        succeeds(&machines, home, "[ $(weft members | grep -c ' failed ') = 2 ]").await;
+    }
+    let [join, finish] = blocks(GUIDE, "Replace the last public host", "sh");
+    machines.sh(HOMES[0], &join).done();
+    remotely(&machines, &finish);
+    succeeds(&machines, HOMES[1], download).await;
+    succeeds(&machines, NEW, "weft members | grep -c ' alive ' | grep 3").await;
+    // The warnings about the outage's lost probes need time to end.
+    succeeds(&machines, NEW, "weft doctor --cluster | grep '^ok  '").await;
+
+    // Nothing depends on the SSH connection, which has ended.
+    machines.power_off(NEW);
+    succeeds(&machines, HOMES[1], &format!("! {download}")).await;
+    machines.power_on(NEW).await;
+    succeeds(&machines, HOMES[1], download).await;
+}
+
+/// Runs lines of the form `ssh h1 COMMAND | ssh h2 COMMAND`. SSH cannot reach the homes.
 fn remotely(machines: &Machines, block: &str) {
     for line in block.lines() {
         let mut previous = None;

@@ -108,6 +108,8 @@ impl Mesh {
             })
         });
         begun.await?.map_err(membership_error)?;
+        // Through a forwarded connection, only these addresses lead the member to this host.
+        self.publish_addresses().await;
         let started = SystemTime::now();
         let mut failure = self.introduce(first, false).await.err().map(|it| explain(&it, first));
         if failure.is_none() {
@@ -238,6 +240,16 @@ async fn destinations(seeds: &[SocketAddr], options: &JoinOptions) -> Vec<Destin
 }
 
 fn no_tunnel(endpoint: SocketAddr) -> AgentError {
+    if endpoint.ip().is_loopback() {
+        return AgentError::unavailable(
+            "cannot join as a mesh node: the member behind the forwarded port does not reach \
+             WireGuard on this host",
+        )
+        .with_hint(
+            "allow WireGuard's UDP port (51820) in this host's firewall; if the host's public \
+             address is not on its interface, set `endpoints`",
+        );
+    }
     AgentError::unavailable(format!(
         "cannot join as a mesh node: the member accepts TCP, but WireGuard at `{endpoint}` (UDP) \
          does not answer"

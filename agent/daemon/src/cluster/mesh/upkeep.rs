@@ -121,12 +121,17 @@ impl Mesh {
         }
     }
 
-    /// Publishes the host's addresses, and reads WireGuard's counters.
-    async fn survey(&self, counters: &mut Counters) {
+    /// Adds the uplink's addresses to this node's endpoints.
+    pub(super) async fn publish_addresses(&self) {
         if let Some(own) = uplink_addresses(self.source()) {
             let set = move |node: &mut _, now| endpoints::set_local_addresses(node, &own, now);
             self.core.notify_node(set).await;
         }
+    }
+
+    /// Publishes the host's addresses, and reads WireGuard's counters.
+    async fn survey(&self, counters: &mut Counters) {
+        self.publish_addresses().await;
         self.core.notify_node(|node, _| core::mesh::read_subnets(node)).await;
         // The data path reports and repairs a device that cannot be read.
         let Ok(peers) = self.wireguard.overlay.encrypted_peers(BTreeSet::new()).await else {
