@@ -8,6 +8,7 @@
 
 mod ambiguity;
 mod check;
+mod closed_ports;
 mod compile;
 mod decide;
 mod gaps;
@@ -48,6 +49,7 @@ pub use topology::{Identity, Member, Party, Topology, Zone};
 #[doc(hidden)]
 pub use {
     ambiguity::ambiguous_names,
+    closed_ports::{ClosedPort, closed_ports},
     compile::{MESH_CLASS, MESH_MAC},
     gaps::Gaps,
     hashes::LabelHashes,

@@ -1,5 +1,6 @@
 //! The compiled tables against rule-by-rule evaluation, and examples of the rules' meaning.
 
+mod closed_ports;
 mod projects;
 mod reasons;
 mod updates;

@@ -471,6 +471,8 @@ codes! {
     PolicyPortsUnknown(name): Network, "policy";
     /// A published port hides its clients' addresses.
     PolicyClientsMasqueraded(name): Network, "policy";
+    /// The backends of a published port are isolated, and no rule allows any of its clients.
+    PolicyClosesPort(name): Network, "policy";
 
     // Docker and Compose
 

@@ -29,7 +29,7 @@ use weft_node::policies::{self, TopologySource};
 use weft_node::swarm::swarm_network_id;
 use weft_policy::{
     Gaps, Interface, Mode, Port, Prediction, Predictor, Protocol, Selector, Site, Topology,
-    Verdict, Via, Zone,
+    Verdict, Via, Zone, closed_ports,
 };
 
 use super::enforcer::{Enforcer, compiling};
@@ -435,12 +435,15 @@ impl Surveys {
             let examined = compiling(move || {
                 let selectors = enforced.scoped().flat_map(|it| it.all_selectors());
                 let unmatched = Unmatched::among(selectors.filter(|_| is_running), &site.topology);
+                let policies = enforced.scoped().collect();
                 // The network's error reports tables that are too large.
-                Ok((Gaps::find(&enforced.scoped().collect(), &site).unwrap_or_default(), unmatched))
+                let gaps = Gaps::find(&policies, &site).unwrap_or_default();
+                Ok((gaps, unmatched, closed_ports(&policies, &site)))
             });
-            let (gaps, unmatched) = examined.await?;
+            let (gaps, unmatched, closed_ports) = examined.await?;
             let observed = self.core.with_node(move |node, _| observe(node, &network));
-            observations.push(NetworkObservation { gaps, unmatched, ..observed.await? });
+            let observed = observed.await?;
+            observations.push(NetworkObservation { gaps, unmatched, closed_ports, ..observed });
         }
         let conflicts = self.core.with_node(|node, _| {
             let all = policies::versions(node).into_iter();

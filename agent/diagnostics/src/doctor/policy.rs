@@ -4,7 +4,7 @@ use weft_agent_client::text::{closest, nearest};
 use weft_agent_client::views::{Condition, Finding};
 use weft_collections::SortedSet;
 use weft_datapath::executor::PolicyStatus;
-use weft_policy::{Gaps, Selector, Topology};
+use weft_policy::{ClosedPort, Gaps, Selector, Topology};
 
 const LISTED_MAX: usize = 4;
 
@@ -32,6 +32,8 @@ pub struct NetworkObservation {
     pub gaps: Gaps,
     /// The selectors that match no running container.
     pub unmatched: Vec<Unmatched>,
+    /// The published ports that no client can use.
+    pub closed_ports: Vec<ClosedPort>,
 }
 
 /// A selector that matches no running container.
@@ -261,6 +263,7 @@ fn of_network(status: &PolicyStatus, network: &NetworkObservation) -> Vec<Findin
         };
         checks.push(Finding::warn(condition, format!("in `{name}`, {detail}"), hint));
     }
+    checks.extend(closed_port_check(network));
     for typo in network.unmatched.iter().filter(|one| one.is_typo).take(LISTED_MAX) {
         checks.push(Finding::warn(
             Condition::PolicySelectorUnmatched(name),
@@ -269,6 +272,22 @@ fn of_network(status: &PolicyStatus, network: &NetworkObservation) -> Vec<Findin
         ));
     }
     checks
+}
+
+fn closed_port_check(network: &NetworkObservation) -> Option<Finding> {
+    let NetworkObservation { name, closed_ports, .. } = network;
+    let ClosedPort { target, clients, backends, .. } = closed_ports.first()?;
+    let backends = backends.as_ref().map_or("service:NAME".to_owned(), ToString::to_string);
+    let finding = Finding::warn(
+        Condition::PolicyClosesPort(name),
+        format!("in `{name}`, policies deny all clients of these published ports"),
+        format!(
+            "add an allow rule with the container's port, such as `{{from: {clients}, to: \
+             \"{backends}\", ports: {target}}}`; if the port should be closed, add that rule to \
+             `deny`"
+        ),
+    );
+    Some(finding.with_specifics(&short_list(closed_ports.iter().map(|it| it.ports.to_string()))))
 }
 
 fn list_containers(containers: &[(String, String)]) -> String {

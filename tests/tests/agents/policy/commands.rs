@@ -196,6 +196,27 @@ mod tier_long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn doctor_suggests_the_rule_that_a_published_port_lacks() {
+        let mut fixture = Fixture::new().await;
+        fixture.testbed.add_host().await;
+        let _server = Reporter::start(fixture.db.namespace(), "db", PORT);
+        let [host, server, outside] = &fixture.testbed.hosts[..] else { panic!("three hosts") };
+        let port = (host.address(), 8080).into();
+        weft(host, "service create db --network blue -p 8080:5432").done();
+        reporter::reaches(&outside.namespace, port).await;
+        host.enforce(POLICY);
+        assert!(reporter::tcp(&outside.namespace, port, ATTEMPT).is_err());
+        server.finds("policy", "deny all clients of these published ports: 8080").await;
+
+        let check = server.doctor().checks.into_iter().find(|it| it.check == "policy");
+        let hint = check.and_then(|it| it.hint).expect("a hint");
+        let rule = hint.split('`').nth(1).expect("a rule");
+        host.enforce(&POLICY.replace("allow: [", &format!("allow: [{rule}, ")));
+        reporter::reaches(&outside.namespace, port).await;
+        server.finds_well("policy").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn host_includes_an_address_that_was_added_during_a_descriptor_shortage() {
         let fixture = Fixture::new().await;
         let host = fixture.host();

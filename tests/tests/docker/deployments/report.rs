@@ -8,7 +8,7 @@ use weft_api::control::CheckStatus;
 use weft_tests::testbed::Ran;
 
 use super::cluster::{Cluster, Outcome, ensure};
-use super::model::{FIXED_ALIASES, Mode, Model, other_name};
+use super::model::{DB, FIXED_ALIASES, Mode, Model, other_name};
 use super::plan::Step;
 
 /// The time in which the warnings about a fault's clients must end.
@@ -179,7 +179,11 @@ fn names_absent_name(model: &Model, text: &str) -> bool {
 /// The name of each check that must warn, and a part of its message.
 fn predicted_warnings(model: &Model) -> BTreeSet<(&'static str, String)> {
     let deployed = model.stacks.iter().filter(|stack| stack.is_deployed);
-    let services = deployed.flat_map(|stack| &stack.services);
+    let services = deployed.clone().flat_map(|stack| &stack.services);
     let keys = services.flat_map(|service| service.mistakes(model.mode));
-    keys.map(|key| ("label", format!("`{key}="))).collect()
+    // The policies allow only containers to reach the database.
+    let isolated = deployed.filter(|stack| stack.policy.is_some()).map(|it| &it.services[DB]);
+    let closed = isolated.filter(|db| db.is_published(model.mode) && db.replicas > 0);
+    let closed = closed.map(|db| ("policy", format!("{}/tcp", db.public_port)));
+    keys.map(|key| ("label", format!("`{key}="))).chain(closed).collect()
 }
