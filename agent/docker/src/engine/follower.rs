@@ -14,7 +14,7 @@ use weft_node::projects::COMPOSE_ONE_OFF;
 
 use super::{
     Container, ContainerSummary, Containers, Event, Exits, Failure, FailureKind, Network, Outage,
-    Part, Plugin, ProjectContainers, Service, Snapshot, Status, SwarmListing,
+    Part, Plugin, ProjectContainer, ProjectContainers, Service, Snapshot, Status, SwarmListing,
 };
 
 /// The interval between lists.
@@ -197,6 +197,7 @@ impl Follower {
             return;
         }
         if event.kind == "container" && event.action == "destroy" {
+            self.schedule.remove(&Request::ProjectContainer(id.clone()));
             ProjectContainers::put(&mut self.snapshot.project_containers, &id, None);
         }
         match (event.kind.as_str(), event.action.as_str()) {
@@ -371,7 +372,13 @@ impl Follower {
             }
             Response::Container(found) => {
                 let in_project = found.as_ref().and_then(|it| it.in_project.clone());
+                let is_new = in_project.as_ref().is_some_and(ProjectContainer::has_never_run);
                 ProjectContainers::put(&mut snapshot.project_containers, id, in_project);
+                if is_new {
+                    self.inspect_again(id, now);
+                } else if matches!(request, Request::Container(_)) {
+                    self.schedule.remove(&Request::ProjectContainer(id.to_owned()));
+                }
                 if matches!(request, Request::Container(_)) {
                     self.containers().put(id, found.map(|it| *it));
                 }
@@ -504,6 +511,16 @@ impl Follower {
         let requests = [Request::Part(Part::Services), Request::Service(service.to_owned())];
         self.snapshot.services.get().is_some()
             && !requests.iter().any(|it| self.schedule.get(it).is_some_and(|it| it.is_in_flight))
+    }
+
+    /// Repeats the inspection of a container that has never run, for half a minute. Compose can
+    /// connect a container to further networks after creating it, which causes no event.
+    fn inspect_again(&mut self, id: &str, now: Instant) {
+        let request = Request::ProjectContainer(id.to_owned());
+        let delay = self.slot(request.clone()).backoff.next_delay();
+        if delay < RESYNC_INTERVAL {
+            self.read(request, now + delay);
+        }
     }
 
     /// Replaces an inspection in flight, whose response may be older than an event.

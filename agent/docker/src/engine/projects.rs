@@ -69,6 +69,10 @@ impl ProjectContainer {
         let networks = networks().map(|(name, it)| (name.clone(), it.network_id.clone()));
         Some(Self { name: name.to_owned(), project, names, unique, networks: networks.collect() })
     }
+
+    pub(super) fn has_never_run(&self) -> bool {
+        self.networks.iter().all(|(_, id)| id.is_empty())
+    }
 }
 
 /// While Compose re-creates a container, the new one has the old one's short id as a prefix.

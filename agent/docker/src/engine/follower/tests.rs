@@ -135,3 +135,36 @@ fn the_interval_between_lists_grows_with_the_services() {
         assert_eq!(manager.serve(), [LIST], "{services} services");
     }
 }
+
+#[test]
+fn a_created_container_is_inspected_repeatedly_until_it_has_run() {
+    let inspections = |starts_at_s: u32| {
+        let (mut manager, mut times) = (Manager::new(0), Vec::new());
+        let actor = json!({"ID": "c", "Attributes": {COMPOSE_ONE_OFF: "False"}});
+        let event = decode(json!({"Type": "container", "Action": "create", "Actor": actor}));
+        manager.follower.handle_event(event, false, manager.now);
+        for second in 0..100 {
+            let now = manager.now + SECOND * second;
+            // A list without the container would cause inspections too, so none gets a response.
+            while let Some(ticket) = manager.follower.poll_request(now) {
+                if ticket.request != Request::ProjectContainer("c".to_owned()) {
+                    continue;
+                }
+                let network_id = if second < starts_at_s { "" } else { "n" };
+                let in_project = Some(ProjectContainer {
+                    name: "shop-db-1".to_owned(),
+                    project: "shop".parse().unwrap(),
+                    names: Default::default(),
+                    unique: Default::default(),
+                    networks: vec![("apps".to_owned(), network_id.to_owned())],
+                });
+                let found = Box::new(Container { in_project, ..Container::default() });
+                manager.follower.handle_response(ticket, Ok(Response::Container(Some(found))), now);
+                times.push(second);
+            }
+        }
+        times
+    };
+    assert_eq!(inspections(2), [0, 1, 3]);
+    assert_eq!(inspections(u32::MAX), [0, 1, 3, 7, 15, 31]);
+}
