@@ -213,6 +213,8 @@ fn policies() -> Vec<Case> {
     vec![
         blocked("new-policy"),
         blocked("new-policy-virtual-ip").to(Target::VirtualIp),
-        blocked("new-policy-outside-client").path(Router, Target::Published),
+        blocked("new-policy-outside-client")
+            .path(Router, Target::Published)
+            .expect(Expected::Warning(Code::PolicyClosesPort)),
     ]
 }

@@ -23,10 +23,7 @@ pub(super) const TABLE: &[Row] = &[
     unseen(&["udp"], "only TCP is observed"),
     unseen(&["application-error"], "Weft reads no payload"),
     unseen(&["host-client", "not-exposed"], "only containers' sockets are observed"),
-    unseen(
-        &["banned-outside-client", "new-policy-outside-client"],
-        "the client's socket is on another machine",
-    ),
+    unseen(&["banned-outside-client"], "the client's socket is on another machine"),
     unseen(
         &["no-route", "blackhole-route", "internal-network"],
         "`connect` fails before the socket changes its state",

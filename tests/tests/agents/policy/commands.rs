@@ -206,10 +206,11 @@ mod tier_long {
         reporter::reaches(&outside.namespace, port).await;
         host.enforce(POLICY);
         assert!(reporter::tcp(&outside.namespace, port, ATTEMPT).is_err());
-        server.finds("policy", "deny all clients of these published ports: 8080").await;
-
-        let check = server.doctor().checks.into_iter().find(|it| it.check == "policy");
-        let hint = check.and_then(|it| it.hint).expect("a hint");
+        let hint = eventually("doctor names the port", async || {
+            let mut checks = server.doctor().checks.into_iter();
+            checks.find(|it| it.detail.ends_with("these published ports: 8080/tcp"))?.hint
+        })
+        .await;
         let rule = hint.split('`').nth(1).expect("a rule");
         host.enforce(&POLICY.replace("allow: [", &format!("allow: [{rule}, ")));
         reporter::reaches(&outside.namespace, port).await;
