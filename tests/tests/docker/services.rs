@@ -131,7 +131,7 @@ mod tier_long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_standalone_service_skips_a_dead_tunnel_and_keeps_a_stopped_agents_backend() {
+    async fn a_standalone_service_skips_a_dead_tunnel_and_uses_a_stopped_agents_backend_last() {
         let mut docker = Docker::cluster(2).await;
         docker.testbed.hosts[0].weft(&["network", "create", NETWORK]).done();
         knows(&docker.testbed.hosts[1].client, NETWORK).await;
@@ -147,20 +147,22 @@ mod tier_long {
         })
         .await;
         let caller = Caller::inside(guest.sandbox().namespace());
-        let answers = async |count: usize| {
-            let of: BTreeSet<String> = backends[..count].iter().map(name).collect();
+        let names = backends.each_ref().map(name);
+        let answers = async |hosts: &[usize]| {
+            let of: BTreeSet<String> = hosts.iter().map(|host| names[*host].clone()).collect();
             let answer = async || (caller.calls(address, 40).ok()?.0 == of).then_some(());
             eventually(&format!("{of:?} answer"), answer).await;
         };
-        answers(2).await;
-        docker.testbed.hosts[1].stop();
-        // Gossip alone would remove the backend after about 10 s.
-        tokio::time::sleep(std::time::Duration::from_secs(15)).await;
-        answers(2).await;
+        answers(&[0, 1]).await;
         docker.testbed.cut(&[Cut::Tunnel(1)]);
-        answers(1).await;
+        answers(&[0]).await;
         docker.testbed.cut(&[]);
-        answers(2).await;
+        answers(&[0, 1]).await;
+        docker.testbed.hosts[1].stop();
+        answers(&[0]).await;
+        let [local, _remote] = backends;
+        local.remove();
+        answers(&[1]).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
