@@ -11,7 +11,7 @@ use weft_tests::testbed::{Host, Page, Ran, Testbed, addresses, eventually, knows
 
 /// Returns the arguments of the first `weft` command in an error's hint.
 fn hinted_command(failed: &Ran) -> Vec<&str> {
-    let (_, hint) = failed.stderr.split_once("hint: ").expect("a hint");
+    let (_, hint) = failed.stderr.split_once("hint: ").unwrap_or_else(|| panic!("{failed:?}"));
     let command = hint.split('`').find_map(|part| part.strip_prefix("weft "));
     command.expect("a command").split(' ').collect()
 }
@@ -122,6 +122,12 @@ mod tier_long {
             [testbed.attach(0, "blue", "app").await, testbed.attach(1, "blue", "db").await];
         let lists = |host: &Host, text: &str| host.weft(&["ps"]).stdout.find(text);
         eventually("the container is listed", async || lists(&testbed.hosts[0], "h2")).await;
+        // The names are a separate table, whose entry can arrive later.
+        eventually("the name is replicated", async || {
+            let names = testbed.hosts[0].client.entries("blue", weft_node::NAMES_TABLE).await;
+            names.ok()?.into_iter().find(|entry| entry.key == "db")
+        })
+        .await;
         testbed.hosts[1].kill();
         testbed.cut(&[weft_tests::testbed::Cut::Both(1)]);
         let (host, sandbox) = (&testbed.hosts[0], testbed.sandbox("new"));

@@ -10,5 +10,5 @@ mod recorded;
 mod redeployment;
 mod removal;
 mod safeguards;
-mod stack;
+pub(crate) mod stack;
 mod untidy;

@@ -94,7 +94,7 @@ mod tier_long {
 
     /// Removes the stack `shop`, whose network has these names.
     async fn remove_stack(docker: &Docker, in_weft: &str, in_docker: &str) {
-        docker.engines[0].docker(&["stack", "rm", "shop"]).done();
+        crate::adoption::stack::remove(docker).await;
         is_removed(docker, in_weft).await;
         eventually("the stack's tasks and network are gone", async || {
             let has_network = |it: &weft_tests::testbed::Engine| {

@@ -43,7 +43,7 @@ pub(super) async fn deploy(docker: &Docker, manager: usize, network: &Value) {
 }
 
 /// Removes the stack `shop`, from the first engine.
-pub(super) async fn remove(docker: &Docker) {
+pub(crate) async fn remove(docker: &Docker) {
     eventually("the stack is removed", async || {
         let ran = docker.engines[0].docker(&["stack", "rm", "shop"]);
         // Swarm refuses to remove the network until it has marked the service's tasks for removal.

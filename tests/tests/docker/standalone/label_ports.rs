@@ -9,7 +9,9 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use weft_api::control::ServiceQuery;
 use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
-use weft_tests::testbed::{Container, Docker, IMAGE, Release, Server, eventually, weft_binary};
+use weft_tests::testbed::{
+    Container, Docker, IMAGE, PATIENCE, Release, Server, eventually, weft_binary,
+};
 
 use super::compose::{container, down, project, up};
 
@@ -108,7 +110,11 @@ mod tier_long {
         for (node, program) in [(0, &new), (1, &new), (1, &old), (0, &old)] {
             install(&mut docker, node, program).await;
             for _ in 0..10 {
-                assert!((0..2).all(|node| servers(&docker, node, 9090).is_some()), "node {node}");
+                for to in (0..30).map(|attempt| address(&docker, attempt % 2, 9090)) {
+                    // A closed port refuses the connection. A slow response is only due to load.
+                    let opened = reporter::tcp(&docker.testbed.hosts[2].namespace, to, PATIENCE);
+                    assert!(opened.is_ok(), "{to} with {program:?} on node {node}: {opened:?}");
+                }
                 tokio::time::sleep(RETRIES / 20).await;
             }
             reaches(&docker, node, 9090, &["blog0", "blog1"]).await;
@@ -248,12 +254,13 @@ mod tier_long {
         old.remove();
         reaches(&docker, 1, 80, &["proxy"]).await;
 
-        let named = docker.engines[0].run(&["--network=edge", "--name=a", "-lweft.publish=81:80"]);
+        let named =
+            docker.engines[0].run(&["--network=edge", "--name=old", "-lweft.publish=81:80"]);
         let _server = serve(&named, "named");
         reaches(&docker, 1, 81, &["named"]).await;
-        docker.engines[0].docker(&["rename", "a", "b"]).done();
+        docker.engines[0].docker(&["rename", "old", "new"]).done();
         eventually("the new service has the port", async || {
-            docker.testbed.hosts[1].weft(&["service", "inspect", "b"]).stdout.find("81:80")
+            docker.testbed.hosts[1].weft(&["service", "inspect", "new"]).stdout.find("81:80")
         })
         .await;
         reaches(&docker, 1, 81, &["named"]).await;
