@@ -37,9 +37,12 @@ mount -t proc proc proc
 mount -t sysfs -o ro sysfs sys
 mount -t cgroup2 cgroup2 sys/fs/cgroup
 mount -t tmpfs -o mode=755 tmpfs run
-# The agent recognises a reboot by this ID.
-cat /proc/sys/kernel/random/uuid >run/boot_id
-mount --bind run/boot_id proc/sys/kernel/random/boot_id
+# The agent recognises a reboot by this ID. The first boot keeps the kernel's, because an agent in a
+# managed plugin has its own /proc, and its successor must see the same ID.
+if [[ ! ${is_new:-} ]]; then
+  cat /proc/sys/kernel/random/uuid >run/boot_id
+  mount --bind run/boot_id proc/sys/kernel/random/boot_id
+fi
 mount -t tmpfs -o mode=755 tmpfs dev
 cp -a /dev/{null,zero,full,random,urandom,tty} dev/
 # VPNs need /dev/net/tun, wg-quick needs /dev/fd, and units with `PrivateDevices` need the rest.
