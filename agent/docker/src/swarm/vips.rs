@@ -11,7 +11,7 @@ use std::time::Instant;
 use weft_api::NetworkId;
 use weft_names::service_of_task;
 use weft_node::Node;
-use weft_node::access::swarm_services::SwarmServices;
+use weft_node::access::swarm_services::{SwarmService, SwarmServices};
 use weft_node::holders::live_holder;
 
 use super::lookups::Answer;
@@ -69,16 +69,20 @@ pub(super) fn to_serve(
     of_engine: &BTreeSet<IpAddr>,
     records: &SwarmServices,
 ) -> Vec<IpAddr> {
-    let mut vips = of_engine.clone();
-    // If the service itself has no record, the other records may be older than the engine's.
-    if let Some(own) = records.get(&(*network, name.clone())).filter(|own| own.id == *id) {
-        // A stale engine may return an address that now belongs to another service.
-        vips.retain(|vip| {
-            own.addresses.contains(vip)
-                || !records.iter().any(|(key, it)| key.0 == *network && it.addresses.contains(vip))
-        });
-        vips.extend(&own.addresses);
-    }
+    let own = records.get(&(*network, name.clone())).filter(|own| own.id == *id);
+    // A stale engine may return an address that now belongs to another service. If the service
+    // itself has no record, the other records may be older than the engine's. They then count only
+    // if an alias explains the answer, as it does once this service is removed.
+    let counts = |other: &SwarmService| {
+        own.is_some() || other.aliases.iter().any(|alias| alias.eq_ignore_ascii_case(name))
+    };
+    let is_taken = |vip: &IpAddr| {
+        let mut holders = records.iter().filter(|(_, it)| it.addresses.contains(vip));
+        holders.any(|(key, it)| key.0 == *network && key.1 != *name && counts(it))
+    };
+    let own_addresses = own.map_or(&[][..], |own| &own.addresses);
+    let of_engine = of_engine.iter().filter(|vip| own_addresses.contains(vip) || !is_taken(vip));
+    let vips = BTreeSet::from_iter(of_engine.chain(own_addresses).copied());
     vips.into_iter().collect()
 }
 
@@ -92,5 +96,24 @@ pub(super) fn withdraw_legacy(node: &mut Node, now: Instant) {
             drop(node.with_db(now, |db| db.delete_entry(network, LEGACY_TABLE, &key, now)));
             node.spare_network(network, now);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_service_without_a_record_does_not_serve_the_vip_behind_an_alias() {
+        let (network, vip) = (NetworkId::default(), IpAddr::from([10, 64, 0, 14]));
+        let served = |alias: &str| {
+            let (addresses, aliases) = (vec![vip], vec![alias.to_owned()]);
+            let other = SwarmService { addresses, aliases, ..SwarmService::default() };
+            let records = [((network, "wiki_web".to_owned()), other)].into_iter().collect();
+            let service = Service { name: "blog_web".to_owned(), id: "1".to_owned(), network };
+            to_serve(&service, &[vip].into(), &records)
+        };
+        assert!(served("blog_web").is_empty());
+        assert_eq!(served("web"), [vip], "the other service's record may be outdated");
     }
 }
