@@ -42,7 +42,7 @@ fn a_port_is_closed_only_if_no_client_reaches_any_backend() {
     for from in ["all", "outside", "host", "203.0.113.0/24", "192.0.2.1"] {
         assert_eq!(closed(from, "name:web-3", "tcp"), [""; 0], "{from}");
     }
-    for (from, ports) in [("containers", "tcp"), ("10.1.0.0/24", "tcp"), ("all", "8080-8081")] {
+    for (from, ports) in [("containers", "tcp"), ("10.1.0.4/31", "tcp"), ("all", "8080-8081")] {
         assert_eq!(closed(from, "all", ports), ["8080-8081: outside to service:shop_web"]);
     }
     assert_eq!(closed("outside", "all", "80"), ["8081-8081: outside to service:shop_web"]);
