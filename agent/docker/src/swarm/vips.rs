@@ -74,7 +74,7 @@ pub(super) fn to_serve(
     // itself has no record, the other records may be older than the engine's. They then count only
     // if an alias explains the answer, as it does once this service is removed.
     let counts = |other: &SwarmService| {
-        own.is_some() || other.aliases.iter().any(|alias| alias.eq_ignore_ascii_case(name))
+        own.is_some() || other.aliases.iter().any(|alias| can_answer_for(alias, name))
     };
     let is_taken = |vip: &IpAddr| {
         let mut holders = records.iter().filter(|(_, it)| it.addresses.contains(vip));
@@ -84,6 +84,13 @@ pub(super) fn to_serve(
     let of_engine = of_engine.iter().filter(|vip| own_addresses.contains(vip) || !is_taken(vip));
     let vips = BTreeSet::from_iter(of_engine.chain(own_addresses).copied());
     vips.into_iter().collect()
+}
+
+/// Returns whether an alias can match a query for a service, which has the network's suffix.
+fn can_answer_for(alias: &str, service: &str) -> bool {
+    alias.split_at_checked(service.len()).is_some_and(|(start, rest)| {
+        start.eq_ignore_ascii_case(service) && (rest.is_empty() || rest.starts_with('.'))
+    })
 }
 
 /// Deletes the VIPs that this node published before an upgrade. They would keep it attached.
@@ -113,7 +120,7 @@ mod tests {
             let service = Service { name: "blog_web".to_owned(), id: "1".to_owned(), network };
             to_serve(&service, &[vip].into(), &records)
         };
-        assert!(served("blog_web").is_empty());
-        assert_eq!(served("web"), [vip], "the other service's record may be outdated");
+        assert!(served("blog_web").is_empty() && served("Blog_web.apps").is_empty());
+        assert_eq!(served("blog_web2"), [vip], "the other service's record may be outdated");
     }
 }
