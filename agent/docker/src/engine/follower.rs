@@ -372,7 +372,8 @@ impl Follower {
             }
             Response::Container(found) => {
                 let in_project = found.as_ref().and_then(|it| it.in_project.clone());
-                let is_new = in_project.as_ref().is_some_and(ProjectContainer::has_never_run);
+                let is_new = in_project.as_ref().is_some_and(ProjectContainer::has_never_run)
+                    && found.as_ref().is_some_and(|it| it.details.is_none());
                 ProjectContainers::put(&mut snapshot.project_containers, id, in_project);
                 if is_new {
                     self.inspect_again(id, now);
@@ -517,9 +518,9 @@ impl Follower {
     /// connect a container to further networks after creating it, which causes no event.
     fn inspect_again(&mut self, id: &str, now: Instant) {
         let request = Request::ProjectContainer(id.to_owned());
-        let delay = self.slot(request.clone()).backoff.next_delay();
-        if delay < RESYNC_INTERVAL {
-            self.read(request, now + delay);
+        let slot = self.slot(request);
+        if slot.due.is_none() && !slot.is_in_flight && slot.backoff.delay() < RESYNC_INTERVAL {
+            slot.due = Some(now + slot.backoff.next_delay());
         }
     }
 
