@@ -15,7 +15,10 @@ mod tier_long {
         echo glibc $(fetch $name)
         address=$(probe resolve $name) && echo musl $(fetch $address)
         for server in $(sed -n 's/^nameserver //p' /etc/resolv.conf); do
-          nslookup -type=a $name. $server | grep -q '^Name:' && echo found || echo not found
+          answer=$(nslookup -type=a $name. $server 2>&1) || true
+          echo "$answer" | grep -q '^Name:' && echo found && continue
+          echo not found
+          echo $server for $name: $answer >&2
         done | sort -u"#;
 
     type Observations = Vec<(String, String)>;
@@ -56,8 +59,9 @@ mod tier_long {
     /// Observes the names and the published port of `web`.
     fn names_and_ports(site: &Site, step: &str, found: &mut Observations) {
         for name in ["a", "b", "b-alias", "c", EXTERNAL_NAME, "unknown"] {
-            let seen = site.sh("web", &format!("name={name}{LOOKUPS}")).stdout;
-            found.push((format!("{step}: `{name}`"), seen));
+            let ran = site.sh("web", &format!("name={name}{LOOKUPS}"));
+            ran.stderr.lines().for_each(|line| eprintln!("{step}: {line}"));
+            found.push((format!("{step}: `{name}`"), ran.stdout));
         }
         let (host, lan) = (site.host(), site.neighbour());
         let [four, six] = host.addresses();
