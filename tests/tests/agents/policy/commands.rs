@@ -206,11 +206,11 @@ mod tier_long {
         reporter::reaches(&outside.namespace, port).await;
         host.enforce(POLICY);
         assert!(reporter::tcp(&outside.namespace, port, ATTEMPT).is_err());
-        let hint = eventually("doctor names the port", async || {
-            let mut checks = server.doctor().checks.into_iter();
-            checks.find(|it| it.detail.ends_with("these published ports: 8080/tcp"))?.hint
-        })
-        .await;
+        server.finds("policy", "deny all clients of these published ports: 8080/tcp").await;
+
+        let checks = server.doctor().checks;
+        let hint = checks.iter().find(|it| it.check == "policy").and_then(|it| it.hint.as_ref());
+        let hint = hint.unwrap_or_else(|| panic!("the warning has not lasted: {checks:#?}"));
         let rule = hint.split('`').nth(1).expect("a rule");
         host.enforce(&POLICY.replace("allow: [", &format!("allow: [{rule}, ")));
         reporter::reaches(&outside.namespace, port).await;

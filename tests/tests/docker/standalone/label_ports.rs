@@ -9,9 +9,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use weft_api::control::ServiceQuery;
 use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
-use weft_tests::testbed::{
-    Container, Docker, IMAGE, PATIENCE, Release, Server, eventually, weft_binary,
-};
+use weft_tests::testbed::{Container, Docker, IMAGE, Release, Server, eventually, weft_binary};
 
 use super::compose::{container, down, project, up};
 
@@ -110,9 +108,8 @@ mod tier_long {
         for (node, program) in [(0, &new), (1, &new), (1, &old), (0, &old)] {
             install(&mut docker, node, program).await;
             for _ in 0..10 {
-                for to in (0..30).map(|attempt| address(&docker, attempt % 2, 9090)) {
-                    // A closed port refuses the connection. A slow response is only due to load.
-                    let opened = reporter::tcp(&docker.testbed.hosts[2].namespace, to, PATIENCE);
+                for to in (0..60).map(|attempt| address(&docker, attempt % 2, 9090)) {
+                    let opened = reporter::tcp(&docker.testbed.hosts[2].namespace, to, ATTEMPT);
                     assert!(opened.is_ok(), "{to} with {program:?} on node {node}: {opened:?}");
                 }
                 tokio::time::sleep(RETRIES / 20).await;
