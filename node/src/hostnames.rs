@@ -13,8 +13,7 @@ use weft_policy::{LabelHashes, Labels};
 use crate::backend_reports::{self, Report};
 use crate::endpoints::{Endpoint, Sandbox};
 use crate::node::Node;
-use crate::policies;
-use crate::projects::{self, COMPOSE_PROJECT, STACK};
+use crate::{policies, projects};
 
 /// The table of host names. Key: the endpoint's id as text. Value: [`Hostnames`] as JSON. An entry
 /// exists while its endpoint is in a sandbox.
@@ -162,11 +161,7 @@ impl Node {
         let (labels, hashes) = labels.map(Labels::without_hashes).unzip();
         let hashes = hashes.flatten();
         let has_room = hashes.as_ref().is_none_or(|it| it.count() <= EXTENDED_LABELS_MAX);
-        // Readers guess a missing membership, so it is omitted only if no label names a project.
-        let names_project =
-            |it: &Labels| [COMPOSE_PROJECT, STACK].iter().any(|key| it.digest_of(key).is_some());
-        let membership = Some(projects::membership_of(endpoint))
-            .filter(|own| !own.is_empty() || labels.as_ref().is_some_and(names_project));
+        let membership = projects::published_membership(endpoint, labels.as_ref());
         let (labels, extensions) = labels.as_ref().map(Labels::split).unzip();
         let extensions = extensions.filter(|it| has_room && *it != Labels::default());
         let host_boot = sandbox.boot.as_deref().map(crate::release::host_boot_hash);

@@ -21,9 +21,9 @@ use self::record::Record;
 use crate::access::BY_NAME;
 use crate::{Node, limits};
 
-pub(crate) use identity::labels_of;
 #[doc(hidden)]
 pub use identity::{EngineLabels, is_reserved_option, unhashed_labels};
+pub(crate) use identity::{labels_of, unhashed_labels_of};
 pub use members::TopologySource;
 pub(crate) use record::PolicyJoin;
 

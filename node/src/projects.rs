@@ -11,6 +11,7 @@ use weft_policy::Labels;
 use crate::Node;
 use crate::endpoints::Endpoint;
 use crate::hostnames::{NAMES_MAX, is_hostname};
+use crate::policies::unhashed_labels_of;
 
 /// The label with a container's Compose project.
 pub const COMPOSE_PROJECT: &str = "com.docker.compose.project";
@@ -32,6 +33,22 @@ pub fn membership_of(endpoint: &Endpoint) -> Membership {
     let label = |key| endpoint.options.get(&format!("weft.label.{key}"));
     let project = label(COMPOSE_PROJECT).and_then(|name| name.parse().ok());
     Membership { service: project.as_ref().and(label(COMPOSE_SERVICE)).cloned(), project }
+}
+
+/// Returns the membership to publish with a local endpoint's `labels`. With `None`, readers
+/// [infer] it.
+///
+/// Release 0.5.0 stored no membership. After an upgrade, a container's project is therefore unknown
+/// until the engine reports the container, and readers must keep what they have inferred.
+pub(crate) fn published_membership(
+    endpoint: &Endpoint,
+    labels: Option<&Labels>,
+) -> Option<Membership> {
+    let names_project =
+        |it: &Labels| [COMPOSE_PROJECT, STACK].iter().any(|key| it.digest_of(key).is_some());
+    let must_prevent_inference =
+        || labels.is_some_and(names_project) && unhashed_labels_of(endpoint).is_none();
+    Some(membership_of(endpoint)).filter(|own| !own.is_empty() || must_prevent_inference())
 }
 
 /// Returns a local endpoint's DNS names, with the unique name of its Compose service.

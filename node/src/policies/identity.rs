@@ -57,14 +57,19 @@ pub(crate) fn labels_of(endpoint: &Endpoint) -> Option<Labels> {
     }
 }
 
+/// Returns the labels of an engine's container if release 0.5.0 or earlier stored them. The
+/// engine's next report replaces them.
+pub(crate) fn unhashed_labels_of(endpoint: &Endpoint) -> Option<Labels> {
+    endpoint.options.get(ENGINE_LABELS)?.parse().ok().filter(Labels::lacks_hashes)
+}
+
 /// Lists the labels that release 0.5.0 or earlier stored for an engine's containers, each with the
 /// engine's id of the endpoint.
 pub fn unhashed_labels(node: &Node) -> Vec<(String, Labels)> {
     let stored = node.endpoints().all().filter_map(|endpoint| {
-        let labels: Labels = endpoint.options.get(ENGINE_LABELS)?.parse().ok()?;
-        Some((endpoint.engine.as_ref()?.engine_endpoint.clone(), labels))
+        Some((endpoint.engine.as_ref()?.engine_endpoint.clone(), unhashed_labels_of(endpoint)?))
     });
-    stored.filter(|(_, labels)| labels.lacks_hashes()).collect()
+    stored.collect()
 }
 
 impl Node {

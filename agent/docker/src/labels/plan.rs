@@ -161,6 +161,8 @@ impl Plan {
                 waiting.extend(Group { node, key, declarers }.plan_services(&mut plan));
             }
         }
+        // Until the engine has reported a container, its project may be a guess.
+        plan.goals.retain(|goal| goal.scope == Scope::Network || read.contains(&goal.endpoint));
         for (key, declarers) in &assigned {
             if plan.syncing.contains(&key.0) {
                 continue;

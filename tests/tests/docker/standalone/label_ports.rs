@@ -104,7 +104,11 @@ mod tier_long {
         for node in 0..2 {
             reaches(&docker, node, 9090, &["blog0", "blog1"]).await;
         }
-        let new = weft_binary();
+        let virtual_ips = async |docker: &Docker| {
+            let all = docker.testbed.hosts[0].client.services(&ServiceQuery::default()).await;
+            Vec::from_iter(all.expect("the services").into_iter().flat_map(|it| it.addresses))
+        };
+        let (new, original) = (weft_binary(), virtual_ips(&docker).await);
         for (node, program) in [(0, &new), (1, &new), (1, &old), (0, &old)] {
             install(&mut docker, node, program).await;
             for _ in 0..10 {
@@ -115,6 +119,7 @@ mod tier_long {
                 tokio::time::sleep(RETRIES / 20).await;
             }
             reaches(&docker, node, 9090, &["blog0", "blog1"]).await;
+            assert_eq!(virtual_ips(&docker).await, original, "with {program:?} on node {node}");
         }
     }
 

@@ -117,6 +117,9 @@ impl HealthChecker {
     async fn check_backends(&self, known: &mut LastRound) -> Answer<()> {
         // The checkers that this round does not use release their namespaces.
         let mut checkers = std::mem::take(&mut known.checkers);
+        // The endpoints get their projects before the engine's report is published, so this order
+        // gives each reported container its project.
+        let (containers, outage) = (self.engine.containers(), self.engine.outage());
         self.read_changes(known).await?;
         let draining = self.draining(known).await?;
         let ids: BTreeSet<_> = draining.keys().copied().collect();
@@ -124,7 +127,6 @@ impl HealthChecker {
             known.stopping = Some(ids.clone());
             self.core.with_node(move |node, now| stopping::replace(node, &ids, now)).await?;
         }
-        let (containers, outage) = (self.engine.containers(), self.engine.outage());
         let (mut ours, mut updates) = (Vec::new(), Vec::new());
         for one in known.candidates.values() {
             let fault = one.fault(&containers, outage);
