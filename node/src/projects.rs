@@ -35,11 +35,14 @@ pub fn membership_of(endpoint: &Endpoint) -> Membership {
     Membership { service: project.as_ref().and(label(COMPOSE_SERVICE)).cloned(), project }
 }
 
+/// Whether a local endpoint's membership is unknown. Release 0.5.0 stored none, so after an upgrade
+/// this lasts until the engine reports the container.
+pub fn is_membership_unknown(endpoint: &Endpoint) -> bool {
+    !endpoint.options.contains_key(MEMBERSHIP_OPTION) && unhashed_labels_of(endpoint).is_some()
+}
+
 /// Returns the membership to publish with a local endpoint's `labels`. With `None`, readers
 /// [infer] it.
-///
-/// Release 0.5.0 stored no membership. After an upgrade, a container's project is therefore unknown
-/// until the engine reports the container, and readers must keep what they have inferred.
 pub(crate) fn published_membership(
     endpoint: &Endpoint,
     labels: Option<&Labels>,
@@ -47,7 +50,7 @@ pub(crate) fn published_membership(
     let names_project =
         |it: &Labels| [COMPOSE_PROJECT, STACK].iter().any(|key| it.digest_of(key).is_some());
     let must_prevent_inference =
-        || labels.is_some_and(names_project) && unhashed_labels_of(endpoint).is_none();
+        || labels.is_some_and(names_project) && !is_membership_unknown(endpoint);
     Some(membership_of(endpoint)).filter(|own| !own.is_empty() || must_prevent_inference())
 }
 

@@ -161,8 +161,10 @@ impl Plan {
                 waiting.extend(Group { node, key, declarers }.plan_services(&mut plan));
             }
         }
-        // Until the engine has reported a container, its project may be a guess.
-        plan.goals.retain(|goal| goal.scope == Scope::Network || read.contains(&goal.endpoint));
+        // A project that was only inferred must not take or create a service.
+        let is_inferred =
+            |id| node.endpoints().get(id).is_some_and(projects::is_membership_unknown);
+        plan.goals.retain(|goal| goal.scope == Scope::Network || !is_inferred(goal.endpoint));
         for (key, declarers) in &assigned {
             if plan.syncing.contains(&key.0) {
                 continue;

@@ -330,8 +330,9 @@ impl Candidate {
 
     /// Returns the fault to report. Only the containers of a service have one.
     fn fault(&self, containers: &Containers, outage: Option<Outage>) -> Option<Fault> {
-        let id =
-            self.engine_endpoint.as_ref().filter(|_| self.is_task || !self.services.is_empty())?;
+        // A container whose project is still unknown has only the services that were published.
+        let has_service = self.is_task || !self.services.is_empty() || !self.published.is_empty();
+        let id = self.engine_endpoint.as_ref().filter(|_| has_service)?;
         // A new agent keeps its predecessor's report until it has read the container.
         let own = if containers.contains(id) { containers.fault(id) } else { self.report.fault };
         // Without an engine, the agent still checks the ports of all containers except tasks.
