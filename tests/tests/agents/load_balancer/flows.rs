@@ -102,7 +102,28 @@ async fn overlapping_udp_requests_get_replies_from_the_addresses_that_they_went_
 }
 
 mod tier_long {
+    use std::time::Duration;
+
     use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_direct_connection_can_reuse_the_port_of_an_ended_connection_to_the_service() {
+        /// Longer than the load balancer reserves the port of a closed connection.
+        const PORT_RESERVATION: Duration = Duration::from_secs(62);
+        let fixture = Fixture::new().await;
+        let (client, backend) = (&fixture.client, fixture.backend(1, "far"));
+        for service in fixture.service() {
+            client.reaches(service, &["far"]).await;
+            reporter::assert_echoes(&client.connect(5000, service), 3000);
+        }
+        tokio::time::sleep(PORT_RESERVATION).await;
+        for service in fixture.service() {
+            let direct = SocketAddr::new(backend.address_like(service), PORT);
+            let stream = reporter::open(client.sandbox.namespace(), 5000, direct, ATTEMPT);
+            let report = reporter::report_of(&stream.expect("the first SYN succeeds"));
+            assert_eq!(report.expect("a report").server, "far");
+        }
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn idle_connections_outlive_a_flood_of_other_flows() {

@@ -104,6 +104,7 @@ INLINE int stays_direct(const struct tuple *key, const struct packet *packet,
   if (!has_translatable_port(key)) return 1;
   if (key->protocol == IPPROTO_TCP ? !is_syn(packet) : lookup(&direct_v1, key) != 0) return 1;
   if (is_taken(key, key, 1, scratch)) return 0;
+  if (key->protocol == IPPROTO_TCP) forget_ended_reply(key, scratch);
   note_direct(key);
   return 1;
 }

@@ -92,6 +92,15 @@ INLINE int is_taken(const struct tuple *key, const struct tuple *translated, int
   return other->seen_ns + (key->protocol == IPPROTO_TCP ? CLOSED_TIMEOUT : IDLE_TIMEOUT) > now_ns();
 }
 
+// Deletes the reply direction of an ended connection whose ports a direct connection reuses. TCP
+// entries do not expire, so it would translate the server's SYN-ACK.
+INLINE void forget_ended_reply(const struct tuple *key, struct tuple *reply_key) {
+  invert(key, reply_key);
+  const struct flow *reply = lookup(&transient_v1, reply_key);
+  if (reply && reply->is_reply && reply->state & (CLOSED | UNANSWERED))
+    delete(&transient_v1, reply_key);
+}
+
 INLINE void note_direct(const struct tuple *key) {
   __u8 nothing = 0;
   update(&direct_v1, key, &nothing, BPF_ANY);
