@@ -11,7 +11,10 @@ use super::world::{self, Entrance};
 
 /// Timeout in seconds, after which a command is killed.
 const COMMAND_SECONDS: &str = "120";
-/// Gives the host its own storage, and installs the plugin `$1` where the packages do.
+/// Debian's DNS server for podman's bridge networks.
+pub(super) const AARDVARK: &str = "/usr/lib/podman/aardvark-dns";
+/// Gives the host its own storage, and installs the plugin `$1` where the packages do. It also
+/// installs the DNS server `$2`, which the root file systems of other engines lack.
 const INSTALL: &str = r#"set -eu
 mount -t tmpfs tmpfs /var/lib
 mount -t tmpfs tmpfs /dev/shm
@@ -19,6 +22,7 @@ mount -t tmpfs -o mode=755 tmpfs /usr/libexec
 mkdir /usr/libexec/netavark
 install -m 755 "$1" /usr/libexec/weft
 ln -s ../weft /usr/libexec/netavark/weft
+install -D -m 755 "$2" /usr/libexec/podman/aardvark-dns
 "#;
 /// The user `nobody`.
 const NOBODY: &str = "65534";
@@ -41,7 +45,9 @@ impl Podman {
     /// podman is not installed on the machine.
     pub fn install(docker: &Docker, host: usize) -> Self {
         let entrance = docker.engines[host].cli.entrance();
-        entrance.run_script(INSTALL, &[program::weft_binary().as_os_str()]);
+        let aardvark = docker.testbed.path("aardvark-dns");
+        fs::copy(AARDVARK, &aardvark).expect("aardvark-dns is installed");
+        entrance.run_script(INSTALL, &[program::weft_binary().as_os_str(), aardvark.as_os_str()]);
         let directory = docker.testbed.hosts[host].directory();
         let podman = Self {
             entrance,
@@ -126,7 +132,7 @@ cgroup_manager = "cgroupfs"
 events_logger = "none"
 runtime = "{prefix}/bin/runc"
 conmon_path = ["{prefix}/bin/conmon"]
-helper_binaries_dir = ["{prefix}/lib/podman", "/usr/lib/podman"]
+helper_binaries_dir = ["{prefix}/lib/podman", "/usr/lib/podman", "/usr/libexec/podman"]
 "#
     )
 }

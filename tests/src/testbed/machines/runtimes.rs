@@ -3,10 +3,9 @@
 use std::fs;
 
 use super::Machines;
+use crate::testbed::podman::AARDVARK;
 use crate::testbed::{Nomad, eventually_within, nomad, podman, program};
 
-/// Debian's DNS server for podman's bridge networks.
-const AARDVARK: &str = "/usr/lib/podman/aardvark-dns";
 const STORAGE: &str = r#"[storage]
 driver = "vfs"
 runroot = "/run/containers/storage"
