@@ -458,3 +458,38 @@ impl EndpointChanges {
         changes
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns a container that matches no service, as while its project is unknown.
+    fn candidate(published: Vec<IpAddr>) -> Candidate {
+        Candidate {
+            endpoint: EndpointId::from_bytes([1; 16]),
+            name: "blog-web-1".to_owned(),
+            engine_endpoint: Some("endpoint".to_owned()),
+            network: NetworkId::default(),
+            names: BTreeSet::new(),
+            project: None,
+            sandbox: String::new(),
+            addresses: Vec::new(),
+            services: Vec::new(),
+            published,
+            report: Report::default(),
+            is_task: false,
+            needs_check: true,
+        }
+    }
+
+    #[test]
+    fn a_published_backend_without_a_known_service_is_unchecked_while_the_engine_hangs() {
+        let containers = Containers::default();
+        let backend = candidate(vec!["10.1.0.9".parse().unwrap()]);
+        let hanging = Some(Outage::Hanging);
+
+        assert_eq!(backend.fault(&containers, hanging), Some(Fault::EngineUnresponsive));
+        assert_eq!(backend.fault(&containers, Some(Outage::Stopped)), None);
+        assert_eq!(candidate(Vec::new()).fault(&containers, hanging), None);
+    }
+}
