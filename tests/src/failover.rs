@@ -13,6 +13,7 @@ use weft_api::control::ServiceResource;
 
 use crate::testbed::reporter::Reporter;
 use crate::testbed::{Cut, Runtime, Sandbox, Testbed, eventually, knows, pod};
+use load::SourcePorts;
 pub use load::{Load, Route, Sample};
 
 /// The backends' port.
@@ -69,6 +70,7 @@ pub struct Scenario {
     pub virtual_ips: Vec<IpAddr>,
     /// Three nodes and the outside machine.
     pub testbed: Testbed,
+    source_ports: SourcePorts,
 }
 
 /// Attaches a container with this DNS name to the network `blue`, through CNI.
@@ -110,7 +112,7 @@ impl Scenario {
             (services.first()?.containers.len() == OUTSIDE).then_some(())
         })
         .await;
-        Self { backends, client, virtual_ips, testbed }
+        Self { backends, client, virtual_ips, testbed, source_ports: SourcePorts::default() }
     }
 
     /// Starts 20 requests per second on each [`Route`], which alternate between the IP families.
@@ -122,6 +124,7 @@ impl Scenario {
             (self.client.namespace(), inside),
             (&self.testbed.hosts[OUTSIDE].namespace, outside),
             self.backends.iter().map(|backend| backend.addresses.clone()).collect(),
+            &self.source_ports,
         )
     }
 

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -58,6 +59,19 @@ pub struct Sample {
     pub hosts: Vec<usize>,
 }
 
+/// The source ports of one cluster's UDP requests.
+///
+/// The kernel could select a recent port, and the request would continue that port's flow. This
+/// sequence repeats only after the flows have expired, unless several clusters share it.
+#[derive(Debug, Clone, Default)]
+pub(super) struct SourcePorts(Arc<AtomicUsize>);
+
+impl SourcePorts {
+    fn next(&self) -> usize {
+        10_000 + self.0.fetch_add(1, Ordering::Relaxed) % 20_000
+    }
+}
+
 /// The running clients.
 #[derive(Debug)]
 pub struct Load {
@@ -73,6 +87,7 @@ impl Load {
         inside: (&Namespace, Vec<SocketAddr>),
         outside: (&Namespace, Vec<SocketAddr>),
         backends: Vec<Vec<IpAddr>>,
+        ports: &SourcePorts,
     ) -> Self {
         let (deadline, receiver) = watch::channel(None);
         let dns = Client::inside(inside.0, SERVER, None).expect("a socket");
@@ -83,9 +98,10 @@ impl Load {
             (outside, [Route::PublishedTcp, Route::PublishedUdp]),
         ] {
             let (namespace, stop) = (namespace.try_clone().expect("a handle"), receiver.clone());
+            let ports = ports.clone();
             let run = move || {
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-                runtime.expect("a runtime").block_on(connect(routes, to, stop))
+                runtime.expect("a runtime").block_on(connect(routes, to, ports, stop))
             };
             threads.push(thread::spawn(move || run_in(&namespace, run).expect("the namespace")));
         }
@@ -120,13 +136,18 @@ fn resolve(client: &Client, backends: &[Vec<IpAddr>], deadline: &Deadline) -> Ve
     samples
 }
 
-async fn connect(routes: [Route; 2], to: Vec<SocketAddr>, deadline: Deadline) -> Vec<Sample> {
+async fn connect(
+    routes: [Route; 2],
+    to: Vec<SocketAddr>,
+    ports: SourcePorts,
+    deadline: Deadline,
+) -> Vec<Sample> {
     let (mut requests, mut samples) = (JoinSet::new(), Vec::new());
     let mut ticks = tokio::time::interval(INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
     for &to in to.iter().cycle().take_while(|_| is_running(&deadline)) {
         for route in routes {
-            requests.spawn(sample(route, to, deadline.clone()));
+            requests.spawn(sample(route, to, ports.clone(), deadline.clone()));
         }
         ticks.tick().await;
         samples.extend(std::iter::from_fn(|| requests.try_join_next()).flatten());
@@ -135,14 +156,19 @@ async fn connect(routes: [Route; 2], to: Vec<SocketAddr>, deadline: Deadline) ->
     samples
 }
 
-async fn sample(route: Route, to: SocketAddr, mut deadline: Deadline) -> Sample {
+async fn sample(
+    route: Route,
+    to: SocketAddr,
+    ports: SourcePorts,
+    mut deadline: Deadline,
+) -> Sample {
     let start = Instant::now();
     let cancelled = async {
         let at = deadline.wait_for(Option::is_some).await.ok().and_then(|at| *at);
         tokio::time::sleep_until(at.unwrap_or(start).into()).await;
     };
     let timeout = if route.is_tcp() { PATIENCE * 3 } else { UDP_TIMEOUT };
-    let response = tokio::time::timeout(timeout, request(route, to));
+    let response = tokio::time::timeout(timeout, request(route, to, &ports));
     let report = tokio::select! {
         report = response => report.ok().and_then(Result::ok),
         () = cancelled => None,
@@ -151,15 +177,13 @@ async fn sample(route: Route, to: SocketAddr, mut deadline: Deadline) -> Sample 
     Sample { route, start, took: start.elapsed(), hosts: host.into_iter().collect() }
 }
 
-async fn request(route: Route, to: SocketAddr) -> io::Result<String> {
+async fn request(route: Route, to: SocketAddr, ports: &SourcePorts) -> io::Result<String> {
     let mut report = String::new();
     if route.is_tcp() {
         BufReader::new(TcpStream::connect(to).await?).read_line(&mut report).await?;
         return Ok(report);
     }
-    // The kernel could select a recent port, and the request would continue that port's flow.
-    static REQUESTS: AtomicUsize = AtomicUsize::new(0);
-    let port = 10_000 + REQUESTS.fetch_add(1, Ordering::Relaxed) % 20_000;
+    let port = ports.next();
     let any = if to.is_ipv4() { "0.0.0.0" } else { "[::]" };
     let socket = UdpSocket::bind(format!("{any}:{port}")).await?;
     socket.connect(to).await?;
