@@ -54,6 +54,15 @@ fn ip(sandbox: &Sandbox, line: &str) {
     assert!(run_in(sandbox.namespace(), run).expect("the namespace").expect("ip").success());
 }
 
+/// Renames a container's `eth0`. The agent is frozen meanwhile, because it would repair the
+/// interface while that is down.
+fn rename_interface(host: &mut Host, sandbox: &Sandbox) {
+    host.freeze();
+    ip(sandbox, "link set eth0 down");
+    ip(sandbox, "link set eth0 name lan up");
+    host.thaw();
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_running_network_is_encrypted_and_its_connections_survive() {
     for underlay in [Underlay::V4, Underlay::V6] {
@@ -169,17 +178,13 @@ async fn the_command_names_what_cannot_follow_and_changes_nothing() {
     refuses(&testbed, "--all", &["nothing has changed", "`wide`"]);
 
     let (odd, _) = testbed.attach(1, "blue", "odd").await;
-    for line in ["link set eth0 down", "link set eth0 name lan up"] {
-        ip(&odd, line);
-    }
+    rename_interface(&mut testbed.hosts[1], &odd);
     refuses(&testbed, "blue", &["container `odd` on `h2`", "nothing has changed"]);
     testbed.hosts[1].detach("odd").await;
     testbed.hosts[0].weft(&["network", "rm", "wide"]).done();
     testbed.hosts[0].weft(&["network", "create", "secret", "--encrypted"]).done();
     let (odd, _) = testbed.attach(0, "secret", "odd").await;
-    for line in ["link set eth0 down", "link set eth0 name lan up"] {
-        ip(&odd, line);
-    }
+    rename_interface(&mut testbed.hosts[0], &odd);
     refuses(&testbed, "--all", &["container `odd` on `h1`", "nothing has changed"]);
     testbed.hosts[0].detach("odd").await;
 
