@@ -42,7 +42,7 @@ jobs:
     runs-on: ubuntu-24.04
     # The tests take engines and kernels from Debian 12's archive, and create namespaces.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --volume /tmp --volume /lib/modules:/lib/modules:ro
     timeout-minutes: 90 # a part warns when it exceeds its budget of 60
     steps:

@@ -14,7 +14,7 @@ jobs:
     runs-on: ubuntu-24.04
     # The images are built in a temporary Docker Engine, which creates namespaces.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --volume /tmp --volume /lib/modules:/lib/modules:ro
     timeout-minutes: 120
     steps:

@@ -138,7 +138,6 @@ pub struct Process<'a> {
 
 /// A plugin's complete `main`: handles one call on this process's standard streams and returns the
 /// exit code, 0 or 1.
-#[must_use]
 pub fn plugin_main(plugin: &dyn Plugin) -> ExitCode {
     // Invalid UTF-8 in a variable becomes replacement characters, which later fail validation.
     let variable = |name: &str| {

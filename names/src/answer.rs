@@ -16,8 +16,6 @@ const TTL_S: u32 = 1;
 const UDP_BYTES: u16 = 512;
 /// The largest UDP response that avoids fragmentation on any network (DNS flag day 2020).
 const UDP_BYTES_MAX: u16 = 1232;
-/// The length of an OPT record without options.
-const OPT_BYTES: usize = 11;
 
 /// The transport of a query and its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,7 +79,7 @@ pub(crate) fn respond(
             found.into_iter().filter_map(|address| record(question.qtype, address)).collect()
         }
     };
-    if data.is_empty() || has_unknown_edns(query, &packet) {
+    if data.is_empty() || has_unknown_edns(&packet) {
         // Return an empty answer (NODATA). NXDOMAIN would make clients discard the name's other
         // record types too.
         return refuse(query, |_| RCODE::NoError);
@@ -114,15 +112,9 @@ fn fit(mut reply: Packet<'_>, room: usize) -> Option<Vec<u8>> {
     }
 }
 
-/// Whether the query's EDNS version is above 0. This reads the raw bytes, because `simple-dns`
-/// reads the version from the wrong byte.
-fn has_unknown_edns(query: &[u8], packet: &Packet<'_>) -> bool {
-    // The bytes before the OPT record, apart from the name's labels: the header, the root label,
-    // and the question's type and class.
-    const FIXED_BYTES: usize = 12 + 1 + 4;
-    let name: usize = packet.questions[0].qname.as_bytes().map(|label| label.len() + 1).sum();
-    let opt = query.get(FIXED_BYTES + name..);
-    packet.opt().is_some() && matches!(opt, Some([0, 0, 41, _, _, _, 1..=255, ..]))
+/// Whether the query's EDNS version is above 0.
+fn has_unknown_edns(packet: &Packet<'_>) -> bool {
+    packet.opt().is_some_and(|opt| opt.version > 0)
 }
 
 /// The SOA record that limits how long a negative answer is cached (RFC 2308, section 3).
@@ -204,13 +196,8 @@ fn refuse(query: &[u8], code: impl Fn(&str) -> RCODE) -> Option<Vec<u8>> {
     let name = text(&packet.questions[0].qname).unwrap_or_default();
     let mut reply = reply_to(&packet);
     reply.questions.clone_from(&packet.questions);
-    if has_unknown_edns(query, &packet) {
-        // BADVERS (RFC 6891, section 6.1.3) is an extended code, in byte 5 of the OPT record.
-        let mut bytes = reply.build_bytes_vec_compressed().ok()?;
-        bytes.last_chunk_mut::<OPT_BYTES>()?[5] = 1;
-        return Some(bytes);
-    }
-    *reply.rcode_mut() = code(&name);
+    // RFC 6891, section 6.1.3.
+    *reply.rcode_mut() = if has_unknown_edns(&packet) { RCODE::BADVERS } else { code(&name) };
     if matches!(reply.rcode(), RCODE::NoError | RCODE::NameError) {
         reply.name_servers.push(authority(&name));
     }
@@ -227,6 +214,7 @@ fn reply_to<'r>(packet: &Packet<'_>) -> Packet<'r> {
         opt_codes: Vec::new(),
         udp_packet_size: UDP_BYTES_MAX,
         version: 0,
+        flags: 0,
     });
     reply
 }
@@ -377,7 +365,8 @@ mod tests {
         assert!(reply.has_flags(PacketFlag::TRUNCATION) && reply.answers.len() == 30);
         let whole = ask(100, &packet, Transport::Tcp).unwrap();
         assert_eq!(Packet::parse(&whole).unwrap().answers.len(), 100);
-        let opt = |udp_packet_size| OPT { opt_codes: Vec::new(), udp_packet_size, version: 0 };
+        let opt =
+            |udp_packet_size| OPT { opt_codes: Vec::new(), udp_packet_size, version: 0, flags: 0 };
         *packet.opt_mut() = Some(opt(4096));
         let more = ask(70, &packet, Transport::Udp).unwrap();
         let reply = Packet::parse(&more).unwrap();

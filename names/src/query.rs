@@ -10,7 +10,8 @@ use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
 pub fn ask(id: u16, name: &str) -> Option<Vec<u8>> {
     let mut query = Packet::new_query(id);
     query.set_flags(PacketFlag::RECURSION_DESIRED);
-    *query.opt_mut() = Some(OPT { opt_codes: Vec::new(), udp_packet_size: u16::MAX, version: 0 });
+    *query.opt_mut() =
+        Some(OPT { opt_codes: Vec::new(), udp_packet_size: u16::MAX, version: 0, flags: 0 });
     let name = Name::new(name).ok()?;
     query.questions.push(Question::new(name, TYPE::A.into(), CLASS::IN.into(), false));
     query.build_bytes_vec().ok()

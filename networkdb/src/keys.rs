@@ -6,8 +6,8 @@ mod message;
 
 use std::fmt;
 
-use chacha20poly1305::aead::{AeadInPlace, KeyInit};
-use chacha20poly1305::{XChaCha20Poly1305, XNonce};
+use chacha20poly1305::XChaCha20Poly1305;
+use chacha20poly1305::aead::{AeadInOut, KeyInit};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use facts::{RING_SUBJECT, RingJoin, RingState, UseJoin, UseState};
@@ -43,7 +43,7 @@ impl Key {
     pub fn fingerprint(&self) -> Fingerprint {
         let mut bytes = [0; Fingerprint::BYTES];
         XChaCha20Poly1305::new((&self.0).into())
-            .encrypt_in_place_detached(XNonce::from_slice(&FINGERPRINT_NONCE), &[], &mut bytes)
+            .encrypt_inout_detached(&FINGERPRINT_NONCE.into(), &[], bytes.as_mut_slice().into())
             .expect("eight bytes are far below the cipher's limit");
         Fingerprint(bytes)
     }
@@ -53,7 +53,7 @@ impl Key {
     pub fn tunnel_secret(&self) -> [u8; 32] {
         let mut bytes = [0; 32];
         XChaCha20Poly1305::new((&self.0).into())
-            .encrypt_in_place_detached(XNonce::from_slice(&TUNNEL_NONCE), &[], &mut bytes)
+            .encrypt_inout_detached(&TUNNEL_NONCE.into(), &[], bytes.as_mut_slice().into())
             .expect("32 bytes are far below the cipher's limit");
         bytes
     }

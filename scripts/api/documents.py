@@ -9,7 +9,7 @@ from typing import Any
 Json = Any
 
 # The version that the toolchain in rust-toolchain.toml writes.
-FORMAT_VERSION = 57
+FORMAT_VERSION = 61
 
 
 class CheckError(Exception):

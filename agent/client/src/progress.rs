@@ -17,16 +17,16 @@ pub async fn with_progress<T>(what: &str, work: impl Future<Output = T>) -> T {
     tokio::select! {
         biased;
         result = REQUEST_PROGRESS.scope(false, work) => result,
-        never = show_progress(what) => match never {},
+        never = show_progress(what) => never,
     }
 }
 
-async fn show_progress(what: &str) -> std::convert::Infallible {
+async fn show_progress(what: &str) -> ! {
     let start = Instant::now();
     tokio::time::sleep(PROGRESS_DELAY).await;
     if !io::stderr().is_terminal() {
         write_stderr(&format!("{what} ...\n"));
-        return std::future::pending().await;
+        std::future::pending::<!>().await;
     }
     let _line = TerminalLine;
     loop {

@@ -189,7 +189,7 @@ pub(crate) fn target(socket: &Path) -> PathBuf {
 fn digest(AttachmentRef { network, configuration, key }: &AttachmentRef) -> String {
     let of = if configuration.is_empty() { network.clone() } else { format!("\0{configuration}") };
     let spelled = [&of[..], &key.container_id, &key.ifname].join("\0");
-    format!("{:x}", Sha256::digest(spelled))[..2 * DIGEST_BYTES].to_owned()
+    hex::encode(&Sha256::digest(spelled)[..DIGEST_BYTES])
 }
 
 /// Reads one queued deletion. Returns `None` if the path is not a regular file or its content is

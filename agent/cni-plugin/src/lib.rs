@@ -50,7 +50,6 @@ pub fn is_called_by(program: Option<&OsStr>) -> bool {
 }
 
 /// The plugin's `main`. Handles one call on the standard streams.
-#[must_use]
 pub fn run() -> ExitCode {
     // Invalid Unicode in a variable becomes replacement characters, which the later validation
     // rejects.

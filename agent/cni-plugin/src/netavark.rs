@@ -49,7 +49,6 @@ pub fn is_called_by(program: Option<&OsStr>) -> bool {
 }
 
 /// The plugin's `main`. Handles one call on the standard streams.
-#[must_use]
 pub fn run() -> ExitCode {
     let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(|one| one.to_str().unwrap_or("")).collect();

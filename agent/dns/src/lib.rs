@@ -131,7 +131,6 @@ pub fn is_called_by(program: Option<&OsStr>) -> bool {
 }
 
 /// The resolver's `main`.
-#[must_use]
 pub fn run() -> ExitCode {
     let Some(socket) = std::env::args_os().nth(1).map(PathBuf::from) else {
         return ExitCode::from(2);

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use jiff::civil::{DateTime, Time};
-use jiff::{Span, Timestamp, Zoned};
+use jiff::{Span, Timestamp, ZonedDateTime};
 use weft_agent_client::text;
 pub(crate) use weft_agent_client::text::{address, network as cidr};
 use weft_agent_client::views::Destination;
@@ -39,7 +39,7 @@ pub(crate) fn path() -> impl TypedValueParser<Value = PathBuf> {
 /// Parses a point in time into milliseconds since the Unix epoch. Accepts a duration (meaning that
 /// long ago), a local time, or an RFC 3339 time.
 pub(crate) fn moment(text: &str) -> Result<u64, String> {
-    moment_before(&Zoned::now(), text)
+    moment_before(&ZonedDateTime::now(), text)
         .and_then(|at| u64::try_from(at.timestamp().as_millisecond()).ok())
         .ok_or_else(|| {
             "a time is `90m`, `2d`, `9:00`, `2026-12-23 03:00` or `2026-12-23T03:00:00Z`".to_owned()
@@ -48,7 +48,7 @@ pub(crate) fn moment(text: &str) -> Result<u64, String> {
 
 /// Parses a point in time relative to `now`. A time of day without a date refers to its most recent
 /// occurrence.
-fn moment_before(now: &Zoned, text: &str) -> Option<Zoned> {
+fn moment_before(now: &ZonedDateTime, text: &str) -> Option<ZonedDateTime> {
     // Text with a colon is not parsed as a duration, because `10:27:00` is a time of day.
     if let Some(ago) = text.parse::<Span>().ok().filter(|_| !text.contains(':')) {
         return now.checked_sub(ago.abs()).ok();
@@ -56,7 +56,7 @@ fn moment_before(now: &Zoned, text: &str) -> Option<Zoned> {
     let text = with_two_digit_hour(text);
     let today_at = || format!("{}T{text}", now.date()).parse::<Timestamp>();
     if let Ok(at) = text.parse::<Timestamp>() {
-        return Some(at.to_zoned(now.time_zone().clone()));
+        return Some(at.to_zoned_datetime(now.time_zone().clone()));
     }
     if let Ok(at) = today_at() {
         // The text is a time of day with a UTC offset, and the date at that offset may differ from
@@ -64,12 +64,12 @@ fn moment_before(now: &Zoned, text: &str) -> Option<Zoned> {
         // in the future.
         let days = [24, 0, -24].map(|hours| at.checked_add(Span::new().hours(hours)).ok());
         let latest = days.into_iter().flatten().find(|at| *at <= now.timestamp())?;
-        return Some(latest.to_zoned(now.time_zone().clone()));
+        return Some(latest.to_zoned_datetime(now.time_zone().clone()));
     }
     // Try `DateTime` before `Time`, because text with a date also parses as `Time`, which would
     // drop the date.
     if let Ok(at) = text.parse::<DateTime>() {
-        return at.to_zoned(now.time_zone().clone()).ok();
+        return at.to_zoned_datetime(now.time_zone().clone()).ok();
     }
     let today = now.with().time(text.parse::<Time>().ok()?).build().ok()?;
     if today > *now { today.yesterday().ok() } else { Some(today) }
@@ -118,7 +118,7 @@ mod tests {
     #[test]
     fn time_is_a_duration_ago_or_the_latest_matching_clock_time() {
         let now: Timestamp = "2026-12-23T12:30:00Z".parse().unwrap();
-        let now = now.to_zoned(TimeZone::UTC);
+        let now = now.to_zoned_datetime(TimeZone::UTC);
         let read = |text| moment_before(&now, text).map(|at| at.datetime().to_string());
         for (text, meant) in [
             ("90m", "2026-12-23T11:00:00"),

@@ -36,7 +36,6 @@ pub(crate) fn agent_socket() -> PathBuf {
 }
 
 /// The relay's `main`.
-#[must_use]
 pub fn run() -> ExitCode {
     let agent = agent_socket();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

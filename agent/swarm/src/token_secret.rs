@@ -26,7 +26,7 @@ pub(crate) async fn publish(node: &mut LocalNode, token: &str) -> Result<(), Fai
         return Ok(());
     }
     let Some(mut service) = Service::find(&node.engine).await? else { return Ok(()) };
-    let name = format!("weft-token-{}", &format!("{:x}", Sha256::digest(token))[..DIGEST_LENGTH]);
+    let name = format!("weft-token-{}", &hex::encode(Sha256::digest(token))[..DIGEST_LENGTH]);
     let current = text(&service.container()["Secrets"][0]["SecretName"]);
     let nodes = node.engine.swarm_nodes().await?;
     let is_coordinator = coordinator(&nodes).is_some_and(|one| one.id == own.node_id);

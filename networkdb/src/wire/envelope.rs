@@ -16,7 +16,7 @@
 //! Only that boot of that receiver can decrypt the datagram, and the sender and its boot are
 //! authenticated.
 
-use chacha20poly1305::aead::{Aead, AeadInPlace, KeyInit, Payload};
+use chacha20poly1305::aead::{Aead, AeadInOut, KeyInit, Payload};
 use chacha20poly1305::{XChaCha20Poly1305, XNonce};
 use weft_api::{Boot, ClusterId, NodeId};
 
@@ -122,9 +122,9 @@ pub(crate) fn seal(keys: &KeyRing, mut header: Header, to: End, plaintext: &[u8]
     to.write(&mut associated);
     bytes.reserve(plaintext.len() + TAG);
     bytes.extend_from_slice(plaintext);
-    let nonce = XNonce::from_slice(&header.nonce);
+    let nonce = XNonce::from(header.nonce);
     let tag = XChaCha20Poly1305::new(key.as_bytes().into())
-        .encrypt_in_place_detached(nonce, &associated, &mut bytes[HEADER..])
+        .encrypt_inout_detached(&nonce, &associated, (&mut bytes[HEADER..]).into())
         .expect("a datagram is far below the cipher's limit");
     bytes.extend_from_slice(&tag);
     bytes
@@ -141,10 +141,10 @@ pub(crate) fn open(
     let (clear, sealed) = parts.ok_or(EnvelopeError::Malformed)?;
     let mut associated = clear.to_vec();
     to.write(&mut associated);
-    let nonce = XNonce::from_slice(&header.nonce);
+    let nonce = XNonce::from(header.nonce);
     let open = |key: &Key| {
         let payload = Payload { msg: sealed, aad: &associated };
-        XChaCha20Poly1305::new(key.as_bytes().into()).decrypt(nonce, payload).ok()
+        XChaCha20Poly1305::new(key.as_bytes().into()).decrypt(&nonce, payload).ok()
     };
     keys.candidates(header.key_id).find_map(open).ok_or(EnvelopeError::BadAuth)
 }

@@ -4,3 +4,7 @@ pub mod cluster;
 pub mod nodes;
 pub mod paths;
 pub mod targets;
+
+// Cargo would report it as unused, because only the benchmark needs it.
+#[cfg(feature = "criterion")]
+use criterion as _;

@@ -84,13 +84,13 @@ async fn nothing_leaks_without_the_device(testbed: &mut Testbed, secret: &Pair, 
 
 async fn traffic_outlives_agents(testbed: &mut Testbed, secret: &Pair, time: Duration) {
     let ping = secret.near.0.stream_to(secret.far()[0]);
-    for host in 0..2 {
-        testbed.hosts[host].kill();
+    for host in &mut testbed.hosts[..2] {
+        host.kill();
     }
     tokio::time::sleep(time).await;
-    for host in 0..2 {
-        testbed.hosts[host].start(&[]);
-        testbed.hosts[host].answers().await;
+    for host in &mut testbed.hosts[..2] {
+        host.start(&[]);
+        host.answers().await;
     }
     testbed.settled().await;
     ping.lost_nothing().await;

@@ -83,7 +83,7 @@ pub fn invitation(bytes: &[u8]) {
     issuer.ledger.issue(&invitation, REQUEST, issuer.conditions()).expect("a valid request");
     let (mut disk, mut wire) = (BTreeMap::new(), Wire::default());
     let (mut admitted, mut has_ended) = (BTreeSet::new(), false);
-    for step in bytes.chunks_exact(4).take(STEPS_MAX) {
+    for step in bytes.as_chunks::<4>().0.iter().take(STEPS_MAX) {
         let writes = issuer.ledger.take_writes().into_iter();
         disk.extend(writes.map(|write| (write.key, write.value.expect("no deletion"))));
         match step[0] % 16 {

@@ -43,7 +43,7 @@ fn outsider() -> SocketAddr {
 
 /// Mutates a message. Each change is a two-byte offset and a byte to XOR at that offset.
 fn changed(mut message: Vec<u8>, changes: &[u8]) -> Vec<u8> {
-    for change in changes.chunks_exact(3) {
+    for change in changes.as_chunks::<3>().0 {
         let place = usize::from(u16::from_be_bytes([change[0], change[1]]));
         if let Some(length) = message.len().checked_sub(1) {
             message[place % (length + 1)] ^= change[2];

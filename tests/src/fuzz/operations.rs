@@ -25,7 +25,7 @@ pub fn tables(bytes: &[u8]) {
     }
     cluster.run(Duration::from_secs(2));
     let mut model: [BTreeMap<String, Vec<u8>>; HOSTS] = Default::default();
-    for (step, pair) in bytes.chunks_exact(2).take(STEPS_MAX).enumerate() {
+    for (step, pair) in bytes.as_chunks::<2>().0.iter().take(STEPS_MAX).enumerate() {
         let (host, key) =
             (usize::from(pair[0]) % HOSTS, format!("{}-{}", pair[0] % 3, pair[1] % 8));
         let value = vec![pair[1]; step];
@@ -74,7 +74,7 @@ fn others(host: usize) -> Vec<usize> {
 /// detect duplicate addresses, ranges without an owner, and lost entries.
 pub fn nodes(bytes: &[u8]) {
     let mut nodes = Nodes::formed(4, HOSTS);
-    for pair in bytes.chunks_exact(2).take(STEPS_MAX) {
+    for pair in bytes.as_chunks::<2>().0.iter().take(STEPS_MAX) {
         let (host, choice) = (usize::from(pair[0]) % HOSTS, usize::from(pair[1]));
         let runs = nodes.runs(host);
         match pair[0] >> 4 {

@@ -5,7 +5,7 @@ use std::process::{Command, Output};
 
 use serde::de::DeserializeOwned;
 
-/// Returns the binary under test: `WEFT_BIN`, or the `weft` next to the running executable.
+/// Returns the binary under test: `WEFT_BIN`, or the `weft` of the running executable's profile.
 ///
 /// # Panics
 /// The binary has not been built.
@@ -14,15 +14,21 @@ pub fn weft_binary() -> PathBuf {
         return path.into();
     }
     let own = std::env::current_exe().expect("it has an executable");
-    // `weft` is in `target/debug`. The running executable is either there too (`soak`), or in
-    // `target/debug/deps` (a test).
-    let mut beside = own.ancestors().skip(1).take(2).map(|directory| directory.join("weft"));
-    beside.find(|program| program.is_file()).unwrap_or_else(|| {
-        panic!(
-            "no `weft` beside `{}`: build it with `cargo build -p weft-agent` first",
-            own.display()
-        )
-    })
+    let program = profile_directory(&own).join("weft");
+    assert!(
+        program.is_file(),
+        "`{}` is missing: build it with `cargo build -p weft-agent` first",
+        program.display()
+    );
+    program
+}
+
+/// Returns the directory of an executable's profile, such as `target/debug`. Cargo puts a program
+/// directly into it, and a test into its subdirectory `build/PACKAGE/HASH/out`.
+fn profile_directory(executable: &Path) -> &Path {
+    let is_test = executable.ancestors().nth(4).is_some_and(|parent| parent.ends_with("build"))
+        && executable.parent().is_some_and(|parent| parent.ends_with("out"));
+    executable.ancestors().nth(if is_test { 5 } else { 1 }).expect("it is in a directory")
 }
 
 /// Returns a directory that a script created in the target directory.
@@ -31,8 +37,7 @@ pub fn weft_binary() -> PathBuf {
 /// The directory is missing. The message says to run `how`.
 pub fn built(name: &str, how: &str) -> PathBuf {
     let test = std::env::current_exe().expect("a test has an executable");
-    // A test runs as `target/debug/deps/test-0123`, so the target directory is three levels up.
-    let target = test.ancestors().nth(3).expect("the target directory");
+    let target = profile_directory(&test).parent().expect("the target directory");
     let directory = target.join(name);
     assert!(directory.is_dir(), "`{}` is missing: run `{how}` first", directory.display());
     directory

@@ -161,8 +161,8 @@ mod tier_ci {
         ];
         testbed.cut(&[Cut::Both(2)]);
         containers[0].sandbox.reaches_none_of(&containers[2].addresses).await;
-        for host in 0..2 {
-            testbed.hosts[host].finds("peer h3", "is unreachable").await;
+        for host in &testbed.hosts[..2] {
+            host.finds("peer h3", "is unreachable").await;
         }
         testbed.hosts[2].finds("peers", "0 of 2 are reachable: this node is cut off").await;
         wait_until_failed(&testbed.hosts[0], "h3").await;
@@ -231,7 +231,7 @@ mod tier_ci {
         let host = &mut testbed.hosts[1];
         let file = host.data_dir().join("weft.redb");
         disk.empty();
-        redb::Database::open(&file).unwrap().compact().unwrap();
+        redb::Database::open(&file).unwrap().compact(redb::CompactionMode::Balanced).unwrap();
         host.run("fallocate", &["--dig-holes", file.to_str().unwrap()]);
         disk.fill();
         host.start(&[]);
@@ -386,9 +386,9 @@ mod tier_long {
             containers[2].sandbox.stream_to(containers[1].addresses[1]),
         ];
         testbed.cut(&[Cut::Mute(2)]);
-        for host in 0..2 {
-            wait_until_failed(&testbed.hosts[host], "h3").await;
-            testbed.hosts[host].finds("peer h3", "is unreachable").await;
+        for host in &testbed.hosts[..2] {
+            wait_until_failed(host, "h3").await;
+            host.finds("peer h3", "is unreachable").await;
         }
         testbed.hosts[2].finds("peers", "0 of 2 are reachable").await;
         let (sandbox, late) = testbed.attach(1, "blue", "late").await;

@@ -44,8 +44,8 @@ mod tier_ci {
         testbed.hosts[2].client.create_network(&lost).await.expect("blue");
         let red = with_subnets("red", &["10.69.1.0/28"]);
         testbed.hosts[2].client.create_network(&red).await.expect("red");
-        for host in 0..2 {
-            knows(&testbed.hosts[host].client, "blue").await;
+        for host in &testbed.hosts[..2] {
+            knows(&host.client, "blue").await;
         }
         let (near, _) = testbed.attach(0, "blue", "near").await;
         let (_far, far) = testbed.attach(2, "blue", "far").await;
@@ -55,14 +55,13 @@ mod tier_ci {
         let old = status.node.expect("a node");
         testbed.hosts[0].weft(&["forget", "h3"]).fails(1, "is still reachable");
         testbed.hosts[2].kill();
-        for host in 0..2 {
-            is_failed(&testbed.hosts[host], "h3").await;
+        for host in &testbed.hosts[..2] {
+            is_failed(host, "h3").await;
         }
         testbed.hosts[0].weft(&["network", "rm", "red"]).fails(1, "in use on");
         let ran = testbed.hosts[0].weft(&["forget", "h3", "--json"]);
         assert_eq!(ran.json::<Vec<MemberResource>>()[0].state, MemberState::Forgotten);
-        for host in 0..2 {
-            let there = &testbed.hosts[host];
+        for there in &testbed.hosts[..2] {
             eventually("h3 is forgotten", async || {
                 (state_of(there, "h3") == [MemberState::Forgotten]).then_some(())
             })
@@ -126,9 +125,9 @@ mod tier_long {
         for host in [3, 4] {
             testbed.hosts[host].kill();
         }
-        for host in 0..3 {
-            is_failed(&testbed.hosts[host], "h4").await;
-            is_failed(&testbed.hosts[host], "h5").await;
+        for host in &testbed.hosts[..3] {
+            is_failed(host, "h4").await;
+            is_failed(host, "h5").await;
         }
         testbed.hosts[0].weft(&["forget", "nobody"]).fails(1, "`nobody` does not exist");
         testbed.hosts[0].weft(&["forget", "h1"]).fails(1, "`h1` is this node");

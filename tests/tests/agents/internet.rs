@@ -1,5 +1,4 @@
 //! The simulated internet behaves as its description says. Tests of NAT traversal rely on that.
-#![expect(clippy::unwrap_used, reason = "a test may panic on any error")]
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;

@@ -56,7 +56,7 @@ fn base64(bytes: &[u8]) -> String {
     let bits: Vec<u8> =
         bytes.iter().flat_map(|byte| (0..8).rev().map(move |bit| byte >> bit & 1)).collect();
     let digit = |six: &[u8]| six.iter().fold(0_usize, |value, bit| value << 1 | usize::from(*bit));
-    bits.chunks_exact(6).map(|six| char::from(DIGITS[digit(six)])).collect()
+    bits.as_chunks::<6>().0.iter().map(|six| char::from(DIGITS[digit(six)])).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -55,7 +55,7 @@ fn ip(sandbox: &Sandbox, line: &str) {
 }
 
 /// Renames a container's `eth0`. The agent is frozen meanwhile, because it would repair the
-/// interface while that is down.
+/// interface while the interface is down.
 fn rename_interface(host: &mut Host, sandbox: &Sandbox) {
     host.freeze();
     ip(sandbox, "link set eth0 down");

@@ -1,5 +1,4 @@
 //! Hosts behind NAT, whose addresses exist only inside WireGuard (ADR 101).
-#![expect(clippy::unwrap_used, reason = "a test may panic on any error")]
 
 mod clock;
 mod fixture;

@@ -1,7 +1,5 @@
 //! The agent's requests to third-party plugins, and its handling of their responses.
 
-#![expect(clippy::unwrap_used, reason = "what fails here is a failure of the test")]
-
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex};

@@ -1,5 +1,4 @@
 //! Tests the executor on the real kernel. Each host is a network namespace of this process.
-#![expect(clippy::unwrap_used, reason = "a test may panic on any error")]
 
 mod announce;
 mod bed;

@@ -1,7 +1,5 @@
 //! Checks the project's style rules and documentation, so that neither drifts from the code.
 
-#![expect(clippy::unwrap_used, reason = "what cannot be read here is a failure of the test")]
-
 mod components;
 mod doctor_codes;
 mod installation;

@@ -123,7 +123,7 @@ pub(crate) async fn streamed<T: Serialize + Send + 'static>(
         let is_last = matches!(line, WatchLine::Error(_));
         let mut json = serde_json::to_vec(&line).ok()?;
         json.push(b'\n');
-        let chunk = Ok::<_, std::convert::Infallible>(Bytes::from(json));
+        let chunk = Ok::<_, !>(Bytes::from(json));
         Some((chunk, (!is_last).then_some((lines, stop))))
     });
     Ok(([(header::CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(body)).into_response())

@@ -8,8 +8,10 @@
 //! wrong records or cause a panic on write. All checksums are therefore verified first. The check
 //! uses a copy, because redb repairs files that it opens and a damaged file must stay unchanged.
 
+mod locked_file;
+
 use std::fs::{File, OpenOptions, TryLockError};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
@@ -19,6 +21,8 @@ use redb::{
 };
 use weft_api::{Space, Write};
 use weft_networkdb::FactKind;
+
+use locked_file::LockedFile;
 
 /// The newest layout of keys and values that this build reads and writes.
 pub const FORMAT: u32 = 2;
@@ -106,15 +110,12 @@ impl Store {
     pub fn open(path: &Path) -> Result<Self, StoreError> {
         let io = |source| StoreError::Io { path: path.to_owned(), source };
         let damaged = |reason: String| StoreError::Damaged { path: path.to_owned(), reason };
-        let file = open_private(path).map_err(io)?;
-        // Block other writers during the integrity check. redb takes the same lock later.
-        match file.try_lock() {
-            Ok(()) => {}
-            // Some file systems have no locks.
-            Err(TryLockError::Error(error)) if error.kind() == ErrorKind::Unsupported => {}
+        let locked = match LockedFile::new(open_private(path).map_err(io)?) {
+            Ok(locked) => locked,
             Err(TryLockError::WouldBlock) => return Err(StoreError::InUse(path.to_owned())),
             Err(TryLockError::Error(source)) => return Err(io(source)),
-        }
+        };
+        let file = locked.file();
         // A non-empty file shorter than redb's header is a torn creation or a foreign file. redb
         // would treat it as new.
         let length = file.metadata().map_err(io)?.len();
@@ -122,11 +123,11 @@ impl Store {
             return Err(damaged(format!("only {length} bytes long")));
         }
         if length > 0 {
-            examine(&file, length).map_err(io)?.map_err(damaged)?;
+            examine(file, length).map_err(io)?.map_err(damaged)?;
         }
         let db = Database::builder()
             .set_cache_size(CACHE_BYTES)
-            .create_file(file)
+            .create_with_backend(locked)
             .map_err(|error| open_error(error, path))?;
         let store = Self { db };
         store.check_format(path)?;
@@ -226,7 +227,6 @@ fn commit_error(error: impl std::fmt::Display) -> StoreError {
 fn open_error(error: DatabaseError, path: &Path) -> StoreError {
     let path = path.to_owned();
     match error {
-        DatabaseError::DatabaseAlreadyOpen => StoreError::InUse(path),
         DatabaseError::Storage(redb::StorageError::Io(source))
             if source.kind() != io::ErrorKind::InvalidData =>
         {
@@ -393,6 +393,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.redb");
         let _first = Store::open(&path).unwrap();
+        assert!(matches!(Store::open(&path), Err(StoreError::InUse(_))));
+    }
+
+    #[test]
+    fn a_file_in_the_middle_of_a_write_is_reported_as_in_use() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("state.redb");
+        let _first = Store::open(&path).unwrap();
+        open_private(&path).unwrap().write_all_at(&[7; 512], 0).unwrap();
         assert!(matches!(Store::open(&path), Err(StoreError::InUse(_))));
     }
 

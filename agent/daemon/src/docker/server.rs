@@ -342,7 +342,6 @@ fn json_response(status: StatusCode, json: Vec<u8>) -> Response<Full<Bytes>> {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
     use std::pin::Pin;
     use std::sync::Mutex;
     use std::time::Instant;
@@ -370,7 +369,7 @@ mod tests {
     async fn an_idle_connection_outlives_the_30_seconds_that_engines_keep_it() {
         let noted = Arc::new(Mutex::new(Vec::new()));
         let (mut engine, plugin) = tokio::io::duplex(4096);
-        let answer = async |_| Ok::<_, Infallible>(Response::new(Full::new(Bytes::from("{}"))));
+        let answer = async |_| Ok::<_, !>(Response::new(Full::new(Bytes::from("{}"))));
         let connection = connections(RecordingTimer(noted.clone()))
             .serve_connection(TokioIo::new(plugin), service_fn(answer));
         let calls = async {

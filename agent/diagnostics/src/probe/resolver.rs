@@ -218,8 +218,12 @@ async fn query(
     let Ok(name) = Name::new(name) else { return Ok(Vec::new()) };
     let mut request = Packet::new_query(id);
     request.set_flags(PacketFlag::RECURSION_DESIRED);
-    *request.opt_mut() =
-        Some(OPT { opt_codes: Vec::new(), udp_packet_size: RESPONSE_BYTES_MAX, version: 0 });
+    *request.opt_mut() = Some(OPT {
+        opt_codes: Vec::new(),
+        udp_packet_size: RESPONSE_BYTES_MAX,
+        version: 0,
+        flags: 0,
+    });
     request.questions.push(Question::new(name.clone(), kind.into(), CLASS::IN.into(), false));
     let request = request.build_bytes_vec().map_err(io::Error::other)?;
     let local = [port, 0].map(|port| SocketAddr::new(unspecified(server), port));

@@ -237,7 +237,7 @@ impl Parts {
             from: self.from.clone(),
             to: self.end(shown),
             hops,
-            passes: Some(passes).filter(|_| status != TraceStatus::Unknown || !passes),
+            passes: (status != TraceStatus::Unknown || !passes).then_some(passes),
             round_trip_us: counted.iter().filter_map(|one| one.round_trip_us).min(),
             fault: fault.cloned(),
             verdict,

@@ -178,8 +178,7 @@ fn is_same_path(one: &str, other: &str) -> bool {
 
 /// Derives a container id from a namespace's path, as cnitool does.
 fn derived_id(netns: &str) -> String {
-    let digest = format!("{:x}", Sha512::digest(netns));
-    format!("cnitool-{}", &digest[..2 * DIGEST_BYTES])
+    format!("cnitool-{}", hex::encode(&Sha512::digest(netns)[..DIGEST_BYTES]))
 }
 
 #[cfg(test)]

@@ -1,6 +1,5 @@
 //! Forwards Docker's plugin calls to the agent, and delays them while the agent restarts.
 
-use std::convert::Infallible;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -73,7 +72,7 @@ impl Proxy {
                     let proxy = self.clone();
                     let service = service_fn(move |request| {
                         let proxy = proxy.clone();
-                        async move { Ok::<_, Infallible>(proxy.respond(request).await) }
+                        async move { Ok::<_, !>(proxy.respond(request).await) }
                     });
                     // Like the agent, respond to a client that has closed its sending side.
                     let mut http = http1::Builder::new();

@@ -216,8 +216,8 @@ fn rule_3_a_stale_node_returning_after_collection_resurrects_nothing() {
     cluster.isolate(2);
     cluster.delete(0, "dead");
     cluster.run(10_000);
-    for index in 0..2 {
-        let log = cluster.nodes[index].sync.replicas[&NET].log(id(0)).unwrap();
+    for node in &cluster.nodes[..2] {
+        let log = node.sync.replicas[&NET].log(id(0)).unwrap();
         assert!(log.floor() > 2, "tombstones were collected");
     }
     assert!(cluster.value(2, "dead").is_some());

@@ -38,8 +38,8 @@ fn rule_5_an_update_takes_an_entry_over() {
     cluster.run(10);
     cluster.update(0, "k", "of 0");
     cluster.run(10);
-    for index in 0..2 {
-        assert_eq!(cluster.nodes[index].sync.entry(NET, TABLE, "k").unwrap().owner, id(0));
+    for node in &cluster.nodes[..2] {
+        assert_eq!(node.sync.entry(NET, TABLE, "k").unwrap().owner, id(0));
     }
     cluster.delete(0, "k");
     cluster.run(10);

@@ -146,7 +146,7 @@ impl<K: CType, V: CType> Map<K, V> {
 
     pub(crate) fn insert(&mut self, key: &K, value: &V) -> Result<(), NetlinkError> {
         let (key, value): (K::Bytes, V::Bytes) = (cast(key), cast(value));
-        self.map.insert(key, value, 0).map_err(error("write to", self.name))
+        self.map.insert(&key, &value, 0).map_err(error("write to", self.name))
     }
 
     /// Writes an entry, or deletes it if there is no value.
@@ -195,9 +195,9 @@ impl<K: CType, V: CType> PerCpuMap<K, V> {
     pub(crate) fn insert_zeroed(&mut self, key: &K) -> Result<(), NetlinkError> {
         let (key, zero): (K::Bytes, V::Bytes) = (cast(key), cast(&V::new_zeroed()));
         let cpus = aya::util::nr_cpus().map_err(|(_, error)| error);
-        let values = cpus.and_then(|cpus| PerCpuValues::try_from(vec![zero; cpus]));
+        let values = cpus.and_then(|cpus| PerCpuValues::try_from(vec![zero; cpus.get() as usize]));
         let values = values.map_err(|error| NetlinkError::io("count the CPUs", error))?;
-        self.map.insert(key, values, 0).map_err(error("write to", self.name))
+        self.map.insert(&key, values, 0).map_err(error("write to", self.name))
     }
 
     pub(crate) fn remove(&mut self, key: &K) -> Result<bool, NetlinkError> {

@@ -30,7 +30,7 @@ fn preallocated(map: &MapInfo) -> Option<u64> {
     Some(match map.map_type().ok() {
         Some(MapType::LruHash) => buckets + size * (ELEMENT_BYTES + key + value),
         Some(MapType::Hash | MapType::PerCpuHash) => buckets,
-        Some(MapType::PerCpuArray) => size * value * nr_cpus().ok()? as u64,
+        Some(MapType::PerCpuArray) => size * value * u64::from(nr_cpus().ok()?.get()),
         Some(MapType::LpmTrie) => 0,
         _ => size * value,
     })

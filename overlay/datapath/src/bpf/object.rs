@@ -13,7 +13,6 @@ use aya::util::KernelVersion;
 use aya::{Ebpf, EbpfLoader};
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use nix::sched::{CloneFlags, unshare};
 use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit};
 use weft_collections::{SortedMap, SortedSet};
 
@@ -23,7 +22,6 @@ use super::map::{self, CType, Map, PerCpuMap};
 use super::program::{Program, Spec};
 use super::resize::{MapSizes, Plan, Resize};
 use crate::kernel::error::NetlinkError;
-use crate::kernel::namespace::on_own_thread;
 
 const REUSING: &str = "reuse the previous agent's eBPF maps";
 
@@ -64,7 +62,7 @@ impl Maps {
         (previous, scratch): (&SortedSet<u32>, &Path),
         capacities: Capacities,
     ) -> Result<Self, NetlinkError> {
-        let (mut loader, mut inherited) = (loader(), maps_of(previous)?);
+        let (mut loader, mut inherited) = (EbpfLoader::new(), maps_of(previous)?);
         let Plan { sizes, refusals } = Plan::new(spec, &inherited, capacities)?;
         for (name, size) in &sizes {
             loader.map_max_entries(name, *size);
@@ -162,7 +160,7 @@ pub(crate) fn load(
 
 /// Loads one function of an object that has no maps, which blocks.
 pub(crate) fn load_without_maps(object: &[u8], name: &str) -> Result<OwnedFd, NetlinkError> {
-    let mut loaded = loader().load(object).map_err(|error| failed("open the object", error))?;
+    let mut loaded = Ebpf::load(object).map_err(|error| failed("open the object", error))?;
     Ok(verify(&mut loaded, name)?.0)
 }
 
@@ -258,27 +256,6 @@ pub(crate) fn failed(doing: &str, error: impl Error + 'static) -> NetlinkError {
 pub(super) fn is_locked_memory_limited() -> bool {
     KernelVersion::current().is_ok_and(|kernel| kernel < KernelVersion::new(5, 11, 0))
         && getrlimit(Resource::RLIMIT_MEMLOCK).is_ok_and(|(soft, _)| soft != RLIM_INFINITY)
-}
-
-/// A loader without the kernel's type information (BTF), which Weft's programs do not use.
-///
-/// aya's only constructor parses the BTF if the file exists, which takes about 19 MB. glibc keeps
-/// that memory after it is freed, once in each thread's arena. So the constructor runs on a thread
-/// that does not see the file.
-pub(super) fn loader<'a>() -> EbpfLoader<'a> {
-    let without_btf = on_own_thread(|| hide_kernel_btf().map(|()| EbpfLoader::new()));
-    let mut loader = without_btf.ok().and_then(Result::ok).unwrap_or_default();
-    loader.btf(None);
-    loader
-}
-
-/// Moves this thread into a new mount namespace, in which the directory of the BTF is empty.
-fn hide_kernel_btf() -> nix::Result<()> {
-    let none = None::<&str>;
-    unshare(CloneFlags::CLONE_NEWNS)?;
-    // Without this step, the next mount would propagate to the host.
-    mount(none, "/sys", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
-    mount(Some("tmpfs"), "/sys/kernel/btf", Some("tmpfs"), MsFlags::MS_RDONLY, none)
 }
 
 #[cfg(test)]

@@ -28,7 +28,8 @@ pub(crate) struct Spec {
     pub(crate) object: &'static [u8],
     /// The hooks of one link are attached in this order.
     pub(crate) hooks: &'static [Hook],
-    /// The maps that the next agent reuses.
+    /// The maps that the next agent reuses. A map needs a new name if its type, its flags or a
+    /// fixed size changes, because aya refuses to reuse a map that differs.
     pub(crate) reused: &'static [&'static str],
     /// The maps whose sizes are configurable, in groups.
     pub(crate) tables: &'static [&'static [Resizable]],

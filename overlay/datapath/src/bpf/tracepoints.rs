@@ -3,11 +3,11 @@
 use std::io;
 
 use aya::programs::RawTracePoint;
-use aya::{Ebpf, maps};
+use aya::{Ebpf, EbpfLoader, maps};
 
 use super::failed;
 use super::map::{CType, Map};
-use super::object::{is_locked_memory_limited, loader};
+use super::object::is_locked_memory_limited;
 use crate::kernel::error::NetlinkError;
 
 /// Attached programs. Dropping this detaches them.
@@ -34,7 +34,7 @@ impl Tracepoints {
             let error = io::Error::other("this kernel counts them against RLIMIT_MEMLOCK");
             return Err(NetlinkError::io("create further eBPF maps", error));
         }
-        let loaded = loader().override_global("offsets", offsets, true).load(object);
+        let loaded = EbpfLoader::new().override_global("offsets", offsets, true).load(object);
         let mut loaded = loaded.map_err(|error| failed("open the object", error))?;
         for name in names {
             let error = |error| failed(&format!("attach to the tracepoint `{name}`"), error);

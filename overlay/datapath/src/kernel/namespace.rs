@@ -142,7 +142,7 @@ pub fn visit<R: Send>(
 }
 
 /// Runs a closure on a new thread, so that it can change namespace, and waits for it.
-pub(crate) fn on_own_thread<R: Send>(closure: impl FnOnce() -> R + Send) -> io::Result<R> {
+fn on_own_thread<R: Send>(closure: impl FnOnce() -> R + Send) -> io::Result<R> {
     let (mut closure, mut result) = (Some(closure), None);
     run_on_thread(&mut || result = closure.take().map(|closure| closure()))?;
     Ok(result.expect("the thread has run the closure"))

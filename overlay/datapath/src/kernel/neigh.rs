@@ -153,7 +153,7 @@ pub async fn remembered(
         let RouteNetlinkMessage::NewNeighbour(message) = message else { return None };
         let (ip, mac) = ip_and_mac(message);
         let mac = mac.filter(|_| !unresolved.contains(&message.header.state));
-        Some(CachedNeighbour { ip: ip?, mac }).filter(|_| message.header.ifindex == index)
+        (message.header.ifindex == index).then_some(CachedNeighbour { ip: ip?, mac })
     };
     Ok(found.iter().filter_map(decode_entry).collect())
 }

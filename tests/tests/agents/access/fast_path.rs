@@ -1,5 +1,4 @@
 //! The gateway's fast path behaves like the bridge path, which stopped agents leave in use.
-#![expect(clippy::unwrap_used, reason = "a test may panic on any error")]
 
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 

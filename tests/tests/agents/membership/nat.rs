@@ -1,5 +1,4 @@
 //! Joins and address changes across NAT, in clusters that do not encrypt by default.
-#![expect(clippy::unwrap_used, reason = "a test may panic on any error")]
 
 use std::net::IpAddr;
 

@@ -15,7 +15,7 @@ const ARGUMENTS: &str = "PANICKING_AGENT_ARGUMENTS";
 fn a_task_that_panics_ends_the_agent_with_an_error() {
     if let Ok(arguments) = std::env::var(ARGUMENTS) {
         let arguments = ["weft"].into_iter().chain(arguments.lines()).map(OsString::from);
-        weft_agent::commands::run(arguments, async |config, _| {
+        let _ = weft_agent::commands::run(arguments, async |config, _| {
             let _app = App::bind(config).await?;
             drop(tokio::spawn(async { panic!("planted") }).await);
             Ok(())

@@ -61,7 +61,7 @@ fn project(random: &mut ChaCha8Rng, mode: Mode, name: &str) -> Project {
             let can_publish = !service.is_private && (mode == Mode::Compose || service.is_balanced);
             let can_share = mode == Mode::Compose && name == "web";
             let publish = if can_share && random.random() { Publish::Shared } else { Publish::Own };
-            service.publish = Some(publish).filter(|_| can_publish && random.random_bool(0.6));
+            service.publish = (can_publish && random.random_bool(0.6)).then_some(publish);
         }
         // The first project has both names, so that the others overlap with it.
         if service.is_private || is_first || random.random_bool(0.8) {

@@ -76,8 +76,8 @@ async fn exercise(testbed: &Testbed, replaced: usize, round: &str) {
         for (sandbox, _) in &ends {
             sandbox.reaches(&all).await;
         }
-        for host in 0..HOSTS {
-            testbed.hosts[host].weft(&["detach", &format!("on-{host}")]).done();
+        for (index, host) in testbed.hosts[..HOSTS].iter().enumerate() {
+            host.weft(&["detach", &format!("on-{index}")]).done();
         }
         let remover = &testbed.hosts[(maker + 1) % HOSTS];
         eventually(&format!("`{network}` is not in use any more"), async || {

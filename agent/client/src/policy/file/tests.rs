@@ -85,6 +85,7 @@ fn a_mistake_is_reported_with_its_line_and_a_correction() {
         ("    to: all", "\tto: all", 6, "spaces, not tabs"),
         ("    to: all", "    to: !name:db", 6, "except_to"),
         ("network: blue", "network:\u{a0}blue # pasted", 1, "no-break space"),
+        ("    to: all", "    to: all # \u{1b}[0m", 6, "U+001B"),
         ("    to: all\n", "", 5, "`to` is missing"),
         ("to: all", "to: redis", 6, "`service:redis`"),
         ("to: all", "to: servce:web", 6, "did you mean `service`?"),

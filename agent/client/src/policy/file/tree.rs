@@ -117,10 +117,14 @@ fn syntax(text: &str, error: &saphyr_parser::ScanError) -> FileError {
     let found = FileError::at(line, format!("invalid YAML: {}", error.info()));
     let has_spaced_selector =
         ["name: ", "service: ", "label: "].iter().any(|it| source.contains(it));
+    let is_invisible = |c: &char| (c.is_control() && *c != '\t') || *c == '\u{feff}';
     if source.starts_with('\t') || source.contains(" \t") {
         found.with_hint("indent with spaces, not tabs")
     } else if source.contains('\u{a0}') {
         found.with_hint("replace the no-break space (U+00A0) in this line with a space")
+    } else if let Some(invisible) = source.chars().find(is_invisible) {
+        let code = u32::from(invisible);
+        found.with_hint(format!("remove the invisible character U+{code:04X} from this line"))
     } else if has_spaced_selector && source.matches(": ").count() > 1 {
         found.with_hint("write a selector without a space after the colon, such as `service:web`")
     } else {

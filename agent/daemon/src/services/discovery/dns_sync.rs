@@ -3,7 +3,6 @@
 mod views;
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -158,7 +157,7 @@ impl DnsSync {
     ///
     /// # Errors
     /// The resolver exited, or stopped responding.
-    async fn sync_all(&self, resolver: &mut Resolver) -> io::Result<Infallible> {
+    async fn sync_all(&self, resolver: &mut Resolver) -> io::Result<!> {
         let (mut catalog, mut balancer) = (self.catalog.clone(), self.balancer.clone());
         let (mut served, mut is_synced) = (Served::default(), false);
         let mut tables = self.enforcer.resolver.subscribe();

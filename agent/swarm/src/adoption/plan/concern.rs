@@ -225,7 +225,7 @@ impl Concerns {
             hints.push("or add --force, which names what is lost".to_owned());
         }
         let failure = Failure::failed(problems.join("; ")).with_hint(hints.join("; "));
-        Some(failure).filter(|_| !problems.is_empty())
+        (!problems.is_empty()).then_some(failure)
     }
 
     pub(crate) fn warnings(&self) -> Vec<String> {

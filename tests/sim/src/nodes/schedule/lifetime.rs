@@ -45,7 +45,7 @@ struct Operator<'a> {
 
 pub(super) fn run(nodes: &mut Nodes, rng: &mut ChaCha8Rng, knobs: &Knobs) -> Duration {
     nodes.vnis = 4096..=0xff_ffff;
-    nodes.records_max = Some(RECORDS_MAX).filter(|_| !nodes.planted.is(Mutation::NeverArchives));
+    nodes.records_max = (!nodes.planted.is(Mutation::NeverArchives)).then_some(RECORDS_MAX);
     nodes.network.loss = knobs.loss.min(0.02);
     nodes.init(0);
     (1..HOSTS).for_each(|host| nodes.join(host, &[0]));
