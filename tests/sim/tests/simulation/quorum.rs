@@ -51,14 +51,6 @@ fn peers_notice_a_rollback_to_0_4_and_an_upgrade() {
     }
 }
 
-#[test]
-fn random_replacements_lose_no_capacity() {
-    let sum = sweep(0..45, &Knobs { replacements: 5, ..Knobs::default() }, 2, |_, _| ());
-    let failures: Vec<String> = sum.failures.iter().map(ToString::to_string).collect();
-    assert!(failures.is_empty(), "{}", failures.join("\n\n"));
-    assert!(sum.tally.removals > 150 && sum.tally.duplicates > 0, "{:?}", sum.tally);
-}
-
 /// With the first seed, a range arrives during an attach that had to reuse an address. With the
 /// second, a client requests the address of an attach that then fails.
 #[test]
@@ -231,5 +223,17 @@ fn the_quorum_survives_when_all_voters_leave_at_once() {
         nodes.run(seconds(30));
         let last = nodes.node(staying[0]);
         assert_eq!(last.quorum_status().voters, Some([last.id()].into()));
+    }
+}
+
+mod tier_ci {
+    use super::*;
+
+    #[test]
+    fn random_replacements_lose_no_capacity() {
+        let sum = sweep(0..45, &Knobs { replacements: 5, ..Knobs::default() }, 2, |_, _| ());
+        let failures: Vec<String> = sum.failures.iter().map(ToString::to_string).collect();
+        assert!(failures.is_empty(), "{}", failures.join("\n\n"));
+        assert!(sum.tally.removals > 150 && sum.tally.duplicates > 0, "{:?}", sum.tally);
     }
 }

@@ -203,92 +203,6 @@ fn draw(rng: &mut ChaCha8Rng, backends: usize, is_swarm: bool) -> Vec<Failure> {
 }
 
 #[test]
-fn any_order_of_faults_leads_to_the_selection_of_the_model() {
-    for seed in 0..60 {
-        let (mut rng, is_swarm) = (ChaCha8Rng::seed_from_u64(seed), seed % 2 == 0);
-        let hosts = Vec::from_iter((0..=seed % 5).map(|_| rng.random_range(0..HOSTS)));
-        let mut cluster = Cluster::new(seed, &hosts, is_swarm);
-        let ids = Vec::from_iter((0..HOSTS).map(|host| cluster.nodes.node(host).id()));
-        let (mut faults, mut mute, mut down) = (Vec::new(), BTreeSet::new(), Vec::new());
-        for failure in draw(&mut rng, hosts.len(), is_swarm) {
-            let host = match failure {
-                Failure::Kernel(host) => {
-                    let others = Vec::from_iter((0..HOSTS).filter(|other| *other != host));
-                    others.iter().for_each(|other| cluster.nodes.cut(host, *other));
-                    others.iter().for_each(|other| cluster.nodes.cut(*other, host));
-                    mute.insert(host);
-                    None
-                }
-                Failure::Tunnel(host) => {
-                    cluster.probers.blocked.insert(host);
-                    None
-                }
-                Failure::AgentFrozen(host) => {
-                    cluster.nodes.stall(host, SECOND * 200);
-                    mute.insert(host);
-                    None
-                }
-                Failure::AgentGone(host) => {
-                    cluster.nodes.crash(host, Crash::Now);
-                    mute.insert(host);
-                    None
-                }
-                Failure::SwarmNode(host) => {
-                    down.push(host);
-                    cluster.report_down(&down, &ids);
-                    None
-                }
-                Failure::Engine(host) => Some(host),
-                Failure::Paused(index) | Failure::Stopping(index) | Failure::Server(index) => {
-                    Some(cluster.backends[index].host)
-                }
-            };
-            // No other node learns of a fault that only a silent agent could report.
-            if host.is_some_and(|host| mute.contains(&host)) {
-                continue;
-            }
-            faults.push(failure);
-            for index in (0..hosts.len()).filter(|_| host.is_some()) {
-                let own = cluster.backends[index].host;
-                let reported = [
-                    (Failure::Paused(index), Fault::Paused),
-                    (Failure::Stopping(index), Fault::Stopping),
-                    (Failure::Engine(own), Fault::EngineUnresponsive),
-                ];
-                let fault = reported.into_iter().find(|(it, _)| faults.contains(it)).map(|it| it.1);
-                if Some(own) == host {
-                    cluster.report(index, fault, !faults.contains(&Failure::Server(index)));
-                }
-            }
-            cluster.run(Duration::from_millis(rng.random_range(1500..6000)));
-        }
-        // With several failed peers, gossip needs more rounds to miss each of them.
-        cluster.run(SECOND * 30);
-        let expected = model(&cluster.backends, &faults);
-        assert_eq!(cluster.selected(), expected, "seed {seed}: {faults:?} {:?}", cluster.backends);
-        assert!((0..hosts.len()).all(|index| !cluster.keeps_udp_flows(index)), "seed {seed}");
-        cluster.nodes.crash(0, Crash::Now);
-        cluster.nodes.restart(0);
-        cluster.holds(SECOND * 15, |cluster| cluster.selected() == expected);
-    }
-}
-
-#[test]
-fn a_frozen_or_killed_agent_is_avoided_within_15_s() {
-    for seed in 0..100 {
-        let mut cluster = Cluster::new(seed, &[1, 2, 3], false);
-        cluster.run(Duration::from_millis(seed * 137 % 3000));
-        if seed % 2 == 0 {
-            cluster.nodes.stall(3, SECOND * 60);
-        } else {
-            cluster.nodes.crash(3, Crash::Now);
-        }
-        cluster.run(SECOND * 15);
-        assert_eq!(cluster.selected(), [0, 1], "seed {seed}");
-    }
-}
-
-#[test]
 fn a_restart_of_under_10_s_changes_no_rank() {
     for seed in 0..30 {
         let mut cluster = Cluster::new(seed, &[1, 2, 3], false);
@@ -380,5 +294,101 @@ fn the_replaced_task_of_a_single_replica_counts_as_gone_until_it_is_the_only_hea
         cluster.name_task(0, None);
         cluster.run(SECOND * 2);
         assert!(cluster.selected().contains(&1) && cluster.is_forwarded_to(1));
+    }
+}
+
+mod tier_ci {
+    use super::*;
+
+    #[test]
+    fn any_order_of_faults_leads_to_the_selection_of_the_model() {
+        for seed in 0..60 {
+            let (mut rng, is_swarm) = (ChaCha8Rng::seed_from_u64(seed), seed % 2 == 0);
+            let hosts = Vec::from_iter((0..=seed % 5).map(|_| rng.random_range(0..HOSTS)));
+            let mut cluster = Cluster::new(seed, &hosts, is_swarm);
+            let ids = Vec::from_iter((0..HOSTS).map(|host| cluster.nodes.node(host).id()));
+            let (mut faults, mut mute, mut down) = (Vec::new(), BTreeSet::new(), Vec::new());
+            for failure in draw(&mut rng, hosts.len(), is_swarm) {
+                let host = match failure {
+                    Failure::Kernel(host) => {
+                        let others = Vec::from_iter((0..HOSTS).filter(|other| *other != host));
+                        others.iter().for_each(|other| cluster.nodes.cut(host, *other));
+                        others.iter().for_each(|other| cluster.nodes.cut(*other, host));
+                        mute.insert(host);
+                        None
+                    }
+                    Failure::Tunnel(host) => {
+                        cluster.probers.blocked.insert(host);
+                        None
+                    }
+                    Failure::AgentFrozen(host) => {
+                        cluster.nodes.stall(host, SECOND * 200);
+                        mute.insert(host);
+                        None
+                    }
+                    Failure::AgentGone(host) => {
+                        cluster.nodes.crash(host, Crash::Now);
+                        mute.insert(host);
+                        None
+                    }
+                    Failure::SwarmNode(host) => {
+                        down.push(host);
+                        cluster.report_down(&down, &ids);
+                        None
+                    }
+                    Failure::Engine(host) => Some(host),
+                    Failure::Paused(index) | Failure::Stopping(index) | Failure::Server(index) => {
+                        Some(cluster.backends[index].host)
+                    }
+                };
+                // No other node learns of a fault that only a silent agent could report.
+                if host.is_some_and(|host| mute.contains(&host)) {
+                    continue;
+                }
+                faults.push(failure);
+                for index in (0..hosts.len()).filter(|_| host.is_some()) {
+                    let own = cluster.backends[index].host;
+                    let reported = [
+                        (Failure::Paused(index), Fault::Paused),
+                        (Failure::Stopping(index), Fault::Stopping),
+                        (Failure::Engine(own), Fault::EngineUnresponsive),
+                    ];
+                    let fault =
+                        reported.into_iter().find(|(it, _)| faults.contains(it)).map(|it| it.1);
+                    if Some(own) == host {
+                        cluster.report(index, fault, !faults.contains(&Failure::Server(index)));
+                    }
+                }
+                cluster.run(Duration::from_millis(rng.random_range(1500..6000)));
+            }
+            // With several failed peers, gossip needs more rounds to miss each of them.
+            cluster.run(SECOND * 30);
+            let expected = model(&cluster.backends, &faults);
+            assert_eq!(
+                cluster.selected(),
+                expected,
+                "seed {seed}: {faults:?} {:?}",
+                cluster.backends
+            );
+            assert!((0..hosts.len()).all(|index| !cluster.keeps_udp_flows(index)), "seed {seed}");
+            cluster.nodes.crash(0, Crash::Now);
+            cluster.nodes.restart(0);
+            cluster.holds(SECOND * 15, |cluster| cluster.selected() == expected);
+        }
+    }
+
+    #[test]
+    fn a_frozen_or_killed_agent_is_avoided_within_15_s() {
+        for seed in 0..100 {
+            let mut cluster = Cluster::new(seed, &[1, 2, 3], false);
+            cluster.run(Duration::from_millis(seed * 137 % 3000));
+            if seed % 2 == 0 {
+                cluster.nodes.stall(3, SECOND * 60);
+            } else {
+                cluster.nodes.crash(3, Crash::Now);
+            }
+            cluster.run(SECOND * 15);
+            assert_eq!(cluster.selected(), [0, 1], "seed {seed}");
+        }
     }
 }

@@ -37,59 +37,6 @@ const CRASHES: (&str, &str) = ("crashes", "always");
 /// A setting for longer schedules, because short schedules rarely run `weft forget`.
 const LONG: (&str, &str) = ("actions", "150");
 
-#[test]
-fn each_knob_shows_effect_and_none_without_it() {
-    let calm = sum(&with(&[]));
-    assert!(calm.endpoints > 10 && calm.networks > 5 && calm.joined > 5 && calm.frames_arrived > 5);
-    let rows: &[Row] = &[
-        (&[("loss", "0.3")], "lost", |t| t.lost),
-        (&[("duplicate", "0.2")], "duplicated", |t| t.duplicated),
-        (&[("jitter_ms", "40")], "overtaken", |t| t.overtaken),
-        (&[("delay_ms", "60")], "delayed", |t| t.delayed),
-        (&[("drift_ppm", "20000")], "drift_ms_max", |t| t.drift_ms_max),
-        (&[CRASHES], "crashes", |t| t.crashes),
-        (&[CRASHES], "crashes_between", |t| t.crashes_between),
-        (&[CRASHES], "commits_unwritten", |t| t.commits_unwritten),
-        (&[CRASHES], "commits_torn", |t| t.commits_torn),
-        (&[CRASHES], "commits_untold", |t| t.commits_untold),
-        (&[CRASHES], "commits_half_told", |t| t.commits_half_told),
-        (&[("splits", "always")], "splits", |t| t.splits),
-        (&[("splits", "always")], "cut", |t| t.cut),
-        (&[("one_way", "always")], "one_way_cuts", |t| t.one_way_cuts),
-        (&[("flaps", "always")], "flaps", |t| t.flaps),
-        (&[("stalls", "always")], "stalled", |t| t.stalled),
-        (&[("leaves", "always")], "left", |t| t.left),
-        (&[("forgets", "always"), CRASHES, LONG], "forgotten", |t| t.forgotten),
-        (&[("forgets", "always"), ("force", "always"), CRASHES, LONG], "forced", |t| t.forced),
-        (&[("evictions", "always")], "readmissions", |t| t.readmissions),
-        (&[("lost_disks", "always")], "disks_lost", |t| t.disks_lost),
-        (&[("old_disks", "always")], "disks_rolled_back", |t| t.disks_rolled_back),
-        (&[("cloned_disks", "always"), ("leaves", "always")], "disks_cloned", |t| t.disks_cloned),
-        (&[("power_cuts", "always")], "full_restarts", |t| t.full_restarts),
-        (&[("group_failures", "always")], "group_failures", |t| t.group_failures),
-        (&[("joins_in_splits", "always"), ("splits", "always")], "joins_in_splits", |t| {
-            t.joins_in_splits
-        }),
-        (&[("concurrent", "always")], "concurrent_creates", |t| t.concurrent_creates),
-        (&[("concurrent", "always")], "concurrent_deletes", |t| t.concurrent_deletes),
-        (&[("odd_drivers", "always")], "works_late", |t| t.works_late),
-        (&[("odd_drivers", "always")], "works_refused", |t| t.works_refused),
-        (&[("odd_engines", "always")], "calls_repeated", |t| t.calls_repeated),
-        (&[("odd_engines", "always")], "forgotten_calls", |t| t.forgotten_calls),
-        (&[("vanishing", "always")], "vanished", |t| t.vanished),
-    ];
-    for (knobs, name, count) in rows {
-        assert!(count(&sum(&with(knobs))) > 0, "{name} shows no effect of {knobs:?}");
-        if *name != "overtaken" {
-            assert_eq!(count(&calm), 0, "{name} happens by itself");
-        }
-    }
-    // Check that `rows` has a case for every kind of fault.
-    for (name, _) in Knobs::default().faults() {
-        assert!(rows.iter().any(|(knobs, ..)| knobs.iter().any(|(of, _)| *of == name)), "{name}");
-    }
-}
-
 /// Returns the seed and the violation of each run that fails with this deliberate bug enabled.
 fn reports(mutation: Mutation) -> impl Iterator<Item = (u64, Invariant, String)> {
     let knobs = match mutation {
@@ -139,28 +86,6 @@ fn reports(mutation: Mutation) -> impl Iterator<Item = (u64, Invariant, String)>
         let failure = run(seed, &knobs).err()?;
         Some((seed, failure.violation.invariant, failure.violation.what))
     })
-}
-
-#[test]
-fn each_invariant_catches_the_bug_planted_for_it() {
-    let (mut caught, mut missed): (Vec<Invariant>, Vec<String>) = Default::default();
-    for mutation in Mutation::ALL {
-        // A bug can violate several invariants, and the schedule determines which reports first.
-        let (invariant, mut others) = (mutation.breaks(), Vec::new());
-        let is_caught = reports(mutation).any(|report| {
-            let is_expected = report.1 == invariant;
-            others.push(report);
-            is_expected
-        });
-        if !is_caught {
-            missed.push(format!("{invariant:?} misses {mutation:?} in {SEEDS} seeds: {others:?}"));
-        }
-        caught.push(invariant);
-    }
-    assert!(missed.is_empty(), "{}", missed.join("\n"));
-    caught.sort();
-    caught.dedup();
-    assert_eq!(caught, Invariant::ALL, "a mutation for each invariant");
 }
 
 fn sim(arguments: &[&str]) -> (Option<i32>, String, String) {
@@ -276,5 +201,93 @@ fn an_outside_hosts_network_may_have_an_encrypted_networks_vni() {
 fn the_operator_resets_a_node_that_cannot_return() {
     for seed in [7094, 6258] {
         assert_eq!(run(seed, &Knobs::default()).err(), None);
+    }
+}
+
+mod tier_ci {
+    use super::*;
+
+    #[test]
+    fn each_knob_shows_effect_and_none_without_it() {
+        let calm = sum(&with(&[]));
+        assert!(
+            calm.endpoints > 10 && calm.networks > 5 && calm.joined > 5 && calm.frames_arrived > 5
+        );
+        let rows: &[Row] = &[
+            (&[("loss", "0.3")], "lost", |t| t.lost),
+            (&[("duplicate", "0.2")], "duplicated", |t| t.duplicated),
+            (&[("jitter_ms", "40")], "overtaken", |t| t.overtaken),
+            (&[("delay_ms", "60")], "delayed", |t| t.delayed),
+            (&[("drift_ppm", "20000")], "drift_ms_max", |t| t.drift_ms_max),
+            (&[CRASHES], "crashes", |t| t.crashes),
+            (&[CRASHES], "crashes_between", |t| t.crashes_between),
+            (&[CRASHES], "commits_unwritten", |t| t.commits_unwritten),
+            (&[CRASHES], "commits_torn", |t| t.commits_torn),
+            (&[CRASHES], "commits_untold", |t| t.commits_untold),
+            (&[CRASHES], "commits_half_told", |t| t.commits_half_told),
+            (&[("splits", "always")], "splits", |t| t.splits),
+            (&[("splits", "always")], "cut", |t| t.cut),
+            (&[("one_way", "always")], "one_way_cuts", |t| t.one_way_cuts),
+            (&[("flaps", "always")], "flaps", |t| t.flaps),
+            (&[("stalls", "always")], "stalled", |t| t.stalled),
+            (&[("leaves", "always")], "left", |t| t.left),
+            (&[("forgets", "always"), CRASHES, LONG], "forgotten", |t| t.forgotten),
+            (&[("forgets", "always"), ("force", "always"), CRASHES, LONG], "forced", |t| t.forced),
+            (&[("evictions", "always")], "readmissions", |t| t.readmissions),
+            (&[("lost_disks", "always")], "disks_lost", |t| t.disks_lost),
+            (&[("old_disks", "always")], "disks_rolled_back", |t| t.disks_rolled_back),
+            (&[("cloned_disks", "always"), ("leaves", "always")], "disks_cloned", |t| {
+                t.disks_cloned
+            }),
+            (&[("power_cuts", "always")], "full_restarts", |t| t.full_restarts),
+            (&[("group_failures", "always")], "group_failures", |t| t.group_failures),
+            (&[("joins_in_splits", "always"), ("splits", "always")], "joins_in_splits", |t| {
+                t.joins_in_splits
+            }),
+            (&[("concurrent", "always")], "concurrent_creates", |t| t.concurrent_creates),
+            (&[("concurrent", "always")], "concurrent_deletes", |t| t.concurrent_deletes),
+            (&[("odd_drivers", "always")], "works_late", |t| t.works_late),
+            (&[("odd_drivers", "always")], "works_refused", |t| t.works_refused),
+            (&[("odd_engines", "always")], "calls_repeated", |t| t.calls_repeated),
+            (&[("odd_engines", "always")], "forgotten_calls", |t| t.forgotten_calls),
+            (&[("vanishing", "always")], "vanished", |t| t.vanished),
+        ];
+        for (knobs, name, count) in rows {
+            assert!(count(&sum(&with(knobs))) > 0, "{name} shows no effect of {knobs:?}");
+            if *name != "overtaken" {
+                assert_eq!(count(&calm), 0, "{name} happens by itself");
+            }
+        }
+        // Check that `rows` has a case for every kind of fault.
+        for (name, _) in Knobs::default().faults() {
+            assert!(
+                rows.iter().any(|(knobs, ..)| knobs.iter().any(|(of, _)| *of == name)),
+                "{name}"
+            );
+        }
+    }
+
+    #[test]
+    fn each_invariant_catches_the_bug_planted_for_it() {
+        let (mut caught, mut missed): (Vec<Invariant>, Vec<String>) = Default::default();
+        for mutation in Mutation::ALL {
+            // A bug can violate several invariants. The schedule determines which reports first.
+            let (invariant, mut others) = (mutation.breaks(), Vec::new());
+            let is_caught = reports(mutation).any(|report| {
+                let is_expected = report.1 == invariant;
+                others.push(report);
+                is_expected
+            });
+            if !is_caught {
+                missed.push(format!(
+                    "{invariant:?} misses {mutation:?} in {SEEDS} seeds: {others:?}"
+                ));
+            }
+            caught.push(invariant);
+        }
+        assert!(missed.is_empty(), "{}", missed.join("\n"));
+        caught.sort();
+        caught.dedup();
+        assert_eq!(caught, Invariant::ALL, "a mutation for each invariant");
     }
 }

@@ -347,22 +347,6 @@ fn run_schedule(seed: u64, bug: Option<Bug>) -> Result<Cluster, String> {
 }
 
 #[test]
-fn clients_reach_only_the_owner_through_crashes_reboots_partitions_moves_and_removals() {
-    let (mut moves, mut removals) = (0, 0);
-    for seed in 0..SEEDS {
-        let mut cluster = run_schedule(seed, None).unwrap_or_else(|it| panic!("seed {seed}: {it}"));
-        moves += cluster.owners.len() - 1;
-        removals += cluster.nodes.tally().returned;
-        cluster.move_to(0, 1);
-        (0..HOSTS).for_each(|host| cluster.start_database(host, true).unwrap());
-        cluster.settle().unwrap_or_else(|it| panic!("seed {seed}: {it}"));
-        cluster.assert_all_reach(1, &format!("seed {seed}"));
-        assert_eq!(cluster.rivals(2), [""; 0], "seed {seed}");
-    }
-    assert!(moves > 0 && removals > 0, "{moves} moves, {removals} removals");
-}
-
-#[test]
 fn the_check_catches_the_planted_bugs() {
     for bug in [Bug::TakesOver, Bug::AsksEngine] {
         assert!((0..SEEDS).any(|seed| run_schedule(seed, Some(bug)).is_err()), "{bug:?}");
@@ -494,4 +478,25 @@ fn a_projects_service_has_the_same_owner_in_an_added_or_renamed_network() {
         cluster.settle().unwrap();
     }
     assert_eq!(cluster.declare(1, renamed, "shop"), "host-2");
+}
+
+mod tier_ci {
+    use super::*;
+
+    #[test]
+    fn clients_reach_only_the_owner_through_crashes_reboots_partitions_moves_and_removals() {
+        let (mut moves, mut removals) = (0, 0);
+        for seed in 0..SEEDS {
+            let mut cluster =
+                run_schedule(seed, None).unwrap_or_else(|it| panic!("seed {seed}: {it}"));
+            moves += cluster.owners.len() - 1;
+            removals += cluster.nodes.tally().returned;
+            cluster.move_to(0, 1);
+            (0..HOSTS).for_each(|host| cluster.start_database(host, true).unwrap());
+            cluster.settle().unwrap_or_else(|it| panic!("seed {seed}: {it}"));
+            cluster.assert_all_reach(1, &format!("seed {seed}"));
+            assert_eq!(cluster.rivals(2), [""; 0], "seed {seed}");
+        }
+        assert!(moves > 0 && removals > 0, "{moves} moves, {removals} removals");
+    }
 }
