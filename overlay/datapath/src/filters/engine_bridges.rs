@@ -15,6 +15,8 @@ use crate::programs::policy::EngineBridge;
 
 /// The bridge in the namespace of each of Docker's overlay networks.
 const OVERLAY_BRIDGE: &str = "br0";
+/// The subdirectory that has the namespaces of overlay networks from Engine 29.10 on.
+const OVERLAY_DIRECTORY: &str = "overlay";
 /// The namespace of the routing mesh's load balancer.
 const MESH_SANDBOX: &str = "ingress_sbox";
 
@@ -50,29 +52,63 @@ impl Ports {
     }
 }
 
-/// Opens the namespace of Swarm's ingress network: the overlay that has the mesh's load balancer.
-/// `directory` has Docker's namespaces, and `known` is the result of an earlier call.
-pub(super) async fn open_mesh(
-    directory: &Path,
-    known: Option<&Path>,
-) -> Result<Option<(PathBuf, Connection)>, NetlinkError> {
-    let Some(balancer) = open(&directory.join(MESH_SANDBOX))? else { return Ok(None) };
-    if let Some(namespace) = known.map(open).transpose()?.flatten() {
-        return Ok(Some((namespace.path().to_owned(), Connection::open(&namespace).await?)));
-    }
-    let entries = fs::read_dir(directory)
-        .and_then(Iterator::collect::<io::Result<Vec<_>>>)
-        .map_err(|error| NetlinkError::io("list Docker's network namespaces", error))?;
-    // An overlay's namespace is named `EPOCH-ID`, and a container's only has an id.
-    for entry in entries.iter().filter(|it| it.file_name().to_string_lossy().contains('-')) {
-        let Some(namespace) = open(&entry.path())? else { continue };
-        let mut connection = Connection::open(&namespace).await?;
-        let ports = Ports::list(&mut connection, EngineBridge::Mesh).await?;
-        if !ports.to(&mut connection, &balancer).await?.is_empty() {
-            return Ok(Some((entry.path(), connection)));
+/// The namespace of Swarm's ingress network: the overlay that has the mesh's load balancer.
+#[expect(clippy::large_enum_variant, reason = "callers unpack the value at once")]
+pub(super) enum Ingress {
+    /// The host has no routing mesh.
+    Absent,
+    /// The load balancer is connected to a namespace that is not in Docker's directory.
+    Hidden(NetlinkError),
+    Found(PathBuf, Connection),
+}
+
+impl Ingress {
+    /// `directory` has Docker's namespaces, and `known` is the result of an earlier call.
+    pub(super) async fn open(directory: &Path, known: Option<&Path>) -> Result<Self, NetlinkError> {
+        let Some(balancer) = open(&directory.join(MESH_SANDBOX))? else { return Ok(Self::Absent) };
+        if let Some(namespace) = known.map(open).transpose()?.flatten() {
+            let connection = Connection::open(&namespace).await?;
+            return Ok(Self::Found(namespace.path().to_owned(), connection));
         }
+        // Docker may be creating or removing the network, so compare the state before and after.
+        let was_connected = is_connected(&balancer).await?;
+        let overlays = list_overlays(directory)
+            .map_err(|error| NetlinkError::io("list Docker's network namespaces", error))?;
+        for path in overlays {
+            let Some(namespace) = open(&path)? else { continue };
+            let mut connection = Connection::open(&namespace).await?;
+            let ports = Ports::list(&mut connection, EngineBridge::Mesh).await?;
+            if !ports.to(&mut connection, &balancer).await?.is_empty() {
+                return Ok(Self::Found(path, connection));
+            }
+        }
+        if !was_connected || !is_connected(&balancer).await? {
+            return Ok(Self::Absent);
+        }
+        let action = format!("find Swarm's ingress network in `{}`", directory.display());
+        Ok(Self::Hidden(NetlinkError::io(action, io::ErrorKind::NotFound)))
     }
-    Ok(None)
+}
+
+/// Whether the load balancer has a veth besides the one on `docker_gwbridge`.
+async fn is_connected(balancer: &Namespace) -> Result<bool, NetlinkError> {
+    let links = link::list(&mut Connection::open(balancer).await?).await?;
+    Ok(links.iter().filter(|link| link.kind == "veth").count() > 1)
+}
+
+/// Lists the namespaces of Docker's overlay networks. Their names are `NUMBER-ID`, while a
+/// container's namespace only has an id.
+fn list_overlays(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut paths = Vec::new();
+    for directory in [directory, &directory.join(OVERLAY_DIRECTORY)] {
+        let entries = match fs::read_dir(directory) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            entries => entries?.collect::<io::Result<Vec<_>>>()?,
+        };
+        let overlays = entries.iter().filter(|it| it.file_name().to_string_lossy().contains('-'));
+        paths.extend(overlays.map(fs::DirEntry::path));
+    }
+    Ok(paths)
 }
 
 fn open(path: &Path) -> Result<Option<Namespace>, NetlinkError> {
@@ -82,17 +118,22 @@ fn open(path: &Path) -> Result<Option<Namespace>, NetlinkError> {
     }
 }
 
-/// Connects to the namespaces of the bridges on which Docker can put these sandboxes.
-async fn open_bridges(
+/// Connects to the namespace of a bridge on which Docker can put these sandboxes.
+async fn open_bridge(
+    bridge: EngineBridge,
     sandboxes: &[&Namespace],
-) -> Result<Vec<(EngineBridge, Via, Connection)>, NetlinkError> {
+) -> Result<Option<Connection>, NetlinkError> {
     let Some(directory) = sandboxes.first().and_then(|it| it.path().parent()) else {
-        return Ok(Vec::new());
+        return Ok(None);
     };
-    let host =
-        (EngineBridge::Gateway, Via::Bridge, Connection::open(&Namespace::current()?).await?);
-    let mesh = open_mesh(directory, None).await?.map(|it| (EngineBridge::Mesh, Via::Mesh, it.1));
-    Ok(mesh.into_iter().chain([host]).collect())
+    match bridge {
+        EngineBridge::Gateway => Connection::open(&Namespace::current()?).await.map(Some),
+        EngineBridge::Mesh => match Ingress::open(directory, None).await? {
+            Ingress::Found(_, connection) => Ok(Some(connection)),
+            Ingress::Absent => Ok(None),
+            Ingress::Hidden(error) => Err(error),
+        },
+    }
 }
 
 /// Sets down the bridge's end of each veth that connects these sandboxes to Docker's bridges, and
@@ -100,10 +141,11 @@ async fn open_bridges(
 /// deletes those veths as usual.
 ///
 /// # Errors
-/// The kernel refuses a request.
+/// The kernel refuses a request, or Swarm's ingress network cannot be found.
 pub async fn set_engine_links_down(sandboxes: &[&Namespace]) -> Result<Vec<u64>, NetlinkError> {
     let mut closed = Vec::new();
-    for (bridge, _, mut connection) in open_bridges(sandboxes).await? {
+    for bridge in [EngineBridge::Gateway, EngineBridge::Mesh] {
+        let Some(mut connection) = open_bridge(bridge, sandboxes).await? else { continue };
         let ports = Ports::list(&mut connection, bridge).await?;
         for sandbox in sandboxes {
             for port in ports.to(&mut connection, sandbox).await? {
@@ -119,12 +161,13 @@ pub async fn set_engine_links_down(sandboxes: &[&Namespace]) -> Result<Vec<u64>,
 /// the sandbox, and the interface's index in it.
 ///
 /// # Errors
-/// The kernel refuses a request.
+/// The kernel refuses a request, or Swarm's ingress network cannot be found.
 pub async fn engine_interfaces(
     sandboxes: &[&Namespace],
 ) -> Result<SortedMap<(u64, u32), Via>, NetlinkError> {
     let mut found = SortedMap::new();
-    for (bridge, via, mut connection) in open_bridges(sandboxes).await? {
+    for (bridge, via) in [(EngineBridge::Gateway, Via::Bridge), (EngineBridge::Mesh, Via::Mesh)] {
+        let Some(mut connection) = open_bridge(bridge, sandboxes).await? else { continue };
         let ports = Ports::list(&mut connection, bridge).await?;
         for sandbox in sandboxes {
             for port in ports.to(&mut connection, sandbox).await? {

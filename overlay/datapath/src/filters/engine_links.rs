@@ -10,7 +10,7 @@ use weft_api::{EndpointId, Mac, NetworkId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_planner::names;
 
-use super::engine_bridges::{Ports, open_mesh};
+use super::engine_bridges::{Ingress, Ports};
 use super::{Filters, position};
 use crate::bpf::attachments::{self, LinkRole, Wanted};
 use crate::bpf::program::Hook;
@@ -48,6 +48,8 @@ pub(super) struct EngineLinks {
     covered: Option<Covered>,
     /// Each port's index, the id of its peer's namespace, and its carrier.
     ports: SortedMap<EngineBridge, SortedSet<(u32, Option<i32>, bool)>>,
+    /// The directory of Docker's namespaces.
+    directory: Option<PathBuf>,
     /// The namespace of the ingress network.
     mesh: Option<PathBuf>,
     pub(super) error: Option<String>,
@@ -140,11 +142,17 @@ impl Filters {
         let opened =
             || sandboxes.endpoints.iter().filter_map(|it| (sandboxes.open)(it.2).transpose());
         let any = opened().find(Result::is_ok).or_else(|| opened().next()).transpose()?;
-        let known = self.engine_links.mesh.clone();
-        let sibling = any.as_ref().map(Namespace::path).or(known.as_deref());
-        let Some(directory) = sibling.and_then(|path| path.parent()) else { return Ok(()) };
-        let Some((path, mut mesh)) = open_mesh(directory, known.as_deref()).await? else {
-            return Ok(());
+        if let Some(directory) = any.as_ref().and_then(|sandbox| sandbox.path().parent()) {
+            self.engine_links.directory = Some(directory.to_owned());
+        }
+        let Some(directory) = &self.engine_links.directory else { return Ok(()) };
+        let known = self.engine_links.mesh.as_deref();
+        let (path, mut mesh) = match Ingress::open(directory, known).await? {
+            Ingress::Found(path, connection) => (path, connection),
+            Ingress::Hidden(error) if covered.keys().any(|(number, _)| *number != CLOSED) => {
+                return Err(error);
+            }
+            Ingress::Hidden(_) | Ingress::Absent => return Ok(()),
         };
         self.engine_links.mesh = Some(path);
         self.sync_bridge((EngineBridge::Mesh, &mut mesh), covered, sandboxes).await
