@@ -1,11 +1,15 @@
 //! A container's DNS queries are redirected to Weft's resolver for as long as the resolver runs.
 
+use std::io::Read;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::process::{Command, Stdio};
 
+use socket2::SockRef;
+use weft_datapath::firewall::dns_redirect::MARK;
 use weft_overlay::netlink::connection::Connection;
-use weft_overlay::netlink::link;
 use weft_overlay::netlink::namespace::{make_anonymous, run_in};
 use weft_overlay::netlink::nft::dns_redirect::{DnsRedirect, RENEW_EVERY, Resolver};
+use weft_overlay::netlink::{Namespace, link};
 
 use crate::egress::listed;
 use crate::wire::TIMEOUT;
@@ -54,6 +58,39 @@ async fn queries_are_redirected_while_the_resolver_runs() {
     weft_tests::testbed::eventually("the redirection ends", has_ended).await;
     asked(&behind);
     connects(&tcp_behind);
+}
+
+/// Creates a namespace that another user namespace owns, as Docker's `userns-remap` does.
+fn remapped_sandbox() -> Namespace {
+    let mut unshare = Command::new("unshare");
+    unshare.args(["--user", "--net", "sh", "-c", "echo; cat"]);
+    let mut child = unshare.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    let sandbox = Namespace::of_pid(child.id()).unwrap();
+    // This closes the child's standard input.
+    child.wait().unwrap();
+    sandbox
+}
+
+#[tokio::test]
+async fn a_query_from_the_source_port_of_a_forwarded_query_is_redirected() {
+    for sandbox in [make_anonymous().unwrap(), remapped_sandbox()] {
+        link::set_up(&mut Connection::open(&sandbox).await.unwrap(), "lo").await.unwrap();
+        let [engine, resolver, client] = [53, 5301, 5302].map(|port| {
+            let socket = run_in(&sandbox, || UdpSocket::bind((SERVER, port))).unwrap().unwrap();
+            socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+            socket
+        });
+        let to = Resolver { server: SERVER, udp: 5301, tcp: 5301 };
+        let _redirect = DnsRedirect::lead(&sandbox, to).await.unwrap();
+        for (mark, server) in [(MARK, &engine), (0, &resolver), (MARK, &engine), (0, &resolver)] {
+            SockRef::from(&client).set_mark(mark).unwrap();
+            client.send_to(b"query", (SERVER, 53)).unwrap();
+            let (_, from) = server.recv_from(&mut [0; 8]).expect("the query reaches its server");
+            server.send_to(b"response", from).unwrap();
+            assert_eq!(client.recv_from(&mut [0; 8]).unwrap().1, SocketAddr::from((SERVER, 53)));
+        }
+    }
 }
 
 #[tokio::test]

@@ -3,6 +3,10 @@
 //! ```text
 //! table inet weft-aliases-PORT {           # deleted when its socket closes
 //!   flags owner
+//!   chain forwarded {
+//!     type filter hook output priority -300
+//!     meta mark MARK meta l4proto udp ct original zone set ZONE
+//!   }
 //!   chain output { type nat hook output priority -120; meta mark != MARK jump queries }
 //!   chain queries { ip daddr SERVER udp dport 53 dnat to 127.0.0.11:PORT }   # the same for tcp
 //! }
@@ -13,10 +17,9 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::dns_redirect::{DNAT_QUERIES, DNS, MARK};
+use super::dns_redirect::{DNAT_QUERIES, DNS, MARK, recreate_with_dnat};
 use super::expression::{Expressions, Is, Meta, Side, TCP, UDP};
 use super::message::Family;
-use super::reconcile::recreate;
 use super::table::{Hook, Table};
 use super::{Firewall, Namespace, NetlinkError, OUTPUT_HOOK};
 
@@ -77,7 +80,7 @@ impl DnsAliases {
                 }
             }
         }
-        recreate(&mut self.firewall, &table).await?;
+        recreate_with_dnat(&mut self.firewall, table).await?;
         // A client that reuses its source port would otherwise keep reaching its previous server.
         for added in servers.iter().filter(|server| !self.servers.contains(server)) {
             let (family, to) = (Family::of(added.ip()), BTreeSet::from_iter(added.iter()));

@@ -16,7 +16,8 @@
 //! exited.
 //!
 //! Recent kernels forbid these rewrites in a namespace that another user namespace owns, as with
-//! `userns-remap`. There queries are redirected by DNAT.
+//! `userns-remap`. There queries are redirected by DNAT, and the resolver's own queries have a
+//! separate conntrack zone.
 //!
 //! Kernels before 5.12 cannot tie a table to a socket. On those kernels, queries are redirected
 //! only while SERVER is in a set. The set element expires after a few seconds, and the resolver
@@ -71,6 +72,11 @@ const REWRITE_ANSWERS: i32 = 350;
 /// The priority of the chain that applies DNAT to queries. It runs before the container engine's
 /// DNAT, which has priority -100.
 pub(super) const DNAT_QUERIES: i32 = -120;
+/// The priority of the chain that selects a conntrack zone. It runs before conntrack.
+const SELECT_ZONE: i32 = -300;
+/// The conntrack zone of the resolver's own UDP queries.
+const FORWARDED_ZONE: u16 = 0x7765;
+const FORWARDED: &str = "forwarded";
 const QUERIES: &str = "queries";
 const ANSWERS: &str = "answers";
 /// The DNS port (RFC 1035).
@@ -172,10 +178,10 @@ impl DnsRedirect {
         let [rewriting, translating] = [Redirect::Rewrite, Redirect::Dnat].map(|it| self.table(it));
         match recreate(&mut self.firewall, &rewriting).await {
             Err(error) if error.is(Errno::EPERM) => {
-                recreate(&mut self.firewall, &translating).await?
+                recreate_with_dnat(&mut self.firewall, translating).await?;
             }
             installed => return installed.map(drop),
-        };
+        }
         // Delete the conntrack entries of earlier queries. Otherwise a client that reuses its
         // source port would still be translated to the previous resolver.
         let server = BTreeSet::from([self.to.server.into()]);
@@ -267,5 +273,28 @@ impl DnsRedirect {
         let changes =
             vec![rule::flush_chain(&ChainId { family, table, chain: QUERIES.to_owned() })];
         self.firewall.transact("stop redirecting DNS queries", changes).await
+    }
+}
+
+/// Replaces a table that applies DNAT to queries, and separates the resolver's own queries.
+///
+/// NAT rules see only a flow's first packet. In the default zone, the conntrack entry of each
+/// forwarded query would let a client's later query from the same port bypass the resolver. TCP
+/// needs no zone, because a SYN replaces the entry of a closed connection.
+pub(super) async fn recreate_with_dnat(
+    firewall: &mut Firewall,
+    mut table: Table,
+) -> Result<(), NetlinkError> {
+    let mark = Expressions::default().load_meta(Meta::Mark);
+    let forwarded = mark.compare(Is::Equal, &MARK.to_ne_bytes()).transport(UDP);
+    table.base_chain(FORWARDED, Hook::filter(OUTPUT_HOOK, SELECT_ZONE));
+    table.rule(FORWARDED, "weft zone", forwarded.original_zone(FORWARDED_ZONE));
+    match recreate(firewall, &table).await {
+        // The kernel was built without conntrack zones.
+        Err(error) if error.is(Errno::EOPNOTSUPP) => {
+            table.chains.remove(FORWARDED);
+            recreate(firewall, &table).await.map(drop)
+        }
+        installed => installed.map(drop),
     }
 }

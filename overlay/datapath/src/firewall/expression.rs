@@ -28,6 +28,10 @@ pub(super) const GOTO: u32 = (-4i32).cast_unsigned();
 
 /// A connection's mark (NFT_CT_MARK).
 const CONNECTION_MARK: u32 = 3;
+/// A connection's conntrack zone (NFT_CT_ZONE).
+const CONNECTION_ZONE: u32 = 17;
+/// The direction of a connection's first packet (IP_CT_DIR_ORIGINAL).
+const ORIGINAL_DIRECTION: u8 = 0;
 
 /// Packet metadata (enum nft_meta_keys).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -280,6 +284,13 @@ impl Expressions {
     pub(crate) fn mark_connection(self, bit: u32) -> Self {
         let kept = Attributes::default().number(2, CONNECTION_MARK).number(4, REGISTER);
         self.load_connection(CONNECTION_MARK).with_bit(bit).push("ct", kept)
+    }
+
+    /// Selects the conntrack zone of requests, while replies stay in the default zone:
+    /// `ct original zone set ZONE`.
+    pub(super) fn original_zone(self, zone: u16) -> Self {
+        let key = Attributes::default().number(2, CONNECTION_ZONE).bytes(3, &[ORIGINAL_DIRECTION]);
+        self.load(REGISTER, &zone.to_ne_bytes()).push("ct", key.number(4, REGISTER))
     }
 
     /// Sets a bit in the packet mark: `meta mark set mark or BIT`.

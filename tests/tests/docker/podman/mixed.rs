@@ -82,6 +82,34 @@ mod tier_long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn weft_names_resolve_from_the_source_ports_of_forwarded_queries() {
+        let site = Site::new().await;
+        for network in ["--ipv6 bridged", "-d weft blue"] {
+            site.podman.podman(&format!("network create {network}")).done();
+        }
+        site.podman.serve("db", "--network bridged").done();
+        site.podman.serve("cache", "--network blue").done();
+        let options = "--network bridged,blue --cap-add NET_ADMIN --security-opt unmask=/proc/sys";
+        site.podman.serve("web", options).done();
+        // The client and the resolver share 16 source ports.
+        let script = r#"
+            echo 40000 40015 >/proc/sys/net/ipv4/ip_local_port_range || exit
+            for round in $(seq 20); do
+              for server in $(sed -n 's/^nameserver //p' /etc/resolv.conf); do
+                for name in db cache; do
+                  nslookup -type=a $name. $server 2>&1 | grep -q ^Name: && echo $name && continue
+                  echo no $name at $server
+                done
+              done
+            done | sort -u"#;
+        let is_redirected =
+            async || (site.sh("web", "fetch cache").stdout == "cache\n").then_some(());
+        eventually("the resolver serves the container", is_redirected).await;
+        assert_eq!(site.sh("web", script).stdout, "cache\ndb\n");
+        site.podman.podman("rm --all --force").done();
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn names_of_both_kinds_resolve_at_once_and_through_an_agent_restart() {
         let mut site = Site::new().await;
         for network in ["bridged", "-d weft blue"] {
