@@ -252,17 +252,25 @@ mod tier_long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn undo_requires_stopping_a_container_whose_connection_failed() {
+    async fn undo_restores_a_container_whose_connection_failed() {
         let docker = failed_connection().await;
-        adopt(&docker, "shop --yes --undo").fails(1, "docker stop");
-        cli(&docker, 0, "kill client");
-        adopt(&docker, "shop --yes --undo").done();
-        cli(&docker, 0, "start client");
+        let api = Engine::new(&engine_socket(&docker, 0));
+        let endpoint = async || {
+            let client: Value = api.read("/containers/client/json").await.unwrap();
+            client["NetworkSettings"]["Networks"]["shop"].clone()
+        };
+        // Before Engine 29.10, the container keeps an endpoint that cannot be disconnected.
+        if endpoint().await.is_null() {
+            adopt(&docker, "shop --yes --undo").done();
+        } else {
+            adopt(&docker, "shop --yes --undo").fails(1, "docker stop");
+            cli(&docker, 0, "kill client");
+            adopt(&docker, "shop --yes --undo").done();
+            cli(&docker, 0, "start client");
+        }
         reaches(&docker, 0, "client", "server").await;
         await_no_weft_network(&docker).await;
-        let api = Engine::new(&engine_socket(&docker, 0));
-        let client: Value = api.read("/containers/client/json").await.unwrap();
-        let options = &client["NetworkSettings"]["Networks"]["shop"]["DriverOpts"];
+        let options = &endpoint().await["DriverOpts"];
         assert!(options["weft.endpoint.egress_rate"].is_null(), "the saved settings are restored");
     }
 

@@ -28,14 +28,22 @@ pub(super) async fn disconnect(node: &mut LocalNode, plan: &Plan) -> Outcome {
     for (id, key) in &plan.disconnects {
         let name = plan.record.containers.get(id).map_or(id, |saved| &saved.name);
         node.step(format!("disconnecting the container `{name}`"));
-        if settled(node, id, key).await?.is_some() {
-            let path = format!("/networks/{}/disconnect", segment(key));
-            let body = json!({"Container": id, "Force": true});
+        let Some(state) = settled(node, id, key).await? else { continue };
+        // A failed connection keeps the network in use until a successful one has ended.
+        if state.is_running && !state.is_attached {
+            let path = format!("/networks/{}/connect", segment(key));
+            let body = json!({"Container": id});
             engine::request(node, Method::Post(Some(&body)), &path).await.map_err(|error| {
-                Failure::failed(format!("cannot disconnect the container `{name}`: {error}"))
-                    .with_hint(format!("run `docker stop {name}`"))
+                Failure::failed(format!("cannot end the failed connection of `{name}`: {error}"))
+                    .with_hint("restart Docker on this host")
             })?;
         }
+        let path = format!("/networks/{}/disconnect", segment(key));
+        let body = json!({"Container": id, "Force": true});
+        engine::request(node, Method::Post(Some(&body)), &path).await.map_err(|error| {
+            Failure::failed(format!("cannot disconnect the container `{name}`: {error}"))
+                .with_hint(format!("run `docker stop {name}`"))
+        })?;
     }
     Ok(())
 }

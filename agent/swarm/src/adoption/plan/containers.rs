@@ -39,6 +39,11 @@ pub(super) fn examine(swarm: &Swarm, plan: &mut Plan) {
     for task in swarm.tasks.iter().filter(|task| task.may_have_container() && task.uses(&old.id)) {
         let Some(id) = &task.attached_container else { continue };
         if task.node_id == swarm.node_id && plan.record.containers.contains_key(id) {
+            // From Engine 29.10 on, only this task shows that a connection has failed.
+            let mut containers = swarm.containers.iter().map(|it| (&it.id, &it.state));
+            if containers.any(|(own, state)| own == id && state.is_running && !state.is_attached) {
+                plan.disconnects.push((id.clone(), old.spec.name.clone()));
+            }
             continue;
         }
         let host = swarm.node_name(&task.node_id);

@@ -16,6 +16,24 @@ fn interrupted(mut swarm: Swarm, first: &Plan) -> Swarm {
 }
 
 #[test]
+fn a_failed_connection_that_only_its_task_shows_is_ended() {
+    let mut swarm = Swarm { containers: vec![container("client", &[])], ..shop() };
+    let first = plan(&swarm, Driver::Weft);
+    swarm.containers[0].attachment = None;
+    swarm.containers[0].state.is_attached = false;
+    let mut swarm = adopted(interrupted(swarm, &first));
+    assert_eq!(plan(&swarm, Driver::Overlay).disconnects, []);
+
+    swarm.tasks.push(Task {
+        attached_container: Some("client-id".to_owned()),
+        service_id: String::new(),
+        ..task(&service(&[]), 0, "h1", "running")
+    });
+    let disconnects = plan(&swarm, Driver::Overlay).disconnects;
+    assert_eq!(disconnects, [("client-id".to_owned(), "shop".to_owned())]);
+}
+
+#[test]
 fn a_complete_move_needs_no_plan() {
     let created = Swarm { network: Some(overlay(&[("Driver", json!("weft:latest"))])), ..shop() };
     for (swarm, target) in [
