@@ -9,7 +9,7 @@ use super::world::Entrance;
 const UNDER_TEST: &str = "WEFT_TEST_ENGINE";
 /// Environment variable with the firewall backend of the engine under test.
 const FIREWALL: &str = "WEFT_TEST_FIREWALL";
-/// Without the feature, an engine with the nftables backend refuses to join a Swarm.
+/// Without the feature, Engine 29.7 with the nftables backend refuses to join a Swarm.
 const NFTABLES: [&str; 2] = ["--firewall-backend=nftables", "--feature=swarm-nftables=true"];
 /// The engines that `scripts/engines` installs, oldest first.
 const MADE: [&str; 2] = ["26", "28"];

@@ -1,5 +1,5 @@
-//! Selects the name of a container's interface. The engine lets a plugin choose only the prefix,
-//! and appends the lowest free number.
+//! Selects the name of a container's interface. Weft chooses only the prefix, and the engine
+//! appends the lowest free number. Engines before 29.8 ignore a plugin's complete name.
 
 use weft_agent_client::network_options::INTERFACE_PREFIX;
 use weft_api::Definition;

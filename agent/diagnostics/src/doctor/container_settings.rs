@@ -182,8 +182,8 @@ fn options(container: &ContainerSetup) -> Vec<Finding> {
     let misnamed = container.misnamed.iter().map(|interface| {
         let MisnamedInterface { network, requested, actual } = interface;
         let detail = format!("`{name}` has `{actual}` instead of `{requested}` in `{network}`");
-        let hint = "Docker lets a plugin choose only a prefix, so set `interface_name` to an \
-                    unused prefix and `0`, such as `lan0`";
+        let hint = "Weft sets only the name's prefix, so set `interface_name` to an unused \
+                    prefix and `0`, such as `lan0`";
         report(network, detail, hint)
     });
     let preferred = container.preferred_network.as_ref();

@@ -165,7 +165,7 @@ fn dropped(
         "unless this is intended, check `IPv6_rpfilter` in /etc/firewalld/firewalld.conf"
     } else if uses_bridge(true) {
         "unless this is intended, restart Docker, which assigns `docker_gwbridge` to the zone \
-         `docker`, and check `firewall-cmd --list-all-policies`"
+         `docker` if you have assigned no other zone, and check `firewall-cmd --list-all-policies`"
     } else if probes.iter().any(|probe| probe.subject != Subject::PublishedPort) {
         "unless this is intended, run `firewall-cmd --permanent --zone=trusted \
          --change-interface=weft-+ && firewall-cmd --reload`; containers then also reach all \
