@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use serde_json::json;
 use tokio::time::sleep;
 use weft_agent_client::client::segment;
+use weft_agent_client::docker_names::ADOPTION;
 use weft_agent_client::failure::Failure;
 
 use super::wait::Wait;
@@ -23,19 +24,24 @@ const CONNECT_RETRIES: usize = 5;
 const STABLE_UPTIME_S: u64 = 7;
 /// The limit of the wait for a container that restarts faster than it can be stopped.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the Swarm may take to remove the attachment task of a disconnected container.
+const DETACH_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn disconnect(node: &mut LocalNode, plan: &Plan) -> Outcome {
     for (id, key) in &plan.disconnects {
         let name = plan.record.containers.get(id).map_or(id, |saved| &saved.name);
         node.step(format!("disconnecting the container `{name}`"));
         let Some(state) = settled(node, id, key).await? else { continue };
-        // A failed connection keeps the network in use until a successful one has ended.
         if state.is_running && !state.is_attached {
+            if !keeps_attachment_task(node, plan, id).await? {
+                continue;
+            }
+            // The engine releases that task only at the end of a successful connection.
             let path = format!("/networks/{}/connect", segment(key));
-            let body = json!({"Container": id});
-            engine::request(node, Method::Post(Some(&body)), &path).await.map_err(|error| {
-                Failure::failed(format!("cannot end the failed connection of `{name}`: {error}"))
-                    .with_hint("restart Docker on this host")
+            let body = json!({"Container": id, "EndpointConfig": {"DriverOpts": {ADOPTION: ""}}});
+            engine::require(node, Method::Post(Some(&body)), &path).await.map_err(|error| {
+                Failure::failed(format!("cannot release the attachment task of `{name}`: {error}"))
+                    .with_hint("start the agent if it is stopped, or else restart Docker")
             })?;
         }
         let path = format!("/networks/{}/disconnect", segment(key));
@@ -46,6 +52,22 @@ pub(super) async fn disconnect(node: &mut LocalNode, plan: &Plan) -> Outcome {
         })?;
     }
     Ok(())
+}
+
+/// Returns whether a disconnected container keeps its attachment task in the old network, as it
+/// does after a failed connection from Engine 29.10 on.
+async fn keeps_attachment_task(node: &mut LocalNode, plan: &Plan, id: &str) -> Outcome<bool> {
+    let Some(old) = &plan.old else { return Ok(false) };
+    let mut wait = Wait::new();
+    while wait.elapsed() < DETACH_TIMEOUT {
+        let tasks = engine::workload(node).await?.tasks;
+        let mut own = tasks.iter().filter(|task| task.attached_container.as_deref() == Some(id));
+        if !own.any(|task| task.may_have_container() && task.uses(&old.id)) {
+            return Ok(false);
+        }
+        wait.pause(node, "the Swarm to detach a container".to_owned()).await;
+    }
+    Ok(true)
 }
 
 /// Connects the selected containers, unless they are gone. One container's failure does not keep

@@ -1,5 +1,7 @@
 //! Decides whether the network's standalone containers can be disconnected and connected again.
 
+use weft_agent_client::docker_names::ADOPTION;
+
 use super::Plan;
 use super::concern::Kind;
 use crate::adoption::swarm::{Attachment, Driver, Swarm};
@@ -26,10 +28,11 @@ pub(super) fn examine(swarm: &Swarm, plan: &mut Plan) {
             warn_of_options(&attachment.driver_options, &name, plan);
         }
         // An earlier run may have stopped the container, and a failed connection leaves incomplete
-        // settings in the engine.
+        // settings in the engine. So does the temporary connection that releases its task.
         if let Some(saved) = plan.record.containers.get(&container.id) {
             let runs = attachment.runs || saved.runs;
-            if !attachment.is_connected {
+            let is_temporary = attachment.driver_options.iter().any(|key| key == ADOPTION);
+            if !attachment.is_connected || is_temporary {
                 attachment = saved.clone();
             }
             attachment.runs = runs;
@@ -39,7 +42,8 @@ pub(super) fn examine(swarm: &Swarm, plan: &mut Plan) {
     for task in swarm.tasks.iter().filter(|task| task.may_have_container() && task.uses(&old.id)) {
         let Some(id) = &task.attached_container else { continue };
         if task.node_id == swarm.node_id && plan.record.containers.contains_key(id) {
-            // From Engine 29.10 on, only this task shows that a connection has failed.
+            // The task briefly outlasts a disconnection. From Engine 29.10 on, it also remains
+            // after a failed connection.
             let mut containers = swarm.containers.iter().map(|it| (&it.id, &it.state));
             if containers.any(|(own, state)| own == id && state.is_running && !state.is_attached) {
                 plan.disconnects.push((id.clone(), old.spec.name.clone()));

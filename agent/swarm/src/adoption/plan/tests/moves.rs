@@ -34,6 +34,17 @@ fn a_failed_connection_that_only_its_task_shows_is_ended() {
 }
 
 #[test]
+fn a_temporary_connection_does_not_replace_the_saved_settings() {
+    let client = container("client", &[("Aliases", json!(["www"]))]);
+    let mut swarm = Swarm { containers: vec![client], ..shop() };
+    let first = plan(&swarm, Driver::Weft);
+    swarm.containers = vec![container("client", &[("DriverOpts", json!({"weft-adoption": ""}))])];
+    let second = plan(&adopted(interrupted(swarm, &first)), Driver::Overlay);
+    let saved = |plan: &Plan| plan.record.containers["client-id"].endpoint().clone();
+    assert_eq!(saved(&second), saved(&first));
+}
+
+#[test]
 fn a_complete_move_needs_no_plan() {
     let created = Swarm { network: Some(overlay(&[("Driver", json!("weft:latest"))])), ..shop() };
     for (swarm, target) in [
