@@ -227,8 +227,13 @@ mod tier_long {
             let succeeds = async || (run(&docker, 1, &scale).code == 0).then_some(());
             eventually_within(FAILOVER, "the Swarm has a leader", succeeds).await;
         };
-        scale(0).await;
-        runs(&docker, "web", 0).await;
+        // A new leader drops a task's removal if that task's status changes at the same time, and
+        // repeats the removal only after the service's next update.
+        eventually_within(FAILOVER, "`web` has no tasks", async || {
+            scale(0).await;
+            docker.tasks("web").is_empty().then_some(())
+        })
+        .await;
         scale(8).await;
         let is_leader = "docker node inspect --format={{.ManagerStatus.Leader}} self";
         let leader = if run(&docker, 1, is_leader).line() == "true" { 1 } else { 2 };
