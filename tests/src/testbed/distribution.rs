@@ -74,6 +74,11 @@ impl Distribution {
         }
     }
 
+    /// The engine flags for a test of Docker's iptables rules, whichever backend is under test.
+    pub fn iptables_flags() -> &'static [&'static str] {
+        if uses_nftables() { &["--firewall-backend=iptables"] } else { &[] }
+    }
+
     /// The flags that select the firewall backend. The older engines of an upgrade get none.
     pub(super) fn firewall_flags(&self) -> &'static [&'static str] {
         if uses_nftables() && *self == Self::under_test() { &NFTABLES } else { &[] }

@@ -6,7 +6,7 @@ use std::process::Command;
 use weft_agent_client::views::TraceStatus;
 use weft_api::control::{Check, CheckStatus};
 use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
-use weft_tests::testbed::{Container, Docker, Host, eventually};
+use weft_tests::testbed::{Container, Distribution, Docker, Host, eventually};
 
 const CHECK: &str = "docker gateway";
 const RULES: &str = "rules for `docker_gwbridge` are missing";
@@ -16,6 +16,7 @@ const ALLOW_DIRECT_ROUTING: &str = "iptables -t raw -F";
 /// The container `app` in a default network, and a server on a machine outside the cluster.
 struct Fixture {
     app: Container,
+    flags: &'static [&'static str],
     to: SocketAddr,
     _server: Reporter,
     docker: Docker,
@@ -23,7 +24,7 @@ struct Fixture {
 
 impl Fixture {
     /// `prepare` is a script that runs on the host before the engine starts with `flags`.
-    async fn new(prepare: &str, flags: &[&str]) -> Self {
+    async fn new(prepare: &str, flags: &'static [&'static str]) -> Self {
         let mut docker = Docker::hosts(1).await;
         sh(&docker.testbed.hosts[0], prepare);
         docker.testbed.found(&["--docker-socket", "/run/docker/plugins/weft.sock"]).await;
@@ -43,7 +44,7 @@ impl Fixture {
             host.weft(&["ps"]).stdout.contains("app").then_some(())
         })
         .await;
-        Self { app, to: (lan.address(), 80).into(), _server: server, docker }
+        Self { app, to: (lan.address(), 80).into(), flags, _server: server, docker }
     }
 
     fn host(&self) -> &Host {
@@ -97,7 +98,7 @@ impl Fixture {
     async fn restart_docker(&mut self) {
         let engine = &mut self.docker.engines[0];
         engine.stop();
-        engine.start(&[]);
+        engine.start(self.flags);
         engine.answers().await;
         eventually("the container runs", async || self.app.runs().then_some(())).await;
     }
@@ -137,7 +138,7 @@ mod tier_long {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn changes_by_a_network_manager_or_a_firewall_are_named() {
-        let mut fixture = Fixture::new("", &[]).await;
+        let mut fixture = Fixture::new("", Distribution::iptables_flags()).await;
         let host = fixture.host();
         let veth = sh(host, "ip -o link show master docker_gwbridge | grep -o 'veth[0-9a-f]*'");
         let veth = veth.trim();
@@ -166,7 +167,7 @@ mod tier_long {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_legacy_drop_policy_is_reported_only_for_wefts_gateway() {
         let legacy = r#"mount --bind /usr/sbin/xtables-legacy-multi /usr/sbin/xtables-nft-multi"#;
-        let fixture = Fixture::new(legacy, &[]).await;
+        let fixture = Fixture::new(legacy, Distribution::iptables_flags()).await;
         let (host, engine) = (fixture.host(), &fixture.docker.engines[0]);
         sh(host, "iptables-legacy -P FORWARD DROP; iptables-legacy -S | grep docker_gwbridge");
         fixture.works().await;
@@ -207,7 +208,7 @@ mod tier_long {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_routed_bridge_needs_no_masquerading() {
-        let fixture = Fixture::new("", &[]).await;
+        let fixture = Fixture::new("", Distribution::iptables_flags()).await;
         let engine = &fixture.docker.engines[0];
         engine.docker(&["stop", "app"]).done();
         engine.remove_network("docker_gwbridge");
