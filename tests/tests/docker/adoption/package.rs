@@ -102,6 +102,12 @@ async fn a_stack_moves_to_weft_survives_an_upgrade_and_a_leader_change_and_moves
         docker.start_packaged_agent(host).await;
         docker.agents_know(3).await;
     }
+    // A demoted engine reconnects as a worker, which can fail a task that is starting there.
+    eventually("the former leader is a worker", async || {
+        let format = "--format={{.Swarm.LocalNodeState}} {{.Swarm.ControlAvailable}}";
+        (docker.engines[0].docker(&["info", format]).stdout.trim() == "active false").then_some(())
+    })
+    .await;
     docker.engines[1].docker(&["service", "update", "--quiet", "--force", SERVICE]).done();
     stack::runs(&docker, "shop_weft", 3).await;
     client.reaches(3).await;
