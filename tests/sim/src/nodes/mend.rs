@@ -96,14 +96,16 @@ impl Nodes {
         node.db().is_ready() && node.ipam().knows_owners()
     }
 
-    /// Returns whether any member still lists a node that no longer exists as suspect, and so has
-    /// not declared it failed yet.
-    fn is_in_doubt(&self) -> bool {
+    /// Returns whether any member has yet to detect the failure of a node that no longer exists.
+    ///
+    /// A member that was stalled probes its peers slowly, and may not even suspect the node yet.
+    fn has_undetected_failure(&self) -> bool {
         let here: BTreeSet<NodeId> = self.hosts.iter().filter_map(|host| host.id()).collect();
         self.members().any(|host| {
-            let doubted = |member: &Member| member.state == MemberState::Suspect;
+            let is_live =
+                |member: &Member| matches!(member.state, MemberState::Alive | MemberState::Suspect);
             let mut members = self.node(host).db().members();
-            members.any(|member| doubted(member) && !here.contains(&member.id))
+            members.any(|member| is_live(member) && !here.contains(&member.id))
         })
     }
 
@@ -113,15 +115,13 @@ impl Nodes {
     /// harmless here, because all remaining members are reachable and are asked to agree.
     fn forget_lost(&mut self) {
         for _ in 0..ROUNDS {
-            // If a node that no longer exists is only suspected so far, wait until it is declared
-            // failed.
-            if self.is_in_doubt() {
+            if self.has_undetected_failure() {
                 self.run(Duration::from_secs(10));
             }
             let lost = self.lost();
             let may_forget = |host: &&usize| self.may_forget(**host);
             let Some(successor) = lost.values().find(may_forget).copied() else {
-                if lost.is_empty() {
+                if lost.is_empty() && !self.has_undetected_failure() {
                     return;
                 }
                 self.run(Duration::from_secs(10));

@@ -448,6 +448,16 @@ fn a_node_whose_disk_is_lost_joins_as_a_new_one() {
 }
 
 #[test]
+fn the_repair_removes_a_lost_node_that_a_stalled_host_detects_late() {
+    let (mut nodes, _) = with_endpoints(25, 2);
+    nodes.stall(0, seconds(25));
+    nodes.lose_disk(1);
+    nodes.mend();
+    nodes.quiet(seconds(60));
+    assert_eq!(nodes.tally().forgotten, 1);
+}
+
+#[test]
 fn stalled_host_recovers() {
     let (mut nodes, network) = with_endpoints(24, 5);
     nodes.stall(2, seconds(9));
