@@ -8,6 +8,7 @@ use weft_api::{Boot, ClusterId, Definition, EndpointId, Mac, NodeId, Space, Writ
 use weft_ipam::{BlockPool, ClusterPools};
 use weft_names::Membership;
 use weft_networkdb::{Key, KeyRing};
+use weft_node::access::swarm_services::{self, SwarmService};
 use weft_node::endpoints::{
     AddressPlan, AllocatedBy, Answer, Call, Container, CreateEndpoint, Done, End, EndpointCommand,
     EngineEndpoint, FamilyPolicy, Leave, Operation, Place, PlacedBy, Refusal, Reply,
@@ -576,4 +577,17 @@ fn a_network_with_the_vni_of_a_local_network_is_refused_although_it_wins() {
     let cause = format!("VNI {}", blue.subnets[0].vni);
     assert_eq!(weft_node::conflicts::excluded_by(&host.node, id), Some((&blue, cause)));
     attach(&mut host, &blue, 3).unwrap();
+}
+
+/// A manager asks its engine again for each service whose record differs from what it would write.
+#[test]
+fn swarm_services_are_read_as_they_were_written() {
+    let mut host = Host::new();
+    let network = host.network().id;
+    let labels = [Labels::of([("team", "shop")]), Labels::of([]), Some(Labels::incomplete())];
+    let written = Vec::from_iter(labels.into_iter().enumerate().map(|(number, label_digests)| {
+        SwarmService { name: format!("s{number}"), label_digests, ..SwarmService::default() }
+    }));
+    swarm_services::replace(&mut host.node, network, written.clone(), host.now).unwrap();
+    assert_eq!(Vec::from_iter(swarm_services::all(&host.node).into_values()), written);
 }

@@ -50,7 +50,7 @@ pub(super) fn split_off(
     write(node, (network, TAG, key), (!record.is_empty()).then_some(record), now)
 }
 
-/// Adds the hashes to the services of one record. Removes the labels whose hashes are missing.
+/// Reverses [`split_off`]. Removes the labels whose hashes are missing.
 pub(super) fn join(node: &Node, network: NetworkId, key: &[u8], services: &mut [SwarmService]) {
     let record = read::<Record>(node, (network, TAG, key)).unwrap_or_default();
     for service in services.iter_mut().filter(|service| service.has_label_hashes) {
@@ -59,5 +59,6 @@ pub(super) fn join(node: &Node, network: NetworkId, key: &[u8], services: &mut [
             let (_, hashes) = record.iter().find(|(of, _)| *of == own)?;
             Some(digests.with_hashes(Some(hashes.clone())))
         });
+        service.has_label_hashes = service.label_digests.is_none();
     }
 }

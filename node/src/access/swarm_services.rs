@@ -49,7 +49,8 @@ pub struct SwarmService {
     /// All of `deploy.labels`, for policies. `None` from a manager of release 0.4.0, and until the
     /// labels' hashes have arrived.
     pub label_digests: Option<Labels>,
-    /// Another record has the hashes of `label_digests`. [`replace`] sets this.
+    /// Another record has the hashes of `label_digests`. [`replace`] sets this, and [`all`] clears
+    /// it once they have arrived, so that a service is read as it was written.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_label_hashes: bool,
     /// The ports in the routing mesh.
