@@ -12,7 +12,7 @@ pub struct Shortage {
     /// Nodes that own parts of the pool, but were not asked for addresses because they are not
     /// alive.
     pub away: Vec<NodeId>,
-    /// Live nodes that own parts of the pool, but did not respond in time.
+    /// Live nodes that own parts of the pool, but did not respond in time or were not ready.
     pub silent: Vec<NodeId>,
     /// The number of this node's default pools that were released too recently to be allocated
     /// again (the reuse delay).

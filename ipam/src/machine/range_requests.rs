@@ -1,7 +1,7 @@
 //! Requests to peers for address ranges that they own, called asks. At most one ask is in progress
 //! for each `Target`, and all local requests that wait for that target share the same ask.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use weft_api::NodeId;
@@ -57,7 +57,10 @@ pub(super) struct Ask {
     tries: u32,
     /// Peers that refused the request or did not respond.
     tried: BTreeSet<NodeId>,
+    /// Peers that may have free addresses, because they did not respond or were not ready.
     silent: BTreeSet<NodeId>,
+    /// The peers in `silent` that were not ready, in the order in which they are asked again.
+    unready: VecDeque<NodeId>,
     /// The time of the next attempt.
     pub(super) next: Instant,
 }
@@ -102,6 +105,7 @@ impl Ipam {
             tries: 0,
             tried: BTreeSet::new(),
             silent: BTreeSet::new(),
+            unready: VecDeque::new(),
             next: now,
         };
         self.asks.insert(target.clone(), ask);
@@ -126,6 +130,7 @@ impl Ipam {
                 self.retry(|waiting| waiting.waits_for(target), now);
             }
             Next::Fail(_) if !is_top_up && self.fall_back(target, now) => {}
+            Next::Fail(_) if !is_top_up && self.wait_for_unready_peer(target, now) => {}
             Next::Fail(error) => {
                 self.asks.remove(target);
                 if is_top_up {
@@ -134,6 +139,17 @@ impl Ipam {
                 self.conclude(target, &error);
             }
         }
+    }
+
+    /// Schedules the range request for a live peer that was not ready. The timeout of the local
+    /// requests limits the repetitions. Returns `false` if there is no such peer.
+    fn wait_for_unready_peer(&mut self, target: &Target, now: Instant) -> bool {
+        let Some(ask) = self.asks.get_mut(target) else { return false };
+        ask.unready.retain(|peer| self.alive.contains(peer));
+        let Some(peer) = ask.unready.pop_front() else { return false };
+        (ask.donor, ask.tries) = (peer, 0);
+        ask.next = now + self.config.ask_timeout;
+        true
     }
 
     fn next_donor(&self, target: &Target, tried: &BTreeSet<NodeId>) -> Next {
@@ -299,6 +315,13 @@ impl Ipam {
             return;
         }
         ask.tried.insert(from);
+        // A peer that is starting, or has yet to learn of the pool, has not examined its ranges.
+        if refusal == Refusal::NotReady || (refusal == Refusal::NotOwner && delta.is_none()) {
+            ask.silent.insert(from);
+            ask.unready.push_back(from);
+        } else {
+            ask.silent.remove(&from);
+        }
         // The refusing peer forwarded the request to `next`, so wait for `next` to respond. If the
         // forwarded message is lost, this node resends the request directly to `next`.
         if let Some(next) = passed

@@ -6,10 +6,10 @@ use std::time::Duration;
 use weft_collections::SortedSet;
 
 use super::cluster::{Cluster, Crash, address, definition, endpoint, id};
-use crate::Error;
 use crate::message::{AskWant, Message, TransferId};
 use crate::request::{Purpose, Request, Want};
 use crate::space::Space;
+use crate::{Error, Shortage};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -250,6 +250,48 @@ fn shortage_lists_only_unreachable_owners() {
     let theirs = space.show(away);
     let refused = cluster.exact(1, space, &theirs, 99);
     assert_eq!(refused, Err(Error::OwnerAway { address: theirs, owner: id(2) }));
+}
+
+/// Two nodes. The first owns the whole pool, and has restarted: it is alive for the second, but its
+/// allocator is not ready.
+fn pair_with_starting_owner() -> (Cluster, Space) {
+    let (mut cluster, space) = pair_with_one_owner("10.0.0.0/28");
+    cluster.kill(0);
+    cluster.boot(0);
+    cluster.members_changed();
+    (cluster, space)
+}
+
+#[test]
+fn requests_wait_for_an_owner_that_is_starting() {
+    for want in [Want::First, Want::Exact(ip("10.0.0.9"))] {
+        let (mut cluster, space) = pair_with_starting_owner();
+        let purpose = Purpose::Endpoint(endpoint(1));
+        let ticket = cluster.submit(1, Request { space, want, within: None, purpose });
+        cluster.run(SECOND * 5);
+        cluster.act(0, |ipam, now| ipam.on_ready(now));
+        cluster.answer(ticket).unwrap();
+    }
+}
+
+#[test]
+fn pool_is_not_full_while_an_owner_is_not_ready() {
+    let (mut cluster, space) = pair_with_starting_owner();
+    let shortage = Shortage { silent: vec![id(0)], ..Shortage::default() };
+    assert_eq!(cluster.any(1, space, 1), Err(Error::NoAvailableIps(shortage)));
+}
+
+#[test]
+fn pool_is_full_once_a_paused_owner_has_examined_its_ranges() {
+    let (mut cluster, space) = pair_with_one_owner("10.0.0.0/29");
+    assert!((1..9).any(|e| cluster.any(0, space, e).is_err()));
+    cluster.act(0, |ipam, now| ipam.set_paused(true, now));
+    let purpose = Purpose::Endpoint(endpoint(9));
+    let ticket = cluster.submit(1, Request { space, want: Want::First, within: None, purpose });
+    cluster.run(SECOND);
+    assert!(!cluster.answers.contains_key(&ticket));
+    cluster.act(0, |ipam, now| ipam.set_paused(false, now));
+    assert_eq!(cluster.answer(ticket), Err(Error::NoAvailableIps(Shortage::default())));
 }
 
 #[test]
