@@ -102,12 +102,7 @@ async fn a_stack_moves_to_weft_survives_an_upgrade_and_a_leader_change_and_moves
         docker.start_packaged_agent(host).await;
         docker.agents_know(3).await;
     }
-    // A demoted engine reconnects as a worker, which can fail a task that is starting there.
-    eventually("the former leader is a worker", async || {
-        let format = "--format={{.Swarm.LocalNodeState}} {{.Swarm.ControlAvailable}}";
-        (docker.engines[0].docker(&["info", format]).stdout.trim() == "active false").then_some(())
-    })
-    .await;
+    stack::nodes_reconnect(&docker, 0, 1).await;
     docker.engines[1].docker(&["service", "update", "--quiet", "--force", SERVICE]).done();
     stack::runs(&docker, "shop_weft", 3).await;
     client.reaches(3).await;
@@ -393,13 +388,7 @@ mod tier_long {
             stack::listed_vip(&docker, 1).filter(|vip| *vip != old)
         })
         .await;
-        // The demoted node reconnects with a backoff. If it returns during the update, the Swarm
-        // ends its new task early, and pauses the update.
-        eventually_within(FAILOVER, "both nodes are ready", async || {
-            let states = leader.docker(&["node", "ls", "--format={{.Status}}"]).stdout;
-            (states == "Ready\nReady\n").then_some(())
-        })
-        .await;
+        stack::nodes_reconnect(&docker, 0, 1).await;
         leader.docker(&["service", "update", "--quiet", "--force", SERVICE]).done();
         stack::runs(&docker, NETWORK, 2).await;
         assert_eq!(client.resolve().await, new, "only the engine keeps the old address");

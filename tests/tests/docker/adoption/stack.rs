@@ -129,3 +129,25 @@ pub(super) async fn hand_over(docker: &Docker, from: usize, to: usize) {
     })
     .await;
 }
+
+/// Waits until all nodes have reconnected to the new leader after [`hand_over`].
+///
+/// The old leader's manager stops with a delay, and the nodes that used it reconnect with a
+/// backoff. The Swarm lists such a node as ready until its heartbeat expires. It then ends the
+/// node's tasks, which pauses an update. Only a new task that starts proves the connection.
+pub(super) async fn nodes_reconnect(docker: &Docker, from: usize, to: usize) {
+    eventually_within(FAILOVER, "the former leader is a worker", async || {
+        let format = "--format={{.Swarm.LocalNodeState}} {{.Swarm.ControlAvailable}}";
+        let state = docker.engines[from].docker(&["info", format]).stdout;
+        (state.trim() == "active false").then_some(())
+    })
+    .await;
+    let create = ["service", "create", "--detach", "--no-resolve-image", "--name=probe"];
+    let options = ["--mode=global", "--stop-grace-period=0s", IMAGE];
+    docker.engines[to].docker(&[&create[..], &options].concat()).done();
+    eventually_within(FAILOVER, "each node starts a task", async || {
+        docker.engines.iter().all(|engine| !engine.tasks("probe").is_empty()).then_some(())
+    })
+    .await;
+    docker.engines[to].docker(&["service", "rm", "probe"]).done();
+}
