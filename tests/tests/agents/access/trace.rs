@@ -7,7 +7,7 @@ use weft_agent_client::views::{Outcome, TraceCode, TraceStatus};
 use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::policy::{Sink, send};
 use weft_tests::testbed::reporter::{ATTEMPT, Reporter};
-use weft_tests::testbed::{Cut, Trace, eventually, reporter};
+use weft_tests::testbed::{Cut, Host, Trace, eventually, reporter};
 
 use super::fixture::{Fixture, PORT, PUBLISHED, sh, weft};
 
@@ -253,6 +253,15 @@ mod tier_long {
         }
     }
 
+    /// Repeats a trace while its result is unknown. On a busy machine, the server's agent can miss
+    /// the trace's timeout.
+    fn conclusive_trace(host: &Host, from: &str, to: &str) -> Trace {
+        const TRIES_MAX: usize = 5;
+        let mut traces = (1..TRIES_MAX).map(|_| host.trace(from, to));
+        let conclusive = traces.find(|trace| trace.status != TraceStatus::Unknown);
+        conclusive.unwrap_or_else(|| host.trace(from, to))
+    }
+
     #[tokio::test(flavor = "multi_thread")]
     async fn traces_and_other_probes_leave_no_flows() {
         let fixture = Fixture::new().await;
@@ -266,19 +275,18 @@ mod tier_long {
         destinations.extend(fixture.entrances().iter().map(ToString::to_string));
         for (mode, status) in [("audit", TraceStatus::Ok), ("enforce", TraceStatus::Failed)] {
             host.enforce(&format!("network: blue\nmode: {mode}\nisolate: {{ingress: all}}"));
-            // On a busy machine, more concurrent traces delay the agents past a trace's timeouts.
             for to in &destinations {
                 std::thread::scope(|scope| {
                     for from in ["app", "h1"] {
                         scope.spawn(move || {
-                            let trace = host.trace(from, to);
+                            let trace = conclusive_trace(host, from, to);
                             let is_judged = trace.report.hops.iter().any(|hop| hop.hop == "policy");
                             assert!(trace.status == status && is_judged, "{trace:#?}");
                         });
                     }
                 });
             }
-            assert_eq!(host.trace("web", "app").status, status);
+            assert_eq!(conclusive_trace(host, "web", "app").status, status);
             for command in ["ping h2", "doctor", "doctor h2"] {
                 weft(host, command);
             }
