@@ -15,6 +15,17 @@ for _ in {1..100}; do
 done
 ((${#processes[@]} <= 2)) || exit
 
+# The kernel frees a namespace some time after its last use. Until then, its tunnels would keep
+# their VNIs and ports in the host's namespace.
+for pin in $(findmnt --raw --noheadings --types nsfs --output TARGET); do
+  [[ $pin == /run/* || $pin == "$dir"/host-run/* ]] || continue
+  for kind in vxlan wireguard; do
+    for link in $(nsenter --net="$pin" ip -o link show type $kind | cut -d : -f 2); do
+      nsenter --net="$pin" ip link delete "${link%@*}" || exit
+    done
+  done
+done
+
 for _ in {1..100}; do
   mapfile -t mounts </proc/self/mountinfo
   left=
