@@ -1,7 +1,7 @@
 //! New connections avoid a host that the client's host cannot reach, and only such a host. They
 //! prefer backends whose agent checks them.
 
-mod disturbances;
+pub(super) mod disturbances;
 mod silent_agents;
 
 use std::net::{SocketAddr, UdpSocket};

@@ -37,7 +37,7 @@ pub(super) struct Backend {
     pub(super) server: Option<Reporter>,
     pub(super) host: usize,
     pub(super) addresses: Vec<IpAddr>,
-    sandbox: Sandbox,
+    pub(super) sandbox: Sandbox,
 }
 
 pub(super) struct Fixture {

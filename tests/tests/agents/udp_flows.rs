@@ -1,12 +1,15 @@
-//! An established UDP flow stays with a backend that has lost its rank for 3 s, on every route.
-//! TCP connections stay for good.
+//! A UDP flow stays with a backend that has lost its rank for 3 s, on every route. TCP connections
+//! stay for good.
 
-use std::net::{TcpStream, UdpSocket};
+use std::net::{Ipv6Addr, TcpListener, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
+use weft_overlay::netlink::namespace::run_in;
+use weft_tests::failover::PORT;
 use weft_tests::testbed::reporter::{self, ATTEMPT};
-use weft_tests::testbed::{Cut, eventually};
+use weft_tests::testbed::{Cut, PATIENCE, eventually};
 
+use crate::failover::disturbances::drop_probes;
 use crate::service_routes::{Balancer, Fixture, Route};
 
 /// The names of the servers on the second and third host.
@@ -117,6 +120,68 @@ async fn flows_survive_a_short_cut_and_move_in_a_long_one(balancer: Balancer) {
     }
 }
 
+/// Starts a flow with a request that contains its source port.
+fn send_request(route: &Route) -> (UdpSocket, [u8; 2]) {
+    let socket = reporter::udp_socket(&route.from, route.to);
+    let request = socket.local_addr().expect("an address").port().to_be_bytes();
+    socket.send(&request).expect("the request is sent");
+    (socket, request)
+}
+
+/// The victim loses its rank while it works on the first request of a flow.
+async fn first_replies_survive_lost_probes(balancer: Balancer) {
+    let mut fixture = Fixture::new(balancer, &[1, 2]).await;
+    eventually("the victim is selected", async || is_selected(&fixture).then_some(())).await;
+    fixture.backends[1].server = None;
+    // The port check needs the TCP listener.
+    let (server, _listener) = eventually("the port is free", async || {
+        let any = (Ipv6Addr::UNSPECIFIED, PORT);
+        let bind = || Some((UdpSocket::bind(any).ok()?, TcpListener::bind(any).ok()?));
+        run_in(fixture.backends[1].sandbox.namespace(), bind).expect("the namespace")
+    })
+    .await;
+    server.set_read_timeout(Some(SEND_INTERVAL)).expect("a socket option");
+    let receive = || {
+        let mut request = [0; 2];
+        server.recv_from(&mut request).ok().map(|(_, client)| (request, client))
+    };
+    let mut flows = Vec::new();
+    for route in &fixture.routes {
+        let try_flow = async || {
+            let (socket, sent) = send_request(route);
+            let (_, client) = std::iter::from_fn(receive).find(|(request, _)| *request == sent)?;
+            Some((route, socket, client))
+        };
+        flows.push(eventually("a request reaches the victim", try_flow).await);
+    }
+
+    let mut selected_at = Instant::now();
+    drop_probes(&fixture.testbed.hosts[2], true);
+    eventually("new flows avoid the victim", async || {
+        let start = Instant::now();
+        for route in &fixture.routes {
+            (0..20).for_each(|_| drop(send_request(route)));
+        }
+        let is_reached = std::iter::from_fn(receive).count() > 0;
+        if is_reached {
+            selected_at = start;
+        }
+        (!is_reached).then_some(())
+    })
+    .await;
+    // The agent deletes conntrack entries after it has changed the rules.
+    tokio::time::sleep(SEND_INTERVAL * 3).await;
+    for (_, _, client) in &flows {
+        server.send_to(&[0], client).expect("the reply is sent");
+    }
+    // On a loaded machine, the replies can be so late that the flows must have moved.
+    let was_in_time = selected_at.elapsed() < UDP_FLOW_DELAY / 2;
+    for (route, socket, _) in flows.iter().filter(|_| was_in_time) {
+        socket.set_read_timeout(Some(PATIENCE)).expect("a socket option");
+        assert!(socket.recv(&mut [0]).is_ok(), "no reply: {:?} to {}", route.client, route.to);
+    }
+}
+
 mod tier_ci {
     use super::*;
 
@@ -128,5 +193,19 @@ mod tier_ci {
     #[tokio::test(flavor = "multi_thread")]
     async fn flows_move_only_after_three_seconds_without_ebpf() {
         flows_survive_a_short_cut_and_move_in_a_long_one(Balancer::Nftables).await;
+    }
+}
+
+mod tier_long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_change_of_rank_loses_no_first_reply() {
+        first_replies_survive_lost_probes(Balancer::Ebpf("")).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_change_of_rank_loses_no_first_reply_without_ebpf() {
+        first_replies_survive_lost_probes(Balancer::Nftables).await;
     }
 }

@@ -73,8 +73,8 @@ impl Firewall {
     /// Deletes the conntrack entries of UDP flows and unanswered flows to the virtual addresses
     /// `to`, unless the flow's backend is still listed in `behind`.
     ///
-    /// An answered UDP flow stays if its backend `keeps_udp_flows`. Returns the virtual addresses
-    /// of such flows.
+    /// A UDP flow stays if its backend `keeps_udp_flows`, because replies need the entry. Returns
+    /// the virtual addresses of such flows.
     pub(super) async fn end_waiting(
         &mut self,
         family: Family,
@@ -88,7 +88,7 @@ impl Firewall {
             let is_stale = (flow.is_udp || flow.status & SEEN_REPLY == 0)
                 && to.contains(&flow.to.ip())
                 && !backends.is_some_and(|all| all.contains(&flow.backend.ip()));
-            let stays = is_stale && flow.is_answered_udp() && keeps_udp_flows(flow.backend.ip());
+            let stays = is_stale && flow.is_udp && keeps_udp_flows(flow.backend.ip());
             deferred.extend(stays.then_some(flow.to.ip()));
             is_stale && !stays
         };
@@ -123,8 +123,8 @@ impl Firewall {
     /// passes the NAT rules again. It also adds [`SERVICE_PORT_MARK`] to the TCP connections that
     /// an earlier release forwarded.
     ///
-    /// An answered UDP flow stays if its backend `keeps_udp_flows`. Returns whether no such flow
-    /// was left.
+    /// A UDP flow stays if its backend `keeps_udp_flows`, because replies need the entry. Returns
+    /// whether no such flow was left.
     pub(crate) async fn update_service_flows(
         &mut self,
         host: &mut Connection,
@@ -158,7 +158,7 @@ impl Firewall {
             };
             let is_stale = (flow.is_udp || is_stuck(flow))
                 && stale.contains(flow.from.ip(), flow.backend.ip(), goes_to);
-            let stays = is_stale && flow.is_answered_udp() && keeps_udp_flows(flow.backend.ip());
+            let stays = is_stale && flow.is_udp && keeps_udp_flows(flow.backend.ip());
             is_complete &= !stays;
             if is_stale && !stays {
                 self.change_flow(Tracked::Delete, entry, Attributes::default()).await?;
@@ -297,10 +297,6 @@ impl Flow {
             is_udp: find(find(original, 2)?, 1)? == [Protocol::Udp as u8],
             status: entry.number(STATUS)?,
         })
-    }
-
-    const fn is_answered_udp(&self) -> bool {
-        self.is_udp && self.status & SEEN_REPLY != 0
     }
 }
 

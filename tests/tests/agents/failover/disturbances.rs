@@ -32,7 +32,7 @@ const DISTURBANCES: [Disturbance; 8] = [
 ];
 
 /// Drops the tunnel probes that arrive at a host, or passes them again.
-pub(super) fn drop_probes(host: &Host, drops: bool) {
+pub(crate) fn drop_probes(host: &Host, drops: bool) {
     let chain = "chain in { type filter hook input priority 0; udp dport 4789 @th,96,24 0 drop; }";
     let create = format!("table inet probes {{ {chain}; }}");
     host.run("nft", &[if drops { &create } else { "delete table inet probes" }]);
