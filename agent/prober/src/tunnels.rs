@@ -27,7 +27,7 @@ use weft_node::peers::Verdicts;
 use weft_node::reachability::{Reachability, Targets};
 use weft_planner::op::FdbEntry;
 
-use frame::{Fragmentation, Frame, Kind};
+use frame::{Frame, Kind};
 use socket::Sender;
 
 pub use path::{Fault, Path, Peer};
@@ -45,6 +45,8 @@ const FRAME_MAX: usize = 65_536;
 pub struct Tunnels {
     local: IpAddr,
     port: u16,
+    /// A UDP port that the prober's permanent sockets must leave free.
+    reserved_port: Option<u16>,
     pending: Mutex<SortedMap<u64, oneshot::Sender<Instant>>>,
     /// Why probes cannot be received. `None` while the device is up.
     broken: watch::Sender<Option<String>>,
@@ -61,8 +63,15 @@ impl Tunnels {
         let broken = watch::Sender::new(Some("the agent is starting".to_owned()));
         let seed = getrandom::u64().unwrap_or_default();
         let reachability = Mutex::new(Reachability::new(seed, Instant::now()));
-        let (pending, targets, verdicts) = Default::default();
-        Self { local, port, pending, broken, pins: None, targets, reachability, verdicts }
+        let (reserved_port, pending, pins, targets, verdicts) = Default::default();
+        Self { local, port, reserved_port, pending, broken, pins, targets, reachability, verdicts }
+    }
+
+    /// Leaves a UDP port free, even if it is in the kernel's range of ephemeral ports.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_reserved_port(self, port: u16) -> Self {
+        Self { reserved_port: Some(port), ..self }
     }
 
     /// Lets the kernel answer probes, while this directory has a network's namespace.
@@ -165,7 +174,7 @@ impl Tunnels {
     async fn open(&self) -> anyhow::Result<(Responder, UdpSocket, Arc<[Sender]>)> {
         let responder = Responder::open(self.pins.clone(), (self.local, self.port)).await?;
         let frames = socket::frames(responder.namespace(), frame::ETHERTYPE)?;
-        let open = |_| Sender::open(self.local, Fragmentation::Allowed);
+        let open = |_| Sender::open_avoiding(self.local, self.reserved_port);
         Ok((responder, frames, (0..schedule::SOURCE_PORTS).map(open).collect::<Result<_, _>>()?))
     }
 

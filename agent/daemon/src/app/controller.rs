@@ -252,7 +252,8 @@ impl Controller {
             core, settings, overlay, wireguard, tasks;
             peers: peers.clone(), waiters: Default::default()
         }));
-        let tunnels = Tunnels::new(self.settings.local_address, self.settings.vxlan_port);
+        let tunnels = Tunnels::new(self.settings.local_address, self.settings.vxlan_port)
+            .with_reserved_port(self.settings.wireguard_port);
         let tunnels = Arc::new(tunnels.with_pins(self.settings.run_dir.join("netns")));
         let failover = Arc::new(cloned!(self => Failover {
             core, overlay, settings;

@@ -27,6 +27,16 @@ impl Sender {
         Self::bind(SocketAddr::new(local, 0), fragmentation)
     }
 
+    /// Opens a socket that allows fragmentation, on any port but `reserved`.
+    pub(super) fn open_avoiding(local: IpAddr, reserved: Option<u16>) -> io::Result<Self> {
+        let first = Self::open(local, Fragmentation::Allowed)?;
+        if Some(first.0.local_addr()?.port()) == reserved {
+            // The first socket is still open, so the kernel selects another port.
+            return Self::open(local, Fragmentation::Allowed);
+        }
+        Ok(first)
+    }
+
     /// Sends a frame from the port that its id selects, if that port is free. Different probes thus
     /// take different ECMP paths, and a repeated probe takes the same path.
     pub(super) fn send_in_flow(local: IpAddr, frame: &Frame, to: SocketAddr) -> io::Result<()> {

@@ -5,6 +5,7 @@ use std::fs;
 use std::net::UdpSocket;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use nix::sys::signal::Signal;
 use serde_json::Value;
@@ -143,6 +144,28 @@ async fn an_attach_names_a_port_that_is_in_use() {
     drop(other);
     attach().done();
     host.finds_well("encryption").await;
+}
+
+/// WireGuard's default port is in the kernel's range of ephemeral ports.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_agents_own_sockets_leave_the_port_free() {
+    const PROBER_SOCKETS: usize = 8;
+    let mut testbed = cluster(1).await;
+    let (sandbox, host) = (testbed.sandbox("web"), &mut testbed.hosts[0]);
+    let set_range = |host: &Host, first: u16, last: u16| {
+        host.run("sysctl", &["-qw", &format!("net.ipv4.ip_local_port_range={first} {last}")]);
+    };
+    host.stop();
+    set_range(host, WIREGUARD_PORT, WIREGUARD_PORT + 9);
+    host.start(&[]);
+    host.answers().await;
+    eventually("the prober has opened its sockets", async || {
+        let listed = host.run_agent(Command::new("ss").args(["-Huan", "sport >= :32768"]));
+        (listed.stdout.lines().count() >= PROBER_SOCKETS).then_some(())
+    })
+    .await;
+    set_range(host, 32_768, 50_999);
+    host.weft(&["attach", SECRET, "--netns", sandbox.text(), "--name", "web"]).done();
 }
 
 mod tier_ci {
