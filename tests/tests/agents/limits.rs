@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use weft_api::control::{EndpointState, MemberState};
 use weft_tests::testbed::reporter::{self, Reporter};
-use weft_tests::testbed::{Host, Page, Ran, Testbed, addresses, eventually, knows, weft_binary};
+use weft_tests::testbed::{
+    Host, Page, Ran, Sandbox, Testbed, addresses, eventually, knows, weft_binary,
+};
 
 /// Returns the arguments of the first `weft` command in an error's hint.
 fn hinted_command(failed: &Ran) -> Vec<&str> {
@@ -113,14 +115,17 @@ mod tier_long {
         eventually("the address is free", async || (create().code == 0).then_some(())).await;
     }
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_dead_nodes_container_is_marked_and_the_hint_frees_its_name() {
+    fn lists(host: &Host, text: &str) -> Option<usize> {
+        host.weft(&["ps"]).stdout.find(text)
+    }
+
+    /// Creates a cluster whose second host has just died with the container `db`.
+    async fn cluster_with_dead_container() -> (Testbed, [Sandbox; 2]) {
         let mut testbed = Testbed::cluster(3).await;
         testbed.hosts[0].weft(&["network", "create", "blue"]).done();
         knows(&testbed.hosts[1].client, "blue").await;
-        let _attached =
-            [testbed.attach(0, "blue", "app").await, testbed.attach(1, "blue", "db").await];
-        let lists = |host: &Host, text: &str| host.weft(&["ps"]).stdout.find(text);
+        let sandboxes =
+            [testbed.attach(0, "blue", "app").await.0, testbed.attach(1, "blue", "db").await.0];
         eventually("the container is listed", async || lists(&testbed.hosts[0], "h2")).await;
         // The names are a separate table, whose entry can arrive later.
         eventually("the name is replicated", async || {
@@ -130,8 +135,21 @@ mod tier_long {
         .await;
         testbed.hosts[1].kill();
         testbed.cut(&[weft_tests::testbed::Cut::Both(1)]);
+        (testbed, sandboxes)
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_dead_nodes_container_is_marked() {
+        let (testbed, _sandboxes) = cluster_with_dead_container().await;
+        let is_marked = async || lists(&testbed.hosts[0], "h2 (unreachable)");
+        eventually("its host is marked", is_marked).await;
+    }
+
+    /// A failed node keeps its names for only 5 s, so this test waits for nothing else.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_hint_frees_the_name_of_a_dead_nodes_container() {
+        let (testbed, _sandboxes) = cluster_with_dead_container().await;
         let (host, sandbox) = (&testbed.hosts[0], testbed.sandbox("new"));
-        eventually("its host is marked", async || lists(host, "h2 (unreachable)")).await;
         let has_failed = async || host.weft(&["members"]).stdout.find("failed");
         eventually("its node has failed", has_failed).await;
         let attach = || host.weft(&["attach", "blue", "--name", "db", "--netns", sandbox.text()]);
