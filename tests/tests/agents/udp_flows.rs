@@ -128,8 +128,18 @@ fn send_request(route: &Route) -> (UdpSocket, [u8; 2]) {
     (socket, request)
 }
 
-/// The victim loses its rank while it works on the first request of a flow.
 async fn first_replies_survive_lost_probes(balancer: Balancer) {
+    for _ in 0..3 {
+        if try_first_replies(balancer).await {
+            return;
+        }
+    }
+    panic!("each attempt lost a reply");
+}
+
+/// The victim loses its rank while it works on the first request of a flow. Returns `false` if a
+/// lost reply was sent so late that its flow may have moved, which happens on a loaded machine.
+async fn try_first_replies(balancer: Balancer) -> bool {
     let mut fixture = Fixture::new(balancer, &[1, 2]).await;
     eventually("the victim is selected", async || is_selected(&fixture).then_some(())).await;
     fixture.backends[1].server = None;
@@ -174,12 +184,13 @@ async fn first_replies_survive_lost_probes(balancer: Balancer) {
     for (_, _, client) in &flows {
         server.send_to(&[0], client).expect("the reply is sent");
     }
-    // On a loaded machine, the replies can be so late that the flows must have moved.
     let was_in_time = selected_at.elapsed() < UDP_FLOW_DELAY / 2;
-    for (route, socket, _) in flows.iter().filter(|_| was_in_time) {
+    flows.iter().all(|(route, socket, _)| {
         socket.set_read_timeout(Some(PATIENCE)).expect("a socket option");
-        assert!(socket.recv(&mut [0]).is_ok(), "no reply: {:?} to {}", route.client, route.to);
-    }
+        let has_reply = socket.recv(&mut [0]).is_ok();
+        assert!(has_reply || !was_in_time, "no reply: {:?} to {}", route.client, route.to);
+        has_reply
+    })
 }
 
 mod tier_ci {
