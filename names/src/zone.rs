@@ -39,7 +39,7 @@ pub struct ContainerStatus {
     pub node: NodeId,
     /// The input of the [`Ranking`].
     pub state: BackendState,
-    /// Established UDP flows stay with the container even if it receives no new ones.
+    /// Existing UDP flows stay with the container even if it receives no new ones.
     pub keeps_udp_flows: bool,
     /// The container's host is lost, so its connections must be reset.
     pub is_gone: bool,

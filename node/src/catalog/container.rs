@@ -122,7 +122,7 @@ impl Container {
         !self.foreign_ips.is_empty() && self.virtual_ips().next().is_none()
     }
 
-    /// Whether established UDP flows must stay with the container even if it receives no new ones.
+    /// Whether existing UDP flows must stay with the container even if it receives no new ones.
     /// It has just lost its rank, which may be a false alarm.
     pub const fn keeps_udp_flows(&self) -> bool {
         self.udp_flows_until.is_some() && !self.is_replaced && !self.is_standby

@@ -1,4 +1,4 @@
-//! Decides for how long established UDP flows stay with a backend that gets no new ones (ADR 88).
+//! Decides for how long existing UDP flows stay with a backend that gets no new ones (ADR 88).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

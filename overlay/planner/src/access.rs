@@ -52,7 +52,7 @@ pub struct NetworkAccess {
     pub virtual_ips: BTreeMap<IpAddr, BTreeSet<IpAddr>>,
     /// The published services, by name.
     pub published: BTreeMap<String, PublishedService>,
-    /// The backends that keep their established UDP flows even if they receive no new ones.
+    /// The backends that keep their existing UDP flows even if they receive no new ones.
     #[doc(hidden)]
     pub keeping_udp_flows: BTreeSet<IpAddr>,
 }

@@ -24,7 +24,7 @@ pub struct DesiredServices {
     pub is_complete: bool,
     /// The addresses of the containers whose records have arrived.
     pub recorded: BTreeSet<(NetworkId, IpAddr)>,
-    /// The backends that keep their established UDP flows even if they are not in `backends`.
+    /// The backends that keep their existing UDP flows even if they are not in `backends`.
     #[doc(hidden)]
     pub keeping_udp_flows: BTreeMap<NetworkId, BTreeSet<IpAddr>>,
 }

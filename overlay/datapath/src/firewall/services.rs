@@ -49,7 +49,7 @@ pub const BEHIND_MAX: usize = 4096;
 pub type ServiceBackends = BTreeMap<IpAddr, BTreeSet<IpAddr>>;
 
 /// The backends that belong to a service but receive no new connections, each with whether it
-/// keeps its established UDP flows.
+/// keeps its existing UDP flows.
 #[doc(hidden)]
 pub type DemotedBackends = BTreeMap<IpAddr, bool>;
 

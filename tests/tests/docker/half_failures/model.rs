@@ -8,7 +8,7 @@ use super::plan::Step;
 
 /// An agent's restart of this length changes no rank. The reference promises 10 s.
 pub(super) const RESTART: Duration = Duration::from_secs(9);
-/// An established UDP flow stays this long with a backend that may still work.
+/// An existing UDP flow stays this long with a backend that may still work.
 pub(super) const UDP_GRACE: Duration = Duration::from_secs(3);
 /// The connections to a host are reset once it has not responded for this long.
 pub(super) const HOST_LOST: Duration = Duration::from_secs(30);
