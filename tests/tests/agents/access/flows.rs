@@ -9,15 +9,20 @@ use socket2::{Domain, Protocol, Socket, Type};
 use weft_overlay::netlink::Namespace;
 use weft_overlay::netlink::namespace::run_in;
 use weft_tests::testbed::reporter::{self, ATTEMPT};
-use weft_tests::testbed::{PATIENCE, Release, Testbed, connections, eventually, weft_binary};
+use weft_tests::testbed::{
+    PATIENCE, Release, Testbed, bind_in, connections, eventually, weft_binary,
+};
 
 use super::fixture::{Fixture, NODES, PUBLISHED, sh, weft};
 
+/// Listens on port 82, as soon as an earlier listener has released it.
+fn listen(server: &Namespace) -> TcpListener {
+    bind_in(server, || TcpListener::bind((Ipv6Addr::UNSPECIFIED, 82)))
+}
+
 /// Opens an idle connection through the first node. Returns the client's and the server's end.
 async fn idle_connection(fixture: &Fixture) -> (TcpStream, TcpStream) {
-    let listen = || TcpListener::bind((Ipv6Addr::UNSPECIFIED, 82));
-    let listener = run_in(fixture.web.sandbox.namespace(), listen).expect("the namespace");
-    let listener = listener.expect("a free port");
+    let listener = listen(fixture.web.sandbox.namespace());
     fixture.publish("-p 8082:82").await;
     let to = (fixture.nodes()[0].address(), 8082).into();
     let client = reporter::open(&fixture.outside().namespace, 0, to, PATIENCE).expect("TCP");
@@ -141,10 +146,10 @@ mod tier_long {
         let (heavy, server) = (&nodes[2], fixture.web.sandbox.namespace());
         let entrance = nodes[0].address();
         reporter::reaches(&heavy.namespace, (entrance, 8081).into()).await;
-        let listener = run_in(server, || TcpListener::bind((Ipv6Addr::UNSPECIFIED, 82)));
+        let listener = listen(server);
         let client =
             reporter::open(&heavy.namespace, 0, (entrance, 8082).into(), PATIENCE).unwrap();
-        let mut evicted = (client, listener.unwrap().unwrap().accept().unwrap().0);
+        let mut evicted = (client, listener.accept().unwrap().0);
         connections::hold(&heavy.namespace, connections::TOO_MANY, entrance, server);
         nodes[1].finds("host-access", "container `web` in `blue`").await;
         assert_server_can_speak_first(&mut idle);
@@ -243,8 +248,7 @@ mod tier_long {
         socket2::SockRef::from(&closed).set_linger(Some(std::time::Duration::ZERO)).unwrap();
         drop(closed);
         client.read_exact(&mut [0]).unwrap_err();
-        let listener = run_in(server, || TcpListener::bind((Ipv6Addr::UNSPECIFIED, 82)));
-        let listener = listener.unwrap().unwrap();
+        let listener = listen(server);
         let through = |node: usize| SocketAddr::new(fixture.nodes()[node].address(), 8082);
 
         // Without repeated SYNs, the third node would forget the handshake after a second. Whether
