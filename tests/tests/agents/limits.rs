@@ -145,17 +145,24 @@ mod tier_long {
         eventually("its host is marked", is_marked).await;
     }
 
-    /// A failed node keeps its names for only 5 s, so this test waits for nothing else.
+    /// A failed node keeps its names for only 5 s. An attempt that misses this time is repeated.
     #[tokio::test(flavor = "multi_thread")]
     async fn the_hint_frees_the_name_of_a_dead_nodes_container() {
-        let (testbed, _sandboxes) = cluster_with_dead_container().await;
-        let (host, sandbox) = (&testbed.hosts[0], testbed.sandbox("new"));
-        let has_failed = async || host.weft(&["members"]).stdout.find("failed");
-        eventually("its node has failed", has_failed).await;
-        let attach = || host.weft(&["attach", "blue", "--name", "db", "--netns", sandbox.text()]);
-        let refused = attach();
-        host.weft(&hinted_command(&refused)).done();
-        attach().done();
+        for _ in 0..3 {
+            let (testbed, _sandboxes) = cluster_with_dead_container().await;
+            let (host, sandbox) = (&testbed.hosts[0], testbed.sandbox("new"));
+            let has_failed = async || host.weft(&["members"]).stdout.find("failed");
+            eventually("its node has failed", has_failed).await;
+            let attach =
+                || host.weft(&["attach", "blue", "--name", "db", "--netns", sandbox.text()]);
+            let first = attach();
+            if first.code != 0 {
+                host.weft(&hinted_command(&first)).done();
+                attach().done();
+                return;
+            }
+        }
+        panic!("the name of the dead node's container was never refused");
     }
 
     #[tokio::test(flavor = "multi_thread")]

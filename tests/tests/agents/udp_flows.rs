@@ -134,7 +134,7 @@ async fn first_replies_survive_lost_probes(balancer: Balancer) {
             return;
         }
     }
-    panic!("each attempt lost a reply");
+    panic!("each attempt sent its replies late, and lost one");
 }
 
 /// The victim loses its rank while it works on the first request of a flow. Returns `false` if a

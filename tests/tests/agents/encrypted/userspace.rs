@@ -155,15 +155,19 @@ async fn the_agents_own_sockets_leave_the_port_free() {
     let set_range = |host: &Host, first: u16, last: u16| {
         host.run("sysctl", &["-qw", &format!("net.ipv4.ip_local_port_range={first} {last}")]);
     };
-    host.stop();
     set_range(host, WIREGUARD_PORT, WIREGUARD_PORT + 9);
-    host.start(&[]);
-    host.answers().await;
-    eventually("the prober has opened its sockets", async || {
-        let listed = host.run_agent(Command::new("ss").args(["-Huan", "sport >= :32768"]));
-        (listed.stdout.lines().count() >= PROBER_SOCKETS).then_some(())
-    })
-    .await;
+    // Eight random ports out of ten include WireGuard's port in four of five starts.
+    for _ in 0..4 {
+        host.stop();
+        host.start(&[]);
+        host.answers().await;
+        eventually("the prober has opened its sockets on other ports", async || {
+            let filter = format!("sport > :{WIREGUARD_PORT}");
+            let listed = host.run_agent(Command::new("ss").args(["-Huan", &filter]));
+            (listed.stdout.lines().count() >= PROBER_SOCKETS).then_some(())
+        })
+        .await;
+    }
     set_range(host, 32_768, 50_999);
     host.weft(&["attach", SECRET, "--netns", sandbox.text(), "--name", "web"]).done();
 }
