@@ -356,6 +356,9 @@ mod tier_long {
                 far: testbed.attach(1, "blue", &format!("far-{number}")).await,
             });
         }
+        for pair in pairs.iter().step_by(10) {
+            pair.near.0.reaches(&addresses(&pair.far.1)).await;
+        }
         let connections = Vec::from_iter(pairs.iter().step_by(10).map(Pair::connect));
         encrypt(&testbed.hosts[0], "blue");
         let mut longest = Duration::ZERO;
@@ -382,6 +385,7 @@ mod tier_long {
         networks.sort_by_key(|it| it.0);
         let (_, name, near) = networks.pop().expect("a network");
         let pair = Pair { near, far: testbed.attach(1, &name, "far").await };
+        pair.near.0.reaches(&addresses(&pair.far.1)).await;
         let connection = pair.connect();
         encrypt(&testbed.hosts[0], "--all");
         eprintln!("the connection paused for {:?}", connection.end().await);
