@@ -8,6 +8,8 @@ mod command;
 mod member;
 mod messages;
 mod records;
+#[cfg(test)]
+mod tests;
 
 use std::time::Instant;
 
@@ -16,7 +18,7 @@ use weft_networkdb::{ClaimError, FactKind, NetworkDb, Output};
 
 pub(crate) use self::command::advance;
 pub use self::command::{
-    CommandId, Failure, Outcome, StartError, has_outcome, start, take_outcome,
+    COMMAND_TIMEOUT, CommandId, Failure, Outcome, StartError, has_outcome, start, take_outcome,
 };
 pub use self::member::{Inspection, Task, finish_inspection, has_task, poll_task};
 pub use self::messages::{Obstacle, Scope, Step};

@@ -25,7 +25,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(15);
 /// The limit of [`Step::Switch`], which leaves time for an agent's restart.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// The limit of a command, which is below that of the control API.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(100);
+pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(100);
 const COMMANDS_MAX: usize = 16;
 /// The most networks that switch together. A host switches them in turn, and a network's traffic
 /// pauses until its slowest host has reached it.
@@ -61,6 +61,9 @@ pub enum Failure {
         /// Each obstacle, with its member.
         obstacles: Vec<(NodeId, Obstacle)>,
     },
+    /// The command has used up its time while it was making progress. The networks of the earlier
+    /// batches are encrypted.
+    TimeLimit,
     /// A cluster-wide record was refused.
     Record(FactError),
 }
@@ -174,7 +177,10 @@ impl Command {
     /// Returns the names of the encrypted networks once the command has succeeded.
     fn advance(&mut self, node: &mut Node, now: Instant) -> Result<Option<Vec<String>>, Failure> {
         let mut obstacles = self.obstacles(node);
-        if self.has_missed_network(node) && now < self.deadline {
+        if self.has_missed_network(node) {
+            if self.deadline <= now {
+                return Err(Failure::TimeLimit);
+            }
             self.checked = unencrypted_names(node, &self.request.scope);
             self.begin(node, Step::Check, now);
         } else if obstacles.is_empty() {
@@ -189,6 +195,9 @@ impl Command {
                 Step::Switch => return Ok(Some(self.encrypted.iter().cloned().collect())),
             }
         } else if self.has_timed_out(&obstacles, now) {
+            if now < self.step_deadline && obstacles.iter().all(|it| it.1 == Obstacle::Silent) {
+                return Err(Failure::TimeLimit);
+            }
             // The members that only lag behind would hide the cause.
             if obstacles.iter().any(|it| it.1.is_lasting()) {
                 obstacles.retain(|it| it.1.is_lasting());

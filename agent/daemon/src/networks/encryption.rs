@@ -131,6 +131,15 @@ fn summary(node: &Node, scope: &Scope, encrypted: Vec<String>) -> Encrypted {
 fn error_of(node: &Node, scope: &Scope, failure: Failure) -> AgentError {
     let (is_committed, obstacles) = match failure {
         Failure::Record(error) => return record_error(RECORD, &error),
+        Failure::TimeLimit => {
+            let error = format!(
+                "cannot finish encrypting the networks within {} s, so some may be unencrypted",
+                encryption::COMMAND_TIMEOUT.as_secs()
+            );
+            let command = request_of(scope).command();
+            let hint = format!("repeat `{command}`, which continues with the remaining networks");
+            return AgentError::forbidden(error).with_hint(hint);
+        }
         Failure::Members { is_committed, obstacles } => (is_committed, obstacles),
     };
     let (mut causes, mut hints) = (Vec::new(), Vec::new());

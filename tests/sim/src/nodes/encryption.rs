@@ -67,6 +67,7 @@ impl Nodes {
                 Err(Failure::Members { is_committed, .. }) => {
                     self.ledger.tally.encryptions_refused += u64::from(!is_committed);
                 }
+                Err(Failure::TimeLimit) => {}
                 Err(Failure::Record(error)) => {
                     self.fail(Invariant::NoFault, format!("host {host} cannot encrypt: {error}"));
                 }
