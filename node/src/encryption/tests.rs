@@ -7,7 +7,9 @@ use weft_api::{Boot, ClusterId, NetworkId, NodeId};
 use weft_ipam::{BlockPool, ClusterPools};
 use weft_networkdb::{Key, KeyRing};
 
-use super::{Failure, Outcome, Scope, Step, finish_inspection, poll_task, start, take_outcome};
+use super::{
+    Failure, Obstacle, Outcome, Scope, Step, finish_inspection, poll_task, start, take_outcome,
+};
 use crate::endpoints::Call;
 use crate::{Node, NodeConfig};
 
@@ -97,6 +99,8 @@ fn the_time_limit_blames_no_member_and_a_repetition_continues() {
 
 #[test]
 fn a_member_that_exceeds_the_limit_of_a_batch_is_named() {
-    let outcome = Host::new().encrypt_all(Duration::from_secs(31));
-    assert!(matches!(outcome, Err(Failure::Members { is_committed: true, .. })), "{outcome:?}");
+    let mut host = Host::new();
+    let obstacles = vec![(host.node.id, Obstacle::Silent)];
+    let outcome = host.encrypt_all(Duration::from_secs(31));
+    assert_eq!(outcome, Err(Failure::Members { is_committed: true, obstacles }));
 }

@@ -387,12 +387,7 @@ mod tier_long {
         let pair = Pair { near, far: testbed.attach(1, &name, "far").await };
         pair.near.0.reaches(&addresses(&pair.far.1)).await;
         let connection = pair.connect();
-        let first = testbed.hosts[0].weft(&["network", "encrypt", "--all"]);
-        if first.code != 0 {
-            // An overloaded machine reaches the command's time limit.
-            first.fails(1, "continues with the remaining networks");
-            encrypt(&testbed.hosts[0], "--all");
-        }
+        encrypt(&testbed.hosts[0], "--all");
         eprintln!("the connection paused for {:?}", connection.end().await);
         assert!(!pair.is_readable(&testbed).await);
     }
