@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use tokio::time::{sleep, sleep_until};
 use weft_tests::failover::engines::{
-    Backend, Cluster, Deployment, ENGINE_TIMEOUT, Fault, HOSTS, Request, Traffic,
+    Backend, CLIENT_HOST, Cluster, Deployment, ENGINE_TIMEOUT, Fault, HOSTS, Request, Traffic,
 };
 use weft_tests::testbed::{PATIENCE, eventually_within};
 
@@ -75,6 +75,9 @@ impl Trial<'_> {
             sticky = self.await_clients(&before).await;
         }
         let mut connections = sessions::open_tcp(&self.deployment);
+        // A flow with one request expires after 30 s by default, and a Swarm can take that long.
+        let timeout = "net.netfilter.nf_conntrack_udp_timeout=3600";
+        self.cluster.docker.testbed.hosts[CLIENT_HOST].run("sysctl", &["-qw", timeout]);
         let idle_flows = sessions::open_udp(&self.deployment);
         let flows = Flows::start(sessions::open_udp(&self.deployment));
         sleep_until((self.cluster.started + AGENT_WARM_UP).into()).await;
