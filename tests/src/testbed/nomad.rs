@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
@@ -31,14 +32,42 @@ const CGROUPS: [&str; 5] =
 /// Lines of Nomad's log that a failed test shows.
 const LOG_LINES: usize = 30;
 
+/// The users of Nomad's cgroups, which parallel tests share.
+static CGROUP_USERS: Mutex<CgroupUsers> = Mutex::new(CgroupUsers { count: 0, created: Vec::new() });
+
+struct CgroupUsers {
+    count: usize,
+    /// The cgroups that did not exist before the first user. The last user removes them.
+    created: Vec<PathBuf>,
+}
+
+impl CgroupUsers {
+    fn add(&mut self) {
+        if self.count == 0 {
+            let all = CGROUPS.iter().map(|name| Path::new("/sys/fs/cgroup").join(name));
+            self.created = all.filter(|path| !path.exists()).collect();
+        }
+        self.count += 1;
+    }
+
+    fn remove(&mut self) {
+        self.count -= 1;
+        if self.count > 0 {
+            return;
+        }
+        for cgroup in self.created.iter().filter(|path| path.exists()) {
+            // `drop` cannot report errors.
+            let _ = Command::new("find").arg(cgroup).args(["-type", "d", "-delete"]).status();
+        }
+    }
+}
+
 /// A Nomad agent that is both server and client.
 #[derive(Debug)]
 pub struct Nomad {
     entrance: Entrance,
     directory: PathBuf,
     process: Option<Process>,
-    /// The cgroups to remove on drop: those that did not exist before.
-    cgroups: Vec<PathBuf>,
 }
 
 impl Nomad {
@@ -59,9 +88,8 @@ impl Nomad {
         let settings = settings(&format!("{place}/nomad/data"), &socket, IMAGE);
         fs::create_dir_all(&directory).expect("a directory");
         fs::write(directory.join("agent.hcl"), settings).expect("a file");
-        let cgroups = CGROUPS.iter().map(|name| Path::new("/sys/fs/cgroup").join(name));
-        let cgroups = cgroups.filter(|path| !path.exists()).collect();
-        Self { entrance, directory, process: None, cgroups }
+        CGROUP_USERS.lock().unwrap_or_else(PoisonError::into_inner).add();
+        Self { entrance, directory, process: None }
     }
 
     /// Starts Nomad, and waits until its node is ready.
@@ -121,10 +149,7 @@ impl Nomad {
 
 impl Drop for Nomad {
     fn drop(&mut self) {
-        for cgroup in self.cgroups.iter().filter(|path| path.exists()) {
-            // `drop` cannot report errors.
-            let _ = Command::new("find").arg(cgroup).args(["-type", "d", "-delete"]).status();
-        }
+        CGROUP_USERS.lock().unwrap_or_else(PoisonError::into_inner).remove();
         if std::thread::panicking() {
             let log = fs::read_to_string(self.directory.join("log")).unwrap_or_default();
             let is_shown = |line: &&str| !line.contains("[TRACE]") && !line.contains("[DEBUG]");
