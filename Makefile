@@ -15,7 +15,7 @@ setup: ## install the build and test dependencies (Debian or Ubuntu, as root)
 	@scripts/setup
 
 demo: setup ## run three agents on three simulated hosts and send traffic between them
-	@scripts/progress "building weft" $(CARGO) build --config .cargo/program-only.toml --profile demo --locked --package weft-agent --bin weft
+	@scripts/progress "building weft" $(CARGO) build --config .cargo/program.toml --profile demo --locked --package weft-agent --bin weft
 	@$$($(CARGO) metadata --format-version 1 --no-deps | python3 -c 'import json,sys; print(json.load(sys.stdin)["target_directory"])')/demo/weft lab run
 
 image: ## build the agent's Docker image, weft:latest
@@ -41,7 +41,7 @@ check: ## run the format check, unit tests and simulators; needs no root and no 
 test: setup ## run the same, plus tests with real agents in namespaces and CNI; needs root
 	@scripts/test
 
-lint: ## check formatting, clippy, docs, the public API, shell scripts and eBPF objects
+lint: ## check formatting, clippy, docs, shell scripts and eBPF objects
 	@scripts/lint
 
 SEEDS ?= 0..10000
@@ -67,5 +67,5 @@ engines: ## run the Docker tests against other Docker Engine versions: ENGINES="
 bench: setup ## run the benchmarks and print the comparison
 	@scripts/bench
 
-ci: setup ## run `make test`, lint, the API check, and the Docker, package, browser and VM tests
+ci: setup ## run `make test`, lint, and the Docker, package, browser and VM tests
 	@scripts/ci

@@ -4,8 +4,6 @@ mod agent;
 mod bugreport;
 mod cluster;
 mod cni;
-#[cfg(not(weft_program_only))]
-mod compat;
 mod container;
 mod endpoint;
 mod event;
@@ -46,8 +44,6 @@ pub use cluster::{
 pub(crate) use cluster::{DoctorScope, ForgetFailed, InitEncryption, JoinMesh, MemberAddresses};
 pub use cni::CniInstallArgs;
 pub(crate) use cni::CniInvocation;
-#[cfg(not(weft_program_only))]
-pub use compat::*;
 pub use container::{PsArgs, ResolveArgs};
 pub(crate) use container::{PsStopped, ResolveClient};
 pub use endpoint::{

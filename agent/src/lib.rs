@@ -2,16 +2,7 @@
 
 pub mod cli;
 pub mod commands;
-#[cfg(not(weft_program_only))]
-mod compat;
 pub mod ui;
-
-#[cfg(not(weft_program_only))]
-pub use compat::exports::*;
-#[cfg(not(weft_program_only))]
-pub use compat::{last_end, pulse, told, word};
-#[cfg(not(weft_program_only))]
-pub use weft_node as node;
 
 /// Runs the program selected by the executable's name (`argv[0]`).
 ///

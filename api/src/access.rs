@@ -10,7 +10,6 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use self::ranges::Encoded;
-#[doc(hidden)]
 pub use self::ranges::{PortRange, RANGE_PORTS_MAX};
 use crate::control::ControlError;
 

@@ -32,19 +32,16 @@ fn read(text: &str) -> Option<IpNetwork> {
 }
 
 /// Returns whether two prefixes share an address.
-#[doc(hidden)]
 pub fn overlap(one: IpNetwork, other: IpNetwork) -> bool {
     one.contains(other.network()) || other.contains(one.network())
 }
 
 /// Returns `0.0.0.0` or `::`, in the family of `address`.
-#[doc(hidden)]
 pub fn unspecified(address: IpAddr) -> IpAddr {
     if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }
 }
 
 /// Returns the destination of the default route in the family of `address`.
-#[doc(hidden)]
 pub fn default_prefix(address: IpAddr) -> IpNetwork {
     IpNetwork::new(unspecified(address), 0).expect("0 is a prefix length of both families")
 }

@@ -12,7 +12,6 @@ mod error;
 mod info;
 mod ipam_data;
 mod join;
-#[cfg(not(weft_program_only))]
 pub mod legacy;
 mod network;
 mod object;

@@ -35,10 +35,8 @@ pub mod driver;
 pub mod error;
 pub mod id;
 pub mod ipam;
-#[doc(hidden)]
 pub mod mesh;
 pub mod plugin;
-#[doc(hidden)]
 pub mod ranking;
 pub mod store;
 

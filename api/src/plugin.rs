@@ -39,7 +39,6 @@ pub struct Manifest {
 pub struct Empty {}
 
 /// Deserialises `null` as the default value. Go writes `null` for a nil map or slice.
-#[doc(hidden)]
 pub fn nullable<'de, T, D>(deserializer: D) -> Result<T, D::Error>
 where
     T: Deserialize<'de> + Default,

@@ -13,13 +13,13 @@ pub enum Space {
     Members = 3,
     /// Cluster-wide records that every node stores, such as network definitions. Owned by
     /// `networkdb`.
-    Facts = 4,
+    Records = 4,
     /// The entries that this node wrote to the networks' replicated key-value tables, and the list
     /// of networks that each node is attached to. Owned by `networkdb`.
     Logs = 5,
     /// Proposals to create an object that must be unique in the cluster, such as a network, which
     /// this node either made or accepted from a peer. Owned by `networkdb`.
-    Claims = 6,
+    Proposals = 6,
     /// The addresses that this node allocated from the address ranges it owns, and unfinished
     /// transfers of address ranges between nodes. Owned by `ipam`.
     Ipam = 7,
@@ -33,9 +33,9 @@ impl Space {
         Self::Node,
         Self::Controller,
         Self::Members,
-        Self::Facts,
+        Self::Records,
         Self::Logs,
-        Self::Claims,
+        Self::Proposals,
         Self::Ipam,
         Self::Keys,
     ];

@@ -37,7 +37,6 @@
 //! before the failure: call DEL, or use [`CniConfig::add_or_rollback`].
 
 mod base64;
-#[cfg(not(weft_program_only))]
 pub mod blocking;
 mod cache;
 mod chain;

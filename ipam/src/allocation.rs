@@ -1,10 +1,10 @@
 //! Addresses that are allocated without an endpoint, such as gateways. Each such allocation is
-//! stored in a fact (a record replicated to all nodes) of kind 6.
+//! stored in a cluster-wide record of kind 6.
 //!
-//! The node that owns the address writes the fact. While the owner is unreachable, a new Swarm
-//! leader that repeats its predecessor's allocation may write the fact too. Each allocation of the
-//! address increments a counter, the generation. A release specifies the generation that it ends,
-//! so a delayed release cannot end a later allocation.
+//! The node that owns the address writes the record. While the owner is unreachable, a new Swarm
+//! leader that repeats its predecessor's allocation may write the record too. Each allocation of
+//! the address increments a counter, the generation. A release specifies the generation that it
+//! ends, so a delayed release cannot end a later allocation.
 
 use serde::{Deserialize, Serialize};
 
@@ -85,7 +85,6 @@ impl Allocation {
 }
 
 /// Returns whether an address's record only marks the address as released.
-#[doc(hidden)]
 pub fn is_released(state: &[u8]) -> bool {
     Allocation::decode(state).is_ok_and(|allocation| allocation.held().is_none())
 }

@@ -156,10 +156,10 @@ pub enum RestoreError {
         /// The record's key, in hexadecimal.
         key: String,
     },
-    /// A fact (a record replicated to all nodes) cannot be decoded.
+    /// A cluster-wide record cannot be decoded.
     #[error("replicated IPAM record {subject} is damaged or from a newer version")]
-    Fact {
-        /// The fact's key, in hexadecimal.
+    ClusterRecord {
+        /// The record's key, in hexadecimal.
         subject: String,
     },
 }

@@ -5,10 +5,10 @@
 //! request method, call [`Ipam::poll_output`] until it returns `None` (a drain), then sleep until
 //! [`Ipam::poll_timeout`].
 //!
-//! Durability rule: [`Output::Persist`] and [`Output::Fact`] precede the outputs that depend on
-//! them. A fact is a record that is replicated to all nodes. During the drain, the caller merges
-//! each emitted fact into its copy of these records, and commits all writes of the drain, including
-//! the facts, in one transaction. Only then does the caller act on [`Output::Message`],
+//! Durability rule: [`Output::Persist`] and [`Output::Record`] precede the outputs that depend on
+//! them. During the drain, the caller merges
+//! each emitted record into its copy of these records, and commits all writes of the drain,
+//! including the records, in one transaction. Only then does the caller act on [`Output::Message`],
 //! [`Output::Done`] and the other outputs.
 //!
 //! The first node of a cluster creates a network and allocates an address for an endpoint:
@@ -67,8 +67,6 @@
 
 mod allocation;
 mod codec;
-#[cfg(not(weft_program_only))]
-mod compat;
 mod error;
 mod interval;
 mod machine;
@@ -80,16 +78,12 @@ mod record;
 mod request;
 mod space;
 
-#[doc(hidden)]
 pub use allocation::is_released;
 pub use allocation::join_allocations;
-#[cfg(not(weft_program_only))]
-pub use compat::*;
 pub use error::{Error, RestoreError, Shortage};
 pub use machine::{Config, Counters, Holding, Ipam, Local};
-pub use output::{Alarm, FactKind, Output, Reason};
+pub use output::{Alarm, Output, Reason, RecordKind};
 pub use ranges::{JoinError, Span, join_ranges, read_ranges};
-#[doc(hidden)]
 pub use record::is_own_record;
 pub use request::{Block, BlockWant, Granted, Purpose, Request, ReturnReason, Ticket, Want};
 pub use space::{BlockPool, ClusterPools, Space};

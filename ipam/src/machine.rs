@@ -3,12 +3,12 @@
 mod bindings;
 mod blocks;
 mod donor;
-mod facts;
 mod holds;
 mod inherit;
 mod leaving;
 mod networks;
 mod range_requests;
+mod records;
 mod releases;
 mod requests;
 mod restore;
@@ -239,7 +239,6 @@ impl Ipam {
     }
 
     /// Sets the members that get ranges without asking only if no other member can take them.
-    #[doc(hidden)]
     pub fn set_unreliable(&mut self, nodes: BTreeSet<NodeId>) {
         self.unreliable = nodes;
     }
@@ -273,7 +272,6 @@ impl Ipam {
     }
 
     /// Stops or resumes new allocations and grants. Meanwhile, requests wait as during startup.
-    #[doc(hidden)]
     pub fn set_paused(&mut self, is_paused: bool, now: Instant) {
         if std::mem::replace(&mut self.is_paused, is_paused) != is_paused {
             self.retry(|_| true, now);

@@ -6,10 +6,10 @@ use crate::error::Error;
 use crate::request::{Granted, Ticket};
 use crate::space::Space;
 
-/// The kinds of facts (records replicated to all nodes) that the allocator uses.
+/// The kinds of cluster-wide records that the allocator uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
-pub enum FactKind {
+pub enum RecordKind {
     /// Which node owns each range of a space. The record's key (its subject) is the space.
     Ranges = 5,
     /// An address allocated without an endpoint, such as a gateway. The record's key (its subject)
@@ -23,12 +23,12 @@ pub enum FactKind {
 pub enum Output {
     /// A local record to write, in one transaction with the writes of all other pending outputs.
     Persist(Write),
-    /// A change to merge into a fact (a record replicated to all nodes), in the same transaction as
+    /// A change to merge into a cluster-wide record, in the same transaction as
     /// the `Persist` writes.
-    Fact {
+    Record {
         /// The kind of the replicated record, numbered as in networkdb.
-        kind: FactKind,
-        /// The fact's key.
+        kind: RecordKind,
+        /// The record's key.
         subject: Vec<u8>,
         /// A partial value to merge into the replicated record's current value.
         delta: Vec<u8>,

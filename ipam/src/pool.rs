@@ -9,7 +9,7 @@ use weft_collections::SortedMap;
 
 use crate::allocation::{Allocation, Kind};
 use crate::interval::{IntervalMap, IntervalSet, complement, width};
-use crate::output::{FactKind, Output};
+use crate::output::{Output, RecordKind};
 use crate::ranges::{Change, Mark, encode_marks, merge};
 use crate::record::{Bound, Cursor, Key};
 use crate::space::Space;
@@ -326,13 +326,13 @@ impl Pool {
             }
         }
         self.join(&delta, out);
-        out.push_back(self.fact(&delta));
+        out.push_back(self.record(&delta));
         delta
     }
 
-    pub(crate) fn fact(&self, delta: &IntervalMap<Mark>) -> Output {
-        Output::Fact {
-            kind: FactKind::Ranges,
+    pub(crate) fn record(&self, delta: &IntervalMap<Mark>) -> Output {
+        Output::Record {
+            kind: RecordKind::Ranges,
             subject: self.space.subject(),
             delta: encode_marks(delta),
         }

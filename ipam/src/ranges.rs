@@ -1,4 +1,4 @@
-//! The owners of address ranges, stored in a fact (a record replicated to all nodes) of kind 5.
+//! The owners of address ranges, stored in a cluster-wide record of kind 5.
 //!
 //! Each address, VNI or default pool has a mark (version, owner), and a merge keeps the greater
 //! mark. Only the current owner writes a mark, incrementing the version, so each version has one
@@ -13,7 +13,7 @@ use crate::interval::IntervalMap;
 
 /// A replicated record from a peer cannot be decoded. No state has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("malformed {0} fact")]
+#[error("malformed {0} record")]
 pub struct JoinError(pub(crate) &'static str);
 
 /// The ownership record of a value: its owner, and a version that increases with each change of
@@ -169,7 +169,7 @@ pub struct Span {
 /// its network is deleted. This is for external observers; nodes use [`crate::Ipam::holdings`].
 ///
 /// # Errors
-/// The bytes are not a fact of this kind.
+/// The bytes are not a record of this kind.
 pub fn read_ranges(bytes: &[u8]) -> Result<Option<Vec<Span>>, JoinError> {
     let marks = match Ranges::decode(bytes)? {
         Ranges::Dropped => return Ok(None),

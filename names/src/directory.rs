@@ -341,7 +341,6 @@ impl Directory {
 
     /// Whether the name in `query` is in a Weft network that is searched after a Swarm network of
     /// another driver, which may have the name too.
-    #[doc(hidden)]
     pub fn needs_probe(&self, query: &[u8], view: &View) -> bool {
         let Some(first) = view.networks.iter().position(|one| one.is_opaque) else { return false };
         let found = asked_name(query).and_then(|name| self.search(view).find(&name));
@@ -350,7 +349,6 @@ impl Directory {
 
     /// Returns an A query for the name in `query` if the name may be a Swarm service's alias that
     /// only the engine knows.
-    #[doc(hidden)]
     pub fn alias_probe(&self, query: &[u8], view: &View) -> Option<Vec<u8>> {
         let mut networks = view.networks.iter().filter_map(|one| one.id);
         networks.find(|id| self.zone.has_unpublished_service(*id))?;
@@ -359,7 +357,6 @@ impl Directory {
 
     /// Returns an A query for the name in `query` if the engine may have a record that the resolver
     /// lacks, in any of the container's networks.
-    #[doc(hidden)]
     pub fn engine_probe(&self, query: &[u8], view: &View) -> Option<Vec<u8>> {
         let name = asked_name(query)?;
         let has_only_weft =
@@ -373,7 +370,6 @@ impl Directory {
 
     /// Returns the name in `query` if the engine's `response` has only virtual IPs of published
     /// Swarm services, although no published service has that name.
-    #[doc(hidden)]
     pub fn unpublished_alias(&self, query: &[u8], response: &[u8], view: &View) -> Option<String> {
         let (swarm, addresses) = (&self.zone.swarm, crate::addresses(response)?);
         let networks = || view.networks.iter().filter_map(|one| Some((one.id?, one)));
@@ -389,14 +385,12 @@ impl Directory {
     }
 
     /// Whether the name in `query` is known to belong to a container in a non-Weft network.
-    #[doc(hidden)]
     pub fn is_for_engine(&self, query: &[u8], view: &View) -> bool {
         let found = asked_name(query).and_then(|name| self.search(view).find(&name));
         found.is_some_and(|found| found.addresses.is_none())
     }
 
     /// The policies' verdicts for forwarded queries.
-    #[doc(hidden)]
     pub fn egress_filters(&self) -> &[EgressFilter] {
         &self.egress_filters
     }

@@ -6,8 +6,6 @@
 
 mod answer;
 mod clients;
-#[cfg(not(weft_program_only))]
-mod compat;
 mod directory;
 mod egress;
 mod projects;
@@ -19,16 +17,10 @@ mod zone;
 
 pub use answer::{Querier, Transport, answer, deny, fail};
 pub use clients::{Host, Sandbox, Upstream};
-#[cfg(not(weft_program_only))]
-pub use compat::*;
 pub use directory::Directory;
-#[doc(hidden)]
 pub use directory::balancing::FlowBackends;
-#[doc(hidden)]
 pub use directory::withheld::Withheld;
-#[doc(hidden)]
 pub use egress::{EgressFilter, QueryFlow};
-#[doc(hidden)]
 pub use projects::{
     Choice, Membership, NameKind, NameMode, NameRule, Project, ProjectNames, ProjectService,
     ProjectUpdate, UniqueNames,
@@ -36,8 +28,6 @@ pub use projects::{
 pub use query::{addresses, ask, unqualify};
 pub use update::Update;
 pub use view::{Inspection, View, ViewNetwork};
-#[doc(hidden)]
 pub use zone::ContainerStatus;
-#[doc(hidden)]
 pub use zone::swarm::{SwarmRecord, service_of_task};
 pub use zone::{ContainerRecord, InNetwork, ServiceRecord, TASKS, Zone};

@@ -90,29 +90,21 @@ pub enum Update {
     #[serde(rename = "left")]
     SandboxRemoved(String),
     /// Replaces all Swarm services.
-    #[doc(hidden)]
     SwarmServices(Vec<SwarmRecord>),
     /// Whether a Swarm task is ready, if its node reports that. Precedes the task's record.
-    #[doc(hidden)]
     TaskReadiness(NetworkId, EndpointId, Option<bool>),
     /// New connections avoid a container's host. Only handovers with release 0.5.0 use this.
-    #[doc(hidden)]
     Avoided(NetworkId, EndpointId),
     /// Replaces the policies' verdicts for forwarded queries.
-    #[doc(hidden)]
     EgressFilters(Vec<EgressFilter>),
     /// Adds or replaces one of the `Services`. A record without addresses removes the service.
-    #[doc(hidden)]
     Service(ServiceRecord),
     /// Replaces a container's status. Follows the container's record.
-    #[doc(hidden)]
     ContainerStatus(NetworkId, EndpointId, ContainerStatus),
     /// Changes what the resolver knows about projects.
-    #[doc(hidden)]
     Projects(ProjectUpdate),
     /// Replaces the lower-case names that the engine must not answer from a network, because they
     /// belong to a single service on another host. For the listed projects' clients, the engine
     /// must not answer the name from its own networks either.
-    #[doc(hidden)]
     WithheldNames(Vec<((NetworkId, String), Vec<crate::Project>)>),
 }

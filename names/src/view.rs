@@ -24,10 +24,8 @@ pub struct View {
     /// container's DNS queries must not be forwarded to upstream servers through the host.
     pub is_internal: bool,
     /// Whether the container has `--dns` servers, which the engine queries from its namespace.
-    #[doc(hidden)]
     pub has_own_servers: bool,
     /// The container's ID, if podman has attached it.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub podman_id: Option<String>,
     /// Whether `networks` begins with networks from the container engine's previous report, which
@@ -76,10 +74,8 @@ pub struct ViewNetwork {
     /// namespace is known under several paths, and the network lists of these paths are merged.
     pub rank: u64,
     /// Whether this is a Swarm network of another driver. Only the engine knows its names.
-    #[doc(hidden)]
     pub is_opaque: bool,
     /// The sandbox's own endpoint in a Weft network.
-    #[doc(hidden)]
     pub endpoint: Option<EndpointId>,
 }
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use weft_api::{Boot, ClusterId, NodeId};
 
-use crate::facts::{FactKind, Join};
 use crate::keys::KeyRing;
+use crate::records::{Join, RecordKind};
 use crate::sync;
 
 /// The settings that a database is created with.
@@ -32,7 +32,7 @@ pub struct Config {
     pub seed: [u8; 32],
     /// Merge functions for the kinds of cluster-wide records that other crates define. Those for
     /// network definitions, network deletions and node removals are built in.
-    pub joins: BTreeMap<FactKind, Box<dyn Join>>,
+    pub joins: BTreeMap<RecordKind, Box<dyn Join>>,
     /// Limits of queues, tables and packets.
     pub limits: Limits,
     /// Intervals and timeouts.
@@ -68,7 +68,7 @@ pub struct Limits {
     pub incoming_streams: usize,
     /// Bytes queued for one peer while its stream opens; 8 MiB.
     pub stream_queue_bytes: usize,
-    /// Limits of tables and facts.
+    /// Limits of tables and records.
     pub sync: sync::Limits,
 }
 
@@ -107,7 +107,7 @@ pub struct Timing {
     pub leave_patience: Duration,
     /// Time after which a proposed cluster-wide change is withdrawn if the peers have not accepted
     /// it; 5 s.
-    pub claim_timeout: Duration,
+    pub proposal_timeout: Duration,
     /// Minimum time between key rotations; 2 s. It must exceed the longest time for which a message
     /// encrypted with the previous key can be in flight.
     pub key_rest: Duration,
@@ -126,7 +126,7 @@ impl Default for Timing {
             stream_patience: Duration::from_secs(10),
             stream_idle: Duration::from_secs(30),
             leave_patience: Duration::from_secs(3),
-            claim_timeout: Duration::from_secs(5),
+            proposal_timeout: Duration::from_secs(5),
             key_rest: Duration::from_secs(2),
             sync: sync::Timing::default(),
         }

@@ -1,5 +1,5 @@
 //! The database: a state machine that combines membership, transport, tables, cluster-wide records
-//! (facts) and the agreement on proposed changes (claims).
+//! and the agreement on proposed changes.
 
 mod admission;
 mod counting;
@@ -24,7 +24,7 @@ use std::time::Instant;
 
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use weft_api::{NetworkId, NodeId, Space, Write};
+use weft_api::{NodeId, Space, Write};
 use weft_collections::SortedMap;
 
 pub use flapping::Symptoms;
@@ -32,7 +32,6 @@ pub use history::History;
 pub use keys::{KeyRole, KeyStatus, RetireError};
 pub use lockout::{is_own_record, readmission_key, report_rejected_keys};
 
-use crate::claims::{Claims, DefinitionJoin, Definitions, DeletedJoin, GoneJoin};
 use crate::config::Config;
 use crate::db::admission::Admission;
 use crate::db::datagrams::Channel;
@@ -41,8 +40,6 @@ use crate::db::flapping::Flapping;
 use crate::db::leave::Leave;
 use crate::db::lockout::Lockout;
 use crate::db::source_addresses::SourceAddresses;
-use crate::facts::archive::PageJoin;
-use crate::facts::{FactKind, Join};
 use crate::keys::{Keyring, RING_SUBJECT, RingJoin, UseJoin};
 use crate::membership::Membership;
 use crate::membership::dialer::{Dialer, Target};
@@ -51,6 +48,9 @@ use crate::membership::probing::Probing;
 use crate::membership::removed_nodes::Gone;
 use crate::membership::roster::Roster;
 use crate::output::{Counters, JoinRefusal, Member, MemberState, Output, Reason, RestoreError};
+use crate::proposals::{DefinitionJoin, Definitions, DeletedJoin, GoneJoin, Proposals};
+use crate::records::archive::PageJoin;
+use crate::records::{Join, RecordKind};
 use crate::sync::{self, Sync, SyncConfig};
 use crate::times::DurationHistogram;
 use crate::wire::outbox::Outbox;
@@ -82,7 +82,7 @@ pub struct NetworkDb {
     channels: SortedMap<NodeId, Channel>,
     outbox: Outbox,
     sync: Sync,
-    claims: Claims,
+    proposals: Proposals,
     keyring: Keyring,
     /// The peer for which `Output::Outdated` was emitted, until it returns or the keys change.
     outdated: Option<NodeId>,
@@ -90,8 +90,6 @@ pub struct NetworkDb {
     wrong_key: bool,
     definitions: Definitions,
     definition_rule: networks::DefinitionRule,
-    /// Networks in which this node has endpoints.
-    in_use: BTreeSet<NetworkId>,
     join: Joining,
     leave: Leave,
     /// Whether new nodes are refused.
@@ -134,7 +132,7 @@ impl std::fmt::Debug for NetworkDb {
             .field("dialer", &self.dialer)
             .field("streams", &self.streams)
             .field("channels", &self.channels)
-            .field("claims", &self.claims)
+            .field("claims", &self.proposals)
             .field("keyring", &self.keyring)
             .field("definitions", &self.definitions)
             .field("leave", &self.leave)
@@ -168,7 +166,7 @@ impl NetworkDb {
         restored: Vec<(Space, Vec<u8>, Vec<u8>)>,
         now: Instant,
     ) -> Result<Self, RestoreError> {
-        let [membership_seed, sync_seed, claims_seed, own_seed] = seeds(config.seed);
+        let [membership_seed, sync_seed, proposals_seed, own_seed] = seeds(config.seed);
         let identity = own_identity(&config);
         let members = Roster::restore(&restored)?;
         let stored_address = members.get(&config.node).map(|own| own.addr);
@@ -183,20 +181,20 @@ impl NetworkDb {
             &restored,
             now,
         )?;
-        let claims = Claims::new(
+        let proposals = Proposals::new(
             config.node,
-            claims_seed,
-            config.timing.claim_timeout,
+            proposals_seed,
+            config.timing.proposal_timeout,
             restored
                 .iter()
-                .filter(|(space, ..)| *space == Space::Claims)
+                .filter(|(space, ..)| *space == Space::Proposals)
                 .map(|(_, key, value)| (key.as_slice(), value.as_slice())),
             now,
         )
-        .map_err(|error| RestoreError::Claims(error.to_string()))?;
+        .map_err(|error| RestoreError::Proposals(error.to_string()))?;
         let (limits, timing) = (&config.limits, &config.timing);
-        let ring_fact = sync.fact(FactKind::KEYS, RING_SUBJECT);
-        let keyring = Keyring::new(&config.keys, &restored, ring_fact, timing.key_rest, now)?;
+        let ring_record = sync.record(RecordKind::KEYS, RING_SUBJECT);
+        let keyring = Keyring::new(&config.keys, &restored, ring_record, timing.key_rest, now)?;
         let mut db = Self {
             membership: Membership::new(identity, membership_seed, limits, timing, members),
             dialer: Dialer::new(config.node, timing.greet_first, timing.greet_longest),
@@ -219,13 +217,12 @@ impl NetworkDb {
             channels: SortedMap::new(),
             outbox: Outbox::default(),
             sync,
-            claims,
+            proposals,
             keyring,
             outdated: None,
             wrong_key: false,
             definitions: Definitions::default(),
             definition_rule: |_, _| false,
-            in_use: BTreeSet::new(),
             join: Joining::Idle,
             leave: Leave::None,
             shut: false,
@@ -246,17 +243,17 @@ impl NetworkDb {
     /// Passes the restored state to the components, and schedules a hello to every known peer.
     fn start(&mut self, now: Instant) {
         let own = self.config.node;
-        let kinds = [FactKind::DEFINITION, FactKind::ARCHIVED_NETWORKS, FactKind::DELETED];
+        let kinds = [RecordKind::DEFINITION, RecordKind::ARCHIVED_NETWORKS, RecordKind::DELETED];
         for kind in kinds {
-            for (subject, value) in self.sync.facts(kind) {
-                self.definitions.on_fact(kind, subject, value);
+            for (subject, value) in self.sync.records(kind) {
+                self.definitions.on_record(kind, subject, value);
             }
         }
-        for kind in [FactKind::LEFT, FactKind::FORGOTTEN] {
+        for kind in [RecordKind::LEFT, RecordKind::FORGOTTEN] {
             let subjects: Vec<Vec<u8>> =
-                self.sync.facts(kind).map(|(subject, _)| subject.to_vec()).collect();
+                self.sync.records(kind).map(|(subject, _)| subject.to_vec()).collect();
             for subject in subjects {
-                self.on_gone_fact(kind, &subject, now);
+                self.on_gone_record(kind, &subject, now);
             }
         }
         let members: Vec<Member> = self.membership.roster().iter().cloned().collect();
@@ -310,7 +307,9 @@ impl NetworkDb {
                 Reason::Start => self.ready = Readiness::Waiting,
                 Reason::Membership => self.membership.handle_timeout(now),
                 Reason::Sync => self.sync.handle_timeout(now),
-                Reason::Claims => self.with_claims(|claims, view| claims.handle_timeout(view, now)),
+                Reason::Proposals => {
+                    self.with_proposals(|proposals, view| proposals.handle_timeout(view, now))
+                }
                 Reason::Join => self.dial(now),
                 Reason::Streams => self.close_idle(now),
                 Reason::Leave => self.drive_leave(now),
@@ -337,7 +336,7 @@ impl NetworkDb {
             (start, Reason::Start),
             (self.membership.poll_timeout(), Reason::Membership),
             (self.sync.poll_timeout().map(|(at, _)| at), Reason::Sync),
-            (self.claims.poll_timeout().map(|(at, _)| at), Reason::Claims),
+            (self.proposals.poll_timeout().map(|(at, _)| at), Reason::Proposals),
             (self.dialer.poll_timeout().filter(|_| !self.is_verifying_move()), Reason::Join),
             (self.streams.poll_timeout(), Reason::Streams),
             (self.leave.poll_timeout(), Reason::Leave),
@@ -376,33 +375,28 @@ impl NetworkDb {
     }
 
     /// Returns the detection of restored disks.
-    #[doc(hidden)]
     pub fn history(&mut self) -> &mut History {
         &mut self.history
     }
 
     /// Learns and stores the addresses from which peers send, for [`Self::source_addresses`].
-    #[doc(hidden)]
     pub fn learn_source_addresses(&mut self, now: Instant) {
         self.learns_sources = true;
         self.settle(now);
     }
 
     /// Returns the learned and the advertised addresses of a current or former member.
-    #[doc(hidden)]
     pub fn source_addresses(&self, member: &Member) -> impl Iterator<Item = IpAddr> {
         self.sources.of(member)
     }
 
     /// Returns `false` until a node that has just been upgraded has had time to learn its peers'
     /// addresses.
-    #[doc(hidden)]
     pub fn knows_source_addresses(&self) -> bool {
         self.sources.is_complete()
     }
 
     /// If a peer keeps alternating between failed and alive, returns how often it has returned.
-    #[doc(hidden)]
     pub fn flapping(&self, node: NodeId, symptoms: Symptoms, now: Instant) -> Option<u32> {
         self.flapping.returns(node, symptoms, now)
     }
@@ -480,16 +474,16 @@ fn own_identity(config: &Config) -> Identity {
 }
 
 /// Returns the caller's merge functions plus those for this crate's kinds of cluster-wide records.
-fn joins(config: &mut Config) -> BTreeMap<FactKind, Box<dyn Join>> {
+fn joins(config: &mut Config) -> BTreeMap<RecordKind, Box<dyn Join>> {
     let mut joins = std::mem::take(&mut config.joins);
-    joins.insert(FactKind::DEFINITION, Box::new(DefinitionJoin));
-    joins.insert(FactKind::DELETED, Box::new(DeletedJoin));
-    joins.insert(FactKind::LEFT, Box::new(GoneJoin));
-    joins.insert(FactKind::FORGOTTEN, Box::new(GoneJoin));
-    joins.insert(FactKind::ARCHIVING, Box::new(GoneJoin));
-    joins.insert(FactKind::ARCHIVED_NETWORKS, Box::new(PageJoin::Networks));
-    joins.insert(FactKind::ARCHIVED_RECORDS, Box::new(PageJoin::Records));
-    joins.insert(FactKind::KEYS, Box::new(RingJoin));
-    joins.insert(FactKind::KEY_USE, Box::new(UseJoin));
+    joins.insert(RecordKind::DEFINITION, Box::new(DefinitionJoin));
+    joins.insert(RecordKind::DELETED, Box::new(DeletedJoin));
+    joins.insert(RecordKind::LEFT, Box::new(GoneJoin));
+    joins.insert(RecordKind::FORGOTTEN, Box::new(GoneJoin));
+    joins.insert(RecordKind::ARCHIVING, Box::new(GoneJoin));
+    joins.insert(RecordKind::ARCHIVED_NETWORKS, Box::new(PageJoin::Networks));
+    joins.insert(RecordKind::ARCHIVED_RECORDS, Box::new(PageJoin::Records));
+    joins.insert(RecordKind::KEYS, Box::new(RingJoin));
+    joins.insert(RecordKind::KEY_USE, Box::new(UseJoin));
     joins
 }

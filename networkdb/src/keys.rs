@@ -1,8 +1,8 @@
 //! Cluster keys, the key ring, and key rotation.
 
-mod facts;
 mod keyring;
 mod message;
+mod records;
 
 use std::fmt;
 
@@ -10,9 +10,9 @@ use chacha20poly1305::XChaCha20Poly1305;
 use chacha20poly1305::aead::{AeadInOut, KeyInit};
 use serde::{Deserialize, Serialize};
 
-pub(crate) use facts::{RING_SUBJECT, RingJoin, RingState, UseJoin, UseState};
 pub(crate) use keyring::{Keyring, Output};
 pub(crate) use message::{KeysMessage, NamedKey};
+pub(crate) use records::{RING_SUBJECT, RingJoin, RingState, UseJoin, UseState};
 
 /// The nonce reserved for fingerprints. Datagram nonces are random, so they never equal it.
 const FINGERPRINT_NONCE: [u8; 24] = *b"weft key fingerprint v01";

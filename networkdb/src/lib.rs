@@ -5,10 +5,10 @@
 //! [`NetworkDb::poll_timeout`]. Commit every [`Output::Persist`] of that batch in one fsynced
 //! transaction before executing any of its other outputs.
 //!
-//! Nodes replicate two kinds of state. **Facts** (network definitions, address ranges, removed
+//! Nodes replicate two kinds of state. **Records** (network definitions, address ranges, removed
 //! nodes) are stored on disk by all nodes. **Entries** of tables belong to the node that wrote
 //! them, and are replicated to the nodes attached to their network. Anything that must be unique in
-//! the cluster is created by a claim that all nodes must accept ([`NetworkDb::define`]).
+//! the cluster is created by a proposal that all nodes must accept ([`NetworkDb::define`]).
 //! `docs/design/protocol.md` specifies the messages.
 //!
 //! A single node attaches to a network, writes an entry and reads it back:
@@ -57,63 +57,48 @@
     deny(let_underscore_drop, clippy::let_underscore_must_use, clippy::unused_result_ok)
 )]
 
-mod claims;
-#[cfg(not(weft_program_only))]
-mod compat;
 mod config;
 mod db;
-pub mod facts;
 mod keys;
 mod membership;
 mod output;
-#[doc(hidden)]
+mod proposals;
 pub mod quorum;
+pub mod records;
 pub mod sync;
 pub mod table;
 mod times;
 pub mod watch;
 mod wire;
 
-pub use claims::{ClaimBody, ClaimError, ClaimId, Origin, Outcome, Reach};
-#[cfg(not(weft_program_only))]
-pub use compat::Times;
 pub use config::{Config, Limits, Timing};
-#[doc(hidden)]
 pub use db::History;
-#[doc(hidden)]
 pub use db::Symptoms;
 pub use db::{KeyRole, KeyStatus, NetworkDb, RetireError};
-#[doc(hidden)]
 pub use db::{is_own_record, readmission_key, report_rejected_keys};
-#[doc(hidden)]
-pub use facts::store::Store as RecordStore;
-pub use facts::{FactError, FactKind, Join, JoinError, Joined};
 pub use keys::{Fingerprint, Key, KeyRing};
 pub use membership::eviction::{Eviction, EvictionStep};
-#[doc(hidden)]
 pub use membership::identity::{FIRST_RENEWAL, FIRST_RENEWAL_SINCE_0_6};
-#[doc(hidden)]
 pub use membership::markers::{Markers, ProbeReply};
 pub use membership::probing::Probing;
-#[doc(hidden)]
 pub use membership::roster::{stored_member, stored_members};
 pub use output::{
     Bound, Counters, JoinRefusal, Member, MemberEvent, MemberState, Outdated, Output, Reason,
     RestoreError, RolledBackBy, StreamId, StreamInput,
 };
+pub use proposals::{Origin, Outcome, ProposalBody, ProposalError, ProposalId, Reach};
+pub use records::store::Store as RecordStore;
+pub use records::{Join, JoinError, Joined, RecordError, RecordKind};
 pub use table::{Cause, Change, Entry, TableError, TableEvent};
 pub use times::DurationHistogram;
 pub use watch::{WatchFilter, WatchId};
 
 /// The network option that holds the id of the Swarm network for which a network was created.
 /// Attached nodes do not block the deletion of such a network (ADR 39).
-#[doc(hidden)]
 pub const SWARM_NETWORK_OPTION: &str = "weft.swarm.network";
 
 /// The option that marks a network that is created and deleted on behalf of container engines.
-#[doc(hidden)]
 pub const MADE_BY_OPTION: &str = "weft.made_by";
 
-/// The `what` of the [`ClaimError::Invalid`] that refuses a network in a full cluster.
-#[doc(hidden)]
+/// The `what` of the [`ProposalError::Invalid`] that refuses a network in a full cluster.
 pub const RECORDS_FULL: &str = "the cluster has reached its limit of cluster-wide records";

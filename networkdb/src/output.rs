@@ -6,9 +6,9 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 use weft_api::{Boot, Definition, NetworkId, NodeId, Write};
 
-use crate::claims::{ClaimId, Outcome};
-use crate::facts::FactKind;
 use crate::keys::KeyRing;
+use crate::proposals::{Outcome, ProposalId};
+use crate::records::RecordKind;
 use crate::sync;
 use crate::table::TableEvent;
 use crate::watch::WatchId;
@@ -189,8 +189,8 @@ pub enum Reason {
     Streams,
     /// Dissemination or anti-entropy.
     Sync,
-    /// A claim's timeout or backoff.
-    Claims,
+    /// A proposal's timeout or backoff.
+    Proposals,
 }
 
 impl Reason {
@@ -202,7 +202,7 @@ impl Reason {
         Self::Leave,
         Self::Streams,
         Self::Sync,
-        Self::Claims,
+        Self::Proposals,
     ];
 }
 
@@ -274,19 +274,19 @@ pub enum Output {
         /// The change.
         event: TableEvent,
     },
-    /// A cluster-wide record (fact) changed on this node.
-    Fact {
+    /// A cluster-wide record changed on this node.
+    Record {
         /// Its kind.
-        kind: FactKind,
+        kind: RecordKind,
         /// Its subject.
         subject: Vec<u8>,
         /// The whole state.
         value: Vec<u8>,
     },
     /// A cluster-wide change that this node proposed has succeeded or failed.
-    Claim {
+    Proposal {
         /// The id that `define`, `undefine`, `forget` or `rotate_key` returned.
-        id: ClaimId,
+        id: ProposalId,
         /// The outcome.
         outcome: Outcome,
         /// Whether the proposal was sent to any peer.
@@ -388,5 +388,5 @@ pub enum RestoreError {
     Sync(#[from] sync::RestoreError),
     /// A pending proposal that is stored on disk cannot be decoded.
     #[error("{0}")]
-    Claims(String),
+    Proposals(String),
 }

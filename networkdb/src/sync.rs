@@ -1,4 +1,4 @@
-//! Replication of entries and facts: push on change, hash, digest, delta.
+//! Replication of entries and records: push on change, hash, digest, delta.
 //!
 //! Comments and tests name the rules of replication by these numbers:
 //!
@@ -26,12 +26,12 @@ mod digest;
 mod dissemination;
 mod entries;
 mod events;
-mod fact_exchange;
 pub mod message;
 pub mod output;
 mod peers;
 mod push;
 mod receive;
+mod record_exchange;
 mod restore;
 mod settings;
 #[cfg(test)]
@@ -43,7 +43,7 @@ use std::time::Instant;
 use weft_api::{NetworkId, NodeId, Space};
 use weft_collections::SortedMap;
 
-use crate::facts::store::Store;
+use crate::records::store::Store;
 use crate::table::Cause;
 use crate::table::durable::{coverage_removal, coverage_write, record_removal};
 use crate::table::log::{Extent, Log};
@@ -74,7 +74,7 @@ pub struct Sync {
     /// networks, and this node's own logs of networks that it has detached from.
     replicas: SortedMap<NetworkId, Replica>,
     attached: SortedMap<NetworkId, BTreeSet<NodeId>>,
-    pub(crate) facts: Store,
+    pub(crate) records: Store,
     archiver: archiving::Archiver,
     watches: Watches,
     queue: push::Queue,
@@ -83,7 +83,7 @@ pub struct Sync {
     exchanges: SortedMap<NetworkId, (NodeId, Instant)>,
     /// The networks whose logs have been compared with a peer's since this process started.
     compared: BTreeSet<NetworkId>,
-    fact_exchange: Option<(NodeId, Instant)>,
+    record_exchange: Option<(NodeId, Instant)>,
     /// Logs for which a peer announced new records that have not arrived yet, by network and owner.
     pulls: SortedMap<(NetworkId, NodeId), delta::Awaited>,
     /// By network and peer: the sequence number up to which the peer has acknowledged this node's
@@ -106,8 +106,8 @@ pub struct Sync {
 }
 
 impl Sync {
-    /// Restores the state from the records of [`Space::Facts`] and [`Space::Logs`], and ignores all
-    /// others.
+    /// Restores the state from the records of [`Space::Records`] and [`Space::Logs`], and ignores
+    /// all others.
     ///
     /// # Errors
     /// [`RestoreError`] if a record cannot be decoded.
@@ -122,13 +122,13 @@ impl Sync {
             peers: Peers::new(seed),
             replicas: SortedMap::from([(ATTACHMENTS, Replica::new(ATTACHMENTS))]),
             attached: SortedMap::new(),
-            facts: Store::new(joins),
+            records: Store::new(joins),
             archiver: archiving::Archiver::default(),
             watches: Watches::default(),
             queue: push::Queue::default(),
             exchanges: SortedMap::new(),
             compared: BTreeSet::new(),
-            fact_exchange: None,
+            record_exchange: None,
             pulls: SortedMap::new(),
             confirmed: SortedMap::new(),
             ack_states: SortedMap::new(),
@@ -169,7 +169,7 @@ impl Sync {
         peer.is_up = is_up;
         // The peer may receive new cluster-wide records while it is unreachable, so synchronise
         // again when it returns.
-        peer.facts_synced = false;
+        peer.records_synced = false;
         if is_up {
             self.forget_confirmed(|_, peer| peer == node);
             self.unhide(node);
@@ -184,7 +184,7 @@ impl Sync {
 
     fn cancel_exchanges(&mut self, peer: NodeId) {
         self.exchanges.retain(|_, (with, _)| *with != peer);
-        self.fact_exchange.take_if(|(with, _)| *with == peer);
+        self.record_exchange.take_if(|(with, _)| *with == peer);
     }
 
     fn has_room_for(&mut self, node: NodeId) -> bool {
@@ -238,10 +238,12 @@ impl Sync {
             Message::Push { network, relay, logs } => {
                 self.take_push(from, network, relay, logs, now);
             }
-            Message::PushFacts { relay, facts } => self.take_facts(relay, facts, now),
+            Message::PushRecords { relay, records } => {
+                self.take_cluster_records(relay, records, now)
+            }
             Message::Check { hash, wish } => self.take_check(from, hash, wish, now),
             Message::Same => self.take_same(from),
-            Message::Hashes { facts, networks } => self.take_hashes(from, facts, networks, now),
+            Message::Hashes { records, networks } => self.take_hashes(from, records, networks, now),
             Message::Heads { network, extents } => self.take_heads(from, network, extents),
             Message::Announce { network, heads, wish } => {
                 self.take_announce(from, network, heads, wish, now);
@@ -251,9 +253,11 @@ impl Sync {
             Message::Deltas { network, deltas, rest } => {
                 self.take_deltas(from, network, &deltas, rest, now);
             }
-            Message::FactBuckets { buckets } => self.take_buckets(from, &buckets),
-            Message::FactDigest { buckets, items } => self.take_digest(from, &buckets, &items),
-            Message::Facts { facts, rest, pull } => self.take_answer(from, facts, rest, pull, now),
+            Message::RecordBuckets { buckets } => self.take_buckets(from, &buckets),
+            Message::RecordDigest { buckets, items } => self.take_digest(from, &buckets, &items),
+            Message::Records { records, rest, pull } => {
+                self.take_answer(from, records, rest, pull, now)
+            }
         }
     }
 
@@ -291,7 +295,7 @@ impl Sync {
 
     /// Returns the next output. Call it until it returns `None`.
     pub fn poll_output(&mut self) -> Option<Output> {
-        let removals = self.facts.drop_of_removed_nodes(&self.limits);
+        let removals = self.records.drop_of_removed_nodes(&self.limits);
         self.outputs.extend(removals.into_iter().map(Output::Persist));
         self.outputs.pop_front()
     }
@@ -322,7 +326,7 @@ impl Sync {
             }
         }
         self.drop_deleted_logs();
-        for page in self.archiver.take_due(&self.facts) {
+        for page in self.archiver.take_due(&self.records) {
             self.put_decided(page.kind, &page.subject, &page.state, now);
         }
     }
@@ -379,7 +383,7 @@ impl Sync {
             Bound::Gaps => &mut self.counters.gap_bound,
             Bound::Owners => &mut self.counters.owner_bound,
             Bound::PushQueue => &mut self.counters.push_queue_bound,
-            Bound::Facts => &mut self.counters.fact_bound,
+            Bound::ClusterRecords => &mut self.counters.fact_bound,
             Bound::Watches => &mut self.counters.watch_bound,
         };
         *counter += 1;

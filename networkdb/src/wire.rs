@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::keys::KeysMessage;
 use crate::membership::join::JoinMessage;
-use crate::{claims, sync};
+use crate::{proposals, sync};
 
 /// The protocol's version: the first byte of every datagram and of every frame.
 pub(crate) const VERSION: u8 = 1;
@@ -25,10 +25,10 @@ pub(crate) enum Message {
     Membership(Vec<u8>),
     /// Hellos, member lists, leaves.
     Join(JoinMessage),
-    /// Entries, attachments and facts.
+    /// Entries, attachments and records.
     Sync(sync::Message),
-    /// Claims.
-    Claims(claims::Message),
+    /// Proposals.
+    Proposals(proposals::Message),
     /// A message for another component of the agent.
     App { channel: u8, bytes: Vec<u8> },
     /// Keys. On streams only.

@@ -1,20 +1,17 @@
 //! Cluster-wide records of which hosts can reach a network's containers (exposed networks), and of
 //! which services have ports on every host (published services). See ADR 41.
 //!
-//! The records have the kind [`FactKind::ACCESS`]. The highest version wins, and a removed record
+//! The records have the kind [`RecordKind::ACCESS`]. The highest version wins, and a removed record
 //! stays as a version without a value until it is archived (ADR 74).
 
-#[doc(hidden)]
 pub mod declarations;
 mod desired;
 mod entries;
 pub mod locality;
 pub mod lost_ports;
-#[doc(hidden)]
 pub mod port_conflicts;
 pub mod port_edits;
 pub mod requesters;
-#[doc(hidden)]
 mod service_hashes;
 pub mod stopping;
 pub mod swarm_services;
@@ -30,12 +27,11 @@ use weft_api::mesh::is_mesh_address;
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_names::Project;
-use weft_networkdb::{FactError, FactKind, Join, JoinError, Joined, Output};
+use weft_networkdb::{Join, JoinError, Joined, Output, RecordError, RecordKind};
 
 use crate::policies::perimeter;
 use crate::{Node, limits};
 
-#[doc(hidden)]
 pub use desired::Source;
 pub use desired::desired;
 
@@ -60,7 +56,7 @@ const OF_NODES: [u8; 6] = [
     perimeter::ADDRESSES,
     perimeter::PORTS,
 ];
-const FACT_BYTES_MAX: usize = 16 << 10;
+const RECORD_BYTES_MAX: usize = 16 << 10;
 
 /// The record that a network is exposed to the programs on one host.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -149,7 +145,7 @@ pub fn is_docker_id(name: &str) -> bool {
 }
 
 fn version(state: &[u8]) -> Result<u64, JoinError> {
-    if state.len() > FACT_BYTES_MAX {
+    if state.len() > RECORD_BYTES_MAX {
         return Err(JoinError(format!("access record: {} bytes", state.len())));
     }
     let decoded = serde_json::from_slice::<State<IgnoredAny>>(state);
@@ -160,7 +156,7 @@ pub(crate) fn records<T: DeserializeOwned>(
     node: &Node,
     tag: u8,
 ) -> impl Iterator<Item = (NetworkId, &[u8], T)> {
-    node.db().facts(FactKind::ACCESS).filter_map(move |(subject, state)| {
+    node.db().records(RecordKind::ACCESS).filter_map(move |(subject, state)| {
         let (network, rest) = subject.split_first_chunk()?;
         let (network, key) = (NetworkId::from_bytes(*network), rest.strip_prefix(&[tag])?);
         if network != BY_NAME {
@@ -175,7 +171,7 @@ pub(crate) type Key<'a> = (NetworkId, u8, &'a [u8]);
 
 pub(crate) fn read<T: DeserializeOwned>(node: &Node, (network, tag, key): Key<'_>) -> Option<T> {
     let state =
-        node.db().fact(FactKind::ACCESS, &[network.as_bytes(), &[tag][..], key].concat())?;
+        node.db().record(RecordKind::ACCESS, &[network.as_bytes(), &[tag][..], key].concat())?;
     serde_json::from_slice::<State<T>>(state).ok()?.value
 }
 
@@ -184,9 +180,9 @@ pub(crate) fn write<T: Serialize>(
     key: Key<'_>,
     value: Option<T>,
     now: Instant,
-) -> Result<(), FactError> {
+) -> Result<(), RecordError> {
     let Some((subject, state)) = next_version(node, key, value) else { return Ok(()) };
-    node.with_db(now, |db| db.put_fact(FactKind::ACCESS, &subject, &state, now))
+    node.with_db(now, |db| db.put_record(RecordKind::ACCESS, &subject, &state, now))
 }
 
 /// Writes a record that a user has requested. A full cluster refuses it if it is new.
@@ -195,9 +191,9 @@ pub(crate) fn write_limited<T: Serialize>(
     key @ (network, tag, rest): Key<'_>,
     value: Option<T>,
     now: Instant,
-) -> Result<(), FactError> {
+) -> Result<(), RecordError> {
     let subject = [network.as_bytes(), &[tag][..], rest].concat();
-    if value.is_some() && !node.db().records().has_value(FactKind::ACCESS, &subject) {
+    if value.is_some() && !node.db().record_store().has_value(RecordKind::ACCESS, &subject) {
         limits::check_room(node)?;
     }
     write(node, key, value, now)
@@ -210,14 +206,16 @@ pub(crate) fn next_version<T: Serialize>(
     value: Option<T>,
 ) -> Option<(Vec<u8>, Vec<u8>)> {
     let subject = [network.as_bytes(), &[tag][..], key].concat();
-    let current = node.db().fact(FactKind::ACCESS, &subject).and_then(|state| version(state).ok());
+    let current =
+        node.db().record(RecordKind::ACCESS, &subject).and_then(|state| version(state).ok());
     // Do not write a deletion marker for a record that never existed. Nodes that run earlier
     // releases cannot store this kind of record, so after any such write, their cluster-wide
     // records would differ from the other nodes' forever.
     if current.is_none() && value.is_none() {
         return None;
     }
-    let current = current.max(node.db().records().removed_version(FactKind::ACCESS, &subject));
+    let current =
+        current.max(node.db().record_store().removed_version(RecordKind::ACCESS, &subject));
     let version = current.unwrap_or_default().saturating_add(1).max(node.db().lamport());
     let state = serde_json::to_vec(&State { version, value }).expect("all keys are text");
     Some((subject, state))
@@ -240,7 +238,8 @@ pub(crate) fn with_version<T: Serialize>(
 
 /// Returns a record's version, or 0 if it does not exist.
 pub(crate) fn version_of(node: &Node, (network, tag, key): Key<'_>) -> u64 {
-    let state = node.db().fact(FactKind::ACCESS, &[network.as_bytes(), &[tag][..], key].concat());
+    let state =
+        node.db().record(RecordKind::ACCESS, &[network.as_bytes(), &[tag][..], key].concat());
     state.and_then(|state| version(state).ok()).unwrap_or_default()
 }
 
@@ -250,7 +249,7 @@ pub(crate) fn unused_records(node: &Node) -> impl Iterator<Item = (Vec<u8>, Vec<
         records::<IgnoredAny>(node, tag).filter_map(move |(network, key, _)| {
             let service = key.strip_prefix(node.id().as_bytes())?;
             let ports = [network.as_bytes(), &[SERVICE][..], service].concat();
-            let is_unused = node.db().fact(FactKind::ACCESS, &ports).is_none();
+            let is_unused = node.db().record(RecordKind::ACCESS, &ports).is_none();
             is_unused.then(|| next_version(node, (network, tag, key), None::<()>))?
         })
     })
@@ -258,12 +257,10 @@ pub(crate) fn unused_records(node: &Node) -> impl Iterator<Item = (Vec<u8>, Vec<
 
 /// See [`revision`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[doc(hidden)]
 pub struct Revision(NodeId, u64);
 
 /// Returns a value that changes with the members, the networks, this module's records and the
 /// containers' declarations. It does not change with the catalog's containers and services.
-#[doc(hidden)]
 pub fn revision(node: &Node) -> Revision {
     Revision(node.id(), node.records_revision)
 }
@@ -276,7 +273,7 @@ pub(crate) fn is_affected_by(output: &Output) -> bool {
                 | Output::Defined(_)
                 | Output::Deleted(_)
                 | Output::Ready
-                | Output::Fact { kind: FactKind::ACCESS, .. }
+                | Output::Record { kind: RecordKind::ACCESS, .. }
         )
 }
 
@@ -361,7 +358,7 @@ pub fn set_exposure(
     network: NetworkId,
     exposure: Option<Exposure>,
     now: Instant,
-) -> Result<(), FactError> {
+) -> Result<(), RecordError> {
     let id = node.id();
     write_limited(node, (network, EXPOSURE, id.as_bytes()), exposure, now)
 }
@@ -375,7 +372,7 @@ pub fn has_added_docker(node: &Node, network: NetworkId) -> bool {
 ///
 /// # Errors
 /// The replicated database refused the record.
-pub fn add_docker(node: &mut Node, network: NetworkId, now: Instant) -> Result<(), FactError> {
+pub fn add_docker(node: &mut Node, network: NetworkId, now: Instant) -> Result<(), RecordError> {
     if has_added_docker(node, network) {
         return Ok(());
     }
@@ -391,13 +388,13 @@ pub fn set_published(
     (network, name): (NetworkId, &str),
     published: Option<Published>,
     now: Instant,
-) -> Result<(), FactError> {
+) -> Result<(), RecordError> {
     let name = name.to_ascii_lowercase();
     let key = (network, SERVICE, name.as_bytes());
     let edit = port_edits::next(node, (network, name.as_bytes()), published.as_ref());
     write_limited(node, key, published, now)?;
     let Some((subject, state)) = edit else { return Ok(()) };
-    node.with_db(now, |db| db.put_fact(FactKind::ACCESS, &subject, &state, now))
+    node.with_db(now, |db| db.put_record(RecordKind::ACCESS, &subject, &state, now))
 }
 
 /// Ends all exposures and published services of a network, so that it can be deleted. The
@@ -405,7 +402,7 @@ pub fn set_published(
 ///
 /// # Errors
 /// The replicated database refused a record.
-pub fn withdraw_all(node: &mut Node, network: NetworkId, now: Instant) -> Result<(), FactError> {
+pub fn withdraw_all(node: &mut Node, network: NetworkId, now: Instant) -> Result<(), RecordError> {
     waiting::suspend(node, network, now)?;
     for (_, host) in exposures(node).keys().filter(|(id, _)| *id == network) {
         write(node, (network, EXPOSURE, host.as_bytes()), None::<Exposure>, now)?;
@@ -437,7 +434,7 @@ mod tests {
             }
             assert_eq!(current.as_deref(), Some(states[2]), "{order:?}");
         }
-        for malformed in [&b""[..], b"{}", br#"{"version":-1}"#, &[b' '; FACT_BYTES_MAX + 1]] {
+        for malformed in [&b""[..], b"{}", br#"{"version":-1}"#, &[b' '; RECORD_BYTES_MAX + 1]] {
             assert!(AccessJoin.join(None, malformed).is_err());
         }
     }

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use weft_ipam::Ipam;
 use weft_networkdb::NetworkDb;
 
-/// Lists counters by name. The macro destructures the whole struct, so a counter that is missing
-/// from the list causes a compile error.
+/// Lists counters by name, so the fields keep the names that the manual shows. The macro
+/// destructures the whole struct, so a counter that is missing from the list causes a compile
+/// error.
 macro_rules! named {
     ($prefix:literal, $counters:expr, $type:path { $($field:ident),+ $(,)? }) => {{
         let $type { $($field),+ } = $counters;

@@ -11,7 +11,7 @@ use ipnetwork::IpNetwork;
 use weft_api::control::{NetworkCreate, SubnetRequest};
 use weft_api::{Definition, NetworkId, Stamp, Subnet, Vni};
 use weft_ipam::{Block, BlockWant, Granted, ReturnReason};
-use weft_networkdb::{ClaimError, Origin, Outcome, RECORDS_FULL};
+use weft_networkdb::{Origin, Outcome, ProposalError, RECORDS_FULL};
 
 use crate::encryption::{self, Plaintext};
 use crate::endpoints::{Call, Refusal, Reply, Requester};
@@ -89,7 +89,6 @@ impl Node {
     }
 
     /// Like [`Self::define_network`], for a request that may override the cluster's default.
-    #[doc(hidden)]
     pub fn define_network_with(
         &mut self,
         id: NetworkId,
@@ -100,8 +99,8 @@ impl Node {
     ) {
         let existing = self.db.definition_by_name(&request.name).cloned();
         if existing.is_none() && limits::check_room(self).is_err() {
-            let error = ClaimError::Invalid { name: request.name, what: RECORDS_FULL };
-            return self.answer(Some(call), Err(Refusal::Claim(error)));
+            let error = ProposalError::Invalid { name: request.name, what: RECORDS_FULL };
+            return self.answer(Some(call), Err(Refusal::Proposal(error)));
         }
         let want = |v6| if v6 { BlockWant::Default6 } else { BlockWant::Default4 };
         let has_v6 = request.subnets.iter().any(|subnet| subnet.pool.is_ipv6());
@@ -193,11 +192,11 @@ impl Node {
         if let Err(error) = encryption::choose_driver(self, &mut draft.definition, draft.plaintext)
         {
             self.return_blocks(draft.blocks, ReturnReason::Unused, now);
-            return self.answer(Some(draft.call), Err(Refusal::Claim(error)));
+            return self.answer(Some(draft.call), Err(Refusal::Proposal(error)));
         }
         let (definition, origins) = (draft.definition.clone(), draft.origins.clone());
-        let claim = self.db.define(definition, origins, now);
-        self.drafts.insert(claim, draft);
+        let proposal = self.db.define(definition, origins, now);
+        self.drafts.insert(proposal, draft);
     }
 
     /// Reserves a subnet from the cluster's default address pools for a future network. The subnet
@@ -269,7 +268,7 @@ impl Node {
             }
             Outcome::Refused(error) => {
                 self.return_blocks(draft.blocks, fate, now);
-                Err(Refusal::Claim(error))
+                Err(Refusal::Proposal(error))
             }
             Outcome::Deleted(_) | Outcome::Forgotten(_) | Outcome::Rotated(_) => {
                 Err(Refusal::NoNetwork(draft.definition.id))

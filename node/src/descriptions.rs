@@ -26,7 +26,6 @@ impl Node {
     }
 
     /// Returns the alarms about a member's keys, which end when it returns or is removed.
-    #[doc(hidden)]
     pub fn lockout_alarms(&self, member: NodeId) -> [String; 2] {
         [Outdated::This(member), Outdated::Other(member)].map(|who| self.outdated(who))
     }
@@ -122,7 +121,7 @@ pub(crate) const fn bound_name(bound: Bound) -> &'static str {
         Bound::Sync(sync::Bound::Gaps) => "Sync(Gaps)",
         Bound::Sync(sync::Bound::Owners) => "Sync(Owners)",
         Bound::Sync(sync::Bound::PushQueue) => "Sync(PushQueue)",
-        Bound::Sync(sync::Bound::Facts) => "Sync(Facts)",
+        Bound::Sync(sync::Bound::ClusterRecords) => "Sync(Facts)",
         Bound::Sync(sync::Bound::Watches) => "Sync(Watches)",
     }
 }

@@ -55,10 +55,10 @@ pub enum Effect {
     Member(MemberEvent),
     /// A proposal (a cluster-wide change that the peers must accept, such as creating a network)
     /// succeeded or failed.
-    Claim {
-        /// The claim's id.
-        id: weft_networkdb::ClaimId,
-        /// The claim's result.
+    Proposal {
+        /// The proposal's id.
+        id: weft_networkdb::ProposalId,
+        /// The proposal's result.
         outcome: weft_networkdb::Outcome,
         /// Whether the proposal was sent to peers, which may then have stored it.
         asked: bool,
@@ -101,7 +101,6 @@ pub enum Effect {
         bytes: Vec<u8>,
     },
     /// The voters have removed members.
-    #[doc(hidden)]
     Removed {
         /// The members.
         nodes: Vec<NodeId>,

@@ -14,7 +14,7 @@ mod tests;
 use std::time::Instant;
 
 use weft_api::{Boot, Definition, NetworkId, NodeId, Space, Write};
-use weft_networkdb::{ClaimError, FactKind, NetworkDb, Output};
+use weft_networkdb::{NetworkDb, Output, ProposalError, RecordKind};
 
 pub(crate) use self::command::advance;
 pub use self::command::{
@@ -80,7 +80,7 @@ pub(crate) fn add_rules(db: &mut NetworkDb) {
 
 /// Selects the encrypted driver if the network's name requires it.
 pub(crate) fn follow_name(db: &NetworkDb, definition: &mut Definition) {
-    if records::is_violated_by(db.records(), definition) {
+    if records::is_violated_by(db.record_store(), definition) {
         Definition::ENCRYPTED_OVERLAY.clone_into(&mut definition.driver);
     }
 }
@@ -90,7 +90,7 @@ pub(crate) fn choose_driver(
     node: &Node,
     definition: &mut Definition,
     plaintext: Plaintext,
-) -> Result<(), ClaimError> {
+) -> Result<(), ProposalError> {
     follow_name(&node.db, definition);
     if definition.driver != Definition::OVERLAY {
         return Ok(());
@@ -98,7 +98,7 @@ pub(crate) fn choose_driver(
     if plaintext == Plaintext::UnlessDefault && is_default(node) {
         Definition::ENCRYPTED_OVERLAY.clone_into(&mut definition.driver);
     } else if node.encryption.is_unsynced && !is_synced(node) {
-        return Err(ClaimError::Invalid {
+        return Err(ProposalError::Invalid {
             name: definition.name.clone(),
             what: REFUSAL_OF_UNSYNCED,
         });
@@ -109,15 +109,18 @@ pub(crate) fn choose_driver(
 pub(crate) fn observe(node: &mut Node, output: &Output) {
     let state = &mut node.encryption;
     if let Output::Defined(definition) = output {
-        state.has_outdated_definitions |= records::is_violated_by(node.db.records(), definition);
+        state.has_outdated_definitions |=
+            records::is_violated_by(node.db.record_store(), definition);
         state.member.is_outdated |= node.endpoints.usages.contains_key(&definition.id);
     } else if let Output::Deleted(network) = output {
         state.member.is_outdated |= node.endpoints.usages.contains_key(network);
-    } else if let Output::Fact { kind: FactKind::ACCESS, subject, .. } = output
+    } else if let Output::Record { kind: RecordKind::ACCESS, subject, .. } = output
         && records::is_subject(subject)
     {
         (state.has_outdated_definitions, state.member.is_outdated) = (true, true);
-    } else if matches!(output, Output::Joined) && node.db.facts(FactKind::RANGES).next().is_none() {
+    } else if matches!(output, Output::Joined)
+        && node.db.records(RecordKind::RANGES).next().is_none()
+    {
         set_unsynced(node, true);
     }
 }
@@ -132,7 +135,7 @@ pub(crate) fn follow_records(node: &mut Node, now: Instant) -> bool {
         return false;
     }
     let outdated =
-        node.db.definitions().filter(|it| records::is_violated_by(node.db.records(), it));
+        node.db.definitions().filter(|it| records::is_violated_by(node.db.record_store(), it));
     let outdated: Vec<NetworkId> = outdated.map(|it| it.id).collect();
     for network in &outdated {
         if let Err(error) = node.db.encrypt_network(*network, now) {
@@ -146,7 +149,7 @@ pub(crate) fn follow_records(node: &mut Node, now: Instant) -> bool {
 
 /// Returns whether this node has the records of a peer.
 fn is_synced(node: &Node) -> bool {
-    node.db.is_ready() && node.db.members().any(|member| node.db.facts_synced(member.id))
+    node.db.is_ready() && node.db.members().any(|member| node.db.records_synced(member.id))
 }
 
 fn set_unsynced(node: &mut Node, is_unsynced: bool) {

@@ -21,8 +21,6 @@ use weft_api::{EndpointId, Mac, NetworkId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_ipam::Ticket;
 
-#[cfg(not(weft_program_only))]
-pub use crate::compat::endpoints::*;
 pub use addresses::{AddressPlan, AddressRequest, FamilyPolicy};
 pub use container::Container;
 pub use engine::{
@@ -144,7 +142,6 @@ impl Endpoints {
 
     /// Lists the endpoints that are being restored, or wait for a retry. The driver may not know
     /// them yet, so a repair would delete their devices.
-    #[doc(hidden)]
     pub fn unrestored(&self) -> impl Iterator<Item = (NetworkId, EndpointId)> {
         let unrestored = self.by_id.values().filter(|life| {
             (life.stage < Stage::Made && life.endpoint.sandbox.is_some())

@@ -9,7 +9,7 @@ use ipnetwork::{IpNetwork, Ipv4Network};
 use serde::{Deserialize, Serialize};
 use weft_api::NodeId;
 use weft_collections::SharedSort;
-use weft_networkdb::{FactError, FactKind, Join, JoinError, Joined};
+use weft_networkdb::{Join, JoinError, Joined, RecordError, RecordKind};
 
 use crate::Node;
 use crate::codec;
@@ -18,7 +18,7 @@ use crate::codec;
 /// prefixes.
 const ROUTES_MAX: usize = 1024;
 /// The maximum size of one host's encoded record of routes, in bytes.
-const FACT_BYTES_MAX: usize = 64 << 10;
+const RECORD_BYTES_MAX: usize = 64 << 10;
 
 /// The cluster-wide record of one host's routes. The newest version wins.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -75,7 +75,7 @@ impl Join for HostRoutesJoin {
 }
 
 fn decode(bytes: &[u8]) -> Result<HostRoutes, JoinError> {
-    codec::decode::<FACT_BYTES_MAX, _>(bytes)
+    codec::decode::<RECORD_BYTES_MAX, _>(bytes)
         .map_err(|error| JoinError(format!("host routes: {error}")))
 }
 
@@ -100,10 +100,10 @@ pub fn in_order(on_link: BTreeSet<IpNetwork>, routed: BTreeSet<IpNetwork>) -> Ve
 ///
 /// # Errors
 /// The replicated database refused the record.
-pub fn publish(node: &mut Node, routes: &[IpNetwork], now: Instant) -> Result<(), FactError> {
+pub fn publish(node: &mut Node, routes: &[IpNetwork], now: Instant) -> Result<(), RecordError> {
     let subject = node.id().as_bytes().to_vec();
     let current =
-        node.db().fact(FactKind::HOST_ROUTES, &subject).and_then(|bytes| decode(bytes).ok());
+        node.db().record(RecordKind::HOST_ROUTES, &subject).and_then(|bytes| decode(bytes).ok());
     if current.as_ref().is_some_and(|current| current.routes == routes) {
         return Ok(());
     }
@@ -111,14 +111,14 @@ pub fn publish(node: &mut Node, routes: &[IpNetwork], now: Instant) -> Result<()
         Some(HostRoutes { version: (major, minor), .. }) => (major, minor + 1),
         None => (1, 0),
     };
-    let fact = codec::encode(&HostRoutes { version, routes: routes.to_vec() });
-    node.with_db(now, |db| db.put_fact(FactKind::HOST_ROUTES, &subject, &fact, now))
+    let record = codec::encode(&HostRoutes { version, routes: routes.to_vec() });
+    node.with_db(now, |db| db.put_record(RecordKind::HOST_ROUTES, &subject, &record, now))
 }
 
 /// Returns the routes of all members, except those that left or were removed with `weft forget`.
 pub fn of_members(node: &Node) -> Vec<HostRoute> {
     let mut all = Vec::new();
-    for (subject, bytes) in node.db().facts(FactKind::HOST_ROUTES) {
+    for (subject, bytes) in node.db().records(RecordKind::HOST_ROUTES) {
         let Ok(id) = subject.try_into() else { continue };
         let member = node.db().member(NodeId::from_bytes(id));
         let Some(member) = member.filter(|member| !member.state.is_gone()) else { continue };
@@ -144,14 +144,14 @@ pub fn by_host(node: &Node) -> Vec<(String, IpNetwork)> {
 mod tests {
     use super::*;
 
-    fn fact(minor: u64, routes: &[&str]) -> Vec<u8> {
+    fn record(minor: u64, routes: &[&str]) -> Vec<u8> {
         let routes = routes.iter().map(|route| route.parse().unwrap()).collect();
         codec::encode(&HostRoutes { version: (1, minor), routes })
     }
 
     #[test]
     fn newest_routes_win_in_any_order() {
-        let (old, new) = (fact(1, &["10.0.0.0/8"]), fact(2, &["10.1.0.0/16"]));
+        let (old, new) = (record(1, &["10.0.0.0/8"]), record(2, &["10.1.0.0/16"]));
         let join = |a: Option<&[u8]>, b: &[u8]| HostRoutesJoin.join(a, b).unwrap();
         assert_eq!(join(Some(&old), &new), Joined::Changed(new.clone()));
         assert_eq!(join(Some(&new), &old), Joined::Unchanged);

@@ -130,7 +130,6 @@ pub(crate) fn usable(names: Vec<String>) -> Vec<String> {
 }
 
 /// Whether a name is valid in DNS.
-#[doc(hidden)]
 pub fn is_hostname(name: &str) -> bool {
     let fits = |label: &str| {
         (1..=LABEL_BYTES_MAX).contains(&label.len())

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use weft_api::NetworkId;
 use weft_ipam::{is_released, join_allocations};
-use weft_networkdb::{Config, FactKind, Join, JoinError, Joined, Limits, Timing};
+use weft_networkdb::{Config, Join, JoinError, Joined, Limits, RecordKind, Timing};
 
 use crate::NodeConfig;
 use crate::access::AccessJoin;
@@ -15,14 +15,14 @@ use crate::tunnel_ends::TunnelEndJoin;
 
 /// The kinds of cluster-wide records that belong to the address allocator. Each pair holds the
 /// identifier of one kind in `weft_networkdb` and in `weft_ipam`.
-pub(crate) const IPAM_KINDS: [(FactKind, weft_ipam::FactKind); 2] = [
-    (FactKind::RANGES, weft_ipam::FactKind::Ranges),
-    (FactKind::ALLOCATION, weft_ipam::FactKind::Allocation),
+pub(crate) const IPAM_KINDS: [(RecordKind, weft_ipam::RecordKind); 2] = [
+    (RecordKind::RANGES, weft_ipam::RecordKind::Ranges),
+    (RecordKind::ALLOCATION, weft_ipam::RecordKind::Allocation),
 ];
 
 /// Converts a kind of cluster-wide record to the address allocator's own type. Returns `None` if
 /// records of that kind do not belong to the allocator.
-pub(crate) fn ipam_kind(kind: FactKind) -> Option<weft_ipam::FactKind> {
+pub(crate) fn ipam_kind(kind: RecordKind) -> Option<weft_ipam::RecordKind> {
     IPAM_KINDS.into_iter().find(|(theirs, _)| *theirs == kind).map(|(_, ours)| ours)
 }
 
@@ -57,16 +57,19 @@ impl Join for IpamJoin {
 }
 
 pub(crate) fn db_config(config: NodeConfig) -> Config {
-    let joins: BTreeMap<FactKind, Box<dyn Join>> = BTreeMap::from([
-        (FactKind::RANGES, Box::new(IpamJoin(weft_ipam::join_ranges, |_| false)) as Box<dyn Join>),
-        (FactKind::ALLOCATION, Box::new(IpamJoin(join_allocations, is_released))),
-        (FactKind::HOST_ROUTES, Box::new(HostRoutesJoin)),
-        (FactKind::TUNNEL_END, Box::new(TunnelEndJoin)),
-        (FactKind::ACCESS, Box::new(AccessJoin)),
-        (FactKind::POLICY, Box::new(PolicyJoin)),
+    let joins: BTreeMap<RecordKind, Box<dyn Join>> = BTreeMap::from([
+        (
+            RecordKind::RANGES,
+            Box::new(IpamJoin(weft_ipam::join_ranges, |_| false)) as Box<dyn Join>,
+        ),
+        (RecordKind::ALLOCATION, Box::new(IpamJoin(join_allocations, is_released))),
+        (RecordKind::HOST_ROUTES, Box::new(HostRoutesJoin)),
+        (RecordKind::TUNNEL_END, Box::new(TunnelEndJoin)),
+        (RecordKind::ACCESS, Box::new(AccessJoin)),
+        (RecordKind::POLICY, Box::new(PolicyJoin)),
     ]);
     let mut limits = Limits::default();
-    limits.sync.facts = crate::limits::STORED_MAX;
+    limits.sync.cluster_records = crate::limits::STORED_MAX;
     Config {
         cluster: config.cluster,
         node: config.node,

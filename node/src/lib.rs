@@ -12,72 +12,49 @@
     deny(let_underscore_drop, clippy::let_underscore_must_use, clippy::unused_result_ok)
 )]
 
-#[doc(hidden)]
 pub mod access;
-#[doc(hidden)]
 pub mod address_reuse;
-#[doc(hidden)]
 pub mod backend_reports;
-#[doc(hidden)]
 pub mod capabilities;
-#[doc(hidden)]
 pub mod catalog;
 mod codec;
-#[cfg(not(weft_program_only))]
-mod compat;
 mod config;
-#[doc(hidden)]
 pub mod conflicts;
 mod counters;
 mod definitions;
 mod descriptions;
 mod effect;
-#[doc(hidden)]
 pub mod encryption;
 pub mod endpoints;
 pub mod holders;
 pub mod host_routes;
 mod hostnames;
 mod joins;
-#[doc(hidden)]
 pub mod limits;
-#[doc(hidden)]
 pub mod mesh;
 mod node;
 mod orphans;
-#[doc(hidden)]
 pub mod paths;
-#[doc(hidden)]
 pub mod peers;
-#[doc(hidden)]
 pub mod policies;
-#[doc(hidden)]
 pub mod projects;
-#[doc(hidden)]
 pub mod reachability;
-#[doc(hidden)]
 pub mod readmission;
-#[doc(hidden)]
 pub mod release;
 mod reservations;
 mod restart;
 pub mod services;
 mod steps;
-#[doc(hidden)]
 pub mod swarm;
 pub mod tunnel_ends;
 mod usage;
-#[doc(hidden)]
 pub mod voting;
 
 use weft_api::Definition;
 
-#[cfg(not(weft_program_only))]
-pub use compat::{Book, Output, dns_updates};
 pub use config::{NodeConfig, RestoreError};
 pub use definitions::first_host;
 pub use effect::Effect;
-#[doc(hidden)]
 pub use hostnames::is_hostname;
 pub use hostnames::{HOSTNAMES_TABLE, Hostnames, SERVES_MAX};
 pub use node::{AGENTS_CHANNEL, Node};

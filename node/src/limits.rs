@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use weft_ipam::Space;
-use weft_networkdb::{FactError, FactKind, Output};
+use weft_networkdb::{Output, RecordError, RecordKind};
 
 use crate::capabilities::{self, Capability};
 use crate::{Effect, Node, access};
@@ -31,7 +31,10 @@ impl RecordLimit {
     pub(crate) const fn observe(&mut self, output: &Output) {
         self.has_new_page |= matches!(
             output,
-            Output::Fact { kind: FactKind::ARCHIVED_NETWORKS | FactKind::ARCHIVED_RECORDS, .. }
+            Output::Record {
+                kind: RecordKind::ARCHIVED_NETWORKS | RecordKind::ARCHIVED_RECORDS,
+                ..
+            }
         );
     }
 }
@@ -69,14 +72,17 @@ pub fn usage(node: &Node) -> [Usage; 5] {
     let nodes = db.members().filter(|member| !member.state.is_gone()).count();
     let vnis = node.ipam().holdings().into_iter().filter(|it| it.space == Space::Vni);
     let vnis_max = vnis.map(|it| it.owned as usize).sum();
-    let largest = db.facts(FactKind::RANGES).map(|(_, state)| state.len()).max();
+    let largest = db.records(RecordKind::RANGES).map(|(_, state)| state.len()).max();
     let limits = weft_networkdb::Limits::default();
     [
-        (Resource::Records, (db.records().counted(), records_max(node))),
+        (Resource::Records, (db.record_store().counted(), records_max(node))),
         (Resource::Nodes, (nodes, limits.members)),
-        (Resource::FormerNodes, db.records().removed_nodes()),
+        (Resource::FormerNodes, db.record_store().removed_nodes()),
         (Resource::Vnis, (db.vnis().count(), vnis_max)),
-        (Resource::OwnershipRecord, (largest.unwrap_or_default(), limits.sync.fact_bytes)),
+        (
+            Resource::OwnershipRecord,
+            (largest.unwrap_or_default(), limits.sync.cluster_record_bytes),
+        ),
     ]
     .map(|(resource, (used, max))| Usage { resource, used, max })
 }
@@ -89,24 +95,24 @@ pub const fn set_records_max(node: &mut Node, max: usize) {
 /// Peers of release 0.4.0 have no room above the limit, so some is reserved while they can exist.
 fn records_max(node: &Node) -> usize {
     let max = node.record_limit.max;
-    if node.db().records().is_archiving() { max } else { max - max / 64 }
+    if node.db().record_store().is_archiving() { max } else { max - max / 64 }
 }
 
 /// Checks that a command may add a network, a policy, an exposure or a service.
 ///
 /// # Errors
 /// The cluster has reached its limit of records.
-pub fn check_room(node: &Node) -> Result<(), FactError> {
-    let (size, bound) = (node.db().records().counted() + 1, records_max(node));
+pub fn check_room(node: &Node) -> Result<(), RecordError> {
+    let (size, bound) = (node.db().record_store().counted() + 1, records_max(node));
     if size > bound {
-        return Err(FactError::TooLarge { what: RECORDS, size, bound });
+        return Err(RecordError::TooLarge { what: RECORDS, size, bound });
     }
     Ok(())
 }
 
 /// Returns whether a record was refused because the cluster has reached its limit of records.
-pub fn is_full(error: &FactError) -> bool {
-    matches!(error, FactError::TooLarge { what: RECORDS, .. })
+pub fn is_full(error: &RecordError) -> bool {
+    matches!(error, RecordError::TooLarge { what: RECORDS, .. })
 }
 
 /// Switches to the archive when that is due, and frees what the archive has made unnecessary.
@@ -115,22 +121,22 @@ pub(crate) fn maintain(node: &mut Node, now: Instant) -> bool {
     if !node.db.is_ready() || node.readmission.is_some() {
         return false;
     }
-    let records = node.db.records();
+    let records = node.db.record_store();
     let mut writes = Vec::new();
     if records.counted() * 100 >= node.record_limit.max * SWITCH_PERCENT
         && !records.is_archiving()
         && capabilities::members_without(node, Capability::Archive).next().is_none()
     {
-        writes.push((FactKind::ARCHIVING, Vec::new(), vec![1]));
+        writes.push((RecordKind::ARCHIVING, Vec::new(), vec![1]));
     } else if std::mem::take(&mut node.record_limit.has_new_page) && records.is_archiving() {
         let db = &node.db;
-        node.ipam.retain_deleted(&|id| db.fact(FactKind::DELETED, id.as_bytes()).is_some());
+        node.ipam.retain_deleted(&|id| db.record(RecordKind::DELETED, id.as_bytes()).is_some());
         let unused = access::unused_records(node);
-        writes.extend(unused.map(|(subject, state)| (FactKind::ACCESS, subject, state)));
+        writes.extend(unused.map(|(subject, state)| (RecordKind::ACCESS, subject, state)));
     }
     let mut is_written = false;
     for (kind, subject, state) in writes {
-        match node.db.put_fact(kind, &subject, &state, now) {
+        match node.db.put_record(kind, &subject, &state, now) {
             Ok(()) => is_written = true,
             Err(error) => node.outputs.push_back(Effect::Alarm(format!("cannot archive: {error}"))),
         }

@@ -9,7 +9,7 @@ use weft_api::{EndpointId, NetworkId, NodeId, Space};
 use weft_collections::{SortedMap, SortedSet};
 use weft_ipam::{ClusterPools, Ipam};
 use weft_networkdb::{
-    ClaimId, Entry, FactKind, Member, MemberEvent, MemberState, NetworkDb, StreamInput,
+    Entry, Member, MemberEvent, MemberState, NetworkDb, ProposalId, RecordKind, StreamInput,
 };
 
 use crate::catalog::{Catalog, Tracker};
@@ -39,7 +39,7 @@ pub struct Node {
     pub(crate) endpoints: Endpoints,
     /// The new networks that this node has proposed to the cluster and that await a decision, by
     /// proposal id.
-    pub(crate) drafts: SortedMap<ClaimId, Box<Draft>>,
+    pub(crate) drafts: SortedMap<ProposalId, Box<Draft>>,
     pub(crate) outputs: VecDeque<Effect>,
     /// False once this host is known to lack eBPF, which network policies need.
     pub(crate) can_enforce: bool,
@@ -97,13 +97,14 @@ impl Node {
         crate::release::require_mesh_support(&mut db);
         mesh.read_own_record(&db, id);
         let voting = Voting::new(id, quorum, &mut db, now);
-        let facts: Vec<_> = joins::IPAM_KINDS
+        let records: Vec<_> = joins::IPAM_KINDS
             .into_iter()
             .flat_map(|(kind, ours)| {
-                db.facts(kind).map(move |(subject, bytes)| (ours, subject.to_vec(), bytes.to_vec()))
+                db.records(kind)
+                    .map(move |(subject, bytes)| (ours, subject.to_vec(), bytes.to_vec()))
             })
             .collect();
-        let ipam = Ipam::new(ipam_config, facts, allocations, now)?;
+        let ipam = Ipam::new(ipam_config, records, allocations, now)?;
         let (drafts, outputs) = (SortedMap::new(), VecDeque::new());
         let tracker = Tracker::new(&db, id, now);
         let swarm_nodes_down = tunnel_ends::swarm_nodes_down(&db, id);
@@ -135,7 +136,7 @@ impl Node {
         for definition in node.db.definitions() {
             node.ipam.on_definition(definition, now);
         }
-        let deleted = node.db.facts(FactKind::DELETED).filter_map(|(id, _)| id.try_into().ok());
+        let deleted = node.db.records(RecordKind::DELETED).filter_map(|(id, _)| id.try_into().ok());
         for network in deleted.map(NetworkId::from_bytes) {
             node.ipam.forget_network(network, now);
         }
@@ -167,33 +168,28 @@ impl Node {
     }
 
     /// Returns the decoded containers and services.
-    #[doc(hidden)]
     pub const fn catalog(&self) -> &Catalog {
         &self.tracker.catalog
     }
 
     /// Returns a table as a network driver needs it: with the entries of failed nodes, and with
     /// those from the stored catalog. [`Effect::Table`] reports the changes to all of them.
-    #[doc(hidden)]
     pub fn driver_entries(&self, network: NetworkId, table: &str) -> Vec<Entry> {
         self.tracker.entries(&self.db, network, table)
     }
 
     /// Adds the peers' containers from the previous run's catalog. Call it before the first input.
-    #[doc(hidden)]
     pub fn restore_catalog(&mut self, stored: &Catalog, now: Instant) {
         self.tracker.restore(&self.db, self.id, stored, now);
         self.settle(now);
     }
 
     /// Returns the table of peers.
-    #[doc(hidden)]
     pub const fn peers(&self) -> &PeerTable {
         &self.tracker.peers
     }
 
     /// Steers new connections by the verdicts of the tunnel probes.
-    #[doc(hidden)]
     pub fn set_verdicts(&mut self, verdicts: &Verdicts, now: Instant) {
         self.tracker.set_verdicts(&self.db, verdicts, now);
     }
@@ -234,7 +230,7 @@ impl Node {
         // the cluster-wide records since it became reachable again.
         let is_available = |member: &Member| {
             member.state == MemberState::Alive
-                && self.db.facts_synced(member.id)
+                && self.db.records_synced(member.id)
                 && !self.ipam.leaves(member.id)
         };
         others().any(is_unreachable) && !others().any(is_available)
@@ -360,7 +356,7 @@ impl Node {
         }
         let mut is_written = false;
         for (kind, subject, state) in policies::waiting::repairs(self) {
-            match self.db.put_fact(kind, &subject, &state, now) {
+            match self.db.put_record(kind, &subject, &state, now) {
                 Ok(()) => is_written = true,
                 Err(error) => {
                     self.outputs.push_back(Effect::Alarm(format!("cannot copy a policy: {error}")));
@@ -401,7 +397,7 @@ impl Node {
         self.tracker.singles.observe(output);
         self.is_locality_outdated |= matches!(
             output,
-            Db::Defined(_) | Db::Deleted(_) | Db::Fact { kind: FactKind::ACCESS, .. }
+            Db::Defined(_) | Db::Deleted(_) | Db::Record { kind: RecordKind::ACCESS, .. }
         );
         if let Db::Member(
             MemberEvent::Up(Member { id, .. })
@@ -416,7 +412,7 @@ impl Node {
         if let Db::Table(event) = output {
             self.is_locality_outdated |= crate::access::locality::depends_on(&self.db, event);
             self.tracker.handle_table_event(&self.db, event, now);
-        } else if let Db::Fact { kind: FactKind::TUNNEL_END, subject, .. } = output
+        } else if let Db::Record { kind: RecordKind::TUNNEL_END, subject, .. } = output
             && let Some(id) = subject.first_chunk().copied()
         {
             self.tracker.peers.handle_record_change(NodeId::from_bytes(id));
@@ -424,11 +420,14 @@ impl Node {
             self.tracker.set_services(*network, Vec::new());
         } else if let Db::Defined(network) = output {
             self.outdated_services.insert(network.id);
-        } else if let Db::Fact { kind: FactKind::ALLOCATION | FactKind::RANGES, subject, .. } =
-            output
+        } else if let Db::Record {
+            kind: RecordKind::ALLOCATION | RecordKind::RANGES,
+            subject,
+            ..
+        } = output
         {
             self.outdated_services.extend(weft_ipam::Space::network_of(subject));
-        } else if let Db::Fact { kind: FactKind::ACCESS, subject, .. } = output {
+        } else if let Db::Record { kind: RecordKind::ACCESS, subject, .. } = output {
             self.outdated_services
                 .extend(subject.first_chunk().copied().map(NetworkId::from_bytes));
         }
@@ -438,7 +437,7 @@ impl Node {
         use weft_networkdb::Output as Db;
         self.are_policies_outdated |=
             matches!(output, Db::Defined(_) | Db::Deleted(_) | Db::Member(_))
-                || matches!(&output, Db::Fact { kind, subject, .. }
+                || matches!(&output, Db::Record { kind, subject, .. }
             if policies::waiting::depends_on(*kind, subject));
         let output = match output {
             Db::Persist(write) => Effect::Persist(write),
@@ -456,13 +455,14 @@ impl Node {
                 self.outputs.push_back(Effect::TunnelEnds);
                 Effect::Member(event)
             }
-            Db::Fact { kind, subject, value } => {
+            Db::Record { kind, subject, value } => {
                 if let Some(kind) = joins::ipam_kind(kind) {
-                    self.ipam.handle_fact(kind, &subject, &value, now);
+                    self.ipam.handle_record(kind, &subject, &value, now);
                 }
                 // Records of exposed networks and published services also affect which peers need
                 // an encrypted tunnel. The effect also makes the agent read the policies again.
-                if [FactKind::TUNNEL_END, FactKind::ACCESS, FactKind::POLICY].contains(&kind) {
+                if [RecordKind::TUNNEL_END, RecordKind::ACCESS, RecordKind::POLICY].contains(&kind)
+                {
                     self.outputs.push_back(Effect::TunnelEnds);
                 }
                 return;
@@ -477,7 +477,7 @@ impl Node {
                 }
                 return;
             }
-            Db::Claim { id, outcome, asked } => {
+            Db::Proposal { id, outcome, asked } => {
                 if let Some(draft) = self.drafts.remove(&id) {
                     return self.defined(*draft, outcome, asked, now);
                 }
@@ -487,7 +487,7 @@ impl Node {
                     self.ipam.inherit(nodes, &Vec::from_iter(self.db.vnis()), now);
                 }
                 self.finish_forced_removal(id, &outcome, now);
-                Effect::Claim { id, outcome, asked }
+                Effect::Proposal { id, outcome, asked }
             }
             Db::Defined(definition) => {
                 // The records of which node owns which address range can arrive before the
@@ -496,8 +496,13 @@ impl Node {
                 for subnet in &definition.subnets {
                     let (network, pool) = (definition.id, subnet.pool);
                     let subject = weft_ipam::Space::Subnet { network, pool }.subject();
-                    if let Some(ranges) = self.db.fact(FactKind::RANGES, &subject) {
-                        self.ipam.handle_fact(weft_ipam::FactKind::Ranges, &subject, ranges, now);
+                    if let Some(ranges) = self.db.record(RecordKind::RANGES, &subject) {
+                        self.ipam.handle_record(
+                            weft_ipam::RecordKind::Ranges,
+                            &subject,
+                            ranges,
+                            now,
+                        );
                     }
                 }
                 self.ipam.on_definition(&definition, now);
@@ -530,17 +535,17 @@ impl Node {
         use weft_ipam::Output as Ip;
         let output = match output {
             Ip::Persist(write) => Effect::Persist(write),
-            Ip::Fact { kind, subject, delta } => {
+            Ip::Record { kind, subject, delta } => {
                 // A late transfer can concern a network that the allocator no longer remembers.
                 let network = weft_ipam::Space::network_of(&subject);
                 if let Some(network) = network.filter(|it| self.db.is_deleted(*it)) {
                     return self.ipam.forget_network(network, now);
                 }
-                let kind = FactKind(kind as u8);
+                let kind = RecordKind(kind as u8);
                 self.outdated_services.extend(network);
-                match self.db.put_fact(kind, &subject, &delta, now) {
+                match self.db.put_record(kind, &subject, &delta, now) {
                     Ok(()) => return,
-                    Err(error) => Effect::Alarm(format!("ipam fact refused: {error}")),
+                    Err(error) => Effect::Alarm(format!("ipam record refused: {error}")),
                 }
             }
             Ip::Message { to, bytes } => {

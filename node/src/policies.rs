@@ -1,7 +1,7 @@
 //! Network policies as cluster-wide records (ADR 43).
 //!
-//! A record has the kind [`FactKind::POLICY`]. Its key is the network's id and the policy's name. A
-//! removed policy stays as an edit without a value until it is archived (ADR 74).
+//! A record has the kind [`RecordKind::POLICY`]. Its key is the network's id and the policy's name.
+//! A removed policy stays as an edit without a value until it is archived (ADR 74).
 
 mod identity;
 mod members;
@@ -14,14 +14,13 @@ use std::time::Instant;
 
 use weft_api::{Definition, NetworkId, NodeId, Stamp};
 use weft_collections::{SortedMap, SortedSet};
-use weft_networkdb::{FactError, FactKind, MemberState};
+use weft_networkdb::{MemberState, RecordError, RecordKind};
 use weft_policy::{Policy, ScopedPolicy};
 
 use self::record::Record;
 use crate::access::BY_NAME;
 use crate::{Node, limits};
 
-#[doc(hidden)]
 pub use identity::{EngineLabels, is_reserved_option, unhashed_labels};
 pub(crate) use identity::{labels_of, unhashed_labels_of};
 pub use members::TopologySource;
@@ -50,19 +49,20 @@ fn subject(network: NetworkId, name: &str) -> Vec<u8> {
 
 /// Lists the keys of all records.
 fn stored(node: &Node) -> impl Iterator<Item = (NetworkId, &str)> {
-    node.db().facts(FactKind::POLICY).filter_map(|(subject, _)| {
+    node.db().records(RecordKind::POLICY).filter_map(|(subject, _)| {
         let (network, name) = subject.split_first_chunk()?;
         Some((NetworkId::from_bytes(*network), std::str::from_utf8(name).ok()?))
     })
 }
 
 fn stored_in<'a>(node: &'a Node, network: NetworkId, name: &str) -> Option<Record<'a>> {
-    Record::decode(node.db().fact(FactKind::POLICY, &subject(network, name))?).ok()
+    Record::decode(node.db().record(RecordKind::POLICY, &subject(network, name))?).ok()
 }
 
 /// Returns the earliest Lamport time of an edit that the archive does not override.
 fn archived_until(node: &Node, network: NetworkId, name: &str) -> u64 {
-    let removal = node.db().records().removed_version(FactKind::POLICY, &subject(network, name));
+    let removal =
+        node.db().record_store().removed_version(RecordKind::POLICY, &subject(network, name));
     removal.unwrap_or_default()
 }
 
@@ -124,8 +124,8 @@ pub fn are_incomplete(node: &Node, network: NetworkId) -> bool {
         || db.members().filter(|one| one.id != node.id() && one.state == MemberState::Alive);
     let creator = db.definition(network).map(|one| one.stamp.node);
     match peers().find(|one| Some(one.id) == creator) {
-        Some(creator) => !db.facts_synced(creator.id),
-        None => peers().any(|one| !db.facts_synced(one.id)),
+        Some(creator) => !db.records_synced(creator.id),
+        None => peers().any(|one| !db.records_synced(one.id)),
     }
 }
 
@@ -139,7 +139,7 @@ pub fn write(
     (network, name): (NetworkId, &str),
     policy: Option<&ScopedPolicy>,
     now: Instant,
-) -> Result<Stamp, FactError> {
+) -> Result<Stamp, RecordError> {
     let mut keys = vec![(network, name.to_owned())];
     if let Some(of) = waiting::name_of(node, network) {
         // Older releases ignore the copy, so each network of the name needs its own record.
@@ -149,7 +149,7 @@ pub fn write(
         keys.push((BY_NAME, waiting::key(of, name)));
     }
     let exists = |(id, key): &(NetworkId, String)| {
-        node.db().records().has_value(FactKind::POLICY, &subject(*id, key))
+        node.db().record_store().has_value(RecordKind::POLICY, &subject(*id, key))
     };
     if policy.is_some() && !keys.iter().any(exists) {
         limits::check_room(node)?;
@@ -162,7 +162,7 @@ pub fn write(
     let (stamp, state) = (edited.version().stamp, edited.encode());
     node.with_db(now, |db| {
         let mut subjects = keys.iter().map(|(id, key)| subject(*id, key));
-        subjects.try_for_each(|subject| db.put_fact(FactKind::POLICY, &subject, &state, now))
+        subjects.try_for_each(|subject| db.put_record(RecordKind::POLICY, &subject, &state, now))
     })?;
     Ok(stamp)
 }

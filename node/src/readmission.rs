@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use weft_api::{NodeId, Space, Write};
-use weft_networkdb::{FactKind, JoinRefusal, Output};
+use weft_networkdb::{JoinRefusal, Output, RecordKind};
 
 use crate::endpoints::{End, Endpoint, EndpointCommand};
 use crate::{Effect, IPAM, Node, NodeConfig, RestoreError, voting};
@@ -40,7 +40,7 @@ pub fn start(
     let (mut own, foreign): (Vec<_>, Vec<_>) =
         stored.into_iter().partition(|(space, key, _)| is_own(config.node, *space, key));
     // Without its write counts in `Space::Node`, the node would consider itself restored.
-    own.retain(|(space, ..)| matches!(space, Space::Logs | Space::Claims | Space::Node));
+    own.retain(|(space, ..)| matches!(space, Space::Logs | Space::Proposals | Space::Node));
     let removals = foreign.into_iter().map(|(space, key, _)| Write { space, key, value: None });
     let writes = removals.chain([mark_unchecked(true)]).collect();
     let mut node = Node::new(config, own, now)?;
@@ -92,7 +92,7 @@ pub(crate) fn filter(node: &mut Node, output: Output) -> Option<Output> {
 }
 
 fn has_records(node: &Node) -> bool {
-    node.db.facts(FactKind::RANGES).next().is_some()
+    node.db.records(RecordKind::RANGES).next().is_some()
         && node.db.members().any(|member| member.id != node.id && member.state.is_live())
 }
 

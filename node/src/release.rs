@@ -130,7 +130,7 @@ pub fn require_encryption_default(db: &mut NetworkDb) {
 pub(crate) fn require_archive(db: &mut NetworkDb) {
     db.add_handshake_rule(|db, peer| {
         let is_capable = peer.renewal >= FIRST_RENEWAL;
-        (!is_capable && db.records().is_archiving()).then_some(REFUSAL_BY_ARCHIVE)
+        (!is_capable && db.record_store().is_archiving()).then_some(REFUSAL_BY_ARCHIVE)
     });
 }
 
@@ -139,7 +139,8 @@ pub(crate) fn require_archive(db: &mut NetworkDb) {
 pub(crate) fn require_live_encryption(db: &mut NetworkDb) {
     db.add_handshake_rule(|db, peer| {
         let is_capable = peer.renewal >= FIRST_RENEWAL_SINCE_0_6;
-        (!is_capable && encryption::has_default(db.records())).then_some(REFUSAL_BY_ENCRYPT_ALL)
+        (!is_capable && encryption::has_default(db.record_store()))
+            .then_some(REFUSAL_BY_ENCRYPT_ALL)
     });
 }
 

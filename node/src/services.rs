@@ -5,9 +5,7 @@
 //! If two nodes create the same service concurrently, each may reserve an address, and both
 //! addresses work.
 
-#[doc(hidden)]
 pub mod scoped;
-#[doc(hidden)]
 pub mod single;
 
 use std::fmt;

@@ -90,7 +90,6 @@ impl Node {
     }
 
     /// Returns the requests that fail if a driver operation fails.
-    #[doc(hidden)]
     pub fn calls_awaiting(&self, operation: OperationId) -> Vec<Call> {
         let call_of = |id| self.endpoints.life(id)?.transition.as_ref()?.call;
         match self.endpoints.operations.get(&operation) {
@@ -118,7 +117,6 @@ impl Node {
 
     /// Records the gateways of the default routes that an endpoint provides, if it is still in the
     /// sandbox of `new`.
-    #[doc(hidden)]
     pub fn set_gateways(&mut self, id: EndpointId, new: &crate::endpoints::Sandbox, now: Instant) {
         let Some(life) = self.endpoints.life_mut(id) else { return };
         let Some(old) = life.endpoint.sandbox.as_mut().filter(|it| it.id == new.id) else { return };

@@ -22,7 +22,6 @@ pub const SWARM_IPAM_OPTION: &str = "weft.swarm.ipam";
 const REPLACES_OPTION: &str = "weft.endpoint.replaces";
 
 /// Returns the stamp of the failed node's endpoint whose address the Swarm gave to `endpoint`.
-#[doc(hidden)]
 pub fn replaced_stamp(endpoint: &Endpoint) -> Option<Stamp> {
     serde_json::from_str(endpoint.options.get(REPLACES_OPTION)?).ok()
 }

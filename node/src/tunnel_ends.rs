@@ -11,7 +11,7 @@ use weft_api::mesh::is_mesh_pair;
 use weft_api::{Boot, NodeId};
 use weft_collections::SortedMap;
 use weft_networkdb::{
-    FactError, FactKind, Join, JoinError, Joined, Member, MemberState, NetworkDb,
+    Join, JoinError, Joined, Member, MemberState, NetworkDb, RecordError, RecordKind,
 };
 use weft_planner::wireguard::{Peer, PublicKey, Secret};
 
@@ -24,7 +24,7 @@ use crate::{Effect, Node, capabilities, codec, mesh};
 
 /// The maximum size of a host's encoded tunnel record, in bytes. It leaves room for later releases
 /// to add fields.
-const FACT_BYTES_MAX: usize = 1024;
+const RECORD_BYTES_MAX: usize = 1024;
 /// The maximum size of the versions, ports, key and boot in a record, in bytes.
 const FIXED_BYTES_MAX: usize = 74;
 /// The most nodes that a Swarm manager reports as down, so that they fit in its record.
@@ -48,7 +48,7 @@ pub struct EncryptedEnd {
     pub port: u16,
     /// The Lamport time of publication. If two unreachable nodes have the same address, the key of
     /// the node that published later is used for that address.
-    pub told: u64,
+    pub published_at: u64,
 }
 
 /// Merges two versions of a host's tunnel record, by keeping the newer version.
@@ -66,17 +66,17 @@ impl Join for TunnelEndJoin {
 }
 
 fn decode(bytes: &[u8]) -> Result<TunnelEnd, JoinError> {
-    if bytes.len() > FACT_BYTES_MAX {
+    if bytes.len() > RECORD_BYTES_MAX {
         return Err(JoinError(format!("tunnel end: {} bytes", bytes.len())));
     }
-    codec::decode::<FACT_BYTES_MAX, _>(bytes)
+    codec::decode::<RECORD_BYTES_MAX, _>(bytes)
         .map_err(|error| JoinError(format!("tunnel end: {error}")))
 }
 
 /// Decodes a host's WireGuard key and port, which follow the `TunnelEnd` fields in its tunnel
 /// record. Returns `None` if an older release wrote the record without them.
 fn encrypted(bytes: &[u8]) -> Option<EncryptedEnd> {
-    let whole = codec::decode::<FACT_BYTES_MAX, (TunnelEnd, EncryptedEnd)>(bytes);
+    let whole = codec::decode::<RECORD_BYTES_MAX, (TunnelEnd, EncryptedEnd)>(bytes);
     whole.ok().map(|(_, encrypted)| encrypted)
 }
 
@@ -123,7 +123,7 @@ impl Extension {
 
 /// Returns a node's WireGuard key and port.
 pub(crate) fn end_of(db: &NetworkDb, node: NodeId) -> Option<EncryptedEnd> {
-    db.fact(FactKind::TUNNEL_END, node.as_bytes()).and_then(encrypted)
+    db.record(RecordKind::TUNNEL_END, node.as_bytes()).and_then(encrypted)
 }
 
 /// Returns the endpoints and the flag `no_relay` from a node's last record.
@@ -140,18 +140,19 @@ pub(crate) fn announced_paths(db: &NetworkDb, node: NodeId) -> Announcement {
 
 /// Returns a node's declaration, or `None` if its record has not arrived or is older than 0.4.0.
 pub(crate) fn declared(db: &NetworkDb, node: NodeId) -> Option<Declaration> {
-    let bytes = db.fact(FactKind::TUNNEL_END, node.as_bytes())?;
-    if let Ok((.., declaration, _, engine)) = codec::decode::<FACT_BYTES_MAX, Record>(bytes) {
+    let bytes = db.record(RecordKind::TUNNEL_END, node.as_bytes())?;
+    if let Ok((.., declaration, _, engine)) = codec::decode::<RECORD_BYTES_MAX, Record>(bytes) {
         return Some(Declaration { engine, ..declaration });
     }
-    let older = codec::decode::<FACT_BYTES_MAX, (TunnelEnd, EncryptedEnd, Declaration)>(bytes);
+    let older = codec::decode::<RECORD_BYTES_MAX, (TunnelEnd, EncryptedEnd, Declaration)>(bytes);
     older.ok().map(|(.., declaration)| declaration)
 }
 
 /// Returns the boot in which a node wrote its record, and the record's extension.
 fn extended(db: &NetworkDb, node: NodeId) -> Option<(Boot, &[u8])> {
-    let bytes = db.fact(FactKind::TUNNEL_END, node.as_bytes())?;
-    let ((.., boot, _), extension) = codec::decode_prefix::<FACT_BYTES_MAX, Record>(bytes).ok()?;
+    let bytes = db.record(RecordKind::TUNNEL_END, node.as_bytes())?;
+    let ((.., boot, _), extension) =
+        codec::decode_prefix::<RECORD_BYTES_MAX, Record>(bytes).ok()?;
     Some((boot, extension))
 }
 
@@ -168,7 +169,6 @@ pub(crate) fn last_extension(db: &NetworkDb, node: NodeId) -> Option<&[u8]> {
 
 /// Returns the short ids of the members that a node reports as down in its Swarm. The report
 /// survives the node's restart, and ends when its engine is no longer a manager.
-#[doc(hidden)]
 pub fn swarm_nodes_down(db: &NetworkDb, node: NodeId) -> Vec<String> {
     let is_manager =
         declared(db, node).is_some_and(|it| it.engine.role == Some(EngineRole::Manager));
@@ -178,7 +178,6 @@ pub fn swarm_nodes_down(db: &NetworkDb, node: NodeId) -> Vec<String> {
 
 /// Publishes the members that this manager's Swarm reports as down. If there are too many, it
 /// prefers those with a live agent, because only their tasks still look healthy.
-#[doc(hidden)]
 pub fn report_swarm_nodes_down(node: &mut Node, down: &[NodeId], now: Instant) {
     let (live, others): (Vec<NodeId>, Vec<NodeId>) =
         down.iter().partition(|id| node.peers().state(**id, None).has_live_agent());
@@ -192,8 +191,8 @@ pub fn report_swarm_nodes_down(node: &mut Node, down: &[NodeId], now: Instant) {
 }
 
 /// Updates the declaration in this host's record, if the host has published one.
-pub(crate) fn republish(node: &mut Node, now: Instant) -> Result<(), FactError> {
-    let bytes = node.db().fact(FactKind::TUNNEL_END, node.id().as_bytes()).unwrap_or_default();
+pub(crate) fn republish(node: &mut Node, now: Instant) -> Result<(), RecordError> {
+    let bytes = node.db().record(RecordKind::TUNNEL_END, node.id().as_bytes()).unwrap_or_default();
     let Some((plain, end)) = decode(bytes).ok().zip(encrypted(bytes)) else { return Ok(()) };
     publish(node, plain.port, (end.key, end.port), now)
 }
@@ -208,9 +207,9 @@ pub fn publish(
     port: u16,
     (key, encrypted_port): ([u8; 32], u16),
     now: Instant,
-) -> Result<(), FactError> {
+) -> Result<(), RecordError> {
     let subject = node.id().as_bytes().to_vec();
-    let current = node.db().fact(FactKind::TUNNEL_END, &subject);
+    let current = node.db().record(RecordKind::TUNNEL_END, &subject);
     let declaration = node.voting.declaration.clone();
     let boot = node.db().member(node.id()).map(|own| own.boot).unwrap_or_default();
     let (endpoints, no_relay) = mesh::published(node);
@@ -227,7 +226,7 @@ pub fn publish(
     };
     let declared_bytes = codec::encode(&(&declaration, &declaration.engine)).len();
     let announcement =
-        extension.encode(FACT_BYTES_MAX.saturating_sub(FIXED_BYTES_MAX + declared_bytes));
+        extension.encode(RECORD_BYTES_MAX.saturating_sub(FIXED_BYTES_MAX + declared_bytes));
     let is_known = declared(node.db(), node.id()).as_ref() == Some(&declaration)
         && extended(node.db(), node.id()) == Some((boot, announcement.as_slice()))
         && current
@@ -238,17 +237,17 @@ pub fn publish(
         return Ok(());
     }
     let version = current.map_or(1, |current| current.version + 1);
-    let end = EncryptedEnd { key, port: encrypted_port, told: node.db().lamport() };
+    let end = EncryptedEnd { key, port: encrypted_port, published_at: node.db().lamport() };
     let engine = declaration.engine.clone();
-    let mut fact =
+    let mut record =
         codec::encode::<Record>(&(TunnelEnd { version, port }, end, declaration, boot, engine));
-    fact.extend(announcement);
-    node.with_db(now, |db| db.put_fact(FactKind::TUNNEL_END, &subject, &fact, now))
+    record.extend(announcement);
+    node.with_db(now, |db| db.put_record(RecordKind::TUNNEL_END, &subject, &record, now))
 }
 
 /// Returns the UDP port of each transport that a node has published.
 pub(crate) fn ports_of(db: &NetworkDb, node: NodeId) -> Vec<(Transport, u16)> {
-    let Some(bytes) = db.fact(FactKind::TUNNEL_END, node.as_bytes()) else { return Vec::new() };
+    let Some(bytes) = db.record(RecordKind::TUNNEL_END, node.as_bytes()) else { return Vec::new() };
     let vxlan = decode(bytes).ok().map(|end| (Transport::Vxlan, end.port));
     let wireguard = encrypted(bytes).map(|end| (Transport::WireGuard, end.port));
     vxlan.into_iter().chain(wireguard).collect()
@@ -256,8 +255,8 @@ pub(crate) fn ports_of(db: &NetworkDb, node: NodeId) -> Vec<(Transport, u16)> {
 
 /// Returns the tunnel port of each host that has published one.
 pub fn ports(node: &Node) -> BTreeMap<NodeId, u16> {
-    let facts = node.db().facts(FactKind::TUNNEL_END);
-    facts
+    let records = node.db().records(RecordKind::TUNNEL_END);
+    records
         .filter_map(|(subject, bytes)| {
             Some((NodeId::from_bytes(subject.try_into().ok()?), decode(bytes).ok()?.port))
         })
@@ -266,11 +265,11 @@ pub fn ports(node: &Node) -> BTreeMap<NodeId, u16> {
 
 /// Returns the encrypted tunnel endpoint of each host that has published one.
 pub fn encrypted_ends(node: &Node) -> BTreeMap<NodeId, EncryptedEnd> {
-    let facts = node.db().facts(FactKind::TUNNEL_END);
+    let records = node.db().records(RecordKind::TUNNEL_END);
     let end = |(subject, bytes): (&[u8], &[u8])| {
         Some((NodeId::from_bytes(subject.try_into().ok()?), encrypted(bytes)?))
     };
-    facts.filter_map(end).collect()
+    records.filter_map(end).collect()
 }
 
 /// Returns the members that support encryption and the introduced peers, by public key, for the
@@ -289,10 +288,12 @@ pub fn encrypted_peers(node: &Node) -> BTreeMap<PublicKey, Peer> {
     let own = node.db().member(node.id()).map(|own| own.addr.ip());
     let preshared = Secret::from_bytes(node.db().key_ring().primary().1.tunnel_secret());
     let mut ends: SortedMap<IpAddr, (u8, EncryptedEnd, SocketAddr)> = SortedMap::new();
-    let rank = |(absence, end, _): &(u8, EncryptedEnd, SocketAddr)| (*absence, Reverse(end.told));
+    let rank =
+        |(absence, end, _): &(u8, EncryptedEnd, SocketAddr)| (*absence, Reverse(end.published_at));
     let is_direct = |ip| own.is_none_or(|own| own != ip && !is_mesh_pair(own, ip));
     for member in node.db().members().filter(|member| is_direct(member.addr.ip())) {
-        let end = node.db().fact(FactKind::TUNNEL_END, member.id.as_bytes()).and_then(encrypted);
+        let end =
+            node.db().record(RecordKind::TUNNEL_END, member.id.as_bytes()).and_then(encrypted);
         let path =
             node.peers().get(member.id).and_then(|it| it.selected_path(Transport::WireGuard));
         let (Some(absence), Some(end), Some(path)) = (absence(member.state), end, path) else {
@@ -321,7 +322,7 @@ pub fn encrypted_peers(node: &Node) -> BTreeMap<PublicKey, Peer> {
 mod tests {
     use super::*;
 
-    fn fact(version: u64, port: u16, more: &[u8]) -> Vec<u8> {
+    fn record(version: u64, port: u16, more: &[u8]) -> Vec<u8> {
         let mut bytes = codec::encode(&TunnelEnd { version, port });
         bytes.extend_from_slice(more);
         bytes
@@ -329,8 +330,10 @@ mod tests {
 
     #[test]
     fn release_0_4_reads_the_declaration_in_a_newer_record() {
-        let (plain, end) =
-            (TunnelEnd { version: 1, port: 4789 }, EncryptedEnd { key: [7; 32], port: 1, told: 9 });
+        let (plain, end) = (
+            TunnelEnd { version: 1, port: 4789 },
+            EncryptedEnd { key: [7; 32], port: 1, published_at: 9 },
+        );
         let declaration = Declaration {
             forget_after_seconds: Some(60),
             swarm: Some("a/b".into()),
@@ -344,17 +347,17 @@ mod tests {
 
     #[test]
     fn newest_port_wins_and_unknown_fields_are_preserved() {
-        let (old, new) = (fact(1, 4790, &[]), fact(2, 4789, b"more"));
+        let (old, new) = (record(1, 4790, &[]), record(2, 4789, b"more"));
         let join = |a: Option<&[u8]>, b: &[u8]| TunnelEndJoin.join(a, b).unwrap();
         assert_eq!(join(Some(&old), &new), Joined::Changed(new.clone()));
         assert_eq!(join(Some(&new), &old), Joined::Unchanged);
         assert_eq!(join(Some(&new), &new), Joined::Unchanged);
         assert_eq!(join(None, &old), Joined::Changed(old.clone()));
-        let end = EncryptedEnd { key: [7; 32], port: 51820, told: 9 };
-        let told = codec::encode(&(TunnelEnd { version: 3, port: 4789 }, end));
-        assert_eq!((encrypted(&old), encrypted(&told)), (None, Some(end)));
-        assert_eq!(join(Some(&new), &told), Joined::Changed(told));
+        let end = EncryptedEnd { key: [7; 32], port: 51820, published_at: 9 };
+        let published_at = codec::encode(&(TunnelEnd { version: 3, port: 4789 }, end));
+        assert_eq!((encrypted(&old), encrypted(&published_at)), (None, Some(end)));
+        assert_eq!(join(Some(&new), &published_at), Joined::Changed(published_at));
         assert!(TunnelEndJoin.join(None, &[]).is_err());
-        assert!(TunnelEndJoin.join(None, &[0; FACT_BYTES_MAX + 1]).is_err());
+        assert!(TunnelEndJoin.join(None, &[0; RECORD_BYTES_MAX + 1]).is_err());
     }
 }

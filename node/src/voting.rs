@@ -19,7 +19,7 @@ use weft_api::{EndpointId, NodeId};
 use weft_networkdb::quorum::{
     self, Change, Decision, Evidence, Health, Member, Members, Quorum, Rank, Refusal,
 };
-use weft_networkdb::{FactKind, MemberEvent, NetworkDb, Output};
+use weft_networkdb::{MemberEvent, NetworkDb, Output, RecordKind};
 
 use crate::capabilities::{self, Capability};
 use crate::{Effect, Node, release, tunnel_ends};
@@ -163,7 +163,6 @@ impl Node {
     ///
     /// # Errors
     /// [`Refusal::Unsupported`] if a member last ran an unsupported release.
-    #[doc(hidden)]
     pub fn enable_quorum(&mut self, now: Instant) -> Result<(), Refusal> {
         if !self.voting.is_enabled() {
             let members = self.quorum_members(now);
@@ -177,7 +176,6 @@ impl Node {
     }
 
     /// Returns the state of the quorum.
-    #[doc(hidden)]
     pub fn quorum_status(&self) -> Status {
         Status {
             voters: self.voting.quorum.history().voters().cloned(),
@@ -187,7 +185,6 @@ impl Node {
     }
 
     /// Sets this node's declaration, which [`tunnel_ends::publish`] replicates.
-    #[doc(hidden)]
     pub fn declare(&mut self, declaration: Declaration, now: Instant) {
         self.voting.declaration = declaration;
         self.voting.wake(now);
@@ -198,13 +195,11 @@ impl Node {
     }
 
     /// Returns the declaration that a node has published.
-    #[doc(hidden)]
     pub fn declaration_of(&self, node: NodeId) -> Declaration {
         tunnel_ends::declared(&self.db, node).unwrap_or_default()
     }
 
     /// Sets the members that the Swarm has removed. This node removes those that have failed.
-    #[doc(hidden)]
     pub fn set_swarm_removals(&mut self, nodes: BTreeSet<NodeId>, now: Instant) {
         self.voting.proposals.swarm_removals = nodes;
         self.voting.wake(now);
@@ -230,8 +225,8 @@ impl Node {
         } else if let Output::LeftCluster | Output::RolledBack { .. } = output {
             self.voting.is_stopped = true;
         } else if let Output::Defined(_)
-        | Output::Fact {
-            kind: FactKind::RANGES | FactKind::LEFT | FactKind::FORGOTTEN,
+        | Output::Record {
+            kind: RecordKind::RANGES | RecordKind::LEFT | RecordKind::FORGOTTEN,
             ..
         } = output
         {

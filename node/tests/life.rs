@@ -568,8 +568,8 @@ fn a_network_with_the_vni_of_a_local_network_is_refused_although_it_wins() {
     let mut red = Definition { id, stamp, name: "red".to_owned(), ..blue.clone() };
     (red.subnets[0].pool, red.subnets[0].gateway) = ("10.2.0.0/29".parse().unwrap(), None);
     let record = bincode::serde::encode_to_vec(&red, bincode::config::standard()).unwrap();
-    let (kind, now) = (weft_networkdb::FactKind::DEFINITION, host.now);
-    host.node.with_db(now, |db| db.put_fact(kind, id.as_bytes(), &record, now)).unwrap();
+    let (kind, now) = (weft_networkdb::RecordKind::DEFINITION, host.now);
+    host.node.with_db(now, |db| db.put_record(kind, id.as_bytes(), &record, now)).unwrap();
     host.drain();
 
     assert!(host.node.db().is_frozen(blue.id));

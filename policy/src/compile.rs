@@ -31,10 +31,8 @@ pub const ENTRIES_MAX: usize = 200_000;
 pub(crate) const MATCHES_MAX: usize = 10 * ENTRIES_MAX;
 
 /// The class id of the clients of Swarm's routing mesh. It belongs to no zone.
-#[doc(hidden)]
 pub const MESH_CLASS: u64 = 4;
 /// Stands for those clients in the data path. It is a multicast address, which no container has.
-#[doc(hidden)]
 pub const MESH_MAC: Mac = Mac::from_bytes([0x0f, 0x77, 0, 0, 0, 0]);
 
 /// The tables would exceed [`ENTRIES_MAX`], or would take too long to compile.
@@ -46,7 +44,6 @@ pub const MESH_MAC: Mac = Mac::from_bytes([0x0f, 0x77, 0, 0, 0, 0]);
 pub struct TooLarge;
 
 /// The limit that a network's policies exceed.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Exceeded {
     /// The size of the table whose entries are named.

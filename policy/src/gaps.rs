@@ -18,7 +18,6 @@ use crate::topology::Member;
 const SOURCES_MAX: usize = 8;
 
 /// Traffic that evades a policy. Each item names a service.
-#[doc(hidden)]
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Gaps {
     /// The policies that isolate or deny, and lack `interfaces: all`.

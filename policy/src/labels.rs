@@ -112,27 +112,23 @@ impl Labels {
     }
 
     /// Returns the labels as release 0.5.0 reads them, and their hashes.
-    #[doc(hidden)]
     pub fn without_hashes(self) -> (Self, Option<LabelHashes>) {
         let hashes = self.hashes.filter(|_| !self.digests.is_empty());
         (Self::unhashed(self.digests), hashes)
     }
 
     /// Reverses [`Self::without_hashes`].
-    #[doc(hidden)]
     #[must_use]
     pub fn with_hashes(self, hashes: Option<LabelHashes>) -> Self {
         Self { hashes: hashes.or(self.hashes), ..self }
     }
 
     /// Whether release 0.5.0 or earlier computed some of the digests.
-    #[doc(hidden)]
     pub const fn lacks_hashes(&self) -> bool {
         self.hashes.is_none()
     }
 
     /// Returns these labels without their extensions, and the extensions. Neither has hashes.
-    #[doc(hidden)]
     pub fn split(&self) -> (Self, Self) {
         // An image can choose a host name, and must not make a label look like its extension.
         let host_names = digests_of(HOST_NAME);
@@ -149,13 +145,11 @@ impl Labels {
     }
 
     /// Returns the digest of the label with this key. Use [`Self::value_of`] to decide on access.
-    #[doc(hidden)]
     pub fn digest_of(&self, key: &str) -> Option<u64> {
         self.value_of(key).map(|value| value.digest)
     }
 
     /// Returns the value of the label with this key. Ignores an image's label.
-    #[doc(hidden)]
     pub fn value_of(&self, key: &str) -> Option<LabelValue> {
         self.trusted_values(key).first().copied()
     }
@@ -204,7 +198,6 @@ impl Labels {
     /// Returns the digests of an image's labels, and of untrusted names, such as a host name. A
     /// digest's complement marks it as untrusted. Two complements mark each other, so a chosen
     /// label cannot produce a trusted digest.
-    #[doc(hidden)]
     pub fn untrusted<'a>(
         labels: impl IntoIterator<Item = (&'a str, &'a str)>,
         names: impl IntoIterator<Item = &'a str>,
@@ -215,39 +208,33 @@ impl Labels {
     }
 
     /// Whether a label or a host name is marked as untrusted.
-    #[doc(hidden)]
     pub fn has_untrusted(&self) -> bool {
         self.digests_with(HOST_NAME).next().is_some()
             || self.digests.iter().any(|it| self.match_digest(*it) == Match::Maybe)
     }
 
     /// Returns the marker for a container that may have any further label.
-    #[doc(hidden)]
     pub fn incomplete() -> Self {
         Self::markers(SortedSet::from([digest(INCOMPLETE, "")]))
     }
 
     /// Whether these labels have the marker of [`Self::incomplete`].
-    #[doc(hidden)]
     pub fn is_incomplete(&self) -> bool {
         self.has(INCOMPLETE, "")
     }
 
     /// Adds the marker for a container that may have any further DNS name.
-    #[doc(hidden)]
     pub fn mark_too_many_names(&mut self) {
         self.digests.insert(digest(TOO_MANY_NAMES, ""));
     }
 
     /// Whether these labels have the marker of [`Self::mark_too_many_names`].
-    #[doc(hidden)]
     pub fn has_too_many_names(&self) -> bool {
         self.has(TOO_MANY_NAMES, "")
     }
 
     /// Adds trusted labels. Returns `None` for more than [`Self::MAX`] digests, not counting
     /// extensions.
-    #[doc(hidden)]
     pub fn with(mut self, trusted: &Self) -> Option<Self> {
         // A label whose digest is a chosen complement must not remove the marker of a host name.
         let host_names = digests_of(HOST_NAME);
@@ -262,14 +249,12 @@ impl Labels {
     }
 
     /// Like [`Self::with`], for the labels that were unknown.
-    #[doc(hidden)]
     pub fn completed(mut self, trusted: &Self) -> Option<Self> {
         self.digests.remove(&digest(INCOMPLETE, ""));
         self.with(trusted)
     }
 
     /// Like [`Self::has`], but ignores an image's labels, and compares the hash too.
-    #[doc(hidden)]
     pub fn has_trusted(&self, key: &str, value: &str) -> bool {
         self.match_digest(digest(key, value)) == Match::Yes
             && self.hashes.as_ref().is_none_or(|hashes| hashes.contains(key, value))

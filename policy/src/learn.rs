@@ -44,7 +44,6 @@ pub fn learn(
 /// Copies the allow rules with `same` or a name prefix from the policy that a learned one replaces.
 /// The deny rules are copied too, because they may narrow those allow rules. Returns whether there
 /// was such a rule.
-#[doc(hidden)]
 pub fn keep_general_rules(old: &Policy, learned: &mut Policy) -> bool {
     let kept = Vec::from_iter(old.allow.iter().filter(|rule| rule.is_general()).cloned());
     if kept.is_empty() {
@@ -59,7 +58,6 @@ pub fn keep_general_rules(old: &Policy, learned: &mut Policy) -> bool {
 /// name Compose services without their projects, so such a rule would connect all projects.
 ///
 /// Returns the rules that were removed because the project of a stopped service is unknown.
-#[doc(hidden)]
 pub fn omit_project_flows(all: &[&Policy], learned: &mut Policy, topology: &Topology) -> Vec<Rule> {
     let general = all.iter().flat_map(|policy| &policy.allow).filter(|rule| rule.is_general());
     let (general, mut unknown) = (Vec::from_iter(general), Vec::new());

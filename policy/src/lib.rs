@@ -32,7 +32,6 @@ mod topology;
 mod yaml;
 
 pub use check::{Checked, Checker};
-#[doc(hidden)]
 pub use compile::Exceeded;
 pub use compile::{Class, ENTRIES_MAX, Flags, Pair, PortPrefix, TooLarge};
 pub use decide::{Decision, Verdict, decide};
@@ -42,11 +41,9 @@ pub use policy::{Expected, Isolation, LimitError, Mode, POLICIES_MAX, Policy, Ru
 pub use ports::{Port, PortError, Ports, Protocol};
 pub use review::{Review, review};
 pub use selector::{Selector, SelectorError};
-#[doc(hidden)]
 pub use table::{Compiler, PreferredTable};
 pub use table::{End, Table};
 pub use topology::{Identity, Member, Party, Topology, Zone};
-#[doc(hidden)]
 pub use {
     ambiguity::ambiguous_names,
     closed_ports::{ClosedPort, closed_ports},

@@ -12,7 +12,6 @@ const IMAGINED_MAX: usize = 1000;
 /// Whether an enforced `other` allows connections to a container that `policy` isolates or has an
 /// allow rule for, or from a container whose egress `policy` isolates. Containers that a selector
 /// names count even if they do not run.
-#[doc(hidden)]
 pub fn adds_to(other: &Policy, policy: &Policy, topology: &Topology) -> bool {
     let imagined = |policy: &Policy| {
         let selectors: SortedSet<_> = policy.all_selectors().collect();

@@ -12,7 +12,6 @@ use crate::ports::{Port, Ports};
 use crate::topology::{Party, Zone, covers};
 
 /// The component that forwards a published port.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Publisher {
@@ -25,7 +24,6 @@ pub enum Publisher {
 }
 
 /// Consecutive host ports that are forwarded to consecutive ports of a container.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Binding {
     /// Who forwards the ports.
@@ -99,7 +97,6 @@ impl Binding {
 }
 
 /// Host ports that lead to containers of the network.
-#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PublishedPort {
     /// The node that has the ports, or `None` for all nodes.
@@ -111,7 +108,6 @@ pub struct PublishedPort {
 }
 
 /// What verdicts depend on besides the policies and the [`Topology`](crate::Topology).
-#[doc(hidden)]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Perimeter {
     /// The nodes that have each host address. Floating and host-local addresses can have several.

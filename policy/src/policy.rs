@@ -69,7 +69,6 @@ impl Rule {
     }
 
     /// Whether the rule applies to a server's port.
-    #[doc(hidden)]
     pub fn has_port(&self, port: Port) -> bool {
         self.ports.is_empty() || self.ports.iter().any(|range| range.contains(port))
     }
@@ -180,26 +179,22 @@ impl Policy {
     }
 
     /// Whether the policy isolates or denies anything.
-    #[doc(hidden)]
     pub fn restricts(&self) -> bool {
         self.isolate != Isolation::default() || !self.deny.is_empty()
     }
 
     /// Whether the policy has `same` or a name prefix, which not every member may evaluate.
-    #[doc(hidden)]
     pub fn selects_projects(&self) -> bool {
         self.allow.iter().any(|rule| rule.same().is_some())
             || self.all_selectors().any(|it| it.prefix().is_some())
     }
 
     /// Returns the selectors of the rules, of the isolation and of the tests.
-    #[doc(hidden)]
     pub fn all_selectors(&self) -> impl Iterator<Item = &Selector> {
         self.selectors().chain(self.tests.iter().flat_map(|test| [&test.from, &test.to]))
     }
 
     /// Returns the selectors of the isolation and of all rules.
-    #[doc(hidden)]
     pub fn selectors(&self) -> impl Iterator<Item = &Selector> {
         let rules = self.allow.iter().chain(&self.deny).flat_map(Rule::selectors);
         self.isolate.ingress.iter().chain(&self.isolate.egress).chain(rules)

@@ -25,7 +25,6 @@ const OWN_BACKEND: &str = "a client that is one of the backends can still reach 
 const BY_ADDRESS: &str = "the result can depend on the outside address, so check an address";
 
 /// The result for some clients and servers. It is `denied` only if every path is.
-#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Prediction {
     /// The ends and the verdict.
@@ -78,7 +77,6 @@ impl Summary {
 }
 
 /// Compiled policies, with the containers and addresses that some selectors stand for.
-#[doc(hidden)]
 pub struct Predictor<'a> {
     policies: PolicySet<'a>,
     site: Cow<'a, Site>,

@@ -54,7 +54,6 @@ pub fn review(
 ///
 /// # Errors
 /// The network's tables would be too large.
-#[doc(hidden)]
 pub fn run_tests(
     (policy, interfaces): (&Policy, Interfaces),
     others: &PolicySet<'_>,
@@ -95,7 +94,6 @@ pub fn run_tests(
 }
 
 /// Returns the first selectors of names and labels that match no running container.
-#[doc(hidden)]
 pub fn unmatched<'a>(
     selectors: impl IntoIterator<Item = &'a Selector>,
     topology: &Topology,

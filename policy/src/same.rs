@@ -23,7 +23,6 @@ impl Rule {
     }
 
     /// Returns the label, as `label:KEY`, of which both ends must have the same value.
-    #[doc(hidden)]
     pub fn same(&self) -> Option<&Selector> {
         self.exceptions_and_same().1
     }
@@ -36,7 +35,6 @@ impl Rule {
     ///
     /// # Errors
     /// The selector is not `label:KEY`.
-    #[doc(hidden)]
     pub fn with_same(mut self, label: Selector) -> Result<Self, String> {
         if !matches!(&label, Selector::Label { values, .. } if values.is_empty()) {
             return Err(format!("`same` takes `label:KEY`, not `{label}`"));

@@ -16,7 +16,6 @@ const BEFORE_POLICY: &[u8] = br#"{"name":"#;
 const UPGRADE_NOTE: &str = "this-policy-needs-weft-0.5.0";
 
 /// The interfaces on which a policy isolates and denies.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Interfaces {
@@ -28,7 +27,6 @@ pub enum Interfaces {
 }
 
 /// A policy and its interfaces. With the default interfaces, its JSON is that of release 0.3.0.
-#[doc(hidden)]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct ScopedPolicy {
     /// The rules.
@@ -137,7 +135,6 @@ pub(crate) enum Scope {
 }
 
 /// The policies of one network.
-#[doc(hidden)]
 #[derive(Debug, Clone, Default)]
 pub struct PolicySet<'a>(pub(crate) Vec<(&'a Policy, Interfaces)>);
 

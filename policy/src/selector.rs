@@ -73,7 +73,6 @@ impl Selector {
     }
 
     /// Returns the text before the `*` of a selector such as `service:shop-*`.
-    #[doc(hidden)]
     pub fn prefix(&self) -> Option<&str> {
         let (Self::Name(name) | Self::Service(name)) = self else { return None };
         name.strip_suffix('*')
@@ -81,7 +80,6 @@ impl Selector {
 
     /// Whether the selector can match a task by what only a Swarm manager reports: its
     /// `deploy.labels`, or an alias. A worker can look up a whole alias, but not a prefix.
-    #[doc(hidden)]
     pub fn needs_manager(&self) -> bool {
         matches!(self, Self::Label { .. }) || matches!(self, Self::Service(it) if it.ends_with('*'))
     }

@@ -12,7 +12,6 @@ use crate::perimeter::{Perimeter, Publisher};
 use crate::topology::Topology;
 
 /// What a container's interface is connected to.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Via {
@@ -29,7 +28,6 @@ pub enum Via {
 }
 
 /// A container's interface outside the policy's network.
-#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Interface {
     /// What it is connected to.
@@ -47,7 +45,6 @@ impl Interface {
 }
 
 /// Everything that decides which path a connection takes.
-#[doc(hidden)]
 #[derive(Debug, Clone, Default)]
 pub struct Site {
     /// The containers and hosts.

@@ -50,7 +50,6 @@ pub struct Table {
 }
 
 /// A table from an earlier agent that the data path keeps if it still has it.
-#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PreferredTable {
     /// Its [`Table::version`].
@@ -73,7 +72,6 @@ impl Table {
     ///
     /// # Errors
     /// The limit that the tables would exceed.
-    #[doc(hidden)]
     pub fn build(
         policies: &PolicySet<'_>,
         topology: &Topology,
@@ -88,7 +86,6 @@ impl Table {
     }
 
     /// Like [`Self::closed`], and also for Docker's interfaces if they have a mode.
-    #[doc(hidden)]
     pub fn closed_on(topology: &Topology, mode: Mode, engine_mode: Option<Mode>) -> Self {
         let isolate = Isolation { ingress: vec![Selector::All], egress: vec![Selector::All] };
         let hosts = BTreeSet::new();
@@ -101,7 +98,6 @@ impl Table {
     }
 
     /// Whether Docker's interfaces need the filter too.
-    #[doc(hidden)]
     pub const fn covers_all(&self) -> bool {
         self.covers_all
     }
@@ -120,7 +116,6 @@ impl Table {
     }
 
     /// Returns this table without the entries that another table of the same version has too.
-    #[doc(hidden)]
     #[must_use]
     pub fn difference(&self, other: &Self) -> Self {
         let pairs = difference(&self.rules.pairs, &other.rules.pairs);
@@ -135,14 +130,12 @@ impl Table {
 
     /// Makes this table a fallback for a data path that has no table of `policies`, unless it was
     /// itself compiled from them.
-    #[doc(hidden)]
     pub fn prefer_installed(&mut self, policies: &PolicySet<'_>, members: SortedSet<Mac>) {
         let version = version(policies);
         self.preferred = (version != self.version).then_some(PreferredTable { version, members });
     }
 
     /// Returns the table for which this one is a fallback.
-    #[doc(hidden)]
     pub const fn preferred(&self) -> Option<&PreferredTable> {
         self.preferred.as_ref()
     }
@@ -163,7 +156,6 @@ impl Table {
     }
 
     /// Looks up the verdict for a container's connections to a class.
-    #[doc(hidden)]
     pub fn verdict_between(
         &self,
         (from, to): (Class, Class),
@@ -175,7 +167,6 @@ impl Table {
     }
 
     /// Whether some container may not reach this TCP server through a published port.
-    #[doc(hidden)]
     pub fn denies_a_container(&self, server: SocketAddr) -> bool {
         let port = Port { protocol: Protocol::TCP, number: server.port() };
         let Some(to) = self.addresses.get(&server.ip().into()).filter(|it| it.owner.is_some())
@@ -187,7 +178,6 @@ impl Table {
     }
 
     /// Whether an address matches the selector `host`.
-    #[doc(hidden)]
     pub fn is_host(&self, address: IpAddr) -> bool {
         self.class_at(address).zone == Zone::Host
     }

@@ -30,7 +30,6 @@ pub struct Identity {
 
 impl Identity {
     /// Lists the names that `service:` matches, with and without the network's suffix.
-    #[doc(hidden)]
     pub fn service_names(&self) -> impl Iterator<Item = String> {
         let suffix = self.names.iter().find(|name| name.starts_with('.'));
         let names = self.names.iter().filter(|name| !name.starts_with('.'));
@@ -232,7 +231,6 @@ impl Topology {
     }
 
     /// Whether a selector matches some container by an image's label or by a host name.
-    #[doc(hidden)]
     pub fn has_untrusted_match(&self, selector: &Selector) -> bool {
         let mut identities = self.members.iter().filter_map(|member| member.identity.as_ref());
         identities.any(|identity| identity.matches(selector) == Match::Maybe)

@@ -138,11 +138,11 @@ class LongTier(unittest.TestCase):
         self.assertEqual(re.findall(r"sim --seeds .*", self.calls()), seeds)
 
     def test_a_failure_without_a_date_prints_the_current_one(self) -> None:
-        (self.root / "failing").write_text("semver-check")
+        (self.root / "failing").write_text("installed")
         before = datetime.now(timezone.utc).date()
-        last_line = self.run_command(".ci/long", "semver").stdout.splitlines()[-1]
+        last_line = self.run_command(".ci/long", "cargo-install").stdout.splitlines()[-1]
         after = datetime.now(timezone.utc).date()
-        self.assertRegex(last_line, f"--date=({before}|{after}) semver$")
+        self.assertRegex(last_line, f"--date=({before}|{after}) cargo-install$")
 
     def test_bad_arguments_run_no_part(self) -> None:
         dates = ["yesterday", "2027-02-30", "1969-12-31", ""]

@@ -7,8 +7,7 @@ use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::{MsgFlags, sendto};
 use socket2::{Domain, Socket, Type};
 use weft_api::Mac;
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 
 /// The protocol number of UDP.
 pub const UDP: u8 = 17;

@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-use weft_agent::control::Detail;
+use weft_agent_daemon::control::Detail;
 use weft_api::control::EndpointResource;
 
 pub use self::connection::Connection;

@@ -62,7 +62,7 @@ use std::time::Duration;
 use nix::mount::{MntFlags, umount2};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
-use weft_agent::client::Client;
+use weft_agent_client::client::Client;
 use weft_api::control::{
     EndpointResource, InitRequest, JoinRequest, NetworkCreate, NetworkResource, SubnetRequest,
 };
@@ -294,7 +294,7 @@ impl Drop for Testbed {
         // Linux 5.10 can deadlock if a WireGuard namespace ends before the VXLAN devices that send
         // from it (docs/design/kernel-objects.md), so these files stay open until the end.
         let pins = mounts_below(self.directory.path()).into_iter();
-        let pins = pins.filter(|path| path.ends_with(weft_overlay::wireguard::NAMESPACE));
+        let pins = pins.filter(|path| path.ends_with(weft_planner::wireguard::NAMESPACE));
         let _wireguard: Vec<_> = pins.map(std::fs::File::open).collect();
         // Unmount repeatedly, because mounts can be stacked on one path. In a shared directory,
         // each agent start adds another bind mount on a network's namespace file.
@@ -353,7 +353,7 @@ pub async fn eventually_within<T>(
 /// Waits until a node knows a network of this name.
 pub async fn knows(client: &Client, network: &str) -> NetworkResource {
     eventually(&format!("network `{network}` is known"), async || {
-        client.network(network, weft_agent::control::Detail::Plain).await.ok()
+        client.network(network, weft_agent_daemon::control::Detail::Plain).await.ok()
     })
     .await
 }

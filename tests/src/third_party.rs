@@ -14,7 +14,7 @@ use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::task::JoinHandle;
-use weft_overlay::netlink::Namespace;
+use weft_datapath::kernel::namespace::Namespace;
 
 pub use http::Manner;
 

@@ -25,13 +25,11 @@ use weft_api::driver::Scope;
 
 use crate::seed::{DEFAULT_PORT, Seed};
 
-#[doc(hidden)]
 pub use advertise::{AdvertiseError, choose_advertise, choose_on_interface, is_reachable};
 pub use effective::{Setting, explain};
 pub use error::ConfigError;
 pub use host::{Host, SystemHost};
 pub use layer::Layer;
-#[doc(hidden)]
 pub use layer::{FullLayer, Limits};
 pub use metrics::{MetricsAt, NeitherError};
 pub use pools::Pools;
@@ -292,7 +290,6 @@ fn checked_port(key: &'static str, port: Option<u16>, default: u16) -> Result<u1
 }
 
 /// Returns whether a node may have this name.
-#[doc(hidden)]
 pub fn is_node_name(name: &str) -> bool {
     (1..=NAME_MAX).contains(&name.len())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))

@@ -19,7 +19,6 @@ pub struct PublishedAttachmentAdd {
     /// each of the container's networks without causing a conflict.
     pub ports: Vec<PortMapping>,
     /// Leaves a podman container's default routes, and with them its ports, to its other networks.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_default_route: bool,
 }

@@ -70,7 +70,6 @@ pub fn is_expected(socket: &Path) -> bool {
 
 /// Shows clients why the agent has not opened its control socket yet. The agent locks the file, so
 /// that the notice also ends if the agent is killed.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct WaitNotice {
     path: PathBuf,

@@ -65,7 +65,6 @@ fn is_host_name(text: &str) -> bool {
 
 impl Seed {
     /// Returns the DNS name, or `None` for an IP address.
-    #[doc(hidden)]
     pub fn name(&self) -> Option<&str> {
         self.host.parse::<IpAddr>().is_err().then_some(&self.host)
     }

@@ -88,7 +88,7 @@ impl Cluster {
         }
         self.core
             .with_core(move |core, now| {
-                core.init_with(&pools, is_encrypted, now)?;
+                core.init(&pools, is_encrypted, now)?;
                 Ok(cluster_resource(core))
             })
             .await?

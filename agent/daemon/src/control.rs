@@ -49,7 +49,6 @@ pub type ApiResult<T> = Result<T, ControlError>;
 #[async_trait]
 pub trait ControlApi: Send + Sync + 'static {
     /// Returns the further routes that only Weft's own agent serves.
-    #[doc(hidden)]
     fn routes(&self) -> Router<Context> {
         Router::new()
     }
@@ -90,7 +89,6 @@ pub trait ControlApi: Send + Sync + 'static {
         Err(ControlError::new(ErrorKind::NotImplemented, error))
     }
     /// Like [`Self::trace`], but with the findings' codes and subjects.
-    #[doc(hidden)]
     async fn trace_findings(&self, request: TraceRequest) -> ApiResult<PathReport> {
         self.trace(request).await.map(Into::into)
     }
@@ -99,7 +97,6 @@ pub trait ControlApi: Send + Sync + 'static {
     /// Runs the diagnostic checks.
     async fn doctor(&self) -> ApiResult<DoctorReport>;
     /// Like [`Self::doctor`], with the findings' codes and subjects.
-    #[doc(hidden)]
     async fn findings(&self) -> ApiResult<NodeReport> {
         self.doctor().await.map(NodeReport::from)
     }
@@ -204,7 +201,6 @@ pub trait ControlApi: Send + Sync + 'static {
         Err(ControlError::new(ErrorKind::NotImplemented, "this agent cannot publish ports"))
     }
     /// Like [`Self::add_published_attachment`], but keeps the error's code for podman's plugin.
-    #[doc(hidden)]
     async fn add_attachment_with_error_code(
         &self,
         request: PublishedAttachmentAdd,

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use weft_api::access::PortMapping;
 use weft_api::{Definition, NetworkId, NodeId, Space, Write};
 use weft_collections::SortedMap;
-use weft_networkdb::{ClaimId, MemberEvent, StreamId, StreamInput, TableEvent, WatchId};
+use weft_networkdb::{MemberEvent, ProposalId, StreamId, StreamInput, TableEvent, WatchId};
 use weft_node::endpoints::Call;
 use weft_node::voting::note_wall_clock;
 use weft_node::{Effect, Node};
@@ -152,7 +152,7 @@ pub struct Core {
     events_missed: Option<bool>,
     next_ticket: u64,
     tickets: SortedMap<u64, oneshot::Sender<Result<weft_ipam::Granted, weft_ipam::Error>>>,
-    claims: SortedMap<ClaimId, oneshot::Sender<Decision>>,
+    proposals: SortedMap<ProposalId, oneshot::Sender<Decision>>,
     /// Callers that wait for the node's reply to an endpoint request.
     answers: SortedMap<Call, calls::Caller>,
     operations: OperationQueue,
@@ -187,10 +187,13 @@ pub(crate) struct Revision([u64; 5]);
 
 /// The other components' ends of the core's channels.
 #[derive(Debug)]
-pub(crate) struct Channels {
-    pub(crate) handle: CoreHandle,
-    pub(crate) events: mpsc::Receiver<Vec<CoreEvent>>,
-    pub(crate) operations: mpsc::UnboundedReceiver<Task>,
+pub struct Channels {
+    /// Calls the core.
+    pub handle: CoreHandle,
+    /// The core's events.
+    pub events: mpsc::Receiver<Vec<CoreEvent>>,
+    /// Driver operations, in order.
+    pub operations: mpsc::UnboundedReceiver<Task>,
 }
 
 /// The receiving ends of the channels that bring calls and streams to the core task.
@@ -212,7 +215,7 @@ impl Core {
     ///
     /// # Errors
     /// The state file cannot be decoded.
-    pub(crate) fn open(
+    pub fn open(
         settings: Settings,
         store: Store,
         udp: UdpSocket,
@@ -249,7 +252,7 @@ impl Core {
             events_missed: None,
             next_ticket: 0,
             tickets: SortedMap::new(),
-            claims: SortedMap::new(),
+            proposals: SortedMap::new(),
             answers: SortedMap::new(),
             operations: queue,
             membership: 0,

@@ -4,9 +4,6 @@
 
 pub mod app;
 mod cluster;
-#[cfg(not(weft_program_only))]
-#[doc(hidden)]
-pub mod compat;
 pub mod control;
 pub mod core;
 pub mod diagnostics;

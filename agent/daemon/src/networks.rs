@@ -17,7 +17,7 @@ use weft_api::driver::Scope;
 use weft_api::{Definition, NetworkId, Vni};
 use weft_collections::SharedSort;
 use weft_names::NameMode;
-use weft_networkdb::ClaimError;
+use weft_networkdb::ProposalError;
 use weft_node::encryption::Plaintext;
 use weft_node::endpoints::{Endpoint, Reply};
 use weft_node::policies::{self, ICC_OPTION};
@@ -222,7 +222,7 @@ impl Networks {
             let mut nodes = self.definitions.attached_members(network).await?;
             nodes.retain(|node| *node != own);
             if !nodes.is_empty() {
-                let error = ClaimError::InUse { network, nodes };
+                let error = ProposalError::InUse { network, nodes };
                 return Err(requests::proposal_error(&self.core, error).await);
             }
         }

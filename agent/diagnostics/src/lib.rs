@@ -2,9 +2,6 @@
 //!
 //! This crate is internal. `weft-agent` re-exports the items that are released.
 
-#[cfg(not(weft_program_only))]
-#[doc(hidden)]
-pub mod compat;
 pub mod doctor;
 pub mod health;
 pub mod name_rules;
@@ -14,6 +11,5 @@ pub mod peer_messages;
 pub mod ping;
 pub mod probe;
 pub mod stall;
-#[doc(hidden)]
 pub mod terms;
 pub mod trace;

@@ -340,7 +340,7 @@ mod tests {
     use weft_agent_client::views::{Severity, Topic};
 
     use super::*;
-    use crate::trace::{Ping, Side};
+    use crate::trace::{Ping, SideReport};
 
     fn question(addresses: usize) -> PeerMessage {
         let to = vec!["10.64.0.3".parse().unwrap(); addresses];
@@ -383,7 +383,7 @@ mod tests {
     fn chunks_are_small_and_reassemble_in_any_order() {
         let ping =
             Ping { to: "10.64.0.3".parse().unwrap(), time_us: None, size: None, whole: false };
-        let side = Side { pings: vec![ping; 40], ..Side::default() };
+        let side = SideReport { pings: vec![ping; 40], ..SideReport::default() };
         let mut messages = chunks(7, &side);
         assert!(messages.len() > 2 && messages.iter().all(|message| message.encode().len() < 1000));
         messages.reverse();
@@ -395,7 +395,7 @@ mod tests {
             let whole = pieces.take(part, parts, text);
             assert_eq!(whole, (request_id == last).then(|| side.clone()));
         }
-        assert_eq!(Reassembler::default().take::<Side>(9, 3, String::new()), None);
+        assert_eq!(Reassembler::default().take::<SideReport>(9, 3, String::new()), None);
     }
 
     #[test]

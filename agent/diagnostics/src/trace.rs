@@ -8,9 +8,6 @@
 //!
 //! Doctor and the listings send the user to a trace, so no hint here sends the user back to them.
 
-#[cfg(not(weft_program_only))]
-#[doc(hidden)]
-pub mod compat;
 pub mod denial;
 pub mod known;
 pub mod locate;
@@ -28,9 +25,6 @@ use serde::{Deserialize, Serialize};
 use weft_agent_client::text::listed;
 use weft_agent_client::views::{Subject, SubjectKind, TraceCode, TraceFinding};
 use weft_api::control::{HopState, TraceEnd};
-
-#[cfg(not(weft_program_only))]
-pub use self::compat::Side;
 
 /// One host's results for the traced path, from its local container to the path's other end.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -11,8 +11,6 @@
 
 mod build;
 mod checks;
-#[cfg(not(weft_program_only))]
-mod compat;
 mod endpoint;
 mod host;
 mod measure;

@@ -3,8 +3,6 @@
 //!
 //! This crate is internal. `weft-agent` re-exports the items that are released.
 
-#[cfg(not(weft_program_only))]
-mod compat;
 pub mod host_probe;
 pub mod paths;
 pub mod tunnels;

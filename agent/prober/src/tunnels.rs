@@ -68,33 +68,28 @@ impl Tunnels {
     }
 
     /// Leaves a UDP port free, even if it is in the kernel's range of ephemeral ports.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_reserved_port(self, port: u16) -> Self {
         Self { reserved_port: Some(port), ..self }
     }
 
     /// Lets the kernel answer probes, while this directory has a network's namespace.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_pins(self, pins: PathBuf) -> Self {
         Self { pins: Some(pins), ..self }
     }
 
     /// Sets the peers to probe and to answer.
-    #[doc(hidden)]
     pub fn set_targets(&self, targets: Targets) {
         self.targets.send_replace(targets);
     }
 
     /// Subscribes to the verdicts.
-    #[doc(hidden)]
     pub fn verdicts(&self) -> watch::Receiver<Verdicts> {
         self.verdicts.subscribe()
     }
 
     /// See [`Reachability::handle_gossip_probe`].
-    #[doc(hidden)]
     pub fn note_gossip_probe(&self, node: NodeId, is_silent: bool) -> bool {
         let is_lost = self.reachability().handle_gossip_probe(node, is_silent);
         self.publish();
@@ -123,14 +118,12 @@ impl Tunnels {
     }
 
     /// Waits until this host can receive probes.
-    #[doc(hidden)]
     pub async fn ready(&self) {
         let mut broken = self.broken.subscribe();
         drop(broken.wait_for(Option::is_none).await);
     }
 
     /// Sends and answers probes until cancelled. Call [`Self::set_targets`] first.
-    #[doc(hidden)]
     pub async fn serve(&self) {
         // Each transport opens independently, so that a fault of one leaves the other probed.
         let senders = watch::Sender::new(None);

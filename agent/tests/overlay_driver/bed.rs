@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-use weft_agent::overlay_driver::{OverlayDriver, Vanished, options};
+use weft_agent_daemon::drivers::overlay_driver::{OverlayDriver, Vanished, options};
 use weft_api::driver::{
     Driver, DriverError, Interface, JoinResult, NetworkRegistration, Options, Scope,
 };

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use weft_agent::overlay_driver::Vanished;
-use weft_agent::overlay_driver::options::{ADOPT, HANDOVER};
+use weft_agent_daemon::drivers::overlay_driver::Vanished;
+use weft_agent_daemon::drivers::overlay_driver::options::{ADOPT, HANDOVER};
 use weft_api::driver::{Driver, JoinResult};
 use weft_api::error::Kind;
 use weft_datapath::kernel::connection::Connection;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use socket2::Socket;
-use weft_agent::overlay_driver::portmap::PORT_MAP;
+use weft_agent_daemon::drivers::overlay_driver::portmap::PORT_MAP;
 use weft_api::driver::{Driver, DriverError, Options};
 use weft_api::error::Kind;
 use weft_datapath::kernel::namespace::{Namespace, make_anonymous, run_in};

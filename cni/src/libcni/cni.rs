@@ -295,7 +295,7 @@ impl CniConfig {
 
     pub(super) fn cache(&self, rt: Option<&RuntimeConf>) -> Cache {
         let own = self.cache_dir.as_ref();
-        let dir = own.or_else(|| rt.and_then(RuntimeConf::own_cache_dir));
+        let dir = own.or_else(|| rt?.cache_dir.as_ref());
         Cache::new(dir.map_or(Path::new(CACHE_DIR), PathBuf::as_path))
     }
 }

@@ -21,8 +21,8 @@ pub struct RuntimeConf {
     /// Argument values by capability name, such as `portMappings`. In `runtimeConfig`, a plugin
     /// receives the values of the capabilities that its configuration declares.
     pub capability_args: BTreeMap<String, Value>,
-    /// The cache directory, unless the [`CniConfig`](super::CniConfig) sets one.
-    #[deprecated = "set the cache directory of the `CniConfig`"]
+    /// The cache directory, unless the [`CniConfig`](super::CniConfig) sets one. libcni's
+    /// contract has this field.
     pub cache_dir: Option<PathBuf>,
 }
 
@@ -39,11 +39,6 @@ impl RuntimeConf {
             if_name: if_name.into(),
             ..Self::default()
         }
-    }
-
-    pub(super) fn own_cache_dir(&self) -> Option<&PathBuf> {
-        #[expect(deprecated, reason = "it is still honoured")]
-        self.cache_dir.as_ref()
     }
 }
 

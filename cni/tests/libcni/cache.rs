@@ -327,10 +327,7 @@ async fn runtime_conf_cache_dir_is_the_fallback() {
     let bench = Bench::new();
     let network = network(&bench);
     let mut rt = pod();
-    #[expect(deprecated, reason = "it is still honoured")]
-    {
-        rt.cache_dir = Some(bench.path("other"));
-    }
+    rt.cache_dir = Some(bench.path("other"));
     let cni = CniConfig::new(vec![bench.bin()], None);
     cni.add_network(&network, &rt).await.unwrap();
     assert_eq!(fs::read_dir(bench.path("other").join("results")).unwrap().count(), 1);

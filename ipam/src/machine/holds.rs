@@ -19,7 +19,7 @@ use super::{Ipam, Phase};
 use crate::allocation::{Allocation, Kind};
 use crate::error::Error;
 use crate::message::{Message, Refusal, Terms, TransferId};
-use crate::output::{FactKind, Output};
+use crate::output::{Output, RecordKind};
 use crate::pool::{Cause, Pool};
 use crate::record::allocation_subject;
 use crate::request::Granted;
@@ -119,8 +119,8 @@ impl Ipam {
 
     pub(super) fn write_allocation(&mut self, space: Space, at: u128, allocation: Allocation) {
         let Some(pool) = self.pools.get_mut(&space) else { return };
-        self.out.push_back(Output::Fact {
-            kind: FactKind::Allocation,
+        self.out.push_back(Output::Record {
+            kind: RecordKind::Allocation,
             subject: allocation_subject(&space, at),
             delta: allocation.encode(),
         });
@@ -215,8 +215,8 @@ impl Ipam {
         self.asks.remove(&target);
         // Store the allocation exactly as the address's owner sent it, so that both nodes write the
         // same state to the replicated record.
-        self.out.push_back(Output::Fact {
-            kind: FactKind::Allocation,
+        self.out.push_back(Output::Record {
+            kind: RecordKind::Allocation,
             subject: allocation_subject(&space, at),
             delta: state.encode(),
         });

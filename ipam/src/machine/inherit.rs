@@ -32,7 +32,6 @@ pub(super) const VERSIONS_PER_DECISION: u64 = 1 << 32;
 impl Ipam {
     /// Like [`Self::inherit`], for nodes that the quorum's decision with this number has assigned
     /// to this node. Ranges that this node learns of later need another call.
-    #[doc(hidden)]
     pub fn inherit_once(&mut self, nodes: &[NodeId], decision: u64, taken: &[Vni], now: Instant) {
         let before = (self.inherited.clone(), self.takeover_version);
         self.inherited.extend(nodes);
@@ -42,7 +41,6 @@ impl Ipam {
     }
 
     /// Returns the peer that owns an address, if a decision of the quorum has ever reassigned it.
-    #[doc(hidden)]
     pub fn taken_over_by(&self, space: Space, address: IpAddr) -> Option<NodeId> {
         let mark = self.pools.get(&space)?.marks.get(space.offset(address)?)?;
         (mark.owner != self.node && mark.version >= VERSIONS_PER_DECISION).then_some(mark.owner)
@@ -50,7 +48,6 @@ impl Ipam {
 
     /// Lists the nodes that own a part of the selected spaces. A network's creator owns the
     /// addresses without a known owner.
-    #[doc(hidden)]
     pub fn owners(&self, selects: impl Fn(Space) -> bool) -> BTreeSet<NodeId> {
         let mut owners = BTreeSet::new();
         for pool in self.pools.values().filter(|pool| selects(pool.space)) {
@@ -157,7 +154,7 @@ impl Ipam {
         }
         let Some(pool) = self.pools.get_mut(&space) else { return };
         pool.join(&delta, &mut self.out);
-        self.out.push_back(pool.fact(&delta));
+        self.out.push_back(pool.record(&delta));
         let pieces: Vec<_> = delta.iter().map(|(low, high, _)| (low, high)).collect();
         for &(low, high) in &pieces {
             self.start_reuse_delay(space, low, high, Cause::Released, now);

@@ -9,7 +9,7 @@ use super::{Ipam, Phase};
 use crate::allocation::{Allocation, Kind};
 use crate::error::Error;
 use crate::interval::{IntervalMap, IntervalSet};
-use crate::output::{FactKind, Output};
+use crate::output::{Output, RecordKind};
 use crate::pool::Cause;
 use crate::ranges::{Mark, Ranges};
 use crate::record::{Key, allocation_subject};
@@ -80,7 +80,7 @@ impl Ipam {
         let spaces: Vec<Space> = self.pools.keys().copied().collect();
         for space in spaces.into_iter().filter(|space| space.network() == Some(network)) {
             self.drop_allocations(space);
-            self.drop_fact(FactKind::Ranges, space.subject());
+            self.drop_record(RecordKind::Ranges, space.subject());
             self.drop_space(space, now);
         }
         let Some(definition) = self.definitions.remove(&network) else { return };
@@ -107,7 +107,6 @@ impl Ipam {
 
     /// Frees the ids of the deleted networks that `keep` rejects. If one of these networks gets a
     /// record again, the caller must repeat [`Self::forget_network`].
-    #[doc(hidden)]
     pub fn retain_deleted(&mut self, keep: &dyn Fn(NetworkId) -> bool) {
         self.deleted.retain(|network| keep(*network));
     }
@@ -195,7 +194,7 @@ impl Ipam {
         let mut delta = IntervalMap::default();
         delta.set(low, high, Mark { version, owner });
         pool.join(&delta, out);
-        out.push_back(pool.fact(&delta));
+        out.push_back(pool.record(&delta));
         pool.settle(low, high, out);
         true
     }
@@ -205,19 +204,19 @@ impl Ipam {
         self.definitions.values().flat_map(|definition| overlapped(space, definition)).collect()
     }
 
-    pub(super) fn drop_fact(&mut self, kind: FactKind, subject: Vec<u8>) {
+    pub(super) fn drop_record(&mut self, kind: RecordKind, subject: Vec<u8>) {
         let delta = match kind {
-            FactKind::Ranges => Ranges::Dropped.encode(),
-            FactKind::Allocation => Allocation::Dropped.encode(),
+            RecordKind::Ranges => Ranges::Dropped.encode(),
+            RecordKind::Allocation => Allocation::Dropped.encode(),
         };
-        self.out.push_back(Output::Fact { kind, subject, delta });
+        self.out.push_back(Output::Record { kind, subject, delta });
     }
 
     fn drop_allocations(&mut self, space: Space) {
         let Some(pool) = self.pools.get(&space) else { return };
         let held: Vec<u128> = pool.allocated().map(|(at, _)| at).collect();
         for at in held {
-            self.drop_fact(FactKind::Allocation, allocation_subject(&space, at));
+            self.drop_record(RecordKind::Allocation, allocation_subject(&space, at));
         }
     }
 

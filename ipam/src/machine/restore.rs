@@ -10,21 +10,21 @@ use super::{Config, Counters, Ipam, Phase};
 use crate::allocation::Allocation;
 use crate::codec;
 use crate::error::RestoreError;
-use crate::output::FactKind;
+use crate::output::RecordKind;
 use crate::pool::Pool;
 use crate::ranges::Ranges;
 use crate::record::{Bound, Cursor, Donation, Key, parse_at};
 use crate::space::Space;
 
 impl Ipam {
-    /// Restores the allocator from disk: `facts` are the replicated ownership and allocation
+    /// Restores the allocator from disk: `records` are the replicated ownership and allocation
     /// records, and `restored` are this node's own records in the store's `Space::Ipam`.
     ///
     /// # Errors
-    /// A record or a fact cannot be decoded. Nothing is restored in that case.
+    /// A log entry or a cluster-wide record cannot be decoded. Nothing is restored in that case.
     pub fn new(
         config: Config,
-        facts: impl IntoIterator<Item = (FactKind, Vec<u8>, Vec<u8>)>,
+        records: impl IntoIterator<Item = (RecordKind, Vec<u8>, Vec<u8>)>,
         restored: impl IntoIterator<Item = (Vec<u8>, Vec<u8>)>,
         now: Instant,
     ) -> Result<Self, RestoreError> {
@@ -57,9 +57,9 @@ impl Ipam {
             counters: Counters::default(),
             out: VecDeque::new(),
         };
-        for (kind, subject, bytes) in facts {
-            ipam.restore_fact(kind, &subject, &bytes)
-                .ok_or_else(|| RestoreError::Fact { subject: hex(&subject) })?;
+        for (kind, subject, bytes) in records {
+            ipam.restore_cluster_record(kind, &subject, &bytes)
+                .ok_or_else(|| RestoreError::ClusterRecord { subject: hex(&subject) })?;
         }
         for (key, value) in restored {
             ipam.restore_record(&key, &value, now)
@@ -78,9 +78,14 @@ impl Ipam {
         Ok(ipam)
     }
 
-    fn restore_fact(&mut self, kind: FactKind, subject: &[u8], bytes: &[u8]) -> Option<()> {
+    fn restore_cluster_record(
+        &mut self,
+        kind: RecordKind,
+        subject: &[u8],
+        bytes: &[u8],
+    ) -> Option<()> {
         match kind {
-            FactKind::Ranges => {
+            RecordKind::Ranges => {
                 let space = Space::from_subject(subject)?;
                 match Ranges::decode(bytes).ok()? {
                     Ranges::Marked(marks) => {
@@ -91,7 +96,7 @@ impl Ipam {
                     Ranges::Dropped => self.deleted.extend(space.network()),
                 }
             }
-            FactKind::Allocation => {
+            RecordKind::Allocation => {
                 let (space, at) = parse_at(subject)?;
                 if let live @ Allocation::Live { .. } = Allocation::decode(bytes).ok()?
                     && let Some((pool, _)) = self.pool_mut(space)
@@ -170,7 +175,7 @@ impl Ipam {
             if let Some(pool) = self.pools.get_mut(&space)
                 && !pool.join(&delta, &mut self.out).is_empty()
             {
-                self.out.push_back(pool.fact(&delta));
+                self.out.push_back(pool.record(&delta));
             }
         }
     }

@@ -133,7 +133,6 @@ impl Ipam {
 
     /// Requests addresses of a network in which one peer owns all of them, as after a join. This
     /// node could otherwise start no container there while that peer is down.
-    #[doc(hidden)]
     pub fn request_reserve(&mut self, network: NetworkId, now: Instant) {
         let subnets = self.definitions.get(&network).map(|it| it.subnets.clone());
         for subnet in subnets.unwrap_or_default() {

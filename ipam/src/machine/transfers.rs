@@ -149,7 +149,7 @@ impl Ipam {
             return;
         }
         if let Some(pool) = self.pools.get(&space) {
-            self.out.push_back(pool.fact(marks));
+            self.out.push_back(pool.record(marks));
         }
     }
 

@@ -11,7 +11,6 @@ use crate::zone::{ContainerRecord, ContainerStatus};
 
 /// The virtual IPs and backends that a sandbox's flows may lead to: those that are in its rules, or
 /// were since conntrack was last read. Their connections are reset once they are gone (ADR 48).
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct FlowBackends {
     /// Flows to other addresses were translated by the container's own rules.
@@ -52,7 +51,6 @@ impl FlowBackends {
 
 impl Directory {
     /// Lists the backends of all ranks in a sandbox's networks that need load balancing rules.
-    #[doc(hidden)]
     pub fn all_backends(
         &self,
         sandbox: &str,
@@ -66,7 +64,6 @@ impl Directory {
 
     /// Whether the container at an address has exited or is on a lost host. This is false while
     /// records may be missing or outdated.
-    #[doc(hidden)]
     pub fn is_gone(&self, network: NetworkId, address: IpAddr) -> bool {
         self.is_settled() && !self.zone.has_container_at(network, address)
     }
@@ -78,7 +75,6 @@ impl Directory {
 
     /// Whether an update makes a container gone that the load balancing rules may have selected.
     /// A draining container is no backend any more, so [`Self::revision`] does not show that.
-    #[doc(hidden)]
     pub fn ends_connections(&self, update: &Update) -> bool {
         matches!(
             update,

@@ -11,7 +11,6 @@ use crate::query::renamed;
 use crate::view::View;
 
 /// How to answer a query that the resolver has no record for, and must not simply forward.
-#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Withheld {
     /// The queries that may find the name in the client's other networks, in search order. Each
@@ -32,7 +31,6 @@ impl Withheld {
 
 impl Directory {
     /// Returns `None` if a query that the resolver cannot answer may be forwarded as it is.
-    #[doc(hidden)]
     pub fn withheld(&self, query: &[u8], view: &View) -> Option<Withheld> {
         let (name, search) = (asked_name(query)?, self.search(view));
         let may_lead_to_standby = search.may_lead_to_standby(&name);

@@ -91,27 +91,23 @@ impl NetworkDb {
 
     /// Returns, once, the name of the last node that was refused because its advertised address is
     /// unreachable, and the cause.
-    #[doc(hidden)]
     pub fn take_failed_dial_back(&mut self) -> Option<(String, String)> {
         self.admission.unreachable.take()
     }
 
     /// Returns whether [`Self::take_failed_dial_back`] has a result.
-    #[doc(hidden)]
     pub fn has_failed_dial_back(&self) -> bool {
         self.admission.unreachable.is_some()
     }
 
     /// Completes no handshake with a peer for which `rule` returns a text. The peer receives that
     /// text, which every release can display.
-    #[doc(hidden)]
     pub fn add_handshake_rule(&mut self, rule: HandshakeRule) {
         self.admission.rules.push(rule);
     }
 
     /// Refuses the selected peers with `reason`, and drops their datagrams. Those that are members
     /// count as failed, whatever other peers report. Call it before the first input.
-    #[doc(hidden)]
     pub fn exclude_peers(&mut self, is_excluded: fn(Markers) -> bool, reason: &'static str) {
         self.membership.exclusion = Some((is_excluded, reason));
     }
@@ -140,7 +136,6 @@ impl NetworkDb {
     }
 
     /// Returns why a member's last handshake was refused, if its release was the cause.
-    #[doc(hidden)]
     pub fn release_refusal(&self, member: NodeId) -> Option<&'static str> {
         self.admission.refused.get(&member).copied()
     }

@@ -20,21 +20,18 @@ impl NetworkDb {
 
     /// Returns the sequence number up to which a node's log has arrived without a gap, and the
     /// highest number that has arrived.
-    #[doc(hidden)]
     pub fn log_progress(&self, network: NetworkId, owner: NodeId) -> (u64, u64) {
         self.sync.log_progress(network, owner)
     }
 
     /// Returns whether a network's logs have been compared with a peer's since this process
     /// started. The comparison detects a rolled-back disk.
-    #[doc(hidden)]
     pub fn is_compared(&self, network: NetworkId) -> bool {
         self.sync.is_compared(network)
     }
 
     /// Returns a counter that increases whenever a member may have changed. Unlike the member
     /// events, it also shows a suspicion.
-    #[doc(hidden)]
     pub fn members_revision(&self) -> u64 {
         self.membership.roster().revision
     }

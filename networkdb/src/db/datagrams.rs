@@ -113,7 +113,6 @@ impl NetworkDb {
     }
 
     /// Asks a peer to open a stream, from which this node learns the peer's source address.
-    #[doc(hidden)]
     pub fn request_stream(&mut self, node: NodeId, now: Instant) {
         let peer = self.member(node).filter(|peer| self.learns_sources && !peer.state.is_gone());
         let Some(to) = peer.map(|peer| (peer.addr, End { node, boot: peer.boot })) else { return };
@@ -144,7 +143,7 @@ impl NetworkDb {
             // The other side of a partition can have admitted a node that cannot read the archive.
             Some(member) if member.boot == sender.boot => {
                 let record =
-                    self.sync.facts.is_archiving().then(|| self.membership.record(member.id));
+                    self.sync.records.is_archiving().then(|| self.membership.record(member.id));
                 record.flatten().is_none_or(|record| self.refuses_release(record.id()).is_none())
             }
             Some(member) => {
@@ -179,9 +178,11 @@ impl NetworkDb {
             }
             Message::Join(message) => self.on_join_message(from, message, now),
             Message::Sync(message) => self.sync.handle_message(from, message, now),
-            Message::Claims(mut message) => {
+            Message::Proposals(mut message) => {
                 self.take_ceded(&mut message, now);
-                self.with_claims(|claims, view| claims.handle_message(from, message, view, now));
+                self.with_proposals(|proposals, view| {
+                    proposals.handle_message(from, message, view, now)
+                });
             }
             Message::Keys(message) => self.on_keys_message(Some(from), message, now),
             Message::App { channel, bytes } if self.history.uses(channel) => {

@@ -8,16 +8,16 @@ use std::time::Instant;
 use rand::RngExt;
 use weft_api::{NodeId, Vni};
 
-use crate::claims::{self, ClaimBody, ClaimId, Reach};
 use crate::db::{Joining, NetworkDb};
-use crate::facts::FactKind;
 use crate::membership::dialer::Target;
 use crate::membership::identity::Identity;
 use crate::membership::join::JoinMessage;
 use crate::membership::removed_nodes::Gone;
 use crate::output::{JoinRefusal, MemberState, RolledBackBy, StreamId};
+use crate::proposals::{self, ProposalBody, ProposalId, Reach};
+use crate::records::RecordKind;
 use crate::sync::Carrier;
-use crate::sync::message::{Relay, WireFact};
+use crate::sync::message::{Relay, WireRecord};
 use crate::wire::Message;
 
 /// Maximum bytes of address ownership records per `Ceded` message; well below the frame limit.
@@ -25,36 +25,38 @@ const PART_BYTES: usize = 256 * 1024;
 
 impl NetworkDb {
     /// Proposes to all peers that dead nodes be removed. The result arrives as
-    /// [`Output::Claim`](crate::Output::Claim).
+    /// [`Output::Proposal`](crate::Output::Proposal).
     ///
     /// The ids of these nodes are never admitted again, their entries and attachments are dropped,
     /// and this node takes over their address ranges. Every cluster-wide record that an accepting
     /// peer had received from these nodes is output before
     /// [`Outcome::Forgotten`](crate::Outcome::Forgotten).
-    pub fn forget(&mut self, victims: Vec<NodeId>, reach: Reach, now: Instant) -> ClaimId {
-        self.submit(ClaimBody::Forget { victims, reach }, now)
+    pub fn forget(&mut self, victims: Vec<NodeId>, reach: Reach, now: Instant) -> ProposalId {
+        self.submit(ProposalBody::Forget { victims, reach }, now)
     }
 
     /// Sets the voters (ADR 54). This node then ignores unforced proposals to remove nodes.
-    #[doc(hidden)]
     pub fn set_voters(&mut self, voters: BTreeSet<NodeId>) {
         self.voters = voters;
     }
 
     /// Records a removal that the voters have decided.
-    #[doc(hidden)]
     pub fn record_removal(&mut self, node: NodeId, now: Instant) {
         if !self.membership.roster().is_gone(node) {
-            self.sync.put_decided(FactKind::FORGOTTEN, node.as_bytes(), &claims::TOMBSTONE, now);
+            self.sync.put_decided(
+                RecordKind::FORGOTTEN,
+                node.as_bytes(),
+                &proposals::TOMBSTONE,
+                now,
+            );
             self.settle(now);
         }
     }
 
     /// Compares the cluster-wide records with every live peer again.
-    /// [`facts_synced`](Self::facts_synced) reports the progress.
-    #[doc(hidden)]
-    pub fn resync_facts(&mut self, now: Instant) {
-        self.sync.resync_facts();
+    /// [`records_synced`](Self::records_synced) reports the progress.
+    pub fn resync_records(&mut self, now: Instant) {
+        self.sync.resync_records();
         self.settle(now);
     }
 
@@ -69,46 +71,48 @@ impl NetworkDb {
         match message {
             // Membership messages are never ignored, because they show whether the sender is alive.
             Message::Membership(_) | Message::Join(_) => false,
-            Message::Claims(claims::Message::Propose {
-                body: ClaimBody::Forget { reach: Reach::Everyone, .. },
+            Message::Proposals(proposals::Message::Propose {
+                body: ProposalBody::Forget { reach: Reach::Everyone, .. },
                 ..
             }) if !self.voters.is_empty() => true,
-            Message::Claims(_) => self.claims.is_outside(from),
-            Message::Sync(_) | Message::App { .. } | Message::Keys(_) => self.claims.is_named(from),
+            Message::Proposals(_) => self.proposals.is_outside(from),
+            Message::Sync(_) | Message::App { .. } | Message::Keys(_) => {
+                self.proposals.is_named(from)
+            }
         }
     }
 
     /// Sends all address ownership records to the peer that proposed to remove dead nodes, so that
     /// the peer can take over their address ranges. The records are sent on a stream, in parts.
-    pub(super) fn cede(&mut self, to: NodeId, claim: ClaimId, answer: u64, now: Instant) {
-        let mut batches: Vec<Vec<WireFact>> = vec![Vec::new()];
+    pub(super) fn cede(&mut self, to: NodeId, proposal: ProposalId, answer: u64, now: Instant) {
+        let mut batches: Vec<Vec<WireRecord>> = vec![Vec::new()];
         let mut bytes = 0;
-        for kind in FactKind::CEDED {
-            for (subject, state) in self.sync.facts(kind) {
-                let fact = WireFact { kind, subject: subject.to_vec(), state: state.to_vec() };
-                bytes += fact.wire_len();
+        for kind in RecordKind::CEDED {
+            for (subject, state) in self.sync.records(kind) {
+                let record = WireRecord { kind, subject: subject.to_vec(), state: state.to_vec() };
+                bytes += record.wire_len();
                 if bytes > PART_BYTES {
                     batches.push(Vec::new());
-                    bytes = fact.wire_len();
+                    bytes = record.wire_len();
                 }
-                batches.last_mut().expect("the list is never empty").push(fact);
+                batches.last_mut().expect("the list is never empty").push(record);
             }
         }
         let parts = u32::try_from(batches.len()).unwrap_or(u32::MAX);
-        for (part, facts) in (0..parts).zip(batches) {
-            let message = claims::Message::Ceded { claim, answer, part, parts, facts };
-            self.post(to, &Message::Claims(message), Carrier::Stream, now);
+        for (part, records) in (0..parts).zip(batches) {
+            let message = proposals::Message::Ceded { proposal, answer, part, parts, records };
+            self.post(to, &Message::Proposals(message), Carrier::Stream, now);
         }
     }
 
     /// Merges the address ownership records that a peer sent in a `Ceded` message when it accepted
     /// a node removal. The records must be merged before the removal counts the message as
     /// received.
-    pub(super) fn take_ceded(&mut self, message: &mut claims::Message, now: Instant) {
-        if let claims::Message::Ceded { claim, facts, .. } = message
-            && claim.node == self.config.node
+    pub(super) fn take_ceded(&mut self, message: &mut proposals::Message, now: Instant) {
+        if let proposals::Message::Ceded { proposal, records, .. } = message
+            && proposal.node == self.config.node
         {
-            self.sync.take_facts(Relay::New, std::mem::take(facts), now);
+            self.sync.take_cluster_records(Relay::New, std::mem::take(records), now);
         }
     }
 
@@ -184,7 +188,6 @@ impl NetworkDb {
 
     /// Returns the address and time of the last contact from a group of nodes that has removed this
     /// node, and of which this node has removed a member.
-    #[doc(hidden)]
     pub fn second_cluster(&self) -> Option<(SocketAddr, Instant)> {
         self.second_cluster
     }

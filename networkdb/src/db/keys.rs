@@ -6,16 +6,16 @@ use std::time::Instant;
 use rand::seq::SliceRandom;
 use weft_api::NodeId;
 
-use crate::claims::{self, ClaimBody, ClaimId, Reach, Subject, View};
 use crate::db::{NetworkDb, lockout, parts};
-use crate::facts::FactKind;
 use crate::keys::{
     self, Fingerprint, Key, KeyRing, KeysMessage, RING_SUBJECT, RingState, UseState,
 };
 use crate::membership::dialer::Target;
 use crate::output::{Output, StreamId};
+use crate::proposals::{self, ProposalBody, ProposalId, Reach, Subject, View};
+use crate::records::RecordKind;
 use crate::sync::Carrier;
-use crate::sync::message::{Relay, WireFact};
+use crate::sync::message::{Relay, WireRecord};
 use crate::wire::Message;
 use crate::wire::streams::Phase;
 
@@ -43,7 +43,7 @@ pub struct KeyStatus {
     /// The rotation that introduced the key; 0 for the cluster's original key.
     pub rotation: u64,
     /// For a pending key, the node that proposed it.
-    pub claimant: Option<NodeId>,
+    pub proposer: Option<NodeId>,
     /// The nodes that still have to confirm, sorted.
     ///
     /// For a pending key, these are the nodes that have not accepted it yet, which only the
@@ -73,20 +73,20 @@ pub enum RetireError {
 impl NetworkDb {
     /// Proposes to all peers that `key`, 32 fresh random bytes, become the primary key. The current
     /// primary key remains valid for decryption, and its predecessor is retired. Ends with
-    /// [`Output::Claim`]; [`Outcome::Rotated`](crate::Outcome::Rotated) means that every required
-    /// node has the key.
+    /// [`Output::Proposal`]; [`Outcome::Rotated`](crate::Outcome::Rotated) means that every
+    /// required node has the key.
     ///
     /// The proposal is sent once the current key has been primary for
     /// [`Timing::key_rest`](crate::Timing::key_rest).
-    pub fn rotate_key(&mut self, key: Key, reach: Reach, now: Instant) -> ClaimId {
+    pub fn rotate_key(&mut self, key: Key, reach: Reach, now: Instant) -> ProposalId {
         let (rotation, base) = self.keyring.state().primary();
         let named = self.keyring.name(key);
         let key = named.key.fingerprint();
-        if !self.claims.is_rotating() {
+        if !self.proposals.is_rotating() {
             self.keyring.propose(named);
         }
         let rotation = rotation.saturating_add(1);
-        self.submit(ClaimBody::Rotate { key, rotation, base, reach }, now)
+        self.submit(ProposalBody::Rotate { key, rotation, base, reach }, now)
     }
 
     /// Permanently retires a former primary key, so that no node accepts it.
@@ -114,7 +114,7 @@ impl NetworkDb {
         if reach == Reach::Everyone && !missing.is_empty() {
             return Err(RetireError::Unconfirmed(missing));
         }
-        self.sync.put_decided(FactKind::KEYS, RING_SUBJECT, &state, now);
+        self.sync.put_decided(RecordKind::KEYS, RING_SUBJECT, &state, now);
         self.settle(now);
         Ok(())
     }
@@ -133,17 +133,17 @@ impl NetworkDb {
             id: *id,
             role: if *id == primary { KeyRole::Primary } else { KeyRole::Accepted },
             rotation: *rotation,
-            claimant: None,
+            proposer: None,
             missing: missing.clone(),
         });
         let view = self.view();
-        let rotations = self.claims.rotations().filter(|(_, id)| !state.contains(*id));
-        let pending = rotations.map(|(claim, id)| KeyStatus {
+        let rotations = self.proposals.rotations().filter(|(_, id)| !state.contains(*id));
+        let pending = rotations.map(|(proposal, id)| KeyStatus {
             id,
             role: KeyRole::Pending,
             rotation: latest.saturating_add(1),
-            claimant: Some(claim.node),
-            missing: self.claims.unanswered(&Subject::Rotate(id), &view),
+            proposer: Some(proposal.node),
+            missing: self.proposals.unanswered(&Subject::Rotate(id), &view),
         });
         in_force.chain(pending).collect()
     }
@@ -163,9 +163,9 @@ impl NetworkDb {
     }
 
     fn view(&self) -> parts::PartsView<'_> {
-        let Self { membership, sync, definitions, in_use, keyring, .. } = self;
+        let Self { membership, sync, definitions, keyring, .. } = self;
         let definition_rule = self.definition_rule;
-        parts::PartsView { membership, sync, definitions, in_use, keyring, definition_rule }
+        parts::PartsView { membership, sync, definitions, keyring, definition_rule }
     }
 
     /// Returns the nodes that have not confirmed that they encrypt with the primary key.
@@ -173,7 +173,7 @@ impl NetworkDb {
         let (latest, _) = self.keyring.state().primary();
         let mut members = self.view().members();
         members.retain(|node| {
-            let key_use = self.sync.fact(FactKind::KEY_USE, node.as_bytes());
+            let key_use = self.sync.record(RecordKind::KEY_USE, node.as_bytes());
             let key_use = key_use.and_then(|bytes| UseState::decode(bytes).ok());
             latest > 0 && key_use.is_none_or(|key_use| key_use.rotation < latest)
         });
@@ -187,10 +187,11 @@ impl NetworkDb {
     pub(super) fn send_key_ahead(
         &mut self,
         to: NodeId,
-        message: &claims::Message,
+        message: &proposals::Message,
         now: Instant,
     ) -> Carrier {
-        let claims::Message::Propose { body: ClaimBody::Rotate { key, .. }, .. } = message else {
+        let proposals::Message::Propose { body: ProposalBody::Rotate { key, .. }, .. } = message
+        else {
             return Carrier::Datagram;
         };
         if let Some(named) = self.keyring.named(*key).cloned() {
@@ -224,8 +225,8 @@ impl NetworkDb {
                 let peer_ring = RingState::decode(&state).ok();
                 if peer_ring.is_some() {
                     let subject = RING_SUBJECT.to_vec();
-                    let fact = WireFact { kind: FactKind::KEYS, subject, state };
-                    self.sync.take_facts(Relay::New, vec![fact], now);
+                    let record = WireRecord { kind: RecordKind::KEYS, subject, state };
+                    self.sync.take_cluster_records(Relay::New, vec![record], now);
                     self.settle(now);
                 }
                 let after = self.keyring.state().clone();
@@ -256,12 +257,12 @@ impl NetworkDb {
     }
 
     /// Handles a change of the cluster-wide record that lists the active cluster keys.
-    pub(super) fn on_keys_fact(&mut self, kind: FactKind, state: &[u8], now: Instant) {
-        if kind != FactKind::KEYS {
+    pub(super) fn on_keys_record(&mut self, kind: RecordKind, state: &[u8], now: Instant) {
+        if kind != RecordKind::KEYS {
             return;
         }
         self.keyring.on_state(state, now);
-        self.with_claims(|claims, view| claims.on_keys(view, now));
+        self.with_proposals(|proposals, view| proposals.on_keys(view, now));
         if self.keyring.lacks_any() {
             // Request the missing key by sending this node's key ring to some peers. A peer that
             // has the key replies with its own ring.
@@ -288,7 +289,7 @@ impl NetworkDb {
         let (rotation, key) = self.keyring.sealing();
         let state = UseState { rotation, key }.encode();
         let own = self.config.node;
-        self.sync.put_decided(FactKind::KEY_USE, own.as_bytes(), &state, now);
+        self.sync.put_decided(RecordKind::KEY_USE, own.as_bytes(), &state, now);
     }
 
     /// At startup, activates the stored keys, and deletes those that are neither active nor needed
@@ -298,7 +299,7 @@ impl NetworkDb {
         if !self.keyring.is_unrotated() {
             self.outputs.push_back(Output::Keys(self.keyring.ring().clone()));
         }
-        let key_use = self.sync.fact(FactKind::KEY_USE, self.config.node.as_bytes());
+        let key_use = self.sync.record(RecordKind::KEY_USE, self.config.node.as_bytes());
         if key_use.is_none() && self.keyring.sealing().0 > 0 {
             self.publish_key_use(now);
         }

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use weft_api::NodeId;
 
 use crate::db::NetworkDb;
-use crate::facts::FactKind;
 use crate::membership::join::JoinMessage;
 use crate::output::Output;
+use crate::records::RecordKind;
 use crate::sync::{self, Carrier};
 use crate::wire::Message;
 
@@ -59,12 +59,12 @@ impl NetworkDb {
         if self.leave != Leave::None {
             return;
         }
-        self.claims.leave();
+        self.proposals.leave();
         // Store the cluster-wide record that this node has left, but send the
         // record only as the last step of leaving. A peer that receives the record drops this
         // node's pending proposals, and may need to request their outcome first.
-        if self.sync.keep_fact(FactKind::LEFT, self.config.node.as_bytes(), &LEFT).is_err() {
-            self.sync.overflow(sync::Bound::Facts);
+        if self.sync.keep_record(RecordKind::LEFT, self.config.node.as_bytes(), &LEFT).is_err() {
+            self.sync.overflow(sync::Bound::ClusterRecords);
         }
         let waiting: BTreeSet<NodeId> = self.membership.alive().map(|member| member.id).collect();
         let until = now + self.config.timing.leave_patience;
@@ -78,7 +78,7 @@ impl NetworkDb {
         // Two nodes that leave concurrently do not wait for each other.
         waiting.retain(|node| !self.membership.roster().is_gone(*node));
         if waiting.is_empty() || *until <= now {
-            self.sync.tell_fact(FactKind::LEFT, self.config.node.as_bytes(), now);
+            self.sync.tell_record(RecordKind::LEFT, self.config.node.as_bytes(), now);
             self.sync.flush(now);
             self.settle(now);
             self.membership.leave(now);
@@ -101,9 +101,9 @@ impl NetworkDb {
     pub(super) fn on_leaving(&mut self, from: NodeId, now: Instant) {
         // Request nothing from a peer that is removed or about to be removed, because its replies
         // would be ignored.
-        if !self.membership.roster().is_gone(from) && !self.claims.is_named(from) {
-            let asks = self.claims.inquire_of(from, now);
-            let lacks = !self.sync.facts_synced(from);
+        if !self.membership.roster().is_gone(from) && !self.proposals.is_named(from) {
+            let asks = self.proposals.inquire_of(from, now);
+            let lacks = !self.sync.records_synced(from);
             if lacks {
                 self.sync.check(from);
             }
@@ -114,8 +114,8 @@ impl NetworkDb {
         // Store the cluster-wide record that the peer has left, but do not send it to other nodes;
         // only the departing peer does that. A node that receives the record stops querying the
         // departing peer, and some nodes may still need data from it.
-        if self.sync.keep_fact(FactKind::LEFT, from.as_bytes(), &LEFT).is_err() {
-            return self.sync.overflow(sync::Bound::Facts);
+        if self.sync.keep_record(RecordKind::LEFT, from.as_bytes(), &LEFT).is_err() {
+            return self.sync.overflow(sync::Bound::ClusterRecords);
         }
         self.post(from, &Message::Join(JoinMessage::LeaveNoted), Carrier::Datagram, now);
     }

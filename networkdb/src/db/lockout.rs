@@ -8,9 +8,9 @@ use std::time::Instant;
 use weft_api::{NodeId, Space};
 
 use crate::db::{NetworkDb, fence, history};
-use crate::facts::FactKind;
 use crate::keys::{Key, Keyring, KeysMessage, RingState, UseState};
 use crate::output::{Outdated, Output};
+use crate::records::RecordKind;
 use crate::table::durable;
 use crate::wire::streams::Phase;
 
@@ -59,17 +59,16 @@ pub(super) fn end(db: &mut NetworkDb, now: Instant) {
 /// Returns `false` for a stored record of this crate that a peer can have supplied.
 pub fn is_own_record(node: NodeId, space: Space, key: &[u8]) -> bool {
     match space {
-        Space::Facts | Space::Keys => false,
+        Space::Records | Space::Keys => false,
         Space::Members => key == node.as_bytes(),
         Space::Logs => durable::owner(key) == Some(node),
-        Space::Claims => key == crate::claims::META_KEY,
+        Space::Proposals => key == crate::proposals::META_KEY,
         Space::Node => key != fence::STORE_KEY && !key.starts_with(history::PEER_PREFIX),
         Space::Controller | Space::Ipam => true,
     }
 }
 
 /// Reports, once, that a member has rejected all of this node's keys.
-#[doc(hidden)]
 pub fn report_rejected_keys(db: &mut NetworkDb, peer: NodeId) {
     if db.outdated.is_none() {
         db.outdated = Some(peer);
@@ -81,7 +80,7 @@ pub fn report_rejected_keys(db: &mut NetworkDb, peer: NodeId) {
 /// respond proves little, because they may be evicted or locked out too.
 fn outdated_side(db: &NetworkDb, peer: NodeId) -> Outdated {
     let oldest = db.keyring.state().keys().first().map_or(0, |(rotation, _)| *rotation);
-    let key_use = db.sync.fact(FactKind::KEY_USE, peer.as_bytes());
+    let key_use = db.sync.record(RecordKind::KEY_USE, peer.as_bytes());
     let confirmed = key_use.and_then(|bytes| UseState::decode(bytes).ok());
     let is_behind = confirmed.is_none_or(|key_use| key_use.rotation < oldest);
     // A peer that was restored from a backup can lack a key that it has confirmed.

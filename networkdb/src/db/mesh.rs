@@ -15,7 +15,6 @@ use crate::output::{RolledBackBy, StreamId};
 /// How long a starting node waits for the records of a peer in a mesh pair.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
-#[doc(hidden)]
 impl NetworkDb {
     /// Returns whether this node becomes ready without a peer's records, as if the peer had failed.
     /// Indirect probes can keep a peer alive that has no tunnel to this node.
@@ -23,7 +22,7 @@ impl NetworkDb {
         let own = self.config.advertise.ip();
         let has_records = || {
             let is_restored = !self.asked_to_join && !is_mesh_address(own);
-            is_restored || self.membership.alive().any(|it| self.sync.facts_synced(it.id))
+            is_restored || self.membership.alive().any(|it| self.sync.records_synced(it.id))
         };
         now >= self.syncing_since + SYNC_TIMEOUT
             && self.member(node).is_some_and(|peer| is_mesh_pair(own, peer.addr.ip()))

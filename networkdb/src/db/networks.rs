@@ -5,16 +5,15 @@ use std::time::Instant;
 
 use weft_api::{Definition, NetworkId};
 
-use crate::claims::{ClaimBody, ClaimId, Origin, encrypted_record};
 use crate::db::NetworkDb;
-use crate::{FactError, FactKind, RecordStore};
+use crate::proposals::{Origin, ProposalBody, ProposalId, encrypted_record};
+use crate::{RecordError, RecordKind, RecordStore};
 
 /// Returns whether the cluster-wide records forbid a new network with these settings.
 pub(super) type DefinitionRule = fn(&RecordStore, &Definition) -> bool;
 
 impl NetworkDb {
     /// Refuses the proposals of the networks that `rule` selects.
-    #[doc(hidden)]
     pub fn forbid_definitions(&mut self, rule: DefinitionRule) {
         self.definition_rule = rule;
     }
@@ -24,48 +23,35 @@ impl NetworkDb {
     /// because each of them makes the same change.
     ///
     /// # Errors
-    /// [`FactError`]: the definition exceeds a limit. Nothing changes.
-    #[doc(hidden)]
-    pub fn encrypt_network(&mut self, network: NetworkId, now: Instant) -> Result<(), FactError> {
+    /// [`RecordError`]: the definition exceeds a limit. Nothing changes.
+    pub fn encrypt_network(&mut self, network: NetworkId, now: Instant) -> Result<(), RecordError> {
         let plain = self.definition(network).filter(|it| it.driver == Definition::OVERLAY);
         let Some(record) = plain.map(encrypted_record) else { return Ok(()) };
-        self.keep_fact(FactKind::DEFINITION, network.as_bytes(), &record, now)
+        self.keep_record(RecordKind::DEFINITION, network.as_bytes(), &record, now)
     }
 
     /// Proposes a new network to all peers, and sets the definition's `stamp` (Lamport time).
     /// `origins` marks the subnets that the user specified. The result arrives as
-    /// [`Output::Claim`](crate::Output::Claim).
+    /// [`Output::Proposal`](crate::Output::Proposal).
     pub fn define(
         &mut self,
         definition: Definition,
         origins: Vec<Origin>,
         now: Instant,
-    ) -> ClaimId {
-        self.submit(ClaimBody::Define { definition, origins }, now)
+    ) -> ProposalId {
+        self.submit(ProposalBody::Define { definition, origins }, now)
     }
 
     /// Proposes to all peers that a network be deleted. The result arrives as
-    /// [`Output::Claim`](crate::Output::Claim).
-    pub fn undefine(&mut self, network: NetworkId, now: Instant) -> ClaimId {
-        self.submit(ClaimBody::Delete(network), now)
+    /// [`Output::Proposal`](crate::Output::Proposal).
+    pub fn undefine(&mut self, network: NetworkId, now: Instant) -> ProposalId {
+        self.submit(ProposalBody::Delete(network), now)
     }
 
-    pub(super) fn submit(&mut self, body: ClaimBody, now: Instant) -> ClaimId {
-        let id = self.with_claims(|claims, view| claims.submit(body, view, now));
+    pub(super) fn submit(&mut self, body: ProposalBody, now: Instant) -> ProposalId {
+        let id = self.with_proposals(|proposals, view| proposals.submit(body, view, now));
         self.settle(now);
         id
-    }
-
-    /// Records that this node has endpoints in a network, which prevents its deletion.
-    #[deprecated(note = "not needed: attaching to a network already prevents its deletion")]
-    pub fn hold_network(&mut self, network: NetworkId) {
-        self.in_use.insert(network);
-    }
-
-    /// Records that this node's last endpoint in a network was deleted.
-    #[deprecated(note = "not needed: attaching to a network already prevents its deletion")]
-    pub fn release_network(&mut self, network: NetworkId) {
-        self.in_use.remove(&network);
     }
 
     /// Returns the existing networks, sorted by id.
@@ -85,7 +71,7 @@ impl NetworkDb {
 
     /// Returns whether a network was deleted.
     pub fn is_deleted(&self, network: NetworkId) -> bool {
-        self.sync.facts.is_deleted(network)
+        self.sync.records.is_deleted(network)
     }
 
     /// Returns whether a network refuses new hosts, because the other side of a partition
@@ -102,6 +88,6 @@ impl NetworkDb {
 
     /// Returns whether a pending deletion blocks attachments and allocations in a network.
     pub fn is_barred(&self, network: NetworkId) -> bool {
-        self.claims.is_barred(network)
+        self.proposals.is_barred(network)
     }
 }

@@ -6,11 +6,9 @@ use std::time::Instant;
 use weft_api::mesh::is_mesh_address;
 use weft_api::{Definition, NetworkId, NodeId, Vni};
 
-use crate::claims::{self, Claims, Definitions, RotationStatus, Standing, View};
 use crate::db::leave::Leave;
 use crate::db::networks::DefinitionRule;
 use crate::db::{Joining, NetworkDb, Readiness};
-use crate::facts::FactKind;
 use crate::keys::{Fingerprint, Keyring};
 use crate::membership::dialer::Target;
 use crate::membership::join::JoinMessage;
@@ -18,6 +16,8 @@ use crate::membership::removed_nodes::Gone;
 use crate::membership::roster::Change;
 use crate::membership::{self, Membership};
 use crate::output::{Bound, MemberEvent, MemberState, Output, RolledBackBy};
+use crate::proposals::{self, Definitions, Proposals, RotationStatus, Standing, View};
+use crate::records::RecordKind;
 use crate::sync::{self, Carrier, MemberChange, Sync};
 use crate::wire::Message;
 
@@ -27,7 +27,6 @@ pub(super) struct PartsView<'a> {
     pub(super) membership: &'a Membership,
     pub(super) sync: &'a Sync,
     pub(super) definitions: &'a Definitions,
-    pub(super) in_use: &'a BTreeSet<NetworkId>,
     pub(super) keyring: &'a Keyring,
     pub(super) definition_rule: DefinitionRule,
 }
@@ -74,15 +73,15 @@ impl View for PartsView<'_> {
     }
 
     fn is_deleted(&self, network: NetworkId) -> bool {
-        self.sync.facts.is_deleted(network)
+        self.sync.records.is_deleted(network)
     }
 
     fn has_room(&self) -> bool {
-        self.sync.facts.counted() < self.sync.limits.facts
+        self.sync.records.counted() < self.sync.limits.cluster_records
     }
 
     fn forbids(&self, definition: &Definition) -> bool {
-        (self.definition_rule)(&self.sync.facts, definition)
+        (self.definition_rule)(&self.sync.records, definition)
     }
 
     fn was_deleted_with(&self, vni: Vni) -> bool {
@@ -91,10 +90,6 @@ impl View for PartsView<'_> {
 
     fn attached(&self, network: NetworkId) -> Vec<NodeId> {
         self.sync.attached(network)
-    }
-
-    fn has_endpoints_here(&self, network: NetworkId) -> bool {
-        self.in_use.contains(&network)
     }
 
     fn rotation_status(
@@ -134,10 +129,13 @@ pub(super) fn gone_change(gone: Gone) -> MemberChange {
 
 impl NetworkDb {
     /// Calls the proposal protocol with its view of the other components.
-    pub(super) fn with_claims<T>(&mut self, call: impl FnOnce(&mut Claims, &dyn View) -> T) -> T {
+    pub(super) fn with_proposals<T>(
+        &mut self,
+        call: impl FnOnce(&mut Proposals, &dyn View) -> T,
+    ) -> T {
         let definition_rule = self.definition_rule;
-        let Self { claims, membership, sync, definitions, in_use, keyring, .. } = self;
-        call(claims, &PartsView { membership, sync, definitions, in_use, keyring, definition_rule })
+        let Self { proposals, membership, sync, definitions, keyring, .. } = self;
+        call(proposals, &PartsView { membership, sync, definitions, keyring, definition_rule })
     }
 
     /// Routes outputs between the components until none are left.
@@ -147,8 +145,8 @@ impl NetworkDb {
                 self.route_membership(output, now);
             } else if let Some(output) = self.sync.poll_output() {
                 self.route_sync(output, now);
-            } else if let Some(output) = self.claims.poll_output() {
-                self.route_claims(output, now);
+            } else if let Some(output) = self.proposals.poll_output() {
+                self.route_proposals(output, now);
             } else if let Some(output) = self.keyring.poll_output() {
                 self.route_keys(output, now);
             } else {
@@ -223,7 +221,9 @@ impl NetworkDb {
             }
             Change::UnknownGone(_, gone) => {
                 let change = gone_change(gone);
-                return self.with_claims(|claims, view| claims.on_member(node, change, view, now));
+                return self.with_proposals(|proposals, view| {
+                    proposals.on_member(node, change, view, now)
+                });
             }
             Change::RecordDropped(_) => {
                 self.channels.remove(&node);
@@ -234,7 +234,7 @@ impl NetworkDb {
         };
         self.outputs.push_back(Output::Member(event));
         self.sync.on_member(node, change, now);
-        self.with_claims(|claims, view| claims.on_member(node, change, view, now));
+        self.with_proposals(|proposals, view| proposals.on_member(node, change, view, now));
     }
 
     fn route_sync(&mut self, output: sync::Output, now: Instant) {
@@ -247,16 +247,13 @@ impl NetworkDb {
             sync::Output::Watch { id, event } => {
                 self.outputs.push_back(Output::Watch { id, event });
             }
-            sync::Output::Fact { kind, subject, state } => {
-                self.on_fact(kind, subject, state, now);
+            sync::Output::Record { kind, subject, state } => {
+                self.on_record(kind, subject, state, now);
             }
             sync::Output::PullMember { node, from } => {
                 let message = Message::Join(JoinMessage::WhoIs(node));
                 self.post(from, &message, Carrier::Datagram, now);
             }
-            // Ignore this event, because `check_ready` calls `facts_synced` directly.
-            #[expect(deprecated, reason = "direct users of `Sync` may wait for this event")]
-            sync::Output::FactsSynced(_) => {}
             sync::Output::Alarm(alarm) => self.outputs.push_back(Output::Alarm(alarm)),
             sync::Output::Overflow(bound) => {
                 self.outputs.push_back(Output::Overflow(Bound::Sync(bound)));
@@ -265,14 +262,14 @@ impl NetworkDb {
         }
     }
 
-    fn on_fact(&mut self, kind: FactKind, subject: Vec<u8>, value: Vec<u8>, now: Instant) {
-        let network = match self.definitions.on_fact(kind, &subject, &value) {
-            claims::DefinitionsChange::Defined(id) => {
+    fn on_record(&mut self, kind: RecordKind, subject: Vec<u8>, value: Vec<u8>, now: Instant) {
+        let network = match self.definitions.on_record(kind, &subject, &value) {
+            proposals::DefinitionsChange::Defined(id) => {
                 let defined = self.definitions.get(id).cloned();
                 self.outputs.extend(defined.map(Output::Defined));
                 Some(id)
             }
-            claims::DefinitionsChange::Deleted(id) => {
+            proposals::DefinitionsChange::Deleted(id) => {
                 // Add the VNIs that this node knows to the network's deletion record, because the
                 // node that deleted the network may not have known all of them.
                 let whole = self.definitions.tombstone(id);
@@ -282,22 +279,22 @@ impl NetworkDb {
                 self.outputs.push_back(Output::Deleted(id));
                 Some(id)
             }
-            claims::DefinitionsChange::None => None,
+            proposals::DefinitionsChange::None => None,
         };
         if let Some(network) = network {
-            self.with_claims(|claims, view| claims.on_fact(network, view, now));
+            self.with_proposals(|proposals, view| proposals.on_record(network, view, now));
         }
-        self.on_gone_fact(kind, &subject, now);
-        self.on_keys_fact(kind, &value, now);
-        self.outputs.push_back(Output::Fact { kind, subject, value });
+        self.on_gone_record(kind, &subject, now);
+        self.on_keys_record(kind, &value, now);
+        self.outputs.push_back(Output::Record { kind, subject, value });
     }
 
     /// Handles a cluster-wide record that marks a node as departed (`Left`) or as removed with
     /// `weft forget` (`Forgotten`).
-    pub(super) fn on_gone_fact(&mut self, kind: FactKind, subject: &[u8], now: Instant) {
+    pub(super) fn on_gone_record(&mut self, kind: RecordKind, subject: &[u8], now: Instant) {
         let gone = match kind {
-            FactKind::LEFT => Gone::Left,
-            FactKind::FORGOTTEN => Gone::Forgotten,
+            RecordKind::LEFT => Gone::Left,
+            RecordKind::FORGOTTEN => Gone::Forgotten,
             _ => return,
         };
         let Ok(id) = <[u8; 16]>::try_from(subject) else { return };
@@ -314,27 +311,29 @@ impl NetworkDb {
         }
     }
 
-    fn route_claims(&mut self, output: claims::Output, now: Instant) {
+    fn route_proposals(&mut self, output: proposals::Output, now: Instant) {
         match output {
-            claims::Output::Persist(write) => self.writes.push_back(write),
-            claims::Output::Send { to, message } => {
+            proposals::Output::Persist(write) => self.writes.push_back(write),
+            proposals::Output::Send { to, message } => {
                 let carrier = self.send_key_ahead(to, &message, now);
-                self.post(to, &Message::Claims(message), carrier, now);
+                self.post(to, &Message::Proposals(message), carrier, now);
             }
-            claims::Output::KeepKey(key) => self.keyring.retain(key),
-            claims::Output::ReleaseKey(key) => self.keyring.release(key),
-            claims::Output::Cede { to, claim, answer } => self.cede(to, claim, answer, now),
-            claims::Output::PutFact { kind, subject, value } => {
+            proposals::Output::KeepKey(key) => self.keyring.retain(key),
+            proposals::Output::ReleaseKey(key) => self.keyring.release(key),
+            proposals::Output::Cede { to, proposal, answer } => {
+                self.cede(to, proposal, answer, now)
+            }
+            proposals::Output::PutRecord { kind, subject, value } => {
                 let value = match <[u8; 16]>::try_from(subject.as_slice()) {
-                    Ok(id) if kind == FactKind::DELETED => {
+                    Ok(id) if kind == RecordKind::DELETED => {
                         self.definitions.tombstone(NetworkId::from_bytes(id))
                     }
                     Ok(_) | Err(_) => value,
                 };
                 self.sync.put_decided(kind, &subject, &value, now);
             }
-            claims::Output::Decided { id, outcome, asked } => {
-                self.outputs.push_back(Output::Claim { id, outcome, asked });
+            proposals::Output::Decided { id, outcome, asked } => {
+                self.outputs.push_back(Output::Proposal { id, outcome, asked });
             }
         }
     }
@@ -357,7 +356,7 @@ impl NetworkDb {
             self.syncing_since = now;
             return;
         }
-        let is_synced = |node| self.sync.facts_synced(node) || self.claims.is_named(node);
+        let is_synced = |node| self.sync.records_synced(node) || self.proposals.is_named(node);
         let unsynced = self.membership.alive().map(|it| it.id).filter(|node| !is_synced(*node));
         let unheard = self.membership.roster().unheard();
         let is_done = unsynced.chain(unheard).all(|node| self.stops_awaiting(node, now));

@@ -297,8 +297,8 @@ impl NetworkDb {
         if joins {
             self.introduce(node, now);
         }
-        for message in self.claims.pending_for_joiner() {
-            self.post(node, &Message::Claims(message), Carrier::Stream, now);
+        for message in self.proposals.pending_for_joiner() {
+            self.post(node, &Message::Proposals(message), Carrier::Stream, now);
         }
     }
 

@@ -1,4 +1,4 @@
-//! The API for attachments, entries, watches and facts.
+//! The API for attachments, entries, watches and records.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -6,7 +6,7 @@ use std::time::Instant;
 use weft_api::{NetworkId, NodeId};
 
 use crate::db::NetworkDb;
-use crate::facts::{FactError, FactKind};
+use crate::records::{RecordError, RecordKind};
 use crate::sync::Sync;
 use crate::table::{Entry, TableError};
 use crate::watch::{WatchFilter, WatchId};
@@ -27,7 +27,7 @@ impl NetworkDb {
     pub fn attach(&mut self, network: NetworkId, now: Instant) -> Result<(), TableError> {
         // A restarted node repeats its attachments. A peer may have sent it a pending deletion that
         // it has already refused, which must not keep it from restoring its containers.
-        let is_barred = self.claims.is_barred(network) && !self.is_attached(network);
+        let is_barred = self.proposals.is_barred(network) && !self.is_attached(network);
         if self.is_deleted(network) || is_barred {
             return Err(TableError::Deleted(network));
         }
@@ -136,51 +136,49 @@ impl NetworkDb {
     /// nodes.
     ///
     /// # Errors
-    /// [`FactError`]: unknown kind, malformed bytes, or a limit is exceeded. Nothing changes.
-    pub fn put_fact(
+    /// [`RecordError`]: unknown kind, malformed bytes, or a limit is exceeded. Nothing changes.
+    pub fn put_record(
         &mut self,
-        kind: FactKind,
+        kind: RecordKind,
         subject: &[u8],
         delta: &[u8],
         now: Instant,
-    ) -> Result<(), FactError> {
-        self.with_sync(now, |sync| sync.put_fact(kind, subject, delta, now))
+    ) -> Result<(), RecordError> {
+        self.with_sync(now, |sync| sync.put_record(kind, subject, delta, now))
     }
 
-    /// Like [`Self::put_fact`], for a whole record that the peers learn without a push.
+    /// Like [`Self::put_record`], for a whole record that the peers learn without a push.
     ///
     /// # Errors
-    /// As [`Self::put_fact`].
-    #[doc(hidden)]
-    pub fn keep_fact(
+    /// As [`Self::put_record`].
+    pub fn keep_record(
         &mut self,
-        kind: FactKind,
+        kind: RecordKind,
         subject: &[u8],
         state: &[u8],
         now: Instant,
-    ) -> Result<(), FactError> {
-        self.with_sync(now, |sync| sync.keep_fact(kind, subject, state))
+    ) -> Result<(), RecordError> {
+        self.with_sync(now, |sync| sync.keep_record(kind, subject, state))
     }
 
     /// Returns the store of cluster-wide records, to read its size and its archive.
-    #[doc(hidden)]
-    pub const fn records(&self) -> &crate::RecordStore {
-        &self.sync.facts
+    pub const fn record_store(&self) -> &crate::RecordStore {
+        &self.sync.records
     }
 
-    /// Returns a fact's state.
-    pub fn fact(&self, kind: FactKind, subject: &[u8]) -> Option<&[u8]> {
-        self.sync.fact(kind, subject)
+    /// Returns a record's state.
+    pub fn record(&self, kind: RecordKind, subject: &[u8]) -> Option<&[u8]> {
+        self.sync.record(kind, subject)
     }
 
     /// Returns whether the cluster-wide records have been synchronised with a peer since it last
     /// came up.
-    pub fn facts_synced(&self, node: NodeId) -> bool {
-        self.sync.facts_synced(node)
+    pub fn records_synced(&self, node: NodeId) -> bool {
+        self.sync.records_synced(node)
     }
 
     /// Returns the key (subject) and value of all cluster-wide records of a kind, sorted by key.
-    pub fn facts(&self, kind: FactKind) -> impl Iterator<Item = (&[u8], &[u8])> + '_ {
-        self.sync.facts(kind)
+    pub fn records(&self, kind: RecordKind) -> impl Iterator<Item = (&[u8], &[u8])> + '_ {
+        self.sync.records(kind)
     }
 }

@@ -33,7 +33,7 @@ pub(crate) struct Keyring {
     /// The replicated list of active keys. A cluster that has never rotated its key replicates no
     /// list, and this then holds only the original key.
     state: RingState,
-    is_fact: bool,
+    is_record: bool,
     /// The active keys whose bytes are known.
     held: SortedMap<Fingerprint, NamedKey>,
     /// The keys of pending rotations.
@@ -80,7 +80,7 @@ impl Keyring {
     ) -> Result<Self, RestoreError> {
         let damaged = || RestoreError::Undecodable { what: "key" };
         let first = ring.primary().1.fingerprint();
-        let is_fact = state.is_some();
+        let is_record = state.is_some();
         let state = match state {
             Some(bytes) => RingState::decode(bytes).map_err(|_| damaged())?,
             None => RingState::founded(first),
@@ -88,7 +88,7 @@ impl Keyring {
         let mut keyring = Self {
             sealing: state.primary(),
             state,
-            is_fact,
+            is_record,
             held: SortedMap::new(),
             pending: SortedMap::new(),
             wanted: SortedSet::new(),
@@ -100,7 +100,7 @@ impl Keyring {
             min_interval,
             // Delay the first rotation after a restart, because messages that the previous process
             // encrypted with an older key may still be in flight.
-            replaceable_at: is_fact.then(|| now + min_interval),
+            replaceable_at: is_record.then(|| now + min_interval),
             outputs: VecDeque::new(),
         };
         for slot in &ring.slots {
@@ -128,7 +128,7 @@ impl Keyring {
 
     /// Returns whether the cluster has no completed or pending rotation.
     pub(crate) fn is_unrotated(&self) -> bool {
-        !self.is_fact && self.pending.is_empty()
+        !self.is_record && self.pending.is_empty()
     }
 
     /// Returns the rotation and key that this node encrypts with.
@@ -154,7 +154,7 @@ impl Keyring {
 
     /// Returns whether this node has an active key that is not in `keys`.
     pub(crate) fn has_more_than(&self, keys: &SortedSet<Fingerprint>) -> bool {
-        self.is_fact && self.held.keys().any(|key| !keys.contains(key))
+        self.is_record && self.held.keys().any(|key| !keys.contains(key))
     }
 
     /// Returns the earliest time for the next rotation, when no message encrypted with the previous
@@ -170,7 +170,7 @@ impl Keyring {
 
     /// Returns the `Ring` message for a peer.
     pub(crate) fn message(&self) -> KeysMessage {
-        let state = if self.is_fact { self.state.encode() } else { Vec::new() };
+        let state = if self.is_record { self.state.encode() } else { Vec::new() };
         let keys = self.held.values().chain(self.pending.values()).cloned().collect();
         KeysMessage::Ring { state, keys }
     }
@@ -243,7 +243,7 @@ impl Keyring {
     pub(crate) fn on_state(&mut self, bytes: &[u8], now: Instant) {
         let Ok(state) = RingState::decode(bytes) else { return };
         self.state = state;
-        self.is_fact = true;
+        self.is_record = true;
         self.spare = None;
         self.replaceable_at = Some(now + self.min_interval);
         self.refresh();
@@ -312,7 +312,7 @@ impl Keyring {
             None => KeyRing { slots: last.slots.iter().take(1).cloned().collect(), lent: None },
         };
         slots.for_each(|slot| ring.push(slot));
-        if !self.is_fact {
+        if !self.is_record {
             // The cluster has never rotated its key, so the key's id is still the one from the
             // configuration. That id may be a placeholder (join tokens omit the id), so keep its
             // `guessed` flag.

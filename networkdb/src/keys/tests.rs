@@ -3,7 +3,7 @@ use std::time::{Duration, Instant};
 use proptest::prelude::*;
 
 use super::*;
-use crate::facts::{Join, Joined};
+use crate::records::{Join, Joined};
 
 const ROTATION_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -28,7 +28,7 @@ fn outputs(keyring: &mut Keyring) -> Vec<Output> {
     std::iter::from_fn(|| keyring.poll_output()).collect()
 }
 
-fn fact(rotation: u64, n: u8, base: u8) -> Vec<u8> {
+fn record(rotation: u64, n: u8, base: u8) -> Vec<u8> {
     RingState::rotated((rotation, key(n).fingerprint()), key(base).fingerprint()).encode()
 }
 
@@ -57,7 +57,7 @@ fn a_pending_key_decrypts_but_does_not_encrypt() {
         if a.value.is_some() && b.value.is_some()),
         "{put:?}"
     );
-    keyring.on_state(&fact(1, 2, 1), now());
+    keyring.on_state(&record(1, 2, 1), now());
     keyring.release(key(2).fingerprint());
     assert_eq!(ids(keyring.ring()), [2, 1]);
     let (rotation, key) = (1, key(2).fingerprint());
@@ -84,7 +84,7 @@ fn the_third_rotation_retires_the_first_key() {
         keyring.receive(vec![named(n)]);
         keyring.retain(key(n).fingerprint());
         assert!(keyring.ring().iter().count() <= KeyRing::MAX);
-        keyring.on_state(&fact(u64::from(n) - 1, n, n - 1), now());
+        keyring.on_state(&record(u64::from(n) - 1, n, n - 1), now());
         keyring.release(key(n).fingerprint());
         assert_eq!(ids(keyring.ring()), [n, n - 1]);
     }
@@ -97,7 +97,7 @@ fn keys_survive_a_restart() {
     let mut keyring = keyring();
     keyring.receive(vec![named(2)]);
     keyring.retain(key(2).fingerprint());
-    keyring.on_state(&fact(1, 2, 1), now());
+    keyring.on_state(&record(1, 2, 1), now());
     keyring.release(key(2).fingerprint());
     keyring.receive(vec![named(3)]);
     keyring.retain(key(3).fingerprint());
@@ -115,7 +115,7 @@ fn keys_survive_a_restart() {
     // Restart once with an older key in the configuration, and once with the last primary key.
     for known in [1, 2] {
         let ring = KeyRing::new(known, key(known));
-        let state = fact(1, 2, 1);
+        let state = record(1, 2, 1);
         let mut again =
             Keyring::new(&ring, &lines, Some(&state), ROTATION_INTERVAL, now()).unwrap();
         assert_eq!(ids(again.ring()), [2, 1]);
@@ -138,7 +138,7 @@ fn a_token_key_matches_any_id_until_the_ring_arrives() {
     assert_eq!(ring.candidates(0x55).count(), 1);
     let mut joiner = Keyring::new(&ring, &[], None, ROTATION_INTERVAL, now()).unwrap();
     joiner.receive(vec![NamedKey { id: 0x55, key: key(9) }, named(8)]);
-    joiner.on_state(&fact(4, 9, 8), now());
+    joiner.on_state(&record(4, 9, 8), now());
     assert_eq!(ids(joiner.ring()), [0x55, 8]);
     assert_eq!(joiner.ring().candidates(1).count(), 0);
     let (rotation, key) = (4, key(9).fingerprint());

@@ -51,7 +51,7 @@ impl Sync {
 
     /// Sends a peer one hash of all shared state.
     pub(crate) fn check(&mut self, peer: NodeId) {
-        let synced = self.peers.get(peer).is_some_and(|peer| peer.facts_synced);
+        let synced = self.peers.get(peer).is_some_and(|peer| peer.records_synced);
         let wish = if synced { ReplyMode::Difference } else { ReplyMode::Word };
         let hash = self.shared_hash(peer);
         self.send(vec![peer], Message::Check { hash, wish }, Carrier::Datagram);
@@ -67,7 +67,7 @@ impl Sync {
             };
             let networks: Vec<_> = self.shared(from).iter().map(hash_of).collect();
             let carrier = self.carrier(networks.len() * 25);
-            let message = Message::Hashes { facts: self.facts.root(), networks };
+            let message = Message::Hashes { records: self.records.root(), networks };
             return self.send(vec![from], message, carrier);
         }
         self.take_same(from);
@@ -85,12 +85,12 @@ impl Sync {
     pub(crate) fn take_hashes(
         &mut self,
         from: NodeId,
-        facts: u64,
+        records: u64,
         networks: Vec<(NetworkId, u64)>,
         now: Instant,
     ) {
         self.round_soon(now);
-        self.compare_facts(from, facts, now);
+        self.compare_records(from, records, now);
         for (network, hash) in networks {
             let own = self.replicas.get(&network).map_or(0, |replica| replica.hash());
             if self.holds(network) && hash == own {
@@ -151,7 +151,7 @@ impl Sync {
             .shared(peer)
             .into_iter()
             .filter_map(|network| self.replicas.get(&network).map(|replica| replica.hash()));
-        hashes.fold(self.facts.root(), u64::wrapping_add)
+        hashes.fold(self.records.root(), u64::wrapping_add)
     }
 
     /// Selects a datagram or a stream for a message of about this size.

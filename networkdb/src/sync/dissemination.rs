@@ -12,7 +12,7 @@ use std::time::Instant;
 use weft_api::{NetworkId, NodeId};
 
 use super::Sync;
-use super::message::{Message, Relay, WireFact};
+use super::message::{Message, Relay, WireRecord};
 use super::output::Carrier;
 use super::push::cut;
 use crate::table::record::Record;
@@ -35,10 +35,10 @@ impl Sync {
 
     /// Queues a cluster-wide record for the nodes that follow this node in id order, up to node
     /// `until`.
-    pub(crate) fn pass_fact(&mut self, until: NodeId, fact: WireFact, now: Instant) {
-        if self.has_room(fact.wire_len(), now) {
+    pub(crate) fn pass_cluster_record(&mut self, until: NodeId, record: WireRecord, now: Instant) {
+        if self.has_room(record.wire_len(), now) {
             self.queue.call_at(now + self.timing.coalesce);
-            self.queue.fact_arcs.entry(until).or_default().push(fact);
+            self.queue.cluster_record_arcs.entry(until).or_default().push(record);
         }
     }
 
@@ -81,14 +81,14 @@ impl Sync {
         }
     }
 
-    pub(crate) fn push_facts_along(&mut self, ring: &[NodeId], facts: Vec<WireFact>) {
-        let bytes = facts.iter().map(WireFact::wire_len).sum();
+    pub(crate) fn push_records_along(&mut self, ring: &[NodeId], records: Vec<WireRecord>) {
+        let bytes = records.iter().map(WireRecord::wire_len).sum();
         let (carrier, piece) = self.select_carrier(bytes);
-        let batches = cut(facts, piece, carrier, WireFact::wire_len);
+        let batches = cut(records, piece, carrier, WireRecord::wire_len);
         for (first, until) in arcs(ring, self.limits.push_to_all) {
-            for (facts, carrier) in &batches {
+            for (records, carrier) in &batches {
                 let relay = Relay::Arc { until };
-                let message = Message::PushFacts { relay, facts: facts.clone() };
+                let message = Message::PushRecords { relay, records: records.clone() };
                 self.send(vec![first], message, *carrier);
             }
         }

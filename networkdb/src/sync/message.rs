@@ -1,11 +1,9 @@
-//! Messages that replicate tables and cluster-wide records (facts).
+//! Messages that replicate tables and cluster-wide records.
 
 use serde::{Deserialize, Serialize};
 use weft_api::{NetworkId, NodeId};
 
-#[cfg(not(weft_program_only))]
-pub use crate::compat::message::Wish;
-use crate::facts::FactKind;
+use crate::records::RecordKind;
 use crate::table::log::Extent;
 use crate::table::record::Record;
 
@@ -21,12 +19,12 @@ pub enum Message {
         /// The records, grouped by owner.
         logs: Vec<Pushed>,
     },
-    /// New facts.
-    PushFacts {
+    /// New records.
+    PushRecords {
         /// Whether the receiver relays the cluster-wide records that are new to it.
         relay: Relay,
         /// The cluster-wide records, or the parts of them that are new.
-        facts: Vec<WireFact>,
+        records: Vec<WireRecord>,
     },
     /// An anti-entropy check: one hash of the cluster-wide records and of all table logs that both
     /// nodes replicate. The receiver replies if its own hash differs, or if `wish` requests a
@@ -43,8 +41,8 @@ pub enum Message {
     /// The reply to a `Check` whose hash differed. It has separate hashes for the cluster-wide
     /// records and for each network, to locate the difference.
     Hashes {
-        /// Root hash of the facts.
-        facts: u64,
+        /// Root hash of the records.
+        records: u64,
         /// The hash of each network that both nodes replicate.
         networks: Vec<(NetworkId, u64)>,
     },
@@ -92,21 +90,21 @@ pub enum Message {
         rest: Rest,
     },
     /// The hash of each bucket of the sender's cluster-wide records.
-    FactBuckets {
+    RecordBuckets {
         /// One hash for each bucket.
         buckets: Vec<u64>,
     },
     /// The hash of each cluster-wide record in the hash buckets that differ between the two nodes.
-    FactDigest {
+    RecordDigest {
         /// The buckets, ascending.
         buckets: Vec<u8>,
         /// (hash of the key, hash of the state), ascending.
         items: Vec<(u64, u64)>,
     },
-    /// Cluster-wide records (facts) that the receiver lacks, or for which it has a different value.
-    Facts {
+    /// Cluster-wide records that the receiver lacks, or for which it has a different value.
+    Records {
         /// Whole states.
-        facts: Vec<WireFact>,
+        records: Vec<WireRecord>,
         /// Whether more cluster-wide records follow, or remain to be compared.
         rest: Rest,
         /// The key hashes of the cluster-wide records that the sender requests.
@@ -192,9 +190,9 @@ pub enum DeltaKind {
 
 /// A cluster-wide record, or a part of one, as it is sent to a peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WireFact {
-    /// The fact's kind.
-    pub kind: FactKind,
+pub struct WireRecord {
+    /// The record's kind.
+    pub kind: RecordKind,
     /// Its subject.
     pub subject: Vec<u8>,
     /// Its state.

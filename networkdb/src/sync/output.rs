@@ -3,7 +3,7 @@
 use weft_api::{Boot, NetworkId, NodeId, Write};
 
 use super::message::Message;
-use crate::facts::FactKind;
+use crate::records::RecordKind;
 use crate::table::TableEvent;
 use crate::watch::WatchId;
 
@@ -32,10 +32,10 @@ pub enum Output {
         /// The change.
         event: TableEvent,
     },
-    /// A cluster-wide record (fact) changed on this node.
-    Fact {
+    /// A cluster-wide record changed on this node.
+    Record {
         /// Its kind.
-        kind: FactKind,
+        kind: RecordKind,
         /// Its subject.
         subject: Vec<u8>,
         /// The whole state.
@@ -48,10 +48,6 @@ pub enum Output {
         /// The peer that sent the record.
         from: NodeId,
     },
-    /// The cluster-wide records were synchronised with this peer, for the first time since this
-    /// node or the peer last came up.
-    #[deprecated(note = "ask `Sync::facts_synced`")]
-    FactsSynced(NodeId),
     /// A problem that needs an operator's attention.
     Alarm(Alarm),
     /// A limit was reached, and the excess was dropped or refused. Anti-entropy or the caller must
@@ -100,7 +96,7 @@ pub enum Bound {
     /// The limit on the bytes of changes that wait to be sent to peers.
     PushQueue,
     /// The limit on the number of cluster-wide records, or on the size of one record.
-    Facts,
+    ClusterRecords,
     /// Open watches.
     Watches,
 }
@@ -176,7 +172,7 @@ pub enum RestoreError {
     /// A record of a log.
     #[error("log record {0} is malformed")]
     Log(String),
-    /// A fact.
-    #[error("fact {0} is malformed")]
-    Fact(String),
+    /// A cluster-wide record.
+    #[error("cluster-wide record {0} is malformed")]
+    Record(String),
 }

@@ -15,7 +15,7 @@ pub(crate) struct Peer {
     /// Whether the peer has been failed for so long that reads hide its entries.
     pub(crate) hidden: bool,
     /// Whether the cluster-wide records have been synchronised with the peer since it last came up.
-    pub(crate) facts_synced: bool,
+    pub(crate) records_synced: bool,
 }
 
 /// All members but this node.
@@ -57,7 +57,11 @@ impl Peers {
 
     /// Adds a peer unless it is already known.
     pub(crate) fn add(&mut self, node: NodeId) -> &mut Peer {
-        self.known.entry(node).or_insert(Peer { is_up: false, hidden: false, facts_synced: false })
+        self.known.entry(node).or_insert(Peer {
+            is_up: false,
+            hidden: false,
+            records_synced: false,
+        })
     }
 
     /// Removes a peer permanently. Returns false if it was already removed.
@@ -84,7 +88,7 @@ impl Peers {
     }
 
     pub(crate) fn unsynced(&self) -> Vec<NodeId> {
-        self.up().filter(|node| !self.known[node].facts_synced).collect()
+        self.up().filter(|node| !self.known[node].records_synced).collect()
     }
 
     /// When the next failed member is to be hidden.

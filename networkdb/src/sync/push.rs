@@ -5,7 +5,7 @@ use std::time::Instant;
 use weft_api::{NetworkId, NodeId};
 use weft_collections::SortedMap;
 
-use super::message::{Message, Pushed, Relay, ReplyMode, WireFact};
+use super::message::{Message, Pushed, Relay, ReplyMode, WireRecord};
 use super::output::{Bound, Carrier, Output};
 use super::{ATTACHMENTS, Sync};
 use crate::table::record::Record;
@@ -20,9 +20,9 @@ pub(crate) struct Queue {
     /// Table records to forward in a network with many nodes. They are keyed by the network, the
     /// node that wrote them, and the last node (in id order) that they must reach.
     pub(crate) record_arcs: SortedMap<(NetworkId, NodeId, NodeId), Vec<Record>>,
-    pub(crate) fact_arcs: SortedMap<NodeId, Vec<WireFact>>,
-    own_facts: Vec<WireFact>,
-    relayed_facts: Vec<WireFact>,
+    pub(crate) cluster_record_arcs: SortedMap<NodeId, Vec<WireRecord>>,
+    own_records: Vec<WireRecord>,
+    relayed_records: Vec<WireRecord>,
     bytes: usize,
     pub(crate) due: Option<Instant>,
     /// The end of the batching interval that follows the last send.
@@ -67,17 +67,17 @@ impl Sync {
         }
     }
 
-    pub(crate) fn push_own_fact(&mut self, fact: WireFact, now: Instant) {
-        if self.has_room(fact.wire_len(), now) {
+    pub(crate) fn push_own_record(&mut self, record: WireRecord, now: Instant) {
+        if self.has_room(record.wire_len(), now) {
             self.queue.call_at(now + self.timing.coalesce);
-            self.queue.own_facts.push(fact);
+            self.queue.own_records.push(record);
         }
     }
 
-    pub(crate) fn relay_fact(&mut self, fact: WireFact, now: Instant) {
-        if self.has_room(fact.wire_len(), now) {
+    pub(crate) fn relay_record(&mut self, record: WireRecord, now: Instant) {
+        if self.has_room(record.wire_len(), now) {
             self.queue.call_at(now + self.timing.coalesce);
-            self.queue.relayed_facts.push(fact);
+            self.queue.relayed_records.push(record);
         }
     }
 
@@ -100,15 +100,15 @@ impl Sync {
             let batches = self.batches(records);
             self.push_along(&ring, network, owner, &batches);
         }
-        for (until, facts) in queue.fact_arcs {
+        for (until, records) in queue.cluster_record_arcs {
             let ring = self.rest_of_arc(self.group(ATTACHMENTS, self.node), until);
-            self.push_facts_along(&ring, facts);
+            self.push_records_along(&ring, records);
         }
         for ((network, owner), records) in queue.records {
             self.flush_records(network, owner, records, now);
         }
-        self.flush_facts(queue.own_facts, Source::Own);
-        self.flush_facts(queue.relayed_facts, Source::Relayed);
+        self.flush_cluster_records(queue.own_records, Source::Own);
+        self.flush_cluster_records(queue.relayed_records, Source::Relayed);
         self.announce_to_late();
     }
 
@@ -180,9 +180,9 @@ impl Sync {
         }
     }
 
-    fn flush_facts(&mut self, facts: Vec<WireFact>, source: Source) {
+    fn flush_cluster_records(&mut self, records: Vec<WireRecord>, source: Source) {
         let group = self.group(ATTACHMENTS, self.node);
-        if facts.is_empty() || group.is_empty() {
+        if records.is_empty() || group.is_empty() {
             return;
         }
         let small = group.len() <= self.limits.push_to_all;
@@ -190,16 +190,16 @@ impl Sync {
             (Source::Own, true) => group,
             (Source::Own, false) => {
                 let ring = self.whole_ring(group);
-                return self.push_facts_along(&ring, facts);
+                return self.push_records_along(&ring, records);
             }
             (Source::Relayed, _) => self.peers.pick(group, RELAYS),
         };
-        let bytes = facts.iter().map(WireFact::wire_len).sum();
+        let bytes = records.iter().map(WireRecord::wire_len).sum();
         let (carrier, piece) = self.select_carrier(bytes);
         let streamed = carrier == Carrier::Stream && small;
         let relay = if streamed { Relay::Never } else { Relay::New };
-        for (facts, carrier) in cut(facts, piece, carrier, WireFact::wire_len) {
-            self.send(to.clone(), Message::PushFacts { relay, facts }, carrier);
+        for (records, carrier) in cut(records, piece, carrier, WireRecord::wire_len) {
+            self.send(to.clone(), Message::PushRecords { relay, records }, carrier);
         }
     }
 
@@ -266,7 +266,7 @@ pub(crate) fn cut<T>(
     batches
 }
 
-impl WireFact {
+impl WireRecord {
     pub(crate) fn wire_len(&self) -> usize {
         16 + self.subject.len() + self.state.len()
     }

@@ -173,7 +173,7 @@ impl Sync {
     /// If a returning peer still has this node's records of that network, that does not mean that
     /// this node's disk was rolled back.
     pub(crate) fn is_dropped(&self, network: NetworkId) -> bool {
-        !self.holds(network) && self.facts.is_deleted(network)
+        !self.holds(network) && self.records.is_deleted(network)
     }
 
     /// Detects a rollback of this node's disk: a peer reports sequence numbers of this node's log

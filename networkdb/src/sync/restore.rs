@@ -6,9 +6,9 @@ use weft_api::{NetworkId, NodeId, Space};
 use weft_collections::SortedMap;
 
 use super::Sync;
-use super::fact_exchange::member_gone;
 use super::output::{Output, RestoreError};
-use crate::facts::FactKind;
+use super::record_exchange::member_gone;
+use crate::records::RecordKind;
 use crate::table::Cause;
 use crate::table::durable::{Coverage, Line, read};
 use crate::table::log::Log;
@@ -26,9 +26,10 @@ impl Sync {
         let mut logs = Restored::new();
         for (space, key, value) in lines {
             match space {
-                Space::Facts => {
-                    self.facts.restore(key, value).ok_or_else(|| RestoreError::Fact(hex(key)))?
-                }
+                Space::Records => self
+                    .records
+                    .restore(key, value)
+                    .ok_or_else(|| RestoreError::Record(hex(key)))?,
                 Space::Logs => match read(key, value) {
                     Some(Line::Record(network, owner, record)) => {
                         logs.entry((network, owner)).or_default().1.push(record);
@@ -41,15 +42,15 @@ impl Sync {
                 Space::Node
                 | Space::Controller
                 | Space::Members
-                | Space::Claims
+                | Space::Proposals
                 | Space::Ipam
                 | Space::Keys => {}
             }
         }
-        let left_over = self.facts.drop_left_over(&self.limits);
+        let left_over = self.records.drop_left_over(&self.limits);
         self.outputs.extend(left_over.into_iter().map(Output::Persist));
-        for kind in [FactKind::LEFT, FactKind::FORGOTTEN] {
-            let gone = self.facts.of_kind(kind).filter_map(|(key, _)| member_gone(kind, key));
+        for kind in [RecordKind::LEFT, RecordKind::FORGOTTEN] {
+            let gone = self.records.of_kind(kind).filter_map(|(key, _)| member_gone(kind, key));
             for node in gone.filter(|node| *node != self.node) {
                 self.peers.remove(node);
             }

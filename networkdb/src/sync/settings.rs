@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use weft_api::NodeId;
 
-use crate::facts::{FactKind, Join};
+use crate::records::{Join, RecordKind};
 
 /// The configuration of a [`super::Sync`].
 pub struct SyncConfig {
@@ -19,7 +19,7 @@ pub struct SyncConfig {
     /// Intervals and timeouts.
     pub timing: Timing,
     /// The merge function for each kind of cluster-wide record. Records of other kinds are refused.
-    pub joins: BTreeMap<FactKind, Box<dyn Join>>,
+    pub joins: BTreeMap<RecordKind, Box<dyn Join>>,
 }
 
 impl fmt::Debug for SyncConfig {
@@ -66,11 +66,11 @@ pub struct Limits {
     pub answer_bytes: usize,
     /// Maximum number of stored cluster-wide records. Keys, deletions and the removals of nodes are
     /// stored even above it. Default 49,152.
-    pub facts: usize,
+    pub cluster_records: usize,
     /// Maximum size of a cluster-wide record's key, in bytes. Default 256.
     pub subject_bytes: usize,
     /// Maximum size of a cluster-wide record's value, in bytes. Default 512 KiB.
-    pub fact_bytes: usize,
+    pub cluster_record_bytes: usize,
     /// Open watches. Further watches receive no events. Default 1,024.
     pub watches: usize,
     /// Maximum number of attached peers that an owner pushes to directly. Default 32.
@@ -94,9 +94,9 @@ impl Default for Limits {
             stream_bytes: 256 << 10,
             burst_bytes: 16 << 10,
             answer_bytes: 2 << 20,
-            facts: 49_152,
+            cluster_records: 49_152,
             subject_bytes: 256,
-            fact_bytes: 512 << 10,
+            cluster_record_bytes: 512 << 10,
             watches: 1_024,
             push_to_all: 32,
         }

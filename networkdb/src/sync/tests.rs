@@ -3,9 +3,9 @@
 mod cluster;
 mod deleted;
 mod entries;
-mod facts;
 mod faults;
 mod owners;
 mod properties;
+mod records;
 mod removed_nodes;
 mod spread;

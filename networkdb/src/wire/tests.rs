@@ -7,12 +7,12 @@ use proptest::prelude::*;
 use weft_api::{Boot, ClusterId, Definition, NetworkId, NodeId, Stamp, Subnet, Vni};
 
 use super::*;
-use crate::FactKind;
-use crate::claims::{ClaimBody, ClaimId, Origin, Reach};
+use crate::RecordKind;
 use crate::keys::{Fingerprint, Key, NamedKey, RingState};
 use crate::membership::identity::{Identity, Record, Standing};
 use crate::output::JoinRefusal;
-use crate::sync::message::{Delta, DeltaKind, Pushed, Relay, ReplyMode, Rest, WireFact};
+use crate::proposals::{Origin, ProposalBody, ProposalId, Reach};
+use crate::sync::message::{Delta, DeltaKind, Pushed, Relay, ReplyMode, Rest, WireRecord};
 use crate::table::log::Extent;
 use crate::table::record::{EntryKey, Record as TableRecord};
 
@@ -68,8 +68,8 @@ fn table_records() -> Vec<TableRecord> {
     ]
 }
 
-fn fact() -> WireFact {
-    WireFact { kind: FactKind::LEFT, subject: vec![0x11; 16], state: vec![1] }
+fn record() -> WireRecord {
+    WireRecord { kind: RecordKind::LEFT, subject: vec![0x11; 16], state: vec![1] }
 }
 
 fn sync_messages() -> Vec<sync::Message> {
@@ -92,10 +92,10 @@ fn sync_messages() -> Vec<sync::Message> {
             relay: Relay::New,
             logs: vec![Pushed { owner: NODE, records: table_records() }],
         },
-        Message::PushFacts { relay: Relay::Never, facts: vec![fact()] },
+        Message::PushRecords { relay: Relay::Never, records: vec![record()] },
         Message::Check { hash: u64::MAX, wish: ReplyMode::Difference },
         Message::Same,
-        Message::Hashes { facts: 1, networks: vec![(NET, 2)] },
+        Message::Hashes { records: 1, networks: vec![(NET, 2)] },
         Message::Heads { network, extents: vec![(NODE, extent.clone())] },
         Message::Announce { network, heads: heads.clone(), wish: ReplyMode::Word },
         Message::Held { network, heads },
@@ -105,9 +105,9 @@ fn sync_messages() -> Vec<sync::Message> {
             deltas: vec![delta(DeltaKind::Since), delta(DeltaKind::Map)],
             rest: Rest::More,
         },
-        Message::FactBuckets { buckets: vec![1, 2, 3] },
-        Message::FactDigest { buckets: vec![1, 255], items: vec![(1, 2)] },
-        Message::Facts { facts: vec![fact()], rest: Rest::Nothing, pull: vec![9] },
+        Message::RecordBuckets { buckets: vec![1, 2, 3] },
+        Message::RecordDigest { buckets: vec![1, 255], items: vec![(1, 2)] },
+        Message::Records { records: vec![record()], rest: Rest::Nothing, pull: vec![9] },
     ]
 }
 
@@ -131,62 +131,62 @@ fn definition() -> Definition {
     }
 }
 
-fn claims_messages() -> Vec<claims::Message> {
-    use claims::{Message, Refusal, Subject, Verdict};
-    let claim = ClaimId { node: NODE, number: 3 };
-    let define = ClaimBody::Define { definition: definition(), origins: vec![Origin::Asked] };
+fn proposals_messages() -> Vec<proposals::Message> {
+    use proposals::{Message, Refusal, Subject, Verdict};
+    let proposal = ProposalId { node: NODE, number: 3 };
+    let define = ProposalBody::Define { definition: definition(), origins: vec![Origin::Asked] };
     let subject = Subject::Definition(NET);
     let mut all = vec![
-        Message::Propose { claim, round: 1, body: define.clone() },
-        Message::Propose { claim, round: 2, body: ClaimBody::Delete(NET) },
-        Message::Accepted { claim, round: 1, subject, members: vec![NODE, OTHER] },
-        Message::Inquire { claim, subject: Subject::Delete(NET) },
-        Message::Settled { claim, verdict: Verdict::InForce },
-        Message::Settled { claim, verdict: Verdict::Withdrawn },
-        Message::Pending { claims: vec![(claim, define.clone())] },
+        Message::Propose { proposal, round: 1, body: define.clone() },
+        Message::Propose { proposal, round: 2, body: ProposalBody::Delete(NET) },
+        Message::Accepted { proposal, round: 1, subject, members: vec![NODE, OTHER] },
+        Message::Inquire { proposal, subject: Subject::Delete(NET) },
+        Message::Settled { proposal, verdict: Verdict::InForce },
+        Message::Settled { proposal, verdict: Verdict::Withdrawn },
+        Message::Pending { proposals: vec![(proposal, define.clone())] },
     ];
     let refusals = [
         Refusal::InForce(definition()),
-        Refusal::Pending { claim, body: define },
+        Refusal::Pending { proposal, body: define },
         Refusal::Deleted,
         Refusal::InUse(vec![OTHER]),
         Refusal::Full,
         Refusal::Invalid,
     ];
-    all.extend(refusals.map(|refusal| Message::Refused { claim, refusal }));
-    all.extend(forget_messages(claim));
+    all.extend(refusals.map(|refusal| Message::Refused { proposal, refusal }));
+    all.extend(forget_messages(proposal));
     all
 }
 
 /// The key rotation messages, whose position in the fixture must not change.
 fn rotation_messages() -> Vec<Message> {
-    use claims::{Refusal, Subject};
-    let claim = ClaimId { node: NODE, number: 3 };
+    use proposals::{Refusal, Subject};
+    let proposal = ProposalId { node: NODE, number: 3 };
     let (key, base) = (Fingerprint::from_bytes([0x55; 8]), Fingerprint::from_bytes([0x66; 8]));
-    let body = ClaimBody::Rotate { key, rotation: 300, base, reach: Reach::Everyone };
+    let body = ProposalBody::Rotate { key, rotation: 300, base, reach: Reach::Everyone };
     let named = NamedKey { id: 0x77, key: Key::from_bytes([0x88; 32]) };
     let state = RingState::rotated((300, key), base).encode();
     vec![
-        Message::Claims(claims::Message::Propose { claim, round: 1, body }),
-        Message::Claims(claims::Message::Inquire { claim, subject: Subject::Rotate(key) }),
-        Message::Claims(claims::Message::Refused { claim, refusal: Refusal::Rotated }),
+        Message::Proposals(proposals::Message::Propose { proposal, round: 1, body }),
+        Message::Proposals(proposals::Message::Inquire { proposal, subject: Subject::Rotate(key) }),
+        Message::Proposals(proposals::Message::Refused { proposal, refusal: Refusal::Rotated }),
         Message::Join(JoinMessage::Refused(JoinRefusal::WrongKey)),
         Message::Keys(KeysMessage::Ring { state, keys: vec![named.clone()] }),
         Message::Keys(KeysMessage::Next(named)),
     ]
 }
 
-fn forget_messages(claim: ClaimId) -> Vec<claims::Message> {
-    use claims::{Message, Refusal, Subject};
-    let forget = |reach| ClaimBody::Forget { victims: vec![NODE, OTHER], reach };
+fn forget_messages(proposal: ProposalId) -> Vec<proposals::Message> {
+    use proposals::{Message, Refusal, Subject};
+    let forget = |reach| ProposalBody::Forget { victims: vec![NODE, OTHER], reach };
     let subject = Subject::Forget(vec![NODE, OTHER]);
     vec![
-        Message::Propose { claim, round: 1, body: forget(Reach::Everyone) },
-        Message::Propose { claim, round: 1, body: forget(Reach::Present) },
-        Message::Accepted { claim, round: 1, subject, members: vec![OTHER] },
-        Message::Refused { claim, refusal: Refusal::Answers(vec![NODE]) },
-        Message::Refused { claim, refusal: Refusal::Gone },
-        Message::Ceded { claim, answer: u64::MAX, part: 0, parts: 2, facts: vec![fact()] },
+        Message::Propose { proposal, round: 1, body: forget(Reach::Everyone) },
+        Message::Propose { proposal, round: 1, body: forget(Reach::Present) },
+        Message::Accepted { proposal, round: 1, subject, members: vec![OTHER] },
+        Message::Refused { proposal, refusal: Refusal::Answers(vec![NODE]) },
+        Message::Refused { proposal, refusal: Refusal::Gone },
+        Message::Ceded { proposal, answer: u64::MAX, part: 0, parts: 2, records: vec![record()] },
     ]
 }
 
@@ -195,11 +195,11 @@ fn samples() -> Vec<Message> {
     let mut all = vec![Message::Membership(vec![1, 2, 3])];
     all.extend(join_messages().into_iter().map(Message::Join));
     all.extend(sync_messages().into_iter().map(Message::Sync));
-    all.extend(claims_messages().into_iter().map(Message::Claims));
+    all.extend(proposals_messages().into_iter().map(Message::Proposals));
     all.push(Message::App { channel: 1, bytes: vec![4, 5, 6] });
     all.extend(rotation_messages());
     let relay = Relay::Arc { until: OTHER };
-    let arc = sync::Message::PushFacts { relay, facts: vec![fact()] };
+    let arc = sync::Message::PushRecords { relay, records: vec![record()] };
     all.push(Message::Sync(arc));
     all.push(Message::Join(JoinMessage::Silent(vec![identity("10.0.0.3:7950")])));
     let by = identity("10.0.0.4:7950");

@@ -11,7 +11,7 @@ use weft_api::access::Publication;
 use weft_api::{EndpointId, NetworkId};
 use weft_collections::SortedMap;
 use weft_names::Project;
-use weft_networkdb::{FactError, TableError};
+use weft_networkdb::{RecordError, TableError};
 
 use super::entries::set_entry;
 use super::requesters::Origin;
@@ -172,7 +172,7 @@ pub fn set_settings(
     (network, name): (NetworkId, &str),
     new: Option<Settings>,
     now: Instant,
-) -> Result<(), FactError> {
+) -> Result<(), RecordError> {
     if settings(node, network, name) == new {
         return Ok(());
     }

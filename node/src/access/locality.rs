@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use weft_api::NetworkId;
 use weft_collections::SortedMap;
-use weft_networkdb::{Change, FactError, NetworkDb, TableEvent};
+use weft_networkdb::{Change, NetworkDb, RecordError, TableEvent};
 
 use super::{declarations, read, records, write_limited};
 use crate::catalog::Container;
@@ -56,7 +56,7 @@ pub fn set(
     (network, service): (NetworkId, &str),
     prefers_local: Option<bool>,
     now: Instant,
-) -> Result<(), FactError> {
+) -> Result<(), RecordError> {
     let key = (network, TAG, service.as_bytes());
     if read::<bool>(node, key) == prefers_local {
         return Ok(());

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use weft_api::access::{PortMapping, PortRange};
 use weft_api::control::ControlError;
 use weft_api::{EndpointId, NetworkId};
-use weft_networkdb::FactError;
+use weft_networkdb::RecordError;
 
 use super::declarations::{self, Declarer};
 use super::requesters::Origin;
@@ -82,7 +82,7 @@ impl Deployment {
         node: &mut Node,
         error: ControlError,
         now: Instant,
-    ) -> Result<(), FactError> {
+    ) -> Result<(), RecordError> {
         let declarers = declarations::of_network(node, self.network);
         let past = records::<Refusal>(node, REFUSAL).filter_map(|(network, key, _)| {
             let service = service_of(std::str::from_utf8(key).ok()?);
@@ -126,7 +126,11 @@ pub fn remaining(node: &Node) -> Vec<PortMapping> {
 ///
 /// # Errors
 /// The replicated database refused a record.
-pub fn close(node: &mut Node, busy: &BTreeSet<PortMapping>, now: Instant) -> Result<(), FactError> {
+pub fn close(
+    node: &mut Node,
+    busy: &BTreeSet<PortMapping>,
+    now: Instant,
+) -> Result<(), RecordError> {
     for (key, record) in published(node).iter().filter(|(_, it)| it.labels_of.is_some()) {
         let before = closed(node, key, record);
         let mut ports = record.publication.ports.clone();

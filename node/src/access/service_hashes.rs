@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use weft_api::NetworkId;
-use weft_networkdb::FactError;
+use weft_networkdb::RecordError;
 use weft_policy::{LabelHashes, Labels};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -33,7 +33,7 @@ pub(super) fn split_off(
     key: &[u8],
     services: &mut [SwarmService],
     now: Instant,
-) -> Result<(), FactError> {
+) -> Result<(), RecordError> {
     let mut record = Record::new();
     for service in services {
         let Some((digests, hashes)) = service.label_digests.take().map(Labels::without_hashes)

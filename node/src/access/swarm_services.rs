@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use weft_api::NetworkId;
 use weft_collections::{SharedSort, SortedMap};
 use weft_names::{TASKS, service_of_task};
-use weft_networkdb::FactError;
+use weft_networkdb::RecordError;
 use weft_policy::{Binding, Labels};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -107,7 +107,7 @@ pub fn replace(
     network: NetworkId,
     mut services: Vec<SwarmService>,
     now: Instant,
-) -> Result<(), FactError> {
+) -> Result<(), RecordError> {
     services.shared_sort_by(|one, other| one.name.cmp(&other.name));
     let mut wanted = SortedMap::<u8, Vec<SwarmService>>::new();
     for service in services {

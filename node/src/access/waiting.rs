@@ -10,7 +10,7 @@ use std::time::Instant;
 use serde::{Deserialize, Serialize};
 use weft_api::{Definition, NetworkId, NodeId};
 use weft_collections::SortedSet;
-use weft_networkdb::FactError;
+use weft_networkdb::RecordError;
 
 use super::{BY_NAME, EXPOSURE, Exposure, exposures, is_docker_id, read, records, write};
 use crate::Node;
@@ -89,7 +89,11 @@ pub(super) fn is_removed(node: &Node, network: NetworkId) -> bool {
 }
 
 /// Makes the exposures of a network that the Swarm has removed wait, also those of failed hosts.
-pub(super) fn suspend(node: &mut Node, network: NetworkId, now: Instant) -> Result<(), FactError> {
+pub(super) fn suspend(
+    node: &mut Node,
+    network: NetworkId,
+    now: Instant,
+) -> Result<(), RecordError> {
     if is_removed(node, network) {
         return Ok(());
     }
@@ -127,7 +131,7 @@ pub fn remove(
     network: &str,
     selects: impl Fn(NodeId) -> bool,
     now: Instant,
-) -> Result<bool, FactError> {
+) -> Result<bool, RecordError> {
     let mut waiting = list(node);
     waiting.retain(|(name, host, _)| name == network && selects(*host));
     for (_, host, _) in &waiting {
@@ -141,7 +145,7 @@ pub fn remove(
 ///
 /// # Errors
 /// The replicated database refused a record.
-pub fn unexpose(node: &mut Node, name: &str, now: Instant) -> Result<bool, FactError> {
+pub fn unexpose(node: &mut Node, name: &str, now: Instant) -> Result<bool, RecordError> {
     let own = node.id();
     let is_declared = declaration(node, own, name).is_some();
     if is_declared {
@@ -172,7 +176,7 @@ pub fn reconcile(
     node: &mut Node,
     local_address: Option<IpAddr>,
     now: Instant,
-) -> Result<bool, FactError> {
+) -> Result<bool, RecordError> {
     let own = node.id();
     let declared = declarations(node).filter(|(host, ..)| *host == own).map(|it| it.1.to_owned());
     let exposed = records::<Exposure>(node, EXPOSURE).filter(|(_, key, _)| *key == own.as_bytes());

@@ -1,7 +1,7 @@
 use std::time::{Duration, Instant};
 
 use weft_api::{Boot, ClusterId, NodeId};
-use weft_networkdb::{FactKind, Key, KeyRing, MemberState};
+use weft_networkdb::{Key, KeyRing, MemberState, RecordKind};
 
 use super::*;
 use crate::voting::EngineStatus;
@@ -37,7 +37,8 @@ fn capabilities(record: Option<&[u8]>, boot: Boot) -> Vec<Capability> {
     };
     if let Some(record) = record {
         let subject = peer.id.as_bytes();
-        node.with_db(now, |db| db.put_fact(FactKind::TUNNEL_END, subject, record, now)).unwrap();
+        node.with_db(now, |db| db.put_record(RecordKind::TUNNEL_END, subject, record, now))
+            .unwrap();
     }
     Capability::ALL.into_iter().filter(|one| supports(&node, &peer, *one)).collect()
 }
@@ -53,7 +54,7 @@ fn record_of_0_5() -> Vec<u8> {
 fn published_record() -> Vec<u8> {
     let (mut node, now) = start(2);
     tunnel_ends::publish(&mut node, 4789, ([7; 32], 51820), now).unwrap();
-    node.db().fact(FactKind::TUNNEL_END, node.id().as_bytes()).unwrap().to_vec()
+    node.db().record(RecordKind::TUNNEL_END, node.id().as_bytes()).unwrap().to_vec()
 }
 
 #[test]

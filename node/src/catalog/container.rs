@@ -129,7 +129,6 @@ impl Container {
     }
 
     /// Whether the container has a DNS name, ignoring case.
-    #[doc(hidden)]
     pub fn has_name(&self, name: &str) -> bool {
         self.names.iter().any(|own| own.eq_ignore_ascii_case(name))
     }

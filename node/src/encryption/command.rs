@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use weft_api::{Boot, Definition, NodeId};
 use weft_collections::{SortedMap, SortedSet};
-use weft_networkdb::{FactError, FactKind, Member, MemberState};
+use weft_networkdb::{Member, MemberState, RecordError, RecordKind};
 
 use super::member::is_unencrypted_in;
 use super::messages::{Message, Obstacle, Report, Request, Scope, Step, hash_of_members};
@@ -45,7 +45,7 @@ pub enum StartError {
     Busy,
     /// The cluster has reached its limit of records.
     #[error(transparent)]
-    Record(#[from] FactError),
+    Record(#[from] RecordError),
 }
 
 /// The sorted names of the networks that were unencrypted before the command, or its failure.
@@ -65,7 +65,7 @@ pub enum Failure {
     /// batches are encrypted.
     TimeLimit,
     /// A cluster-wide record was refused.
-    Record(FactError),
+    Record(RecordError),
 }
 
 #[derive(Debug)]
@@ -248,7 +248,7 @@ impl Command {
     }
 
     /// Writes the records that cannot be removed, for the scope and for the next batch of networks.
-    fn commit(&mut self, node: &mut Node, now: Instant) -> Result<(), FactError> {
+    fn commit(&mut self, node: &mut Node, now: Instant) -> Result<(), RecordError> {
         let scope = self.request.scope.clone();
         let encrypted = node.db.definitions().filter(|it| it.is_encrypted());
         let encrypted = encrypted.map(|it| it.name.clone()).filter(|it| scope.includes(it));
@@ -258,7 +258,7 @@ impl Command {
         records::set_unfinished(node, &scope, true, now)?;
         for key in &keys {
             let (subject, state) = records::requirement(key);
-            node.db.put_fact(FactKind::ACCESS, &subject, &state, now)?;
+            node.db.put_record(RecordKind::ACCESS, &subject, &state, now)?;
         }
         self.checked.retain(|name| !batch.contains(name));
         self.encrypted.extend(batch);
@@ -269,7 +269,7 @@ impl Command {
         Ok(())
     }
 
-    fn send_requests(&mut self, node: &mut Node, now: Instant) -> Result<(), FactError> {
+    fn send_requests(&mut self, node: &mut Node, now: Instant) -> Result<(), RecordError> {
         self.repeat_at = now + REPEAT_INTERVAL;
         if self.request.step != Step::Check {
             // Another command of the same scope removes the record when it ends.

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use weft_api::{Definition, NetworkId, NodeId};
 use weft_collections::{SortedMap, SortedSet};
-use weft_networkdb::FactKind;
+use weft_networkdb::RecordKind;
 use weft_planner::EncryptionPlan;
 
 use super::messages::{Message, Obstacle, Report, Request, Scope, Step, hash_of_members};
@@ -59,7 +59,7 @@ pub struct Inspection {
 pub(super) fn handle_request(node: &mut Node, from: NodeId, request: Request, now: Instant) {
     for key in &request.committed {
         let (subject, state) = records::requirement(key);
-        if let Err(error) = node.db.keep_fact(FactKind::ACCESS, &subject, &state, now) {
+        if let Err(error) = node.db.keep_record(RecordKind::ACCESS, &subject, &state, now) {
             let alarm = format!("cannot store the encryption of a network: {error}");
             node.outputs.push_back(Effect::Alarm(alarm));
         }

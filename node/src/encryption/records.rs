@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use weft_api::Definition;
-use weft_networkdb::{FactError, FactKind, RecordStore};
+use weft_networkdb::{RecordError, RecordKind, RecordStore};
 
 use super::Scope;
 use crate::Node;
@@ -17,7 +17,7 @@ const UNFINISHED: u8 = b'U';
 
 fn has(records: &RecordStore, tag: u8, key: &str) -> bool {
     let subject = [BY_NAME.as_bytes(), &[tag][..], key.as_bytes()].concat();
-    records.has_value(FactKind::ACCESS, &subject)
+    records.has_value(RecordKind::ACCESS, &subject)
 }
 
 pub(super) fn is_subject(subject: &[u8]) -> bool {
@@ -26,7 +26,7 @@ pub(super) fn is_subject(subject: &[u8]) -> bool {
 
 /// Returns whether every overlay network with this name is encrypted, whatever its options say.
 pub fn is_required(node: &Node, name: &str) -> bool {
-    !name.is_empty() && has(node.db.records(), REQUIRED, name)
+    !name.is_empty() && has(node.db.record_store(), REQUIRED, name)
 }
 
 /// Lists the names for which [`is_required`] holds.
@@ -37,7 +37,7 @@ pub fn required_names(node: &Node) -> impl Iterator<Item = &str> {
 
 /// Returns whether `weft network encrypt --all` has made encryption the cluster's default.
 pub fn is_default(node: &Node) -> bool {
-    has_default(node.db.records())
+    has_default(node.db.record_store())
 }
 
 pub(crate) fn has_default(records: &RecordStore) -> bool {
@@ -51,7 +51,7 @@ pub(super) fn is_violated_by(records: &RecordStore, network: &Definition) -> boo
 
 /// Returns whether a command of this scope has passed the point of no return.
 pub(super) fn is_committed(node: &Node, scope: &Scope) -> bool {
-    has(node.db.records(), REQUIRED, scope.key())
+    has(node.db.record_store(), REQUIRED, scope.key())
 }
 
 /// Returns the subject and the state of a [`REQUIRED`] record, which are equal on all nodes.
@@ -66,7 +66,7 @@ pub fn unfinished(node: &Node) -> Vec<Scope> {
 }
 
 pub(super) fn is_unfinished(node: &Node, scope: &Scope) -> bool {
-    has(node.db.records(), UNFINISHED, scope.key())
+    has(node.db.record_store(), UNFINISHED, scope.key())
 }
 
 pub(super) fn set_unfinished(
@@ -74,7 +74,7 @@ pub(super) fn set_unfinished(
     scope: &Scope,
     value: bool,
     now: Instant,
-) -> Result<(), FactError> {
+) -> Result<(), RecordError> {
     if is_unfinished(node, scope) == value {
         return Ok(());
     }
@@ -82,5 +82,5 @@ pub(super) fn set_unfinished(
     let Some((subject, state)) = access::next_version(node, key, value.then_some(true)) else {
         return Ok(());
     };
-    node.db.put_fact(FactKind::ACCESS, &subject, &state, now)
+    node.db.put_record(RecordKind::ACCESS, &subject, &state, now)
 }

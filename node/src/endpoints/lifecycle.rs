@@ -9,7 +9,7 @@ use serde_json::Value;
 use weft_api::control::{ControlError, SandboxId};
 use weft_api::{Definition, EndpointId, Mac, NetworkId, NodeId};
 use weft_ipam::{Block, BlockWant};
-use weft_networkdb::{ClaimError, TableError};
+use weft_networkdb::{ProposalError, TableError};
 
 use super::{AddressPlan, Container, Endpoint, EngineEndpoint, PlacedBy, Sandbox};
 
@@ -190,7 +190,7 @@ pub enum Refusal {
     /// No subnet pool or VNI could be allocated for a network.
     Block(BlockWant, weft_ipam::Error),
     /// The cluster refused a network.
-    Claim(ClaimError),
+    Proposal(ProposalError),
     /// A write to the cluster's tables was refused.
     Table(TableError),
     /// The driver refused the operation or failed.

@@ -88,7 +88,6 @@ pub struct Sandbox {
 
 impl Sandbox {
     /// Whether the endpoint was the first in its sandbox, or has the IPv4 default route.
-    #[doc(hidden)]
     pub const fn is_primary(&self) -> bool {
         self.default_route || self.gateway.is_some()
     }

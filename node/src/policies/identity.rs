@@ -21,7 +21,6 @@ const ENGINE_LABELS: &str = "weft.endpoint.label_digests";
 const SERVICE_LABELS: &str = "weft.endpoint.service_label_digests";
 
 /// The labels of an engine's container.
-#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EngineLabels {
     /// `None` if the container has too many labels.
@@ -34,7 +33,6 @@ pub struct EngineLabels {
 }
 
 /// Whether only the engine's report may set an endpoint option, because it identifies a project.
-#[doc(hidden)]
 pub fn is_reserved_option(key: &str) -> bool {
     [ENGINE_LABELS, SERVICE_LABELS, MEMBERSHIP_OPTION].contains(&key)
         || key.strip_prefix(LABEL_OPTION).is_some_and(|label| label.starts_with("com.docker."))
@@ -75,7 +73,6 @@ pub fn unhashed_labels(node: &Node) -> Vec<(String, Labels)> {
 impl Node {
     /// Sets the labels that an engine reported for an endpoint's container. They are stored and
     /// published with the container's names, so rename the endpoint next if this returns true.
-    #[doc(hidden)]
     pub fn set_labels(&mut self, id: EndpointId, labels: EngineLabels) -> bool {
         let Some(endpoint) = self.endpoints.life(id).map(|it| &it.endpoint) else { return false };
         let given = Labels::of(option_labels(endpoint));
@@ -99,7 +96,6 @@ impl Node {
     }
 
     /// Records that this host cannot enforce policies, so that its peers distrust its containers.
-    #[doc(hidden)]
     pub fn give_up_enforcing(&mut self, now: Instant) {
         if std::mem::replace(&mut self.can_enforce, false) {
             for id in self.endpoints.all().map(|one| one.id).collect::<Vec<_>>() {

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_names::TASKS;
-use weft_networkdb::FactError;
+use weft_networkdb::RecordError;
 use weft_policy::{Binding, Perimeter, Port, Protocol, PublishedPort, Publisher, Topology};
 
 use super::TopologySource;
@@ -64,7 +64,11 @@ fn addresses_of(node: &Node, id: NodeId) -> BTreeSet<IpAddr> {
 ///
 /// # Errors
 /// The replicated database refused the record.
-pub fn set_addresses(node: &mut Node, own: &HostAddresses, now: Instant) -> Result<(), FactError> {
+pub fn set_addresses(
+    node: &mut Node,
+    own: &HostAddresses,
+    now: Instant,
+) -> Result<(), RecordError> {
     let (id, shared) = (node.id(), own.shared.iter().take(ADDRESSES_MAX).copied().collect());
     if addresses_of(node, id) == shared {
         return Ok(());
@@ -96,7 +100,7 @@ pub fn set_ports(
     network: NetworkId,
     ports: &ContainerPorts,
     now: Instant,
-) -> Result<(), FactError> {
+) -> Result<(), RecordError> {
     let id = node.id();
     let (stored, wanted) = (parts(node, network, id), Vec::from_iter(ports.chunks(PART_LENGTH)));
     for (part, index) in (0..u16::MAX).zip(0..stored.len().max(wanted.len())) {

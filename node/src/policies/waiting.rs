@@ -6,7 +6,7 @@
 use std::time::Instant;
 
 use weft_api::{Definition, NetworkId, Stamp};
-use weft_networkdb::{FactError, FactKind};
+use weft_networkdb::{RecordError, RecordKind};
 
 use super::record::Record;
 use super::{Version, archived_until, stored, stored_in, subject, write};
@@ -17,7 +17,7 @@ use crate::{Node, conflicts};
 const LOST: u8 = b'x';
 
 /// A record's kind, subject and new state.
-type Repair = (FactKind, Vec<u8>, Vec<u8>);
+type Repair = (RecordKind, Vec<u8>, Vec<u8>);
 /// Decides whether the copy with this key applies to a network.
 type CanWait = fn(&Node, &str, &Record<'_>) -> bool;
 
@@ -46,9 +46,10 @@ pub fn key(network: &str, name: &str) -> String {
 pub(super) fn copies(node: &Node) -> impl Iterator<Item = (&str, &str, Record<'_>)> {
     stored(node).filter(|(id, _)| *id == BY_NAME).filter_map(|(_, key)| {
         let (network, name) = key.split_once('/')?;
-        let has_effect = node.db().records().has_value(FactKind::POLICY, &subject(BY_NAME, key))
-            || target(node, network).is_some()
-            || lost_edit(node, key).is_some();
+        let has_effect =
+            node.db().record_store().has_value(RecordKind::POLICY, &subject(BY_NAME, key))
+                || target(node, network).is_some()
+                || lost_edit(node, key).is_some();
         Some((network, name, has_effect.then(|| stored_in(node, BY_NAME, key))??))
     })
 }
@@ -127,7 +128,7 @@ pub fn has_edit(node: &Node, key: &str, stamp: Stamp) -> bool {
 ///
 /// # Errors
 /// The replicated database refused a record.
-pub fn remove_all(node: &mut Node, network: &str, now: Instant) -> Result<(), FactError> {
+pub fn remove_all(node: &mut Node, network: &str, now: Instant) -> Result<(), RecordError> {
     for one in unbound(node).into_iter().filter(|one| one.network == network) {
         write(node, (BY_NAME, &key(network, &one.name)), None, now)?;
     }
@@ -135,9 +136,9 @@ pub fn remove_all(node: &mut Node, network: &str, now: Instant) -> Result<(), Fa
 }
 
 /// Returns whether a change of this record can call for [`repairs`].
-pub(crate) fn depends_on(kind: FactKind, subject: &[u8]) -> bool {
+pub(crate) fn depends_on(kind: RecordKind, subject: &[u8]) -> bool {
     let tag = subject.strip_prefix(&BY_NAME.as_bytes()[..]).and_then(<[u8]>::first);
-    kind == FactKind::POLICY || (kind == FactKind::ACCESS && tag == Some(&LOST))
+    kind == RecordKind::POLICY || (kind == RecordKind::ACCESS && tag == Some(&LOST))
 }
 
 /// Ends the waiting of policies and of this host's exposures. Call it before the first input if the
@@ -145,13 +146,14 @@ pub(crate) fn depends_on(kind: FactKind, subject: &[u8]) -> bool {
 ///
 /// # Errors
 /// The replicated database refused a record.
-pub fn end_after_rollback(node: &mut Node, now: Instant) -> Result<(), FactError> {
+pub fn end_after_rollback(node: &mut Node, now: Instant) -> Result<(), RecordError> {
     let mut writes = repairs_with(node, |_, _, _| false);
     // New copies must wait for the sync, because their network may have been deleted.
-    writes
-        .retain(|(kind, key, _)| *kind != FactKind::POLICY || node.db().fact(*kind, key).is_some());
+    writes.retain(|(kind, key, _)| {
+        *kind != RecordKind::POLICY || node.db().record(*kind, key).is_some()
+    });
     node.with_db(now, |db| {
-        writes.iter().try_for_each(|(kind, key, state)| db.put_fact(*kind, key, state, now))
+        writes.iter().try_for_each(|(kind, key, state)| db.put_record(*kind, key, state, now))
     })?;
     let own = node.id();
     for (network, ..) in access::waiting::list(node) {
@@ -183,7 +185,7 @@ fn repairs_with(node: &Node, can_wait: CanWait) -> Vec<Repair> {
             None => own,
         };
         if copy.as_ref() != Some(&wanted) {
-            writes.push((FactKind::POLICY, subject(BY_NAME, &key), wanted.encode()));
+            writes.push((RecordKind::POLICY, subject(BY_NAME, &key), wanted.encode()));
         }
     }
     for (network, name, copy) in copies(node) {
@@ -194,14 +196,14 @@ fn repairs_with(node: &Node, can_wait: CanWait) -> Vec<Repair> {
         let lost = is_lost.then(|| copy.version().stamp);
         if lost != lost_edit(node, &key) {
             let marker = access::next_version(node, (BY_NAME, LOST, key.as_bytes()), lost);
-            writes.extend(marker.map(|(subject, state)| (FactKind::ACCESS, subject, state)));
+            writes.extend(marker.map(|(subject, state)| (RecordKind::ACCESS, subject, state)));
         }
         // After a rollback, only the network's own record applies. One writer suffices.
         for network in targets(node, network).filter(|one| stands_for_creator(node, one)) {
             if let Some(current) = effective_in(network)
                 && stored_in(node, network.id, name).as_ref() != Some(&current)
             {
-                writes.push((FactKind::POLICY, subject(network.id, name), current.encode()));
+                writes.push((RecordKind::POLICY, subject(network.id, name), current.encode()));
             }
         }
     }

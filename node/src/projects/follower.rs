@@ -5,7 +5,7 @@ use std::time::Instant;
 use weft_api::NetworkId;
 use weft_collections::{SortedMap, SortedSet};
 use weft_names::Project;
-use weft_networkdb::{FactKind, MemberEvent, Output};
+use weft_networkdb::{MemberEvent, Output, RecordKind};
 
 use super::{mode, names, names_of};
 use crate::access::BY_NAME;
@@ -28,7 +28,7 @@ impl Default for Outdated {
 
 impl Outdated {
     pub(crate) fn observe(&mut self, output: &Output) {
-        if let Output::Fact { kind: FactKind::ACCESS, subject, .. } = output {
+        if let Output::Record { kind: RecordKind::ACCESS, subject, .. } = output {
             let key = subject.strip_prefix(BY_NAME.as_bytes()).unwrap_or_default();
             if key.first() == Some(&mode::TAG) {
                 (self.modes, self.mode_records) = (true, true);
@@ -41,7 +41,7 @@ impl Outdated {
         self.mode_records |= is_network
             || matches!(
                 output,
-                Output::Member(_) | Output::Fact { kind: FactKind::TUNNEL_END, .. }
+                Output::Member(_) | Output::Record { kind: RecordKind::TUNNEL_END, .. }
             );
         // A record can arrive before its node or its network is known.
         if is_network
@@ -71,7 +71,7 @@ pub(crate) fn repair_modes(node: &mut Node, now: Instant) -> bool {
 pub(crate) fn write_modes(node: &mut Node, records: Vec<(Vec<u8>, Vec<u8>)>, now: Instant) -> bool {
     let mut is_written = false;
     for (subject, state) in records {
-        if let Err(error) = node.db.put_fact(FactKind::ACCESS, &subject, &state, now) {
+        if let Err(error) = node.db.put_record(RecordKind::ACCESS, &subject, &state, now) {
             // The default comes last, and must not change without the other records.
             let text = format!("cannot store the mode of a network's names: {error}");
             node.outputs.push_back(Effect::Alarm(text));

@@ -10,7 +10,7 @@ use std::time::Instant;
 use serde::{Deserialize, Serialize};
 use weft_api::{Definition, NetworkId};
 use weft_names::NameMode;
-use weft_networkdb::{FactError, FactKind};
+use weft_networkdb::{RecordError, RecordKind};
 
 use crate::Node;
 use crate::access::{BY_NAME, first_version, is_docker_id, next_version, read, write_limited};
@@ -82,7 +82,7 @@ pub fn set(
     network: &Definition,
     mode: NameMode,
     now: Instant,
-) -> Result<(), FactError> {
+) -> Result<(), RecordError> {
     let record = Record { mode, network: Some(network.id) };
     write_limited(node, (BY_NAME, TAG, network.name.as_bytes()), Some(record), now)
 }
@@ -138,13 +138,13 @@ pub(crate) fn repairs(node: &Node) -> Option<Vec<(Vec<u8>, Vec<u8>)>> {
 fn knows_all_networks(node: &Node, mode: NameMode) -> bool {
     let (db, mut members, mut synced) = (node.db(), 0, 0);
     for member in db.members().filter(|it| !it.state.is_gone()) {
-        let is_synced = member.id == node.id() || db.facts_synced(member.id);
+        let is_synced = member.id == node.id() || db.records_synced(member.id);
         if member.state.is_live() && !is_synced {
             return false;
         }
         (members, synced) = (members + 1, synced + usize::from(member.state.is_live()));
     }
     // A node that is about to join is its only member, but knows no address ranges.
-    db.facts(FactKind::RANGES).next().is_some()
+    db.records(RecordKind::RANGES).next().is_some()
         && if mode == NameMode::Project { synced == members } else { synced * 2 > members }
 }

@@ -9,7 +9,7 @@ use std::time::Instant;
 use weft_api::{NetworkId, NodeId};
 use weft_collections::SortedMap;
 use weft_names::{Project, ProjectNames};
-use weft_networkdb::{FactError, MemberState};
+use weft_networkdb::{MemberState, RecordError};
 
 use crate::Node;
 use crate::access::{BY_NAME, read, records, write_limited};
@@ -97,7 +97,7 @@ pub fn set(
     (source, project): (Source, &Project),
     names: &ProjectNames,
     now: Instant,
-) -> Result<(), FactError> {
+) -> Result<(), RecordError> {
     let (network, key) = source.key(project);
     write_limited(node, (network, TAG, &key), Some(names).filter(|it| !it.all.is_empty()), now)
 }

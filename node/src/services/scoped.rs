@@ -13,7 +13,7 @@ use weft_api::{Definition, NetworkId};
 use weft_collections::SortedMap;
 use weft_ipam::{Purpose, Space};
 use weft_names::{NameMode, Project};
-use weft_networkdb::FactError;
+use weft_networkdb::RecordError;
 
 use super::{SERVICE, Service, ServiceName};
 use crate::access::declarations::{self, Settings};
@@ -214,7 +214,7 @@ pub fn follow_labels(
     scope: &Scope,
     port: Option<u16>,
     now: Instant,
-) -> Result<Option<Vec<Reservation>>, FactError> {
+) -> Result<Option<Vec<Reservation>>, RecordError> {
     let Some(definition) = node.db().definition(network) else { return Ok(None) };
     let mut held = reservations(node, definition);
     held.retain(|it| it.name.name == name);
@@ -248,7 +248,7 @@ pub fn remove_records(
     (network, name): (NetworkId, &str),
     only: Option<&Scope>,
     now: Instant,
-) -> Result<Vec<Reservation>, FactError> {
+) -> Result<Vec<Reservation>, RecordError> {
     let all = node.db().definition(network).map(|it| reservations(node, it)).unwrap_or_default();
     let named = all.into_iter().filter(|it| it.name.name == name);
     let (removed, others): (Vec<_>, Vec<_>) =

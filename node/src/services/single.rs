@@ -11,7 +11,7 @@ use std::time::Instant;
 use weft_api::{Definition, NetworkId, NodeId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_names::Project;
-use weft_networkdb::{FactError, FactKind, Output};
+use weft_networkdb::{Output, RecordError, RecordKind};
 
 use self::records::{Id, Ownership, Writer};
 use super::scoped::Scope;
@@ -50,7 +50,7 @@ pub(crate) struct Follower {
 
 impl Follower {
     pub(crate) fn observe(&mut self, output: &Output) {
-        let is_record = matches!(output, Output::Fact { kind: FactKind::ACCESS, subject, .. }
+        let is_record = matches!(output, Output::Record { kind: RecordKind::ACCESS, subject, .. }
             if subject.get(size_of::<NetworkId>()) == Some(&records::OWNERSHIP));
         self.is_current &= !is_record && !matches!(output, Output::Defined(_) | Output::Deleted(_));
     }
@@ -158,7 +158,7 @@ pub fn declare_by_label(
     container: Labelled<'_>,
     start: Start,
     now: Instant,
-) -> Result<(), FactError> {
+) -> Result<(), RecordError> {
     let Some(definition) = node.db().definition(network) else { return Ok(()) };
     let id = Id::new(definition, name, Scope::Project(container.project.cloned()));
     let known = node.catalog().network(network);
@@ -206,7 +206,7 @@ pub fn declare_by_command(
     (network, name): (&Definition, &str),
     running: Option<(NodeId, &[String])>,
     now: Instant,
-) -> Result<(), FactError> {
+) -> Result<(), RecordError> {
     if node.catalog().network(network.id).singles().iter().any(|it| it.name == name) {
         return Ok(());
     }
@@ -224,7 +224,7 @@ pub fn move_to(
     (network, single): (&Definition, &Single),
     owner: NodeId,
     now: Instant,
-) -> Result<(), FactError> {
+) -> Result<(), RecordError> {
     let ownership = Ownership::of(node, owner, &single.container_names);
     let all = ids_of(network, single);
     all.iter().try_for_each(|id| records::write(node, id, ownership.clone(), Writer::Operator, now))
@@ -262,7 +262,7 @@ pub fn end(
     (network, name): (&Definition, &str),
     only: Option<&Scope>,
     now: Instant,
-) -> Result<bool, FactError> {
+) -> Result<bool, RecordError> {
     let mut all = records::declared(node);
     all.retain(|id, _| {
         id.network == network.name && id.service == name && only.is_none_or(|it| *it == id.scope)

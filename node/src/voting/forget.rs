@@ -6,7 +6,7 @@ use std::time::Instant;
 use weft_api::NodeId;
 use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::quorum::{Change, Evidence, Refusal, TARGETS_MAX};
-use weft_networkdb::{ClaimError, ClaimId, MemberState, Outcome, Reach};
+use weft_networkdb::{MemberState, Outcome, ProposalError, ProposalId, Reach};
 
 use super::REQUEST_TIMEOUT;
 use crate::{Effect, Node};
@@ -14,9 +14,9 @@ use crate::{Effect, Node};
 #[derive(Debug, Default)]
 pub(super) struct Requests {
     count: u64,
-    pending: SortedMap<ClaimId, Request>,
+    pending: SortedMap<ProposalId, Request>,
     /// The pending proposals of `weft forget --force`.
-    forced: SortedSet<ClaimId>,
+    forced: SortedSet<ProposalId>,
 }
 
 #[derive(Debug)]
@@ -32,16 +32,16 @@ impl Requests {
     }
 
     /// Counts downwards, to avoid the ids of networkdb's proposals.
-    const fn next_id(&mut self, node: NodeId) -> ClaimId {
+    const fn next_id(&mut self, node: NodeId) -> ProposalId {
         self.count += 1;
-        ClaimId { node, number: u64::MAX - self.count }
+        ProposalId { node, number: u64::MAX - self.count }
     }
 }
 
 impl Node {
     /// Proposes to the cluster to forget (remove) members that are permanently down.
-    /// [`Effect::Claim`] reports the outcome.
-    pub fn forget(&mut self, mut victims: Vec<NodeId>, reach: Reach, now: Instant) -> ClaimId {
+    /// [`Effect::Proposal`] reports the outcome.
+    pub fn forget(&mut self, mut victims: Vec<NodeId>, reach: Reach, now: Instant) -> ProposalId {
         victims.sort_unstable();
         victims.dedup();
         if !self.voting.is_enabled() || reach == Reach::Present {
@@ -50,7 +50,7 @@ impl Node {
         let id = self.voting.requests.next_id(self.id);
         if let Some(error) = self.check_targets(&victims) {
             let outcome = Outcome::Refused(error);
-            self.outputs.push_back(Effect::Claim { id, outcome, asked: false });
+            self.outputs.push_back(Effect::Proposal { id, outcome, asked: false });
         } else {
             let deadline = now + REQUEST_TIMEOUT;
             let request = Request { targets: victims, deadline, has_objection: false };
@@ -68,7 +68,7 @@ impl Node {
         mut nodes: Vec<NodeId>,
         reach: Reach,
         now: Instant,
-    ) -> ClaimId {
+    ) -> ProposalId {
         let mut owners = self.ipam.owners(|_| true);
         owners.retain(|owner| {
             let successor = self.voting.quorum.history().successor(*owner);
@@ -86,7 +86,12 @@ impl Node {
 
     /// After `weft forget --force`, makes this node the only voter if half of the voters are gone.
     /// Voters that are merely unreachable may be the majority of a partition.
-    pub(crate) fn finish_forced_removal(&mut self, id: ClaimId, outcome: &Outcome, now: Instant) {
+    pub(crate) fn finish_forced_removal(
+        &mut self,
+        id: ProposalId,
+        outcome: &Outcome,
+        now: Instant,
+    ) {
         if self.voting.requests.forced.remove(&id)
             && let Outcome::Forgotten(nodes) = outcome
             && !self.voting.is_majority(|voter| !self.is_gone(voter))
@@ -101,19 +106,21 @@ impl Node {
         }
     }
 
-    fn check_targets(&self, targets: &[NodeId]) -> Option<ClaimError> {
+    fn check_targets(&self, targets: &[NodeId]) -> Option<ProposalError> {
         let is_live = |node: &NodeId| self.db.standing(*node).is_some_and(|state| state.is_live());
         if self.voting.leaving.deadline.is_some() || self.voting.is_stopped {
-            Some(ClaimError::Leaving)
+            Some(ProposalError::Leaving)
         } else if !(1..=TARGETS_MAX).contains(&targets.len()) {
-            Some(ClaimError::Named { named: targets.len(), bound: TARGETS_MAX })
+            Some(ProposalError::Named { named: targets.len(), bound: TARGETS_MAX })
         } else if let Some(node) = targets.iter().find(|node| self.db.standing(**node).is_none()) {
-            Some(ClaimError::NoSuchMember(*node))
+            Some(ProposalError::NoSuchMember(*node))
         } else if targets.iter().any(is_live) {
-            Some(ClaimError::Answers { nodes: targets.iter().copied().filter(is_live).collect() })
+            Some(ProposalError::Answers {
+                nodes: targets.iter().copied().filter(is_live).collect(),
+            })
         } else {
             let are_gone = targets.iter().all(|node| self.is_gone(*node));
-            are_gone.then(|| ClaimError::AlreadyGone { nodes: targets.to_vec() })
+            are_gone.then(|| ProposalError::AlreadyGone { nodes: targets.to_vec() })
         }
     }
 
@@ -130,7 +137,9 @@ impl Node {
     pub(super) fn answer_removals(&mut self, now: Instant) -> bool {
         for (id, request) in std::mem::take(&mut self.voting.requests.pending) {
             match self.removal_outcome(&request, now) {
-                Some(outcome) => self.outputs.push_back(Effect::Claim { id, outcome, asked: true }),
+                Some(outcome) => {
+                    self.outputs.push_back(Effect::Proposal { id, outcome, asked: true })
+                }
                 None => {
                     self.voting.requests.pending.insert(id, request);
                 }
@@ -155,13 +164,15 @@ impl Node {
             let may_change = self.has_majority()
                 && members.next_change(voting.quorum.history(), self.id).is_some();
             let members = self.db.members().filter(|member| !member.state.is_gone()).count();
-            (is_late || !may_change).then_some(ClaimError::Half { named: targets.len(), members })
+            (is_late || !may_change)
+                .then_some(ProposalError::Half { named: targets.len(), members })
         } else if request.has_objection {
-            is_late.then(|| ClaimError::Answers { nodes: targets.clone() })
+            is_late.then(|| ProposalError::Answers { nodes: targets.clone() })
         } else {
             let is_silent = |node: &NodeId| self.has_majority() || !self.can_vote(*node);
             let others = voting.voters().filter(|node| *node != self.id && !targets.contains(node));
-            is_late.then(|| ClaimError::Unanswered { members: others.filter(is_silent).collect() })
+            is_late
+                .then(|| ProposalError::Unanswered { members: others.filter(is_silent).collect() })
         };
         error.map(Outcome::Refused)
     }

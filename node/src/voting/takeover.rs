@@ -84,7 +84,7 @@ impl Node {
         let mut collection = None;
         if !nodes.is_empty() && self.ipam.knows_owners() {
             collection = Some(Collection { nodes, round: 1, deadline: now + SYNC_TIMEOUT });
-            self.db.resync_facts(now);
+            self.db.resync_records(now);
         }
         self.voting.takeover = Takeover { is_complete: owners.is_empty(), collection, unassigned };
     }
@@ -94,7 +94,7 @@ impl Node {
         else {
             return;
         };
-        let is_synced = |node| node == self.id || self.db.facts_synced(node);
+        let is_synced = |node| node == self.id || self.db.records_synced(node);
         let live = || self.db.members().filter(|member| member.state.is_live());
         // A successor that is cut off must not override transfers that the majority knows.
         let is_done = self.voting.is_majority(|voter| self.can_vote(voter) && is_synced(voter))
@@ -103,7 +103,7 @@ impl Node {
         if done.round < SYNC_ROUNDS {
             let next = Collection { round: done.round + 1, deadline: now + SYNC_TIMEOUT, ..done };
             self.voting.takeover.collection = Some(next);
-            return self.db.resync_facts(now);
+            return self.db.resync_records(now);
         }
         let taken: Vec<_> = self.db.vnis().collect();
         for (decision, nodes) in done.nodes {

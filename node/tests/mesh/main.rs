@@ -36,7 +36,7 @@ fn rotate(cluster: &mut Cluster, host: usize, reach: Reach) -> bool {
     node.with_db(now, |db| db.rotate_key(new_key(), reach, now));
     cluster.run_for(15);
     let is_rotation =
-        |it: &Effect| matches!(it, Effect::Claim { outcome: Outcome::Rotated(_), .. });
+        |it: &Effect| matches!(it, Effect::Proposal { outcome: Outcome::Rotated(_), .. });
     cluster.hosts[host].effects.iter().any(is_rotation)
 }
 

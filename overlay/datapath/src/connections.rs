@@ -10,7 +10,7 @@ use weft_planner::names::PROBE_NAMESPACE;
 use weft_planner::wireguard::NAMESPACE;
 
 use crate::firewall::Firewall;
-use crate::firewall::claims::Claims;
+use crate::firewall::claims::Proposals;
 use crate::kernel::cache::Cache;
 use crate::kernel::connection::{Connection, Side};
 use crate::kernel::endpoint::peer_namespaces::PeerNamespaces;
@@ -43,7 +43,7 @@ pub(crate) struct Network {
     pub(crate) namespace: Namespace,
     pub(crate) connection: Connection,
     /// The rules against ARP and NDP spoofing. Only networks that flood ARP and NDP have them.
-    pub(crate) claims: Claims,
+    pub(crate) claims: Proposals,
     peers: PeerNamespaces,
     firewall: Option<Firewall>,
     monitor: Option<Monitor>,
@@ -51,7 +51,9 @@ pub(crate) struct Network {
 
 impl Network {
     /// The namespace's nftables socket, and its rules against spoofing.
-    pub(crate) async fn firewall(&mut self) -> Result<(&mut Firewall, &mut Claims), NetlinkError> {
+    pub(crate) async fn firewall(
+        &mut self,
+    ) -> Result<(&mut Firewall, &mut Proposals), NetlinkError> {
         if self.firewall.is_none() {
             self.firewall = Some(Firewall::open(&self.namespace).await?);
         }

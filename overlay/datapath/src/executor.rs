@@ -4,8 +4,6 @@ mod address_claims;
 mod announcements;
 mod batch;
 mod bridge_guard;
-#[cfg(not(weft_program_only))]
-mod compat;
 mod encryption;
 mod entries;
 mod flooding;
@@ -37,7 +35,6 @@ use self::entries::Entry;
 use self::flooding::Flooding;
 pub use self::host_access::AccessStatus;
 use self::host_access::HostAccess;
-#[doc(hidden)]
 pub use self::mesh::MeshExecutor;
 use self::netfilter::Netfilter;
 use self::wireguard_source::WireguardSource;
@@ -54,7 +51,6 @@ use crate::kernel::namespace::{self, Namespace};
 use crate::kernel::ports::Ports;
 use crate::kernel::{bridge, endpoint, qdisc, sysctl, vxlan, wireguard};
 use crate::observe;
-#[doc(hidden)]
 pub use crate::programs::connection_table::{Eviction, TableKind};
 pub use crate::programs::policy::{Denials, FlowEnd, FlowRecord};
 use crate::routing::egress;

@@ -7,10 +7,8 @@ pub(crate) mod access;
 mod balancing;
 pub(crate) mod claims;
 mod connections;
-#[doc(hidden)]
 pub mod dns_aliases;
 pub mod dns_redirect;
-#[doc(hidden)]
 pub mod drop_rules;
 mod effect;
 mod expression;
@@ -33,13 +31,11 @@ pub(crate) mod removed_ports;
 mod resets;
 mod retries;
 mod rule;
-#[doc(hidden)]
 pub mod senders;
 pub mod services;
 mod set;
 mod socket;
 pub(crate) mod stale_flows;
-#[doc(hidden)]
 pub mod swarm_gossip;
 mod table;
 pub(crate) mod trace;
@@ -48,12 +44,9 @@ pub(crate) mod wireguard;
 
 use std::collections::BTreeSet;
 
-#[doc(hidden)]
 pub use connections::forget_translated_flows;
 pub(crate) use socket::Firewall;
 
-#[cfg(not(weft_program_only))]
-pub use crate::compat::nft::*;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::identifiers::EGRESS_GROUP;
 use crate::kernel::namespace::Namespace;
@@ -122,7 +115,6 @@ fn table_of(body: &[u8]) -> Option<&str> {
 ///
 /// # Errors
 /// When the kernel has no nftables.
-#[doc(hidden)]
 pub async fn ruleset_generation(host: &Namespace) -> Result<u32, NetlinkError> {
     installed::generation(&mut Firewall::open(host).await?).await
 }

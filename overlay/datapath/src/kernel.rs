@@ -21,7 +21,6 @@ pub(crate) mod identifiers;
 pub mod link;
 pub mod listeners;
 pub(crate) mod message;
-#[doc(hidden)]
 pub mod multicast_routes;
 pub mod namespace;
 pub mod neigh;
@@ -32,7 +31,6 @@ pub(crate) mod ports;
 pub mod probe;
 pub mod qdisc;
 mod request_socket;
-#[doc(hidden)]
 pub mod resets;
 pub mod route;
 pub mod rule;

@@ -1,7 +1,5 @@
 //! The data path: executes the planner's operations, runs the eBPF programs, and reads the kernel
 //! state.
-//!
-//! This crate is internal. `weft-overlay` re-exports its public items.
 
 #![expect(
     clippy::wildcard_enum_match_arm,
@@ -9,8 +7,6 @@
 )]
 
 mod bpf;
-#[cfg(not(weft_program_only))]
-mod compat;
 mod connections;
 pub mod executor;
 pub mod filters;

@@ -3,11 +3,9 @@
 pub(crate) mod balancer;
 pub(crate) mod connection_table;
 pub mod fast_path;
-#[doc(hidden)]
 pub mod outcomes;
 pub(crate) mod policy;
 pub(crate) mod port_filter;
-#[doc(hidden)]
 pub mod probe_reply;
 pub(crate) mod return_path;
 

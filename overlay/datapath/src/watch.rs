@@ -32,13 +32,11 @@ impl Changes {
     }
 
     /// Like [`Self::listen`], for changes of links: `ip monitor link`.
-    #[doc(hidden)]
     pub fn of_links() -> Result<Self, NetlinkError> {
         Self::of_groups(LINK_GROUP)
     }
 
     /// Like [`Self::listen`], for changes of addresses: `ip monitor address`.
-    #[doc(hidden)]
     pub fn of_addresses() -> Result<Self, NetlinkError> {
         Self::of_groups(ADDRESS_GROUPS)
     }

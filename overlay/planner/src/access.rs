@@ -13,9 +13,9 @@ const MAC_PREFIX: [u8; 2] = [0x0e, 0x77];
 const STICKY_SLOTS: u64 = 1024;
 const BACKENDS_MAX: usize = 4096;
 
-#[doc(hidden)]
+/// The IPv4 address of the host's end of every network's egress link.
 pub const HOST_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 237, 253);
-#[doc(hidden)]
+/// The IPv6 address of the host's end of every network's egress link.
 pub const HOST_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0x7765, 0x6674, 1);
 /// The addresses of the host's end of every network's egress link.
 pub const HOST_LINK_ADDRESSES: [IpAddr; 2] = [IpAddr::V4(HOST_V4), IpAddr::V6(HOST_V6)];
@@ -53,7 +53,6 @@ pub struct NetworkAccess {
     /// The published services, by name.
     pub published: BTreeMap<String, PublishedService>,
     /// The backends that keep their existing UDP flows even if they receive no new ones.
-    #[doc(hidden)]
     pub keeping_udp_flows: BTreeSet<IpAddr>,
 }
 
@@ -77,10 +76,8 @@ pub struct PublishedService {
     /// they may still have open connections.
     pub containers: BTreeSet<IpAddr>,
     /// A backend has just left or is held back, so TCP clients retry instead of being refused.
-    #[doc(hidden)]
     pub awaits_replacement: bool,
     /// Each TCP port of a host, with every backend's address and port for which policies check it.
-    #[doc(hidden)]
     pub checked_ports: Vec<(SocketAddr, SocketAddr)>,
 }
 

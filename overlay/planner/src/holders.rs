@@ -128,7 +128,6 @@ impl<T> Holders<T> {
 }
 
 /// Returns the endpoint that gets the traffic if all of these claim one address or MAC.
-#[doc(hidden)]
 pub fn conflict_winner(claims: &[(EndpointId, PeerRecord)]) -> Option<EndpointId> {
     let mut all = claims.iter().map(|&(endpoint, PeerRecord { stamp, vtep, replaces, .. })| {
         Holder { stamp, endpoint, origin: Origin::Peer, vtep, replaces, target: () }

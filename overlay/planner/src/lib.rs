@@ -1,10 +1,64 @@
 //! The planner, which turns networks, endpoints and peers into kernel operations without any I/O.
 //!
-//! This crate is internal. `weft-overlay` re-exports its public items, and has an example.
+//! [`Planner`] does no I/O. After each call, drain its operations with [`Planner::poll_output`] and
+//! execute them in order: on Linux with `weft-datapath`, in tests with [`fake_kernel`]. The
+//! kernel state is read back as [`observed::Observed`], and [`Planner::reconcile`] returns the
+//! operations that repair any drift.
+//!
+//! This example creates a network and joins an endpoint to a container's namespace, which emits the
+//! operations that build the network:
+//!
+//! ```
+//! use std::collections::BTreeMap;
+//! use weft_api::{Definition, EndpointId, Mac, NetworkId, NodeId, Stamp, Subnet, Vni};
+//! use weft_planner::op::KernelOp;
+//! use weft_planner::{Addresses, DefaultRoute, Host, Planner, Sandbox};
+//!
+//! let node = NodeId::from_bytes([1; 16]);
+//! let vtep = "192.0.2.1".parse()?;
+//! let mut planner = Planner::new(Host { node, vtep, vxlan_port: 4789, uplink_mtu: 1500 });
+//!
+//! let (network, endpoint) = (NetworkId::from_bytes([2; 16]), EndpointId::from_bytes([3; 16]));
+//! let stamp = Stamp { lamport: 1, node };
+//! planner.create_network(&Definition {
+//!     id: network,
+//!     name: "blue".into(),
+//!     driver: "overlay".into(),
+//!     ipam: "weft".into(),
+//!     subnets: vec![Subnet {
+//!         pool: "10.1.0.0/24".parse()?,
+//!         gateway: Some("10.1.0.1".parse()?),
+//!         range: None,
+//!         auxiliary: BTreeMap::new(),
+//!         vni: Vni::new(8_388_608)?,
+//!     }],
+//!     options: BTreeMap::new(),
+//!     mtu: None,
+//!     internal: true,
+//!     stamp,
+//! })?;
+//! planner.create_endpoint(network, endpoint, Addresses {
+//!     v4: Some("10.1.0.2/24".parse()?),
+//!     v6: None,
+//!     mac: "02:42:0a:01:00:02".parse::<Mac>()?,
+//!     stamp,
+//!     replaces: None,
+//! })?;
+//! assert_eq!(planner.poll_output(), None, "nothing is built before the first join");
+//!
+//! // The result is the record to publish to other nodes.
+//! let _record = planner.join(network, endpoint, Sandbox {
+//!     path: "/run/netns/web".into(),
+//!     ifname: "eth0".into(),
+//!     routes: Vec::new(),
+//!     default_route: DefaultRoute::Gateway,
+//! })?;
+//! let first = planner.poll_output();
+//! assert!(matches!(first, Some(KernelOp::EnsureNamespace { .. })));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 pub mod access;
-#[cfg(not(weft_program_only))]
-mod compat;
 mod endpoint;
 mod error;
 pub mod fake_kernel;
@@ -25,16 +79,12 @@ mod released_addresses;
 mod segment;
 pub mod wireguard;
 
-#[cfg(not(weft_program_only))]
-pub use compat::{FarEnd, Knowledge};
 pub use endpoint::{Addresses, ContainerEnd, DefaultRoute, Sandbox};
 pub use error::{PlanError, Refusal};
-#[doc(hidden)]
 pub use holders::conflict_winner;
 pub use network::{Network, gateway_mac};
 pub use op::HandOver;
 pub use peer_db::{Claimant, Conflict, Subject};
-#[doc(hidden)]
 pub use planner::encryption::EncryptionPlan;
 pub use planner::presence::{FailedHosts, Presence};
 pub use planner::{Counters, Event, Host, LocalEndpoint, Planner};

@@ -11,7 +11,6 @@ const NAMESPACE: &str = "weft-";
 const DIGITS: usize = 10;
 /// The name of the probe device's namespace. It has the format of a network's namespace, so that
 /// an earlier release removes it as an orphan, and can create its own probe device.
-#[doc(hidden)]
 pub const PROBE_NAMESPACE: &str = "weft-00000088b5";
 
 /// The name of a network's namespace in the run directory: `weft-` and the first ten hex digits of
@@ -32,7 +31,6 @@ pub fn network_link(network: NetworkId) -> String {
 }
 
 /// Derives the name of an egress veth pair's network end from the name of its host end.
-#[doc(hidden)]
 pub fn network_link_beside(host_link: &str) -> String {
     format!("wo{}", host_link.strip_prefix(NAMESPACE).unwrap_or(host_link))
 }
@@ -71,7 +69,6 @@ pub fn shaper(endpoint: EndpointId) -> String {
 }
 
 /// Derives the name of an endpoint's bandwidth-limiting `ifb` device from its port's name.
-#[doc(hidden)]
 pub fn shaper_beside(port: &str) -> String {
     format!("wi{}", port.strip_prefix(PORT).unwrap_or(port))
 }

@@ -10,8 +10,6 @@ use std::path::PathBuf;
 use ipnetwork::IpNetwork;
 use weft_api::{EndpointId, Mac, Vni};
 
-#[cfg(not(weft_program_only))]
-pub use crate::compat::{HandedLink, WayOut};
 use crate::publish::PublishedPort;
 use crate::wireguard::{PublicKey, Wireguard};
 

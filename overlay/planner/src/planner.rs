@@ -365,7 +365,6 @@ impl Planner {
     }
 
     /// Sets the static routes of a placed endpoint. The kernel keeps the earlier ones too.
-    #[doc(hidden)]
     pub fn set_routes(&mut self, network: NetworkId, id: EndpointId, routes: Vec<Route>) -> bool {
         let Some(network) = self.networks.get_mut(&network) else { return false };
         let far = network.endpoints.get_mut(&id).and_then(|it| it.far.as_mut());

@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
-use weft_agent::control::Detail;
-use weft_overlay::netlink::{Connection, link, namespace};
-use weft_overlay::wireguard::NAMESPACE;
+use weft_agent_daemon::control::Detail;
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::{link, namespace};
+use weft_planner::wireguard::NAMESPACE;
 
 use super::wire::{self, Capture};
 use super::{PLAIN, Pair, SECRET, cluster};

@@ -3,9 +3,11 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use weft_overlay::netlink::{Connection, Executor, link, namespace};
-use weft_overlay::op::KernelOp;
-use weft_overlay::wireguard::{Encryption, Peer, PublicKey, Secret, Wireguard};
+use weft_datapath::executor::Executor;
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::{link, namespace};
+use weft_planner::op::KernelOp;
+use weft_planner::wireguard::{Encryption, Peer, PublicKey, Secret, Wireguard};
 
 use super::{Pair, SECRET, SECRET_SUBNET, encrypted};
 use crate::testbed::{Capture, Testbed, Underlay, eventually, knows};

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use weft_api::Vni;
 use weft_api::control::EndpointResource;
-use weft_overlay::netlink::namespace::run_in;
-use weft_overlay::netlink::probe;
+use weft_datapath::kernel::namespace::run_in;
+use weft_datapath::kernel::probe;
 
 use crate::testbed::tap::{Overheard, Tap};
 use crate::testbed::{Host, Sandbox};

@@ -7,13 +7,13 @@ use cni::types::{CniResult, CommonArgs, NetConf, load_args};
 use cni::version::{ALL, PluginInfo};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use weft_agent::config::Layer;
+use weft_agent_client::config::Layer;
 use weft_agent_client::policy::file;
 use weft_agent_client::token::Credential;
 use weft_api::control;
 use weft_api::plugin::{ipam, network};
 use weft_ipam::{Space, join_allocations, join_ranges};
-use weft_overlay::{PEER_TABLE, PeerRecord, decode_table_entry};
+use weft_planner::{PEER_TABLE, PeerRecord, decode_table_entry};
 use weft_policy::{Ports, Selector};
 
 /// Decodes the input as a value of the peer table, which describes an endpoint to other hosts.

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use weft_api::mesh::{Family, mesh_address};
 use weft_api::{Boot, ClusterId, NodeId};
-use weft_networkdb::{FactKind, Key, KeyRing};
+use weft_networkdb::{Key, KeyRing, RecordKind};
 use weft_node::mesh::endpoints::{self, Destination};
 use weft_node::mesh::introduction::{self, LIFETIME, Reply, Request, STRANGERS_MAX};
 use weft_node::{Node, NodeConfig, mesh, tunnel_ends};
@@ -56,13 +56,14 @@ fn receive(node: &mut Node, line: &[u8], key: &Key, now: Instant) {
             introduction::greet(node, &reply.responder, now);
         }
     } else {
-        let record = node.db().fact(FactKind::TUNNEL_END, OWN.as_bytes()).expect("its record");
+        let record = node.db().record(RecordKind::TUNNEL_END, OWN.as_bytes()).expect("its record");
         let start = record.iter().position(|byte| *byte == b'{').unwrap_or(record.len());
         let mut changed = [&record[..start], line].concat();
         changed[0] = changed[0].saturating_add(1).min(100);
         // A record that is too long is refused.
-        let _ = node
-            .with_db(now, |db| db.put_fact(FactKind::TUNNEL_END, OWN.as_bytes(), &changed, now));
+        let _ = node.with_db(now, |db| {
+            db.put_record(RecordKind::TUNNEL_END, OWN.as_bytes(), &changed, now)
+        });
     }
 }
 

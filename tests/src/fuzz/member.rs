@@ -4,9 +4,9 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use weft_agent::node::{Effect, Node, NodeConfig};
 use weft_api::{Boot, ClusterId, NetworkId, NodeId};
 use weft_networkdb::{Key, KeyRing, StreamId, StreamInput};
+use weft_node::{Effect, Node, NodeConfig};
 
 use crate::cluster::Disk;
 use crate::nodes::Nodes;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use simple_dns::TYPE;
 use tokio::time::sleep;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 
 use super::Round;
 use super::control::Counts;

@@ -9,12 +9,11 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use tokio::time::{Instant, sleep};
-use weft_agent::client::Client;
+use weft_agent_client::client::Client;
 use weft_api::control::{
     AttachRequest, Check, CheckStatus, ClusterState, DetachRequest, DoctorReport, EndpointResource,
 };
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 
 use super::clock::Clock;
 use super::ground::UPLINK;
@@ -134,7 +133,7 @@ impl Host {
     pub fn network_namespace(&self) -> PathBuf {
         let pins = fs::read_dir(self.run_dir.join("netns")).expect("the pins").flatten();
         let mut pins =
-            pins.filter(|pin| weft_overlay::names::is_ours(&pin.file_name().to_string_lossy()));
+            pins.filter(|pin| weft_planner::names::is_ours(&pin.file_name().to_string_lossy()));
         pins.next().expect("a network").path()
     }
 

@@ -8,8 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 
 /// The shell command with which a container serves [`Caller`]s on port 80.
 pub const SERVER: &str = "mkdir -p /www/cgi-bin && cd /www/cgi-bin && \

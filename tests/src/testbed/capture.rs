@@ -7,7 +7,7 @@ use std::thread::JoinHandle;
 
 use nix::errno::Errno;
 use nix::sys::socket::{MsgFlags, recv};
-use weft_overlay::netlink::Namespace;
+use weft_datapath::kernel::namespace::Namespace;
 
 use super::tap::{PACKET_MAX, packet_socket};
 use super::transfer::{LABEL_END, LABEL_START};

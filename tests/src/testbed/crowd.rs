@@ -2,8 +2,9 @@
 
 use std::net::IpAddr;
 
-use weft_overlay::netlink::{Connection, link, neigh};
-use weft_overlay::op::Neighbour;
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::{link, neigh};
+use weft_planner::op::Neighbour;
 
 use super::Testbed;
 use super::ground::UPLINK;

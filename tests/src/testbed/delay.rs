@@ -15,7 +15,7 @@ use nix::sys::socket::{LinkAddr, MsgFlags, recvfrom, sendto};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use socket2::{Domain, Protocol, Socket, Type};
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 
 use super::Testbed;
 use super::fault::load;

@@ -8,10 +8,11 @@ use std::process::{Command, Stdio};
 
 use ipnetwork::IpNetwork;
 use nix::mount::{MsFlags, mount};
-use weft_overlay::netlink::namespace::run_in;
-use weft_overlay::netlink::route::{self, Entry, MAIN, Onlink};
-use weft_overlay::netlink::{Connection, Namespace, address, link, sysctl};
-use weft_overlay::op::Route;
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
+use weft_datapath::kernel::route::{self, Entry, MAIN, Onlink};
+use weft_datapath::kernel::{address, link, sysctl};
+use weft_planner::op::Route;
 
 use super::ground::{BRIDGE, GOSSIP_PORT, UPLINK, port};
 use super::{Host, Testbed};

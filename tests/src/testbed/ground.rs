@@ -4,8 +4,9 @@ use std::net::IpAddr;
 use std::sync::Mutex;
 
 use ipnetwork::IpNetwork;
-use weft_overlay::netlink::namespace::make_anonymous;
-use weft_overlay::netlink::{Connection, Namespace, address, bridge, link, sysctl, veth};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::namespace::{Namespace, make_anonymous};
+use weft_datapath::kernel::{address, bridge, link, sysctl, veth};
 
 /// The agents' gossip port.
 pub const GOSSIP_PORT: u16 = 7950;

@@ -14,8 +14,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 use std::process::Command;
 
-use weft_overlay::netlink::namespace::{make_anonymous, run_in};
-use weft_overlay::netlink::{Connection, Namespace, sysctl, veth};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::namespace::{Namespace, make_anonymous, run_in};
+use weft_datapath::kernel::{sysctl, veth};
 
 pub use faults::Fault;
 pub use site::{Nat, Site, Stack};

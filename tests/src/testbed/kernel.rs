@@ -5,11 +5,14 @@ use std::path::Path;
 
 use ipnetwork::IpNetwork;
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
-use weft_overlay::names::PROBE_NAMESPACE;
-use weft_overlay::netlink::fast_path::GROUP;
-use weft_overlay::netlink::namespace::{list_pinned, run_in};
-use weft_overlay::netlink::{Connection, Executor, Namespace, egress, link, route, rule};
-use weft_overlay::observed::Observed;
+use weft_datapath::executor::Executor;
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::namespace::{Namespace, list_pinned, run_in};
+use weft_datapath::kernel::{link, route, rule};
+use weft_datapath::programs::fast_path::GROUP;
+use weft_datapath::routing::egress;
+use weft_planner::names::PROBE_NAMESPACE;
+use weft_planner::observed::Observed;
 
 /// Weft's kernel state on a host.
 #[derive(Debug, Clone, PartialEq, Eq)]

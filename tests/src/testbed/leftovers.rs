@@ -2,9 +2,9 @@
 
 use tokio::time::{Instant, sleep};
 
-use weft_agent::control::HeldByEngine;
+use weft_agent_daemon::control::HeldByEngine;
 use weft_api::control::{ListFilter, NetworkResource};
-use weft_overlay::names;
+use weft_planner::names;
 
 use super::docker::{Docker, Mode};
 use super::{Host, PATIENCE, POLL_INTERVAL, Testbed};

@@ -10,8 +10,7 @@ use std::time::Duration;
 use nix::sys::socket::{setsockopt, sockopt};
 use weft_api::Mac;
 use weft_api::control::EndpointResource;
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 
 use super::{Host, Ran, Sandbox, Testbed, addresses, bind_in, eventually};
 

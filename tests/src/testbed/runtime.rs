@@ -10,10 +10,9 @@ use cni::libcni::blocking::{Cni, CniConfig};
 use cni::libcni::{GcArgs, NetworkConfigList, RuntimeConf, conf_list_from_bytes};
 use cni::types::{CniResult, GcAttachment, v100};
 use serde_json::{Value, json};
-use weft_agent::cni_plugin::NAME;
+use weft_agent_cni_plugin::NAME;
 use weft_api::control::{AttachmentKey, AttachmentRef};
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 
 use super::{Sandbox, Testbed, weft_binary};
 

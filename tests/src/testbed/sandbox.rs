@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use weft_agent::lab::ping::{Families, Pace, Probe, Source, Stream};
+use weft_agent_diagnostics::ping::{Families, PingTiming, Probe, Source, Stream};
 use weft_api::control::EndpointResource;
-use weft_overlay::netlink::link::{self, Link};
-use weft_overlay::netlink::namespace::{make_pinned, unpin};
-use weft_overlay::netlink::{Connection, Namespace, sysctl};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::link::{self, Link};
+use weft_datapath::kernel::namespace::{Namespace, make_pinned, unpin};
+use weft_datapath::kernel::sysctl;
 
 use super::PATIENCE;
 
@@ -101,7 +102,7 @@ impl Sandbox {
 
     /// Returns the addresses that do not reply within the timeout.
     pub async fn silent(&self, probes: &[Probe]) -> Vec<IpAddr> {
-        let pace = Pace { every: PING_EVERY, give_up: PATIENCE };
+        let pace = PingTiming { every: PING_EVERY, give_up: PATIENCE };
         let answers = self.source(PINGS).round(probes, pace).await;
         probes.iter().zip(answers).filter(|(_, a)| a.is_none()).map(|(p, _)| p.to).collect()
     }
@@ -131,7 +132,7 @@ impl Sandbox {
     /// # Panics
     /// The address does not reply.
     pub async fn round_trip(&self, to: IpAddr) -> Duration {
-        let pace = Pace { every: PATIENCE, give_up: PATIENCE };
+        let pace = PingTiming { every: PATIENCE, give_up: PATIENCE };
         let answers = self.source(PINGS).round(&[Probe::small(to)], pace).await;
         answers[0].unwrap_or_else(|| panic!("{to} does not answer")).round_trip
     }
@@ -142,7 +143,7 @@ impl Sandbox {
     /// An address replies.
     pub async fn reaches_none_of(&self, addresses: &[IpAddr]) {
         let probes: Vec<_> = addresses.iter().map(|to| Probe::small(*to)).collect();
-        let pace = Pace { every: PING_EVERY, give_up: SILENCE };
+        let pace = PingTiming { every: PING_EVERY, give_up: SILENCE };
         let answers = self.source(PINGS).round(&probes, pace).await;
         let leaks: Vec<_> =
             addresses.iter().zip(answers).filter(|(_, a)| a.is_some()).map(|(to, _)| to).collect();

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::time::Instant;
 
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 
 use super::program::{Ran, weft_binary};
 use super::world::cgroup;

@@ -5,8 +5,10 @@ use std::path::Path;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use weft_overlay::netlink::{Connection, Namespace, link};
-use weft_overlay::wireguard::{DEVICE, NAMESPACE};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::link;
+use weft_datapath::kernel::namespace::Namespace;
+use weft_planner::wireguard::{DEVICE, NAMESPACE};
 
 use super::Host;
 

@@ -10,13 +10,14 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use weft_agent::client::{Called, Client, ClientError};
+use weft_agent_client::client::{Called, Client, ClientError};
 use weft_api::control::{
     AttachmentAdd, AttachmentAddresses, AttachmentGc, AttachmentKey, AttachmentRef,
     AttachmentResource, ControlError, ErrorKind, IpamPool, ListFilter, NetworkCreate,
 };
-use weft_overlay::netlink::namespace::run_in;
-use weft_overlay::netlink::{Connection, link};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::link;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::{Host, Sandbox, Testbed, addresses, eventually, with_subnets};
 
 const POOL: &str = "10.64.0.0/24";
@@ -290,7 +291,7 @@ async fn requested_addresses_are_assigned_or_the_attachment_is_refused() {
     let boxes = ["a", "b", "c"].map(|name| testbed.sandbox(name));
     let exact = added(host, &wanting("10.64.0.77", add("a", &boxes[0]))).await;
     assert_eq!(addresses(&exact.endpoint), ["10.64.0.77".parse::<IpAddr>().expect("one")]);
-    let network = host.client.network("blue", weft_agent::control::Detail::Plain).await;
+    let network = host.client.network("blue", weft_agent_daemon::control::Detail::Plain).await;
     weft_tests::testbed::knows(&other.client, "blue").await;
     for taken in
         [given("10.64.0.77/24", add("b", &boxes[1])), wanting("10.64.0.77", add("b", &boxes[1]))]

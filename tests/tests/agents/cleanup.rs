@@ -1,6 +1,6 @@
 //! Deleting all endpoints and networks leaves no kernel objects behind.
 
-use weft_agent::control::HeldByEngine;
+use weft_agent_daemon::control::HeldByEngine;
 use weft_api::control::NetworkCreate;
 use weft_tests::testbed::{Testbed, addresses, eventually, knows};
 

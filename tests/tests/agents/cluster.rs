@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weft_agent::control::Detail;
+use weft_agent_daemon::control::Detail;
 use weft_api::control::{
     ClusterState, IpamPool, JoinRequest, ListFilter, MemberState, StatusResource,
 };
@@ -120,7 +120,7 @@ async fn init_and_join_at_startup_run_only_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_token_with_the_right_cluster_id_and_a_wrong_key_is_rejected() {
-    use weft_agent::token::Token;
+    use weft_agent_client::token::Token;
     let mut testbed = Testbed::cluster(1).await;
     let host = testbed.add_host().await;
     testbed.hosts[host].start(&[]);

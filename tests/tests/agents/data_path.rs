@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use weft_api::control::{AddedAddress, NetworkCreate, Reach};
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::router::{assert_fast_path_use, can_encapsulate};
 use weft_tests::testbed::{Sandbox, Testbed, Underlay, addresses, knows, with_subnets};
 
@@ -207,7 +207,7 @@ async fn a_waiting_neighbour_lookup_is_answered_when_the_endpoint_appears() {
     let (client, _) = testbed.attach(0, "blue", "client").await;
     // Each lookup sends a single request within the time of this test.
     let rarely = ["ipv4", "ipv6"].map(|ip| (format!("{ip}/neigh/eth0/retrans_time_ms"), "600000"));
-    weft_overlay::netlink::sysctl::write_all(client.namespace(), &rarely).expect("settings");
+    weft_datapath::kernel::sysctl::write_all(client.namespace(), &rarely).expect("settings");
     let addresses = ["10.84.0.77", "fd84::77"];
     let parsed = addresses.map(|address| address.parse().expect("an address"));
     client.reaches_none_of(&parsed).await;

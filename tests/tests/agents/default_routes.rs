@@ -4,7 +4,7 @@ use std::process::Command;
 
 use serde_json::json;
 use weft_api::control::NetworkCreate;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::{Runtime, Server, Testbed, eventually, pod};
 
 #[tokio::test(flavor = "multi_thread")]

@@ -20,8 +20,7 @@ use serde_json::json;
 use simple_dns::rdata::{A, RData};
 use simple_dns::{CLASS, Packet, RCODE, ResourceRecord, TYPE};
 use tokio::net::UnixStream;
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 use weft_tests::testbed::lookup::{Answer, Client, SERVER};
 use weft_tests::testbed::{
     Host, PATIENCE, Release, Runtime, Testbed, Underlay, addresses, eventually, pod, weft_binary,

@@ -4,13 +4,14 @@ use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use weft_agent::client::Client;
-use weft_agent::control::HeldByEngine;
+use weft_agent_client::client::Client;
+use weft_agent_daemon::control::HeldByEngine;
 use weft_api::control::{
     Check, CheckStatus, ClusterState, EndpointCreate, NetworkCreate, SubnetRequest,
 };
-use weft_overlay::netlink::{Connection, link, route};
-use weft_overlay::op::Route;
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::{link, route};
+use weft_planner::op::Route;
 use weft_tests::callers::{engine_id, plugins, socket, start, start_again};
 use weft_tests::testbed::{Testbed, Underlay, eventually};
 use weft_tests::transcript::Caller;
@@ -277,7 +278,11 @@ async fn the_first_engine_sets_the_gateway_and_the_others_agree() {
     assert_eq!(gateway, "10.85.0.254/24");
     callers[0].network(&engine_id(1), subnet, &gateway, json!({}));
     let blue = eventually("the other host knows it", async || {
-        testbed.hosts[1].client.network("blue", weft_agent::control::Detail::Plain).await.ok()
+        testbed.hosts[1]
+            .client
+            .network("blue", weft_agent_daemon::control::Detail::Plain)
+            .await
+            .ok()
     })
     .await;
     assert_eq!(blue.subnets[0].gateway, "10.85.0.254".parse().ok());
@@ -317,7 +322,7 @@ async fn auxiliary_addresses_are_released_with_the_last_engine() {
     let (testbed, callers) = plugins(2, LOCAL, "").await;
     let client = &testbed.hosts[0].client;
     client.create_network(&NetworkCreate::named("firm")).await.expect("a network");
-    let firm = client.network("firm", weft_agent::control::Detail::Plain).await.expect("it");
+    let firm = client.network("firm", weft_agent_daemon::control::Detail::Plain).await.expect("it");
     let pool = firm.subnets[0].pool;
     let subnet = pool.to_string();
     let aside = pool.iter().nth(200).expect("a host address").to_string();
@@ -360,7 +365,7 @@ async fn a_subnet_that_this_host_has_a_route_to_is_not_offered() {
     let (testbed, callers) = plugins(1, LOCAL, "default4 = \"10.88.0.0/16\"\n").await;
     let client = &testbed.hosts[0].client;
     client.create_network(&NetworkCreate::named("blue")).await.expect("a network");
-    let blue = client.network("blue", weft_agent::control::Detail::Plain).await.expect("it");
+    let blue = client.network("blue", weft_agent_daemon::control::Detail::Plain).await.expect("it");
     let pool = blue.subnets[0].pool;
     let mut connection = Connection::open(&testbed.hosts[0].namespace).await.expect("netlink");
     let uplink = link::get(&mut connection, "eth0").await.expect("an uplink").index;
@@ -431,7 +436,7 @@ async fn an_auxiliary_address_survives_a_concurrent_release_by_another_engine() 
     let (testbed, callers) = plugins(2, LOCAL, "").await;
     let client = &testbed.hosts[0].client;
     client.create_network(&NetworkCreate::named("firm")).await.expect("a network");
-    let firm = client.network("firm", weft_agent::control::Detail::Plain).await.expect("it");
+    let firm = client.network("firm", weft_agent_daemon::control::Detail::Plain).await.expect("it");
     let pool = firm.subnets[0].pool;
     let subnet = pool.to_string();
     let aside = pool.iter().nth(200).expect("a host address").to_string();

@@ -4,7 +4,7 @@
 use std::process::Command;
 
 use serde_json::{Value, json};
-use weft_agent::control::Detail;
+use weft_agent_daemon::control::Detail;
 use weft_api::control::{MemberState, NetworkCreate};
 use weft_tests::callers::{engine_id, plugins, socket, start_again};
 use weft_tests::testbed::{Testbed, eventually};

@@ -9,10 +9,10 @@ mod userspace;
 
 use std::time::Duration;
 
-use weft_agent::control::Detail;
+use weft_agent_daemon::control::Detail;
 use weft_api::Definition;
 use weft_api::control::NetworkCreate;
-use weft_overlay::op::Origin;
+use weft_planner::op::Origin;
 use weft_tests::encrypted::{leaks, sizes};
 use weft_tests::testbed::{Testbed, Underlay, addresses, kernel_has_wireguard, with_subnets};
 

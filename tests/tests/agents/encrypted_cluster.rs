@@ -1,11 +1,11 @@
 //! `weft init --encrypted`, and the warnings about unencrypted networks on public addresses.
 
 use serde_json::{Value, json};
-use weft_agent::control::Detail;
-use weft_agent::identity::Identity;
-use weft_agent::store::Store;
 use weft_agent_client::docker_networks::DOCKER_OPTION;
 use weft_agent_client::encryption::encrypted_cluster_id;
+use weft_agent_daemon::control::Detail;
+use weft_agent_daemon::core::identity::Identity;
+use weft_agent_daemon::core::store::Store;
 use weft_api::control::{CheckStatus, NetworkCreate};
 use weft_tests::callers::{plugins, start_again};
 use weft_tests::testbed::{

@@ -3,7 +3,7 @@
 use std::process::{Command, Stdio};
 
 use weft_api::control::{EndpointResource, EndpointState, IpamPool, MemberState};
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::{Host, Testbed, addresses, eventually, with_subnets};
 
 const POOL: &str = "10.63.0.0/24";
@@ -198,7 +198,7 @@ async fn address_and_mac_conflicts_name_the_owner() {
     }
     let host = &testbed.hosts[0];
     eventually("the first host has both entries", async || {
-        let entries = host.client.entries("blue", weft_overlay::PEER_TABLE).await.ok()?;
+        let entries = host.client.entries("blue", weft_planner::PEER_TABLE).await.ok()?;
         (entries.len() == 2).then_some(())
     })
     .await;

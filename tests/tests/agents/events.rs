@@ -68,7 +68,8 @@ mod tier_long {
         let directory = tempfile::tempdir().expect("a directory");
         let socket = directory.path().join("weft.sock");
         let _stalled = std::os::unix::net::UnixListener::bind(&socket).expect("a socket");
-        let (client, query) = (weft_agent::client::Client::new(socket), EventQuery::default());
+        let (client, query) =
+            (weft_agent_client::client::Client::new(socket), EventQuery::default());
         let result = tokio::time::timeout(Duration::from_secs(200), client.follow_events(&query));
         let error = result.await.expect("the client's own timeout").expect_err("no response");
         assert!(error.to_string().contains("timed out after"), "{error}");

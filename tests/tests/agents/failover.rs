@@ -9,7 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use weft_agent_client::views::TraceStatus;
-use weft_overlay::netlink::Namespace;
+use weft_datapath::kernel::namespace::Namespace;
 use weft_tests::failover::{Fault, OUTSIDE, PORT, PUBLISHED, Scenario, VICTIM};
 use weft_tests::testbed::reporter::{self, ATTEMPT};
 use weft_tests::testbed::{

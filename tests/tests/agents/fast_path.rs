@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::{Testbed, Underlay, eventually};
 
 #[tokio::test(flavor = "multi_thread")]

@@ -6,8 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use weft_api::control::{CheckStatus, EndpointState, MemberState, NetworkCreate};
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::{run_in, unpin};
+use weft_datapath::kernel::namespace::{Namespace, run_in, unpin};
 use weft_tests::callers;
 use weft_tests::testbed::{
     Clock, Cut, Host, Sandbox, SmallDisk, Testbed, Underlay, addresses, eventually, knows,

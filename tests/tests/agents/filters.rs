@@ -10,8 +10,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use weft_api::control::ServiceResource;
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 use weft_tests::testbed::policy::{Labelled, Sender, Sink, send};
 use weft_tests::testbed::reporter::{self, Reporter};
 use weft_tests::testbed::router::{can_encapsulate, has_fast_path};

@@ -1,6 +1,6 @@
 //! `weft forget`, and nodes that start again after it has removed them from the cluster.
 
-use weft_agent::control::HeldByEngine;
+use weft_agent_daemon::control::HeldByEngine;
 use weft_api::control::{IpamPool, MemberResource, MemberState, StatusResource};
 use weft_tests::testbed::{Host, Testbed, addresses, eventually, knows, with_subnets};
 

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use socket2::{Domain, SockRef, Socket, Type};
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::{PATIENCE, Sandbox, Testbed, addresses, eventually, with_subnets};
 
 use crate::port_filter::compile_launcher;

@@ -3,7 +3,8 @@
 
 use ipnetwork::IpNetwork;
 use weft_api::control::{EndpointResource, NetworkCreate, SubnetRequest};
-use weft_overlay::netlink::{Connection, address};
+use weft_datapath::kernel::address;
+use weft_datapath::kernel::connection::Connection;
 use weft_tests::testbed::{Host, Testbed, eventually, knows};
 
 fn dual_stack(name: &str) -> NetworkCreate {

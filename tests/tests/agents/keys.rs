@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use weft_agent::token::Token;
+use weft_agent_client::token::Token;
 use weft_api::ClusterId;
 use weft_api::control::{
     ClusterState, DoctorReport, JoinRequest, KeyResource, KeyRole, NetworkCreate, Secret,

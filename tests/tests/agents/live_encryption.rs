@@ -6,10 +6,10 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use weft_agent::control::Detail;
+use weft_agent_daemon::control::Detail;
 use weft_api::Definition;
 use weft_api::control::CheckStatus;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::live_encryption::{
     Connection, Pair, STEPS, UNFINISHED, encrypt, is_readable, survives_a_kill,
     switches_under_traffic,
@@ -332,7 +332,7 @@ mod tier_long {
         for host in &testbed.hosts {
             let namespaces = host.kernel().await.observed.namespaces.into_values();
             let mut devices = namespaces.flat_map(|namespace| namespace.vxlans.into_values());
-            assert!(devices.all(|it| it.shape.origin == weft_overlay::op::Origin::Wireguard));
+            assert!(devices.all(|it| it.shape.origin == weft_planner::op::Origin::Wireguard));
         }
     }
 

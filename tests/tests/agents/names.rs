@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use simple_dns::{Packet, RCODE};
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::lookup::{Answer, Client, SERVER};
 use weft_tests::testbed::{Host, Sandbox, Testbed, addresses, eventually};
 

@@ -3,12 +3,12 @@
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 
-use weft_agent::client::WatchStream;
+use weft_agent_client::client::WatchStream;
 use weft_api::control::{
     EntryResource, NetworkResource, TableEvent, TableEventKind, TableResource, TableValue,
     WatchQuery,
 };
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::{GOSSIP_PORT, Host, PATIENCE, Testbed, addresses, eventually, knows};
 
 const PEERS: &str = "overlay_peer_table";

@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use weft_agent::plugins::{
-    Directories, Patience as PluginTimeouts, Plugins, RemoteDriver, RemoteIpam,
-};
-use weft_agent::registry::Registry;
+use weft_agent_client::config::Directories;
+use weft_agent_daemon::drivers::plugins::{PluginTimeouts, Plugins, RemoteDriver, RemoteIpam};
+use weft_agent_daemon::drivers::registry::Registry;
 use weft_api::discovery::{Discover, Discovery, EncryptionKeys, NodeDiscoveryData};
 use weft_api::driver::{
     Capability, Driver, DriverCallback, DriverError, Interface, IpamData, JoinResult,

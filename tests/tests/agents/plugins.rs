@@ -5,9 +5,10 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use serde_json::{Value, json};
-use weft_agent::control::HeldByEngine;
+use weft_agent_daemon::control::HeldByEngine;
 use weft_api::control::{EndpointState, InitRequest, NetworkCreate};
-use weft_overlay::netlink::{Connection, route};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::route;
 use weft_tests::testbed::{Testbed, Underlay, addresses, eventually, knows};
 use weft_tests::third_party::{Manner, ThirdParty};
 

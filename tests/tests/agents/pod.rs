@@ -13,8 +13,9 @@ use std::process::{Child, Command, Stdio};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
-use weft_overlay::netlink::namespace::run_in;
-use weft_overlay::netlink::{Connection, link};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::link;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::{PATIENCE, Ran, Sandbox, Testbed, Underlay, eventually, weft_binary};
 
 /// Variables that `weft pod` reads.

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::Command;
 
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::{Release, Sandbox, Testbed, addresses, knows, weft_binary};
 
 /// An address that a container uses although it is not allocated to that container.

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use weft_agent::store::Store;
+use weft_agent_daemon::core::store::Store;
 use weft_api::{Space, Write};
-use weft_networkdb::FactKind;
+use weft_networkdb::RecordKind;
 use weft_tests::testbed::{
     Host, Release, Testbed, eventually, eventually_within, knows, weft_binary,
 };
@@ -18,14 +18,14 @@ fn state_file(host: &Host) -> Store {
     Store::open(&host.data_dir().join("weft.redb")).expect("the state file")
 }
 
-fn count(host: &Host, kind: FactKind) -> usize {
-    let records = state_file(host).load(Space::Facts).expect("the records");
+fn count(host: &Host, kind: RecordKind) -> usize {
+    let records = state_file(host).load(Space::Records).expect("the records");
     records.iter().filter(|(key, _)| key[0] == kind.0).count()
 }
 
 /// Restarts all agents with `LIMIT` further records.
 async fn fill(testbed: &mut Testbed, record: fn(u32) -> (Vec<u8>, Vec<u8>)) {
-    let write = |(key, value)| Write { space: Space::Facts, key, value: Some(value) };
+    let write = |(key, value)| Write { space: Space::Records, key, value: Some(value) };
     let writes: Vec<_> = (0..LIMIT).map(record).map(write).collect();
     testbed.hosts.iter_mut().for_each(Host::stop);
     for host in &testbed.hosts {
@@ -45,13 +45,13 @@ async fn loaded(testbed: &Testbed) {
 }
 
 fn deleted_network(number: u32) -> (Vec<u8>, Vec<u8>) {
-    let key = [&[FactKind::DELETED.0][..], &[7; 12], &number.to_be_bytes()].concat();
+    let key = [&[RecordKind::DELETED.0][..], &[7; 12], &number.to_be_bytes()].concat();
     (key, [&[1][..], &(0xf0_0000 + number).to_be_bytes()].concat())
 }
 
 /// A record that counts against the limit, with a tag that no release interprets.
 fn live_record(number: u32) -> (Vec<u8>, Vec<u8>) {
-    let key = [&[FactKind::ACCESS.0][..], &[0xff; 16], b"?", &number.to_be_bytes()].concat();
+    let key = [&[RecordKind::ACCESS.0][..], &[0xff; 16], b"?", &number.to_be_bytes()].concat();
     (key, br#"{"version":1,"value":true}"#.to_vec())
 }
 
@@ -174,9 +174,9 @@ mod tier_long {
         eventually_within(Duration::from_secs(400), "the markers are archived", async || {
             tokio::time::sleep(Duration::from_secs(10)).await;
             std::fs::copy(&original, &copy).ok()?;
-            let records = Store::open(&copy).ok()?.load(Space::Facts).ok()?;
+            let records = Store::open(&copy).ok()?.load(Space::Records).ok()?;
             let is_marker =
-                |key: &[u8]| [FactKind::DELETED.0, FactKind::POLICY.0].contains(&key[0]);
+                |key: &[u8]| [RecordKind::DELETED.0, RecordKind::POLICY.0].contains(&key[0]);
             (!records.iter().any(|(key, _)| is_marker(key))).then_some(())
         })
         .await;
@@ -193,7 +193,7 @@ mod tier_long {
         }
         testbed.hosts[2].enforce(&policy("blue", "old"));
         testbed.hosts[2].stop();
-        assert_eq!(count(&testbed.hosts[2], FactKind::DELETED), 0);
-        assert_eq!(count(&testbed.hosts[2], FactKind::POLICY), 2);
+        assert_eq!(count(&testbed.hosts[2], RecordKind::DELETED), 0);
+        assert_eq!(count(&testbed.hosts[2], RecordKind::POLICY), 2);
     }
 }

@@ -5,11 +5,11 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use weft_agent::control::HeldByEngine;
-use weft_agent::store::Store;
+use weft_agent_daemon::control::HeldByEngine;
+use weft_agent_daemon::core::store::Store;
 use weft_api::control::{AttachRequest, EndpointState, MemberState, NetworkCreate};
 use weft_api::{EndpointId, NodeId, Space, Write};
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::{
     Host, Kernel, Sandbox, Testbed, addresses, eventually, eventually_within, knows,
 };
@@ -108,7 +108,11 @@ async fn a_restarted_agent_catches_up_with_changes() {
     near.reaches(&addresses(&late)).await;
     let client = &testbed.hosts[2].client;
     eventually("the deleted network is not known any more", async || {
-        client.network("gone", weft_agent::control::Detail::Plain).await.is_err().then_some(())
+        client
+            .network("gone", weft_agent_daemon::control::Detail::Plain)
+            .await
+            .is_err()
+            .then_some(())
     })
     .await;
     let stale = client.endpoint(None, "vanishing").await.expect("endpoint");
@@ -291,7 +295,7 @@ mod tier_long {
         near.reaches(&addresses(&again)).await;
         let peers = async || {
             let client = &testbed.hosts[0].client;
-            let entries = client.entries("blue", weft_overlay::PEER_TABLE).await.ok()?;
+            let entries = client.entries("blue", weft_planner::PEER_TABLE).await.ok()?;
             Some(entries.into_iter().map(|entry| entry.key).collect::<Vec<String>>())
         };
         // The agent deletes an orphaned entry only after it has synchronised its tables with the

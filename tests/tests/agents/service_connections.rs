@@ -6,8 +6,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use socket2::{Domain, Socket, Type};
-use weft_overlay::netlink::namespace::run_in;
-use weft_overlay::netlink::sysctl;
+use weft_datapath::kernel::namespace::run_in;
+use weft_datapath::kernel::sysctl;
 use weft_tests::testbed::{
     PATIENCE, Release, Sandbox, Testbed, eventually, eventually_within, weft_binary, with_subnets,
 };

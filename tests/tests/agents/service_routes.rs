@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde_json::json;
 use weft_api::control::ServiceResource;
-use weft_overlay::netlink::Namespace;
+use weft_datapath::kernel::namespace::Namespace;
 use weft_tests::failover::{OUTSIDE, PORT, PUBLISHED, attach};
 use weft_tests::testbed::reporter::Reporter;
 use weft_tests::testbed::{Runtime, Sandbox, Testbed, knows, pod};

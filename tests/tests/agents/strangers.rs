@@ -8,7 +8,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::time::Duration;
 
 use weft_api::control::{ListFilter, MemberState, NetworkCreate};
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::junk::{Junk, Kind};
 use weft_tests::testbed::lookup::resolve;
 use weft_tests::testbed::tap::{Carrier, Tap, streams};

@@ -11,9 +11,8 @@ use weft_api::control::{
     AttachmentAdd, AttachmentAddresses, AttachmentKey, Bandwidth, HopState, NetworkCreate,
     TraceReport,
 };
-use weft_overlay::names;
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
+use weft_planner::names;
 use weft_tests::testbed::{
     Cut, Host, PATIENCE, Sandbox, Testbed, Underlay, addresses, eventually, knows, with_subnets,
 };

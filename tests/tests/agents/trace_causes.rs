@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use weft_agent_client::views::TraceCode;
 use weft_agent_client::views::TraceStatus::{self, Degraded, Failed};
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::lookup::name_server;
 use weft_tests::testbed::policy::Labelled;
 use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};

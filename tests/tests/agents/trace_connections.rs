@@ -176,7 +176,7 @@ mod tier_ci {
 }
 
 mod tier_long {
-    use weft_agent::lab::ping::Probe;
+    use weft_agent_diagnostics::ping::Probe;
     use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
 
     use super::*;

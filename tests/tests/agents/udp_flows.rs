@@ -4,7 +4,7 @@
 use std::net::{Ipv6Addr, TcpListener, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::failover::PORT;
 use weft_tests::testbed::reporter::{self, ATTEMPT};
 use weft_tests::testbed::{Cut, PATIENCE, eventually};

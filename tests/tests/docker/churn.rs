@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Mutex;
 use std::thread;
 
-use weft_agent::control::Detail;
+use weft_agent_daemon::control::Detail;
 use weft_api::control::ListFilter;
 use weft_tests::testbed::{Container, Docker, Engine, Host, eventually};
 

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, UdpSocket};
 
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::{Container, Docker, PATIENCE, eventually};
 
 const NETWORK: &str = "blue";

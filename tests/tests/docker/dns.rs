@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use simple_dns::{Packet, RCODE};
 use tokio::net::UnixListener;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::caller::{self, Caller};
 use weft_tests::testbed::lookup::{Client, SERVER};
 use weft_tests::testbed::{Container, Docker, Engine, Host, IMAGE, PATIENCE, eventually};

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use serde_json::{Value, json};
-use weft_agent::control::Detail;
+use weft_agent_daemon::control::Detail;
 use weft_tests::live_encryption::{
     Connection, KILL_ATTEMPTS, STEPS, UNFINISHED, encrypt, interrupt, is_readable,
 };

@@ -4,8 +4,7 @@ use std::io::{Read, Write};
 use std::net::{IpAddr, TcpListener, TcpStream};
 use std::path::Path;
 
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 use weft_tests::testbed::{Docker, PATIENCE, Release, weft_binary};
 
 fn listen(namespace: &Namespace) -> TcpListener {

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use weft_agent::control::Detail;
+use weft_agent_daemon::control::Detail;
 use weft_tests::testbed::caller::Caller;
 use weft_tests::testbed::reporter::{self, ATTEMPT};
 use weft_tests::testbed::{Docker, IMAGE, eventually};

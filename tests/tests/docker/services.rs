@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, UdpSocket};
 
 use weft_api::control::MemberState;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::caller::{Caller, SERVER};
 use weft_tests::testbed::router::assert_fast_path_use;
 use weft_tests::testbed::{Container, Cut, Docker, IMAGE, eventually, knows};

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use weft_agent::control::Detail;
+use weft_agent_daemon::control::Detail;
 use weft_tests::testbed::lookup::{Client, SERVER};
 use weft_tests::testbed::{
     Container, Distribution, Docker, IMAGE, PATIENCE, Role, eventually, eventually_within,

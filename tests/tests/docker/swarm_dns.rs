@@ -9,8 +9,8 @@ use std::time::Duration;
 use nix::sys::socket::{setsockopt, sockopt};
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Name, Packet, Question, TYPE};
-use weft_overlay::netlink::namespace::run_in;
-use weft_overlay::netlink::nft::dns_redirect::MARK;
+use weft_datapath::firewall::dns_redirect::MARK;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::caller::{Caller, SERVER};
 use weft_tests::testbed::{
     Container, Docker, Host, IMAGE, PATIENCE, Release, Role, Sandbox, eventually,

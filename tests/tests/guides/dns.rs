@@ -5,7 +5,7 @@ use std::path::Path;
 
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Packet, RCODE, ResourceRecord, TYPE};
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::{Host, Machines, Systemd, Testbed, Underlay, eventually};
 
 use crate::page::{blocks, install_command};

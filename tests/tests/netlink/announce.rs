@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 
 use weft_api::Mac;
-use weft_overlay::netlink::namespace::make_anonymous;
-use weft_overlay::op::{KernelOp, Neighbour, Place};
+use weft_datapath::kernel::namespace::make_anonymous;
+use weft_planner::op::{KernelOp, Neighbour, Place};
 
 use crate::bed::{
     BRIDGE, Endpoint, Host, NETWORK, Underlay, mac, remove_ops, replace_ops, three_hosts,

@@ -6,11 +6,13 @@ use std::path::PathBuf;
 use ipnetwork::IpNetwork;
 use tempfile::TempDir;
 use weft_api::{EndpointId, Mac, Vni};
-use weft_overlay::names;
-use weft_overlay::netlink::fast_path::LocalVtep;
-use weft_overlay::netlink::namespace::{make_anonymous, release_directory, run_in};
-use weft_overlay::netlink::{Connection, Executor, Namespace, address, bridge, link, veth};
-use weft_overlay::op::{
+use weft_datapath::executor::Executor;
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::namespace::{Namespace, make_anonymous, release_directory, run_in};
+use weft_datapath::kernel::{address, bridge, link, veth};
+use weft_datapath::programs::fast_path::LocalVtep;
+use weft_planner::names;
+use weft_planner::op::{
     Bridge, Egress, EndpointLink, EngineLink, FdbEntry, Flooded, HandOver, KernelOp, Neighbour,
     Origin, Place, Route, Vxlan,
 };
@@ -153,7 +155,7 @@ impl Host {
     async fn start_shortcut(&mut self) {
         let own = LocalVtep { address: self.vtep, port: 4789 };
         let own = weft_tests::testbed::router::has_fast_path().then_some(own);
-        self.executor.start_shortcut(own).await.unwrap();
+        self.executor.start_fast_path(own).await.unwrap();
     }
 
     /// Simulates an agent restart: a new executor adopts the kernel state.

@@ -5,11 +5,10 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::process::{Command, Stdio};
 
 use socket2::SockRef;
-use weft_datapath::firewall::dns_redirect::MARK;
-use weft_overlay::netlink::connection::Connection;
-use weft_overlay::netlink::namespace::{make_anonymous, run_in};
-use weft_overlay::netlink::nft::dns_redirect::{DnsRedirect, RENEW_EVERY, Resolver};
-use weft_overlay::netlink::{Namespace, link};
+use weft_datapath::firewall::dns_redirect::{DnsRedirect, MARK, RENEW_EVERY, Resolver};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::link;
+use weft_datapath::kernel::namespace::{Namespace, make_anonymous, run_in};
 
 use crate::egress::listed;
 use crate::wire::TIMEOUT;

@@ -3,11 +3,11 @@
 use std::net::IpAddr;
 use std::process::{Command, Output};
 
-use weft_overlay::netlink::namespace::{make_anonymous, run_in};
-use weft_overlay::netlink::{
-    Connection, Namespace, address, link, route, rule, sysctl, uplink, veth,
-};
-use weft_overlay::op::{KernelOp, Route};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::namespace::{Namespace, make_anonymous, run_in};
+use weft_datapath::kernel::{address, link, route, rule, sysctl, veth};
+use weft_datapath::routing::uplink;
+use weft_planner::op::{KernelOp, Route};
 
 use crate::bed::{Endpoint, NETWORK, Testbed, Underlay, net, sh};
 use crate::wire::{is_silent, pings, tcp_round_trip, udp_round_trip};

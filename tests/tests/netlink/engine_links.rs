@@ -7,11 +7,12 @@ use std::sync::Arc;
 
 use tempfile::TempDir;
 use weft_api::{EndpointId, NetworkId};
+use weft_datapath::executor::Executor;
 use weft_datapath::filters::{EngineSandboxes, Trigger, engine_interfaces};
-use weft_overlay::names;
-use weft_overlay::netlink::namespace::{make_anonymous, run_in};
-use weft_overlay::netlink::{Executor, Namespace, NetlinkError};
-use weft_overlay::op::{EndpointLink, KernelOp};
+use weft_datapath::kernel::error::NetlinkError;
+use weft_datapath::kernel::namespace::{Namespace, make_anonymous, run_in};
+use weft_planner::names;
+use weft_planner::op::{EndpointLink, KernelOp};
 use weft_policy::{Mode, Table, Topology, Via};
 
 use crate::bed::{Host, Testbed, Underlay, mac, path_of, sh};

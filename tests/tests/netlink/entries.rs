@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use weft_api::Mac;
-use weft_overlay::op::KernelOp;
+use weft_planner::op::KernelOp;
 
 use crate::bed::{NETWORK, Testbed, Underlay, VXLAN, mac, remove_ops, replace_ops, v4};
 

@@ -8,9 +8,10 @@ use std::net::{IpAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use nix::sys::socket::{setsockopt, sockopt};
-use weft_overlay::netlink::fast_path::LocalVtep;
-use weft_overlay::netlink::namespace::run_in;
-use weft_overlay::netlink::{Connection, veth};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::namespace::run_in;
+use weft_datapath::kernel::veth;
+use weft_datapath::programs::fast_path::LocalVtep;
 
 use super::bed::{Endpoint, Testbed, Underlay, mac, sh, v4};
 use super::wire::{pings, tcp_round_trip, udp_seen};
@@ -62,7 +63,7 @@ impl Fixture {
         }
         for host in &mut bed.hosts {
             let own = LocalVtep { address: host.vtep, port: 4789 };
-            host.executor.start_shortcut(fast.then_some(own)).await.unwrap();
+            host.executor.start_fast_path(fast.then_some(own)).await.unwrap();
             host.build().await;
         }
         let (sender, local) = (bed.hosts[0].join(10).await, bed.hosts[0].join(11).await);
@@ -139,7 +140,7 @@ impl Fixture {
         }
         // Also check the bridge path's counts, because two paths that both deliver nothing would
         // compare as equal.
-        if self.bed.hosts[0].executor.shortcut().is_none() {
+        if self.bed.hosts[0].executor.filters().fast_path_status().is_none() {
             for Receiver { case, received, expected, .. } in &receivers {
                 assert_eq!(received, expected, "bridge path: {case}");
             }
@@ -210,7 +211,14 @@ async fn compare(uplink: &str, change: &str, expect: Expect) {
             let mut fixture = Fixture::new(underlay, uplink, fast).await;
             configure(&fixture.bed, 0, change);
             fixture.bed.hosts[0].executor.observe().await.unwrap();
-            let packets = || fixture.bed.hosts[0].executor.shortcut().unwrap_or_default().packets;
+            let packets = || {
+                fixture.bed.hosts[0]
+                    .executor
+                    .filters()
+                    .fast_path_status()
+                    .unwrap_or_default()
+                    .packets
+            };
             let before = packets();
             counts.push(fixture.exchange(expect != Expect::Blocked));
             let after = packets();

@@ -1,8 +1,8 @@
 //! Which packets take the eBPF fast path, and that all others still arrive. The other modules check
 //! its correctness, because they run both with and without it.
 
-use weft_overlay::netlink::fast_path::{LocalVtep, Obstacle, Packets, Status};
-use weft_overlay::op::{KernelOp, Limit, Limits};
+use weft_datapath::programs::fast_path::{LocalVtep, Obstacle, Packets, Status};
+use weft_planner::op::{KernelOp, Limit, Limits};
 use weft_tests::testbed::router::{can_change_family, can_encapsulate};
 
 use crate::bed::{Endpoint, Host, NETWORK, Testbed, Underlay, remove_ops, sh, v4};
@@ -23,7 +23,7 @@ async fn two_hosts_and_others(others: u8, underlay: Underlay) -> (Testbed, Vec<E
     let mut endpoints = Vec::new();
     for host in &mut bed.hosts[..2] {
         let own = own(host);
-        host.executor.start_shortcut(Some(own)).await.unwrap();
+        host.executor.start_fast_path(Some(own)).await.unwrap();
         host.build().await;
         endpoints.push(host.join(10).await);
     }
@@ -33,7 +33,7 @@ async fn two_hosts_and_others(others: u8, underlay: Underlay) -> (Testbed, Vec<E
 }
 
 fn status(host: &Host) -> Status {
-    host.executor.shortcut().expect("the fast path was started")
+    host.executor.filters().fast_path_status().expect("the fast path was started")
 }
 
 /// How many of these packets for other hosts take the fast path on this kernel.
@@ -59,7 +59,7 @@ async fn both_families_use_the_fast_path_in_both_directions() {
     for underlay in [Underlay::V4, Underlay::V6] {
         let (bed, endpoints) = two_hosts(underlay).await;
         let (a, b) = (&endpoints[0], &endpoints[1]);
-        let traffic = || bed.hosts[0].executor.shortcut_traffic(bed.hosts[1].vtep);
+        let traffic = || bed.hosts[0].executor.filters().fast_path_traffic(bed.hosts[1].vtep);
         for to in [b.v4, b.v6] {
             // The first datagram triggers neighbour resolution.
             udp_round_trip(&a.sandbox, &b.sandbox, to, 100).unwrap();
@@ -124,7 +124,7 @@ async fn low_mtu_route(underlay: Underlay) {
 async fn checksums_on_an_ipv6_underlay_are_valid() {
     let (mut bed, endpoints) = two_hosts(Underlay::V6).await;
     let (a, b) = (&endpoints[0], &endpoints[1]);
-    bed.hosts[1].executor.start_shortcut(None).await.unwrap();
+    bed.hosts[1].executor.start_fast_path(None).await.unwrap();
     bed.hosts[1].build().await;
     bed.hosts[1].learn(a).await;
     // Disable checksum offload. With offload, computing checksums is left to the last link, and
@@ -184,7 +184,7 @@ async fn traffic_survives_an_agent_stop_and_a_restart_without_the_fast_path() {
     // An agent that stops moves all traffic to the bridge path. The fast path's transit veth can
     // then be deleted without packet loss.
     let host = &mut bed.hosts[0];
-    host.executor.rest_shortcut();
+    host.executor.filters_mut().disable_fast_path();
     sh(&host.namespace, "ip link del ws7777");
     let (packets, _) = counted(host, || {
         udp_round_trip(&a.sandbox, &b.sandbox, b.v4, 64).unwrap();
@@ -193,7 +193,7 @@ async fn traffic_survives_an_agent_stop_and_a_restart_without_the_fast_path() {
     // A restart with the fast path disabled must remove the previous agent's programs.
     let host = &mut bed.hosts[0];
     host.restart().await;
-    host.executor.start_shortcut(None).await.unwrap();
+    host.executor.start_fast_path(None).await.unwrap();
     assert!(pings(&a.sandbox, b.v4));
     host.build().await;
     sh(
@@ -385,11 +385,11 @@ async fn endpoints_of_an_earlier_release_stay_on_the_bridge_path() {
     let host = &mut bed.hosts[0];
     // Simulate kernel state left by a release that had no eBPF fast path.
     host.restart().await;
-    host.executor.start_shortcut(None).await.unwrap();
+    host.executor.start_fast_path(None).await.unwrap();
     sh(&host.network(), "tc qdisc del dev p10 clsact");
     sh(&host.namespace, "tc qdisc del dev uplink clsact");
     let own = own(host);
-    host.executor.start_shortcut(Some(own)).await.unwrap();
+    host.executor.start_fast_path(Some(own)).await.unwrap();
     host.executor.observe().await.unwrap();
     host.build().await;
     host.join_again(&endpoints[0]).await;

@@ -1,7 +1,8 @@
 //! The kernel feature and uplink probes that `weft doctor` uses.
 
-use weft_overlay::netlink::uplink;
-use weft_overlay::netlink::{Connection, link};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::link;
+use weft_datapath::routing::uplink;
 
 use crate::bed::{Testbed, Underlay, net};
 

@@ -1,10 +1,12 @@
 //! Endpoints that Weft hands over to a Docker engine. The container's end of the veth pair stays on
 //! the host until the engine moves it into the container.
 
-use weft_overlay::netlink::namespace::{make_anonymous, make_pinned, unpin};
-use weft_overlay::netlink::sandbox::{self, Interface};
-use weft_overlay::netlink::{Connection, Namespace, NetlinkError, link, veth};
-use weft_overlay::op::{HandOver, KernelOp, Place};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::error::NetlinkError;
+use weft_datapath::kernel::namespace::{Namespace, make_anonymous, make_pinned, unpin};
+use weft_datapath::kernel::sandbox::{self, Interface};
+use weft_datapath::kernel::{link, veth};
+use weft_planner::op::{HandOver, KernelOp, Place};
 
 use crate::bed::{Endpoint, Host, NETWORK, Testbed, Underlay, mac, net, sh, v4, v6};
 use crate::wire::{is_silent, pings, udp_round_trip};
@@ -252,7 +254,7 @@ async fn leftover_link_of_an_earlier_run_is_replaced() {
     let elsewhere = make_anonymous().unwrap();
     let mut outside = Connection::open(&host.namespace).await.unwrap();
     link::remove(&mut outside, &wanted.host_link).await.unwrap();
-    let group = weft_overlay::netlink::endpoint::HANDED_GROUP;
+    let group = weft_datapath::kernel::endpoint::HANDED_GROUP;
     let left = veth::End { name: wanted.host_link.clone(), mac: None, group };
     veth::create(&mut outside, &left, &veth::End::named("p20"), &elsewhere, 1400).await.unwrap();
     let observed = host.executor.observe().await.unwrap();

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use weft_overlay::netlink::{Connection, Namespace, link, namespace};
-use weft_overlay::observed::Observed;
-use weft_overlay::op::{FdbEntry, KernelOp, Neighbour, Place};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::link;
+use weft_datapath::kernel::namespace::{self, Namespace};
+use weft_planner::observed::Observed;
+use weft_planner::op::{FdbEntry, KernelOp, Neighbour, Place};
 
 use crate::bed::{BRIDGE, NETWORK, Testbed, Underlay, VXLAN, mac, remove_ops, replace_ops, v4, v6};
 
@@ -51,7 +53,7 @@ async fn links(namespace: &Namespace) -> Vec<(String, u32)> {
     let links = link::list(&mut connection).await.unwrap();
     // Skip the fast path's transit veth, whose index changes because each agent start recreates it.
     let links =
-        links.into_iter().filter(|link| link.group != weft_overlay::netlink::fast_path::GROUP);
+        links.into_iter().filter(|link| link.group != weft_datapath::programs::fast_path::GROUP);
     links.map(|link| (link.name, link.index)).collect()
 }
 

@@ -4,8 +4,8 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use weft_overlay::netlink::Namespace;
-use weft_overlay::op::Flooded;
+use weft_datapath::kernel::namespace::Namespace;
+use weft_planner::op::Flooded;
 
 use crate::bed::{Underlay, joined_hosts, remove_ops, replace_ops, sh, v4};
 use crate::wire::{Listener, TIMEOUT, pings, send_broadcast, tcp_round_trip};

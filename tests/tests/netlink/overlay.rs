@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weft_overlay::op::KernelOp;
+use weft_planner::op::KernelOp;
 
 use crate::bed::{MTU, NETWORK, Underlay, mac, replace_ops, three_hosts, v4, v6};
 use crate::wire::{is_silent, ping, pings, tcp_round_trip, udp_round_trip};

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::process::Command;
 
-use weft_overlay::netlink::namespace::{make_anonymous, run_in};
-use weft_overlay::netlink::{
-    Connection, Namespace, address, blocking_routes, exempt_addresses, link, route, uplink, veth,
-};
-use weft_overlay::op::{KernelOp, Route};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::namespace::{Namespace, make_anonymous, run_in};
+use weft_datapath::kernel::{address, link, route, veth};
+use weft_datapath::routing::{blocking_routes, exempt_addresses, uplink};
+use weft_planner::op::{KernelOp, Route};
 
 use crate::bed::{Endpoint, Host, NETWORK, Testbed, Underlay, net};
 use crate::egress::outside;

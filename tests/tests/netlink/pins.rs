@@ -4,7 +4,7 @@ use std::path::Path;
 
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
-use weft_overlay::netlink::namespace;
+use weft_datapath::kernel::namespace;
 
 /// Prepares a directory for pinned (bind-mounted) network namespaces, on a new mount with the given
 /// propagation. Returns the directory's lines of the mount table, and whether pins are visible in

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use socket2::{Domain, Protocol, Socket, Type};
 use weft_api::Mac;
-use weft_overlay::netlink::namespace::run_in;
-use weft_overlay::op::{Flooded, KernelOp, Limit, Limits, Place};
+use weft_datapath::kernel::namespace::run_in;
+use weft_planner::op::{Flooded, KernelOp, Limit, Limits, Place};
 
 use super::bed::{Endpoint, Host, NETWORK, Underlay, joined_hosts, mac, remove_ops, sh, v4, v6};
 use weft_tests::frames::{self, UDP, ethernet, ip, octets, udp};

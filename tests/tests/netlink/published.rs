@@ -6,10 +6,11 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 
 use weft_api::EndpointId;
-use weft_overlay::netlink::namespace::{make_anonymous, run_in};
-use weft_overlay::netlink::{Namespace, NetlinkError, sysctl};
-use weft_overlay::op::{KernelOp, Route};
-use weft_overlay::publish::{HostPort, PortRequest, Protocol, PublishedPort};
+use weft_datapath::kernel::error::NetlinkError;
+use weft_datapath::kernel::namespace::{Namespace, make_anonymous, run_in};
+use weft_datapath::kernel::sysctl;
+use weft_planner::op::{KernelOp, Route};
+use weft_planner::publish::{HostPort, PortRequest, Protocol, PublishedPort};
 use weft_tests::testbed::{bind_in, rule_count};
 
 use crate::bed::{Endpoint, Host, NETWORK, Testbed, Underlay, net};

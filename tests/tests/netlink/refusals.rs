@@ -2,9 +2,11 @@
 
 use std::path::PathBuf;
 
-use weft_overlay::netlink::namespace::{self, make_anonymous};
-use weft_overlay::netlink::{Connection, NetlinkError, bridge, link};
-use weft_overlay::op::{KernelOp, Place};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::error::NetlinkError;
+use weft_datapath::kernel::namespace::{self, make_anonymous};
+use weft_datapath::kernel::{bridge, link};
+use weft_planner::op::{KernelOp, Place};
 
 use crate::bed::{Host, NETWORK, Testbed, Underlay};
 

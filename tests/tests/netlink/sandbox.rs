@@ -1,8 +1,10 @@
 //! Moving interfaces that a third-party network plugin created into containers' network namespaces.
 
-use weft_overlay::netlink::namespace::make_anonymous;
-use weft_overlay::netlink::sandbox::{self, Interface};
-use weft_overlay::netlink::{Connection, NetlinkError, address, link, sysctl, veth};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::error::NetlinkError;
+use weft_datapath::kernel::namespace::make_anonymous;
+use weft_datapath::kernel::sandbox::{self, Interface};
+use weft_datapath::kernel::{address, link, sysctl, veth};
 
 use crate::bed::{Testbed, Underlay, mac, net};
 

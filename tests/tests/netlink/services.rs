@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::mpsc::{self, TryRecvError};
 use std::thread;
 
-use weft_overlay::netlink::namespace::run_in;
-use weft_overlay::netlink::nft::services::{ServiceBackends, Services};
+use weft_datapath::firewall::services::{ServiceBackends, Services};
+use weft_datapath::kernel::namespace::run_in;
 
 use crate::bed::{Endpoint, Underlay, sh, three_hosts, v4, v6};
 use crate::egress::listed;

@@ -2,9 +2,9 @@
 
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
-use weft_overlay::netlink::namespace::make_anonymous;
-use weft_overlay::netlink::sysctl;
-use weft_overlay::op::KernelOp;
+use weft_datapath::kernel::namespace::make_anonymous;
+use weft_datapath::kernel::sysctl;
+use weft_planner::op::KernelOp;
 
 use crate::bed::{Host, NETWORK, Underlay, three_hosts};
 use crate::egress::listed;

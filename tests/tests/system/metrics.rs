@@ -10,9 +10,9 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use weft_agent::metrics::families::{ALL, Kind};
+use weft_agent_daemon::control::metrics::families::{ALL, Kind};
 use weft_api::control::{IpamPool, NetworkCreate};
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::router::{assert_fast_path_use, can_change_family, has_fast_path};
 use weft_tests::testbed::{Host, Testbed, Underlay, addresses, eventually, with_subnets};
 

@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use tempfile::TempDir;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::{Sandbox, Testbed, addresses, eventually_within};
 
 /// The timeout for the tests' waits. VRRP and JGroups take seconds to converge.

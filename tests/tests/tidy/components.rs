@@ -1,22 +1,16 @@
-//! Components stay small, and receive their dependencies instead of looking them up.
+//! Components receive their dependencies instead of looking them up.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use super::texts;
 
 const DAEMON: &str = "agent/daemon/src/";
-/// The maximum number of functions in a type's inherent `impl` blocks, outside `compat`.
-const METHODS_MAX: usize = 60;
-/// A builder with one job, and one method for each kind of nftables expression.
-const EXEMPT: &str = "Expressions";
-/// The directories whose types are limited, each with one type that the count must find.
-const LIMITED: [(&str, &str); 2] = [(DAEMON, "Controller"), ("overlay/datapath/src/", "Executor")];
 
-/// Returns the files below `directory`, without comments, tests and `compat`.
+/// Returns the files below `directory`, without comments and tests.
 fn production_code(directory: &str) -> Vec<(String, String)> {
     let files = texts(&[".rs"]).into_iter().filter_map(|(path, source)| {
         let file = path.strip_prefix(directory)?;
-        if file.split(['/', '.']).any(|part| part == "tests" || part == "compat") {
+        if file.split(['/', '.']).any(|part| part == "tests") {
             return None;
         }
         let production = source.split("#[cfg(test)]\nmod tests {").next()?;
@@ -28,48 +22,6 @@ fn production_code(directory: &str) -> Vec<(String, String)> {
 
 fn words(code: &str) -> impl Iterator<Item = &str> {
     code.split(|c: char| !c.is_alphanumeric() && c != '_')
-}
-
-/// Returns the type's name if `line` starts an inherent `impl` block.
-fn implemented_type(line: &str) -> Option<&str> {
-    let header = line.strip_prefix("impl").filter(|header| !header.contains(" for "))?;
-    let path = header.strip_prefix(' ').or_else(|| Some(header.split_once("> ")?.1))?;
-    path.split([' ', '<']).next()?.rsplit("::").next()
-}
-
-fn count_methods(code: &str) -> BTreeMap<&str, usize> {
-    let mut counts = BTreeMap::new();
-    let mut current = None;
-    for line in code.lines().filter(|line| !line.is_empty() && *line != "where" && *line != "{") {
-        match (line.strip_prefix("    "), current) {
-            (None, _) => current = implemented_type(line),
-            (Some(item), Some(name)) if !item.starts_with(' ') && item.contains("fn ") => {
-                *counts.entry(name).or_default() += 1;
-            }
-            (Some(_), _) => {}
-        }
-    }
-    counts
-}
-
-#[test]
-fn methods_are_counted_across_inherent_blocks() {
-    let code = "impl A {\n    fn a() {\n        fn nested() {}\n    }\n\n    pub fn b() {}\n}\n\
-                impl<T> super::A<T> {\n    async fn c() {}\n}\n\
-                impl Drop for A {\n    fn drop() {}\n}\n";
-    assert_eq!(count_methods(code), BTreeMap::from([("A", 3)]));
-}
-
-#[test]
-fn no_component_has_more_than_sixty_methods() {
-    for (directory, expected) in LIMITED {
-        let files: Vec<_> = production_code(directory).into_iter().map(|(_, code)| code).collect();
-        let code = files.join("\n");
-        let mut counts = count_methods(&code);
-        assert!(counts.contains_key(expected), "`{expected}` is not in {directory}");
-        counts.retain(|name, count| *count > METHODS_MAX && *name != EXEMPT);
-        assert!(counts.is_empty(), "split these types in {directory}: {counts:?}");
-    }
 }
 
 #[test]

@@ -9,7 +9,7 @@ const LAYERS: [&[&str]; 9] = [
     &["collections", "api", "cni"],
     &["policy", "planner"],
     &["datapath"],
-    &["networkdb", "ipam", "overlay", "names"],
+    &["networkdb", "ipam", "names"],
     &["node"],
     &["agent-client", "agent-prober"],
     &["agent-docker", "agent-dns", "agent-diagnostics", "agent-cni-plugin", "agent-swarm"],
@@ -72,9 +72,7 @@ fn module_imports() -> BTreeMap<String, Imports> {
     let mut crates = BTreeMap::<String, Imports>::new();
     for (path, source) in texts(&[".rs"]) {
         let Some((directory, file)) = path.split_once("/src/") else { continue };
-        // The data path's `compat` only gives items a second name in their own module.
-        let is_data_path = directory == "overlay/datapath" && file != "compat.rs";
-        let is_checked = is_data_path || directory.starts_with("agent");
+        let is_checked = directory == "overlay/datapath" || directory.starts_with("agent");
         if !is_checked || file.contains("tests") || file == "lib.rs" {
             continue;
         }

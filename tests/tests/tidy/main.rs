@@ -6,7 +6,6 @@ mod installation;
 mod layers;
 mod pages;
 mod release;
-mod released_api;
 mod trace_codes;
 mod vocabulary;
 mod wording;

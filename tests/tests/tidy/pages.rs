@@ -161,7 +161,7 @@ fn the_reference_lists_every_configuration_key_and_no_other() {
     let listed: BTreeSet<&str> =
         cells(&page, "Configuration").into_iter().flat_map(quoted).collect();
     let limits = weft_agent_client::config::Limits::KEYS;
-    let keys: BTreeSet<&str> = weft_agent::config::Layer::KEYS
+    let keys: BTreeSet<&str> = weft_agent_client::config::Layer::KEYS
         .iter()
         .chain(limits)
         .copied()

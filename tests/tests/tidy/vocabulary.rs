@@ -1,5 +1,4 @@
-//! Checks that outdated identifiers, which standard terms have replaced, appear only in the
-//! backward-compatibility (`compat`) modules.
+//! Checks that no identifier has an outdated name that a standard term has replaced.
 
 use super::{none, texts};
 
@@ -7,14 +6,13 @@ const RETIRED: [&str; 7] = ["Word", "Told", "News", "Turn", "Patience", "whereab
 const CRATES: [&str; 4] = ["agent/", "node/", "names/", "overlay/"];
 
 #[test]
-fn retired_names_occur_only_in_compat_modules() {
+fn retired_names_do_not_return() {
     let mut found = Vec::new();
     for (path, text) in texts(&[".rs"]) {
-        if path.contains("/compat") || !CRATES.iter().any(|name| path.starts_with(name)) {
+        if !CRATES.iter().any(|name| path.starts_with(name)) {
             continue;
         }
-        let lines = text.lines().enumerate();
-        for (index, line) in lines.filter(|(_, line)| !line.contains("compat::")) {
+        for (index, line) in text.lines().enumerate() {
             let code = line.split("//").next().unwrap_or_default();
             let mut names = code.split(|c: char| !c.is_alphanumeric() && c != '_');
             if let Some(name) = names.find(|name| RETIRED.contains(name)) {

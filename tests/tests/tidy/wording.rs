@@ -37,9 +37,8 @@ fn no_production_code_searches_a_message() {
     assert!(searches_text(r#"if cause.detail.starts_with("between ") {"#));
     let mut found = Vec::new();
     for (path, text) in texts(&[".rs", ".js"]) {
-        let is_production = CRATES.iter().any(|name| path.starts_with(name))
-            && !path.contains("/tests")
-            && !path.contains("/compat");
+        let is_production =
+            CRATES.iter().any(|name| path.starts_with(name)) && !path.contains("/tests");
         if !is_production || EXEMPT.contains(&path.as_str()) {
             continue;
         }

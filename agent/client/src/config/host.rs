@@ -24,7 +24,6 @@ pub trait Host {
     fn default_address(&self) -> Result<IpAddr, ConfigError>;
 
     /// Returns the address of the interface that a setting names.
-    #[doc(hidden)]
     fn interface_address(&self, interface: &str) -> Result<IpAddr, ConfigError> {
         Ok(choose_on_interface(interface, &SystemHost::addresses()?, None)?)
     }
@@ -49,7 +48,6 @@ impl SystemHost {
     }
 
     /// Returns the host's addresses with their prefix lengths.
-    #[doc(hidden)]
     pub fn subnets() -> Result<Vec<IpNetwork>, ConfigError> {
         Ok(interfaces()?.into_iter().map(|(_, subnet)| subnet).collect())
     }

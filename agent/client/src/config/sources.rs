@@ -60,7 +60,6 @@ impl Sources {
     }
 
     /// Like [`Self::read`], for flags that may name an interface.
-    #[doc(hidden)]
     pub fn read_full(
         file: Option<&Path>,
         flags: FullLayer,
@@ -83,7 +82,6 @@ impl Sources {
     }
 
     /// Returns the settings that [`Config`] lacks.
-    #[doc(hidden)]
     pub fn limits(&self) -> Limits {
         self.all().limits
     }
@@ -108,7 +106,6 @@ impl Sources {
     }
 
     /// Merges the sources by precedence. A key that names an interface is unset.
-    #[doc(hidden)]
     pub fn merged(&self) -> Layer {
         self.all().layer
     }

@@ -26,7 +26,6 @@ pub fn nearest<'a>(
 }
 
 /// Returns the known word with the smallest edit distance, however large that is.
-#[doc(hidden)]
 pub fn closest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     known.into_iter().min_by_key(|candidate| strsim::osa_distance(word, candidate))
 }

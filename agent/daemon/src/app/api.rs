@@ -103,7 +103,7 @@ pub(crate) struct Handlers {
     pub(crate) docker: Option<Arc<Plugin>>,
 }
 
-/// A source of [`Handlers`]. It lets `compat::Api` share their implementation of the API.
+/// A source of [`Handlers`].
 pub(crate) trait HandlerSource: Send + Sync + 'static {
     const HAS_BACKGROUND_TASKS: bool = false;
 

@@ -1,6 +1,6 @@
 //! Creates the daemon's components, and gives each one the handles that it uses.
 //!
-//! Only `app` and `compat` may use this module. A component receives its dependencies when it is
+//! Only `app` may use this module. A component receives its dependencies when it is
 //! created, and cannot look up others later.
 
 use std::sync::{Arc, Weak};

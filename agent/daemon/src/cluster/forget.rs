@@ -13,7 +13,7 @@ use weft_api::NodeId;
 use weft_api::control::{
     ForgetRequest, KeyQuery, KeyRole, MemberResource, MemberState, RotateRequest,
 };
-use weft_networkdb::{ClaimError, Eviction, EvictionStep, Member, Outcome};
+use weft_networkdb::{Eviction, EvictionStep, Member, Outcome, ProposalError};
 use weft_node::Node;
 
 use super::Cluster;
@@ -52,7 +52,7 @@ impl Cluster {
                 let names: Vec<&str> = named.map(|member| member.name.as_str()).collect();
                 tracing::warn!(members = names.join(", "), "members forgotten");
             }
-            Ok(_) | Err(ClaimError::AlreadyGone { .. }) => {}
+            Ok(_) | Err(ProposalError::AlreadyGone { .. }) => {}
             Err(error) => {
                 let names = self.core.node_names().await;
                 let explain = move |node: &mut Node, _| {
@@ -230,18 +230,18 @@ pub(super) fn find_member(text: &str, members: &[MemberResource]) -> Answer<Node
 fn refused_by_voters(
     node: &Node,
     targets: &BTreeSet<NodeId>,
-    error: &ClaimError,
+    error: &ProposalError,
     names: &Names,
 ) -> Option<AgentError> {
     let voters = node.quorum_status().voters?;
-    let refusal = if let ClaimError::Half { named, members } = error {
+    let refusal = if let ProposalError::Half { named, members } = error {
         AgentError::forbidden(format!(
             "cannot forget {named} of {members} members: a removal needs three voters and must \
              leave a majority of them, but {} of {} would remain",
             voters.difference(targets).count(),
             voters.len()
         ))
-    } else if let ClaimError::Unanswered { members } = error {
+    } else if let ProposalError::Unanswered { members } = error {
         AgentError::unavailable(format!(
             "the removal is not confirmed: no answer from {}, and a majority of the voters must \
              agree; it may still take effect",
@@ -250,7 +250,8 @@ fn refused_by_voters(
     } else {
         return None;
     };
-    let remedy = if node.quorum_status().has_majority && matches!(error, ClaimError::Half { .. }) {
+    let remedy = if node.quorum_status().has_majority && matches!(error, ProposalError::Half { .. })
+    {
         "add nodes until three are running"
     } else {
         "start the unreachable voters (`weft quorum status`)"
@@ -258,13 +259,13 @@ fn refused_by_voters(
     Some(refusal.with_hint(format!("{remedy} and try again, {FORCE}")))
 }
 
-fn refused(error: &ClaimError, names: &Names) -> AgentError {
+fn refused(error: &ProposalError, names: &Names) -> AgentError {
     match error {
-        ClaimError::Answers { nodes } => {
+        ProposalError::Answers { nodes } => {
             AgentError::conflict(format!("member {} is still reachable", listed(nodes, names)))
                 .with_hint("run `weft leave` there, or stop its agent and wait a few seconds")
         }
-        ClaimError::Unanswered { members } => AgentError::unavailable(format!(
+        ProposalError::Unanswered { members } => AgentError::unavailable(format!(
             "cannot forget: no answer from {}; all remaining members must confirm the removal",
             listed(members, names)
         ))
@@ -272,31 +273,31 @@ fn refused(error: &ClaimError, names: &Names) -> AgentError {
             "start the unreachable node and try again; if it is permanently gone, remove it too \
              (`weft forget --failed --dry-run` shows how); {FORCE}"
         )),
-        ClaimError::Half { named, members } => AgentError::forbidden(format!(
+        ProposalError::Half { named, members } => AgentError::forbidden(format!(
             "cannot forget {named} of {members} members: if the network is only partitioned, \
              those members could also remove the remaining nodes"
         ))
         .with_hint(format!("start some of the unreachable members and try again, {FORCE}")),
-        ClaimError::Contended { node, .. } => AgentError::conflict(format!(
+        ProposalError::Contended { node, .. } => AgentError::conflict(format!(
             "{} is already running `weft forget` for one of these members",
             listed(&[*node], names)
         ))
         .with_hint("try again in a few seconds; if that node has failed, start it or forget it"),
-        ClaimError::NoSuchMember(_) => AgentError::not_found(error.to_string())
+        ProposalError::NoSuchMember(_) => AgentError::not_found(error.to_string())
             .with_hint("`weft members` lists the members this node knows"),
-        ClaimError::Named { .. } => AgentError::invalid(error.to_string()),
-        ClaimError::NameTaken { .. }
-        | ClaimError::PoolOverlap { .. }
-        | ClaimError::VniTaken { .. }
-        | ClaimError::NoSuchNetwork(_)
-        | ClaimError::InUse { .. }
-        | ClaimError::IdUsed(_)
-        | ClaimError::Invalid { .. }
-        | ClaimError::AlreadyGone { .. }
-        | ClaimError::Rotated
-        | ClaimError::Rotating
-        | ClaimError::Full
-        | ClaimError::Leaving => {
+        ProposalError::Named { .. } => AgentError::invalid(error.to_string()),
+        ProposalError::NameTaken { .. }
+        | ProposalError::PoolOverlap { .. }
+        | ProposalError::VniTaken { .. }
+        | ProposalError::NoSuchNetwork(_)
+        | ProposalError::InUse { .. }
+        | ProposalError::IdUsed(_)
+        | ProposalError::Invalid { .. }
+        | ProposalError::AlreadyGone { .. }
+        | ProposalError::Rotated
+        | ProposalError::Rotating
+        | ProposalError::Full
+        | ProposalError::Leaving => {
             AgentError::conflict(error.to_string()).with_hint("try again in a few seconds")
         }
     }
@@ -392,11 +393,11 @@ mod tests {
     fn refusal_names_unreachable_members_and_suggests_force() {
         let unreachable = vec![NodeId::from_bytes([3; 16])];
         let names = members().into_iter().map(|member| (member.id, member.name)).collect();
-        let error = refused(&ClaimError::Unanswered { members: unreachable }, &names);
+        let error = refused(&ProposalError::Unanswered { members: unreachable }, &names);
         assert!(error.message.contains("no answer from `b`"), "{error:?}");
         let hint = |error: AgentError| error.hint.unwrap();
         assert!(hint(error).contains("--force"));
-        let half = ClaimError::Half { named: 1, members: 2 };
+        let half = ProposalError::Half { named: 1, members: 2 };
         assert!(hint(refused(&half, &names)).contains("--force"));
     }
 }

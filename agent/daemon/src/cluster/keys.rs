@@ -2,7 +2,7 @@
 
 use weft_agent_client::error::AgentError;
 use weft_api::control::{KeyQuery, KeyResource, KeyRole, RotateRequest};
-use weft_networkdb::{ClaimError, Key, KeyStatus, Outcome, Reach, RetireError};
+use weft_networkdb::{Key, KeyStatus, Outcome, ProposalError, Reach, RetireError};
 use weft_node::Node;
 
 use super::Cluster;
@@ -60,14 +60,14 @@ fn resource(key: KeyStatus, names: &Names) -> KeyResource {
             weft_networkdb::KeyRole::Pending => KeyRole::Pending,
         },
         rotation: key.rotation,
-        claimant: key.claimant.map(|node| name(node, names)),
+        claimant: key.proposer.map(|node| name(node, names)),
         missing: key.missing.into_iter().map(|node| name(node, names)).collect(),
     }
 }
 
-fn refused(error: &ClaimError, names: &Names) -> AgentError {
+fn refused(error: &ProposalError, names: &Names) -> AgentError {
     match error {
-        ClaimError::Unanswered { members } => AgentError::new(
+        ProposalError::Unanswered { members } => AgentError::new(
             ErrorKind::Unavailable,
             format!("cannot rotate the key: no answer from {}", listed(members, names)),
         )
@@ -77,33 +77,33 @@ fn refused(error: &ClaimError, names: &Names) -> AgentError {
              rejoin with a new token if it stays unreachable during another rotation or the \
              removal of the old key",
         ),
-        ClaimError::Contended { node, .. } => {
+        ProposalError::Contended { node, .. } => {
             AgentError::conflict(format!("{} is also rotating the key", listed(&[*node], names)))
                 .with_hint(
                     "`weft key ls` shows that rotation; if that node is unreachable, the rotation \
                      ends when the node returns or is removed with `weft forget`",
                 )
         }
-        ClaimError::Rotated => AgentError::conflict(
+        ProposalError::Rotated => AgentError::conflict(
             "another node rotated the key at the same time, so this rotation was not applied",
         )
         .with_hint("`weft key ls` shows the new key; rotate again if necessary"),
-        ClaimError::Rotating => AgentError::conflict(error.to_string())
+        ProposalError::Rotating => AgentError::conflict(error.to_string())
             .with_hint("wait for the rotation to finish; `weft key ls` shows the pending nodes"),
-        ClaimError::NameTaken { .. }
-        | ClaimError::PoolOverlap { .. }
-        | ClaimError::VniTaken { .. }
-        | ClaimError::NoSuchNetwork(_)
-        | ClaimError::InUse { .. }
-        | ClaimError::IdUsed(_)
-        | ClaimError::Invalid { .. }
-        | ClaimError::Answers { .. }
-        | ClaimError::Half { .. }
-        | ClaimError::NoSuchMember(_)
-        | ClaimError::AlreadyGone { .. }
-        | ClaimError::Named { .. }
-        | ClaimError::Full
-        | ClaimError::Leaving => {
+        ProposalError::NameTaken { .. }
+        | ProposalError::PoolOverlap { .. }
+        | ProposalError::VniTaken { .. }
+        | ProposalError::NoSuchNetwork(_)
+        | ProposalError::InUse { .. }
+        | ProposalError::IdUsed(_)
+        | ProposalError::Invalid { .. }
+        | ProposalError::Answers { .. }
+        | ProposalError::Half { .. }
+        | ProposalError::NoSuchMember(_)
+        | ProposalError::AlreadyGone { .. }
+        | ProposalError::Named { .. }
+        | ProposalError::Full
+        | ProposalError::Leaving => {
             AgentError::unavailable(error.to_string()).with_hint("try again in a few seconds")
         }
     }
@@ -148,7 +148,7 @@ mod tests {
     #[test]
     fn refusals_name_pending_members_and_suggest_force() {
         let unreachable = vec![NodeId::from_bytes([3; 16])];
-        let error = refused(&ClaimError::Unanswered { members: unreachable.clone() }, &names());
+        let error = refused(&ProposalError::Unanswered { members: unreachable.clone() }, &names());
         assert!(error.message.contains("no answer from `b`"), "{error:?}");
         assert!(error.hint.unwrap().contains("--force"));
         let error = not_retired(&RetireError::Unconfirmed(unreachable), &names());
@@ -163,7 +163,7 @@ mod tests {
             id: key.fingerprint(),
             role: weft_networkdb::KeyRole::Pending,
             rotation: 2,
-            claimant: Some(NodeId::from_bytes([3; 16])),
+            proposer: Some(NodeId::from_bytes([3; 16])),
             missing: vec![NodeId::from_bytes([4; 16])],
         };
         let shown = resource(status, &names());

@@ -57,7 +57,6 @@ impl Default for ServerLimits {
 }
 
 /// State shared by all handlers.
-#[doc(hidden)]
 #[derive(Debug, Clone)]
 pub struct Context {
     pub(crate) limits: ServerLimits,

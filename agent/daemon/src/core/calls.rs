@@ -7,7 +7,7 @@ use tokio::sync::{mpsc, oneshot};
 use weft_agent_client::error::AgentError;
 use weft_api::{NodeId, Space};
 use weft_ipam::{BlockWant, Granted, Request, Ticket};
-use weft_networkdb::{ClaimId, TableEvent, WatchFilter, WatchId};
+use weft_networkdb::{ProposalId, TableEvent, WatchFilter, WatchId};
 use weft_node::endpoints::{Answer, Call, Done, OperationId};
 use weft_node::{AGENTS_CHANNEL, Node};
 
@@ -18,10 +18,10 @@ use crate::core::tunnel_keys::TunnelKeys;
 /// The result of an IPAM request.
 pub type Grant = Result<Granted, weft_ipam::Error>;
 
-/// The result of a claim: a proposed cluster-wide change that peers must accept.
+/// The result of a proposal, which is a cluster-wide change that peers must accept.
 #[derive(Debug)]
 pub struct Decision {
-    /// The claim's outcome.
+    /// The proposal's outcome.
     pub outcome: weft_networkdb::Outcome,
     /// Whether peers were asked to accept the proposed change.
     pub asked: bool,
@@ -139,9 +139,9 @@ impl Core {
 
     /// Proposes a cluster-wide change that peers must accept. Outside a cluster, `answer` is
     /// dropped.
-    pub fn claim(
+    pub fn proposal(
         &mut self,
-        make: impl FnOnce(&mut Node, Instant) -> ClaimId,
+        make: impl FnOnce(&mut Node, Instant) -> ProposalId,
         answer: oneshot::Sender<Decision>,
         now: Instant,
     ) {
@@ -149,7 +149,7 @@ impl Core {
         // It is safe to register `answer` after submitting the proposal, because the core reads the
         // proposal's outcome only after this call returns.
         let id = make(node, now);
-        self.claims.insert(id, answer);
+        self.proposals.insert(id, answer);
     }
 
     /// Watches entries: first the existing ones, then each change. The channel closes when the

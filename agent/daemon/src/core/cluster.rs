@@ -181,7 +181,10 @@ impl Core {
 
     /// Creates a cluster with this node as its only member. `is_encrypted` is the default of the
     /// cluster's networks.
-    pub(crate) fn init_with(
+    ///
+    /// # Errors
+    /// [`MembershipError::Member`] if the node is already in a cluster.
+    pub fn init(
         &mut self,
         pools: &ClusterPools,
         is_encrypted: bool,
@@ -496,7 +499,7 @@ pub(super) fn drop_node(core: &mut Core) {
     core.node = None;
     core.streams.begin_life();
     core.tickets.clear();
-    core.claims.clear();
+    core.proposals.clear();
     core.answers.clear();
     core.membership += 1;
     core.watches.clear();

@@ -40,8 +40,8 @@ impl Core {
                 }
                 self.pending_events.push(CoreEvent::Member(event));
             }
-            Effect::Claim { id, outcome, asked } => {
-                if let Some(waiting) = self.claims.remove(&id) {
+            Effect::Proposal { id, outcome, asked } => {
+                if let Some(waiting) = self.proposals.remove(&id) {
                     drop(waiting.send(Decision { outcome, asked }));
                 }
             }

@@ -20,7 +20,7 @@ use redb::{
     Database, DatabaseError, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition,
 };
 use weft_api::{Space, Write};
-use weft_networkdb::FactKind;
+use weft_networkdb::RecordKind;
 
 use locked_file::LockedFile;
 
@@ -209,7 +209,7 @@ impl Store {
                     None => table.remove(&key[..]),
                 }
                 .map_err(commit_error)?;
-                if key == [Space::Facts as u8, FactKind::ARCHIVING.0] {
+                if key == [Space::Records as u8, RecordKind::ARCHIVING.0] {
                     let format = if write.value.is_some() { FORMAT } else { FIRST_FORMAT };
                     table.insert(FORMAT_KEY, &format.to_le_bytes()[..]).map_err(commit_error)?;
                 }
@@ -290,7 +290,7 @@ mod tests {
     fn state_file(path: &Path, is_closed: bool) -> Vec<u8> {
         let store = Store::open(path).unwrap();
         for round in 0..6u8 {
-            let record = |n: u8| write(Space::Facts, &[round, n], Some(&[n; 200]));
+            let record = |n: u8| write(Space::Records, &[round, n], Some(&[n; 200]));
             store.commit(&(0..40).map(record).collect::<Vec<_>>()).unwrap();
         }
         if is_closed {
@@ -308,7 +308,7 @@ mod tests {
         let path = dir.path().join("state.redb");
         let whole = state_file(&path, true);
         std::fs::write(&path, &whole).unwrap();
-        let records = Store::open(&path).unwrap().load(Space::Facts).unwrap();
+        let records = Store::open(&path).unwrap().load(Space::Records).unwrap();
         assert_eq!(records.len(), 240);
         let used = |at: &usize| whole[at & !4095..].iter().take(4096).any(|byte| *byte != 0);
         let mut refused = 0;
@@ -317,7 +317,7 @@ mod tests {
             flipped[at] ^= 1 << (at % 8);
             std::fs::write(&path, &flipped).unwrap();
             match Store::open(&path) {
-                Ok(store) => assert_eq!(store.load(Space::Facts).unwrap(), records, "byte {at}"),
+                Ok(store) => assert_eq!(store.load(Space::Records).unwrap(), records, "byte {at}"),
                 Err(error) => {
                     assert!(matches!(error, StoreError::Damaged { .. }), "byte {at}: {error}");
                     assert!(std::fs::read(&path).unwrap() == flipped, "byte {at}: left as it is");
@@ -340,7 +340,7 @@ mod tests {
             std::fs::write(&path, &flipped).unwrap();
             match Store::open(&path) {
                 Ok(store) => {
-                    let kept = store.load(Space::Facts).unwrap();
+                    let kept = store.load(Space::Records).unwrap();
                     assert!([200, 240].contains(&kept.len()), "byte {at}: {} records", kept.len());
                     assert!(kept.iter().all(|(key, value)| value[..] == [key[1]; 200]));
                 }
@@ -375,17 +375,17 @@ mod tests {
         let store = Store::open(&path).unwrap();
         store
             .commit(&[
-                write(Space::Facts, b"a", Some(b"1")),
-                write(Space::Facts, b"b", Some(b"2")),
+                write(Space::Records, b"a", Some(b"1")),
+                write(Space::Records, b"b", Some(b"2")),
                 write(Space::Ipam, b"a", Some(b"3")),
             ])
             .unwrap();
-        store.commit(&[write(Space::Facts, b"a", None)]).unwrap();
+        store.commit(&[write(Space::Records, b"a", None)]).unwrap();
         drop(store);
         let store = Store::open(&path).unwrap();
-        assert_eq!(store.load(Space::Facts).unwrap(), [(b"b".to_vec(), b"2".to_vec())]);
+        assert_eq!(store.load(Space::Records).unwrap(), [(b"b".to_vec(), b"2".to_vec())]);
         assert_eq!(store.load(Space::Ipam).unwrap(), [(b"a".to_vec(), b"3".to_vec())]);
-        assert!(store.load(Space::Claims).unwrap().is_empty());
+        assert!(store.load(Space::Proposals).unwrap().is_empty());
     }
 
     #[test]

@@ -15,14 +15,24 @@ use weft_networkdb::Outcome;
 use weft_planner::{Host, Planner};
 
 use super::{Channels, Core, Inputs, refused};
+use crate::app::api::{HandlerSource, Handlers};
 use crate::app::controller::{self, Controller};
-use crate::compat::Api;
 use crate::control::{Answer, ControlApi, NetworkRef};
 use crate::core::Settings;
 use crate::core::gossip::streams::SharedSecrets;
 use crate::core::store::Store;
 use crate::drivers::overlay_driver::OverlayDriver;
 use crate::drivers::registry::Registry;
+
+/// The control API of a controller that runs without its background tasks.
+#[derive(Clone)]
+pub(crate) struct Api(pub(crate) Arc<Controller>);
+
+impl HandlerSource for Api {
+    fn handlers(&self) -> Arc<Handlers> {
+        self.0.new_handlers(None)
+    }
+}
 
 /// A core that processes one call at a time, and its control API.
 pub(crate) struct Fixture {
@@ -75,12 +85,12 @@ impl Fixture {
         let now = Instant::now();
         let (mut core, inputs, Channels { handle, .. }) =
             Core::open(settings, store, udp, SharedSecrets::default(), incoming, now).unwrap();
-        core.init(&pools(), now).unwrap();
+        core.init(&pools(), false, now).unwrap();
         let (answer, mut defined) = oneshot::channel();
         let define = |node: &mut weft_node::Node, now| {
             node.with_db(now, |db| db.define(definition(), Vec::new(), now))
         };
-        core.claim(define, answer, now);
+        core.proposal(define, answer, now);
         let decision = loop {
             core.take_due();
             core.drain().unwrap();

@@ -26,8 +26,6 @@ use weft_planner::wireguard::{Encryption, PublicKey};
 use weft_planner::{Addresses, ContainerEnd, PlanError, SyncState};
 
 mod announcements;
-#[cfg(not(weft_program_only))]
-mod compat;
 mod contract;
 pub(crate) mod encryption;
 mod error;

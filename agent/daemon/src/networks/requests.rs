@@ -12,7 +12,7 @@ use weft_api::control::MemberState;
 use weft_api::ipam::IpamError;
 use weft_api::{Definition, EndpointId, NetworkId, NodeId, Subnet};
 use weft_ipam::{BlockWant, Purpose, Shortage, Space};
-use weft_networkdb::{ClaimError, ClaimId, Outcome};
+use weft_networkdb::{Outcome, ProposalError, ProposalId};
 use weft_node::endpoints::{Call, Endpoint, EndpointCommand, Refusal, Reply};
 use weft_node::release::{UNSUPPORTED, UPGRADE_PATH, unsupported_members};
 use weft_node::services::ServiceName;
@@ -31,9 +31,9 @@ use crate::runtime::errors::{
 /// error is the cluster's refusal.
 pub(crate) async fn propose(
     core: &CoreHandle,
-    proposal: impl FnOnce(&mut Node, Instant) -> ClaimId + Send + 'static,
-) -> Answer<Result<Outcome, ClaimError>> {
-    let decided = core.call_later(move |core, answer, now| core.claim(proposal, answer, now));
+    proposal: impl FnOnce(&mut Node, Instant) -> ProposalId + Send + 'static,
+) -> Answer<Result<Outcome, ProposalError>> {
+    let decided = core.call_later(move |core, answer, now| core.proposal(proposal, answer, now));
     let outcome = decided.await.map_err(|_| unanswered(core))?.outcome;
     Ok(if let Outcome::Refused(error) = outcome { Err(error) } else { Ok(outcome) })
 }
@@ -115,11 +115,11 @@ async fn silent_members(core: &CoreHandle, members: &[NodeId], names: &Names) ->
     ))
 }
 
-pub(crate) async fn proposal_error(core: &CoreHandle, error: ClaimError) -> AgentError {
+pub(crate) async fn proposal_error(core: &CoreHandle, error: ProposalError) -> AgentError {
     let names = core.node_names().await;
     let is_cluster_full = error.is_cluster_full();
     match error {
-        ClaimError::NameTaken { name, id } => AgentError::conflict(format!(
+        ProposalError::NameTaken { name, id } => AgentError::conflict(format!(
             "network `{name}` already exists with different settings{} (id {})",
             settings_summary(core, id).await,
             id.short()
@@ -128,14 +128,14 @@ pub(crate) async fn proposal_error(core: &CoreHandle, error: ClaimError) -> Agen
             "choose another name, or match the settings shown by `weft network inspect \
                  {name}`"
         )),
-        ClaimError::PoolOverlap { pool, other_pool, other } => AgentError::forbidden(format!(
+        ProposalError::PoolOverlap { pool, other_pool, other } => AgentError::forbidden(format!(
             "subnet `{pool}` overlaps `{other_pool}` of network `{other}`"
         ))
         .with_hint("`weft network ls` shows the pools in use; omit --subnet to get a free one"),
-        error @ ClaimError::VniTaken { .. } => {
+        error @ ProposalError::VniTaken { .. } => {
             AgentError::forbidden(error.to_string()).with_hint("choose another VNI, or omit it")
         }
-        ClaimError::InUse { network, nodes } => {
+        ProposalError::InUse { network, nodes } => {
             let refused = AgentError::forbidden(format!(
                 "the network is in use on {}",
                 listed(&nodes, &names)
@@ -149,25 +149,25 @@ pub(crate) async fn proposal_error(core: &CoreHandle, error: ClaimError) -> Agen
                      network rm` if Docker uses the network"
             })
         }
-        ClaimError::Unanswered { members } => silent_members(core, &members, &names).await,
-        ClaimError::NoSuchNetwork(id) => {
+        ProposalError::Unanswered { members } => silent_members(core, &members, &names).await,
+        ProposalError::NoSuchNetwork(id) => {
             AgentError::not_found(format!("network `{id}` no longer exists"))
         }
-        ClaimError::Invalid { name, what } if is_cluster_full => {
+        ProposalError::Invalid { name, what } if is_cluster_full => {
             cluster_full(format!("cannot create network `{name}`: {what}"))
         }
-        error @ ClaimError::Invalid { .. } => AgentError::invalid(error.to_string()),
-        error @ (ClaimError::Contended { .. }
-        | ClaimError::IdUsed(_)
-        | ClaimError::Answers { .. }
-        | ClaimError::Half { .. }
-        | ClaimError::NoSuchMember(_)
-        | ClaimError::AlreadyGone { .. }
-        | ClaimError::Named { .. }
-        | ClaimError::Rotated
-        | ClaimError::Rotating
-        | ClaimError::Full
-        | ClaimError::Leaving) => AgentError::transient(error.to_string()),
+        error @ ProposalError::Invalid { .. } => AgentError::invalid(error.to_string()),
+        error @ (ProposalError::Contended { .. }
+        | ProposalError::IdUsed(_)
+        | ProposalError::Answers { .. }
+        | ProposalError::Half { .. }
+        | ProposalError::NoSuchMember(_)
+        | ProposalError::AlreadyGone { .. }
+        | ProposalError::Named { .. }
+        | ProposalError::Rotated
+        | ProposalError::Rotating
+        | ProposalError::Full
+        | ProposalError::Leaving) => AgentError::transient(error.to_string()),
     }
 }
 
@@ -176,7 +176,7 @@ pub(crate) async fn explain(core: &CoreHandle, refusal: Refusal) -> AgentError {
     match refusal {
         Refusal::Driver(error) => error.into(),
         Refusal::Table(error) => table_error(error),
-        Refusal::Claim(error) => proposal_error(core, error).await,
+        Refusal::Proposal(error) => proposal_error(core, error).await,
         Refusal::Block(want, error) => {
             if crate::core::quorum::is_pause(core, &error).await {
                 return AgentError::unavailable(PAUSED).with_hint(RECONNECT);
@@ -357,7 +357,7 @@ fn refusal_error(node: &Node, refusal: &Refusal) -> AgentError {
         Refusal::Address { error, .. } | Refusal::Block(_, error) => {
             AgentError::unavailable(error.to_string())
         }
-        Refusal::Claim(error) => AgentError::conflict(error.to_string()),
+        Refusal::Proposal(error) => AgentError::conflict(error.to_string()),
         Refusal::Table(error) => table_error(error.clone()),
         Refusal::Driver(error) => error.clone().into(),
     }

@@ -8,7 +8,7 @@ use weft_api::driver::DriverError;
 use weft_api::ipam::IpamError;
 use weft_api::{Kind, NodeId};
 use weft_collections::{SortedMap, SortedSet};
-use weft_networkdb::FactError;
+use weft_networkdb::RecordError;
 use weft_node::endpoints::Endpoint;
 use weft_node::limits;
 
@@ -18,7 +18,7 @@ pub(crate) fn cluster_full(error: String) -> AgentError {
 }
 
 /// Converts the refusal to store a cluster-wide record of `what`.
-pub(crate) fn record_error(what: &str, error: &FactError) -> AgentError {
+pub(crate) fn record_error(what: &str, error: &RecordError) -> AgentError {
     let text = format!("cannot store {what}: {error}");
     if limits::is_full(error) { cluster_full(text) } else { AgentError::invalid(text) }
 }

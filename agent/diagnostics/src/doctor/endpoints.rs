@@ -67,7 +67,6 @@ pub fn lookups(sandboxes: &BTreeMap<String, Option<String>>, ended: Option<&str>
 }
 
 /// Reports that the agent has replaced a DNS resolver that did not respond.
-#[doc(hidden)]
 pub fn stuck_resolver(ago: Duration) -> Finding {
     let seconds = ago.as_secs();
     let detail = format!("the DNS resolver stopped responding, and was replaced {seconds} s ago");

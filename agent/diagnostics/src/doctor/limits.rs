@@ -11,7 +11,7 @@ const NEW_CLUSTER: &str = "this number does not shrink; move to a new cluster be
 /// Reports each limit that is nearly reached.
 pub fn of_node(node: &Node) -> Vec<Finding> {
     let older = || members_without(node, Capability::Archive);
-    if !node.db().records().is_archiving() {
+    if !node.db().record_store().is_archiving() {
         let names: Vec<_> = older().map(|member| member.name.clone()).collect();
         return checks(&limits::usage(node), &names);
     }

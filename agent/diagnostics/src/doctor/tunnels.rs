@@ -106,7 +106,6 @@ pub fn congestion(
 }
 
 /// Reports a tunnel that loses this percentage of its flows.
-#[doc(hidden)]
 pub fn lossy(peer: &str, percent: usize) -> Finding {
     let mut finding = Finding::fail(
         Condition::TunnelLossy(peer),
@@ -118,7 +117,6 @@ pub fn lossy(peer: &str, percent: usize) -> Finding {
 }
 
 /// Reports a tunnel that works now, but that new connections avoid.
-#[doc(hidden)]
 pub fn flapping(peer: &str) -> Finding {
     Finding::warn(
         Condition::TunnelFlapping(peer),

@@ -32,7 +32,6 @@ pub struct PoolUsage {
 impl PoolUsage {
     /// Counts the usage. `failed_shares` gives each failed node's name, and the number of addresses
     /// in the part of the subnet that the node allocates from.
-    #[doc(hidden)]
     pub fn count(
         network: &str,
         subnet: &Subnet,

@@ -329,14 +329,3 @@ fn a_fault_explains_the_lost_pings() {
     assert_eq!(explained, [(TraceCode::PingsUnanswered, &[TraceCode::FdbMissing][..])]);
     assert_eq!(report.fault.unwrap().subject, Some(Subject::new(SubjectKind::Component, "wx1")));
 }
-
-#[test]
-fn released_functions_replace_the_repair_hint_without_an_agent() {
-    let mut seen = healthy();
-    kernel(&mut seen).there.ports.clear();
-    interface(&mut seen).addresses.clear();
-    let side = compat::without_agent("h1", Side { hops: compat::judge(&seen), ..Side::default() });
-    let hint = |id: &str| side.hops.iter().find(|hop| hop.hop == id).unwrap().hint.clone().unwrap();
-    assert!(hint("port").starts_with("start the agent"), "{side:#?}");
-    assert!(hint("address").starts_with("restart the container"), "{side:#?}");
-}

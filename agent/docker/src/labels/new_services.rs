@@ -5,7 +5,7 @@ use std::time::Instant;
 use weft_api::{Definition, NetworkId};
 use weft_collections::SharedSort;
 use weft_names::Project;
-use weft_networkdb::FactError;
+use weft_networkdb::RecordError;
 use weft_node::Node;
 use weft_node::access::declarations::{Declaration, are_current};
 use weft_node::endpoints::Endpoint;
@@ -54,7 +54,7 @@ pub fn declare_new_singles(
     node: &mut Node,
     containers: &Containers,
     now: Instant,
-) -> Result<(), FactError> {
+) -> Result<(), RecordError> {
     let all = new_declarations(node, containers).into_iter();
     all.filter(|it| it.declaration.is_single).try_for_each(|it| {
         let service = (it.network.id, it.declaration.service.as_str());

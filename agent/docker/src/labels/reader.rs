@@ -132,7 +132,7 @@ impl Reader {
         id: EndpointId,
         first: Option<Declaration>,
         now: Instant,
-    ) -> Option<Result<(), weft_networkdb::FactError>> {
+    ) -> Option<Result<(), weft_networkdb::RecordError>> {
         let Declaration { service, port, .. } = first.filter(|it| !it.is_task && !it.is_implied)?;
         let endpoint = node.endpoints().get(id)?;
         let (network, name) = (endpoint.network, ServiceName { name: service, port });

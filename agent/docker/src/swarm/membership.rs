@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use weft_agent_client::engine::swarm::Membership;
 use weft_api::NodeId;
 use weft_collections::SortedMap;
-use weft_networkdb::{FactKind, MemberState};
+use weft_networkdb::{MemberState, RecordKind};
 use weft_node::Node;
 use weft_node::voting::{Declaration, EngineRole, EngineStatus};
 
@@ -135,7 +135,7 @@ fn declare(
     now: Instant,
 ) -> Option<SwarmIdentity> {
     // The rest of the declaration is read from this record.
-    if node.db().fact(FactKind::TUNNEL_END, node.id().as_bytes()).is_none() {
+    if node.db().record(RecordKind::TUNNEL_END, node.id().as_bytes()).is_none() {
         return last;
     }
     let has_left = membership.node_id.is_empty();

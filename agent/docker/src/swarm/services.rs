@@ -8,7 +8,7 @@ use std::time::Instant;
 use ipnetwork::IpNetwork;
 use weft_api::NetworkId;
 use weft_collections::{SortedMap, SortedSet};
-use weft_networkdb::FactKind;
+use weft_networkdb::RecordKind;
 use weft_node::Node;
 use weft_node::access::swarm_services::{self, SwarmService, SwarmServices};
 use weft_node::swarm::swarm_network_id;
@@ -150,7 +150,7 @@ pub fn tasks_without_network(node: &Node, engine: &Snapshot) -> Vec<[String; 3]>
 /// endpoints, and hashing costs far less than decoding and comparing all services.
 fn digest(node: &Node) -> u64 {
     let mut hasher = DefaultHasher::new();
-    node.db().facts(FactKind::ACCESS).for_each(|fact| fact.hash(&mut hasher));
+    node.db().records(RecordKind::ACCESS).for_each(|record| record.hash(&mut hasher));
     for network in node.db().definitions() {
         (network.id.as_bytes(), swarm_network_id(network)).hash(&mut hasher);
     }

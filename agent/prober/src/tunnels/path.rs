@@ -93,7 +93,6 @@ fn request(peer: Peer, size: usize, fragmentation: Fragmentation) -> Option<Fram
 impl Tunnels {
     /// Returns the percentage of lost flows, if a tunnel loses some flows but not all. A dead ECMP
     /// path or bond member causes that.
-    #[doc(hidden)]
     pub async fn lost_flows(&self, peer: Peer) -> Option<usize> {
         let requests = (0..FLOWS).map(|_| request(peer, SIZE_MIN, Fragmentation::Allowed));
         let requests: Vec<_> = requests.collect::<Option<_>>()?;

@@ -66,7 +66,6 @@ impl Tunnels {
     ///
     /// # Errors
     /// The WireGuard namespace is missing, or has no room for a socket.
-    #[doc(hidden)]
     pub async fn ping_encrypted(&self, to: IpAddr, size: u32) -> anyhow::Result<Option<Duration>> {
         /// The UDP, VXLAN and Ethernet headers.
         const ENCAPSULATION_BYTES: usize = 8 + 8 + 14;

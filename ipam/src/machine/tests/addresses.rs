@@ -258,7 +258,7 @@ fn requests_beyond_the_bound_are_refused_and_counted() {
 }
 
 #[test]
-fn malformed_messages_and_facts_change_nothing_and_are_counted() {
+fn malformed_messages_and_records_change_nothing_and_are_counted() {
     let mut cluster = Cluster::new(2, 1);
     let space = cluster.define(&definition(1, 0, "10.0.0.0/24"));
     let owners = cluster.owners(1, space);
@@ -268,8 +268,8 @@ fn malformed_messages_and_facts_change_nothing_and_are_counted() {
     }
     let subject = space.subject();
     cluster.act(1, |ipam, now| {
-        ipam.handle_fact(crate::FactKind::Ranges, &subject, &[7], now);
-        ipam.handle_fact(crate::FactKind::Allocation, &subject, &[7], now);
+        ipam.handle_record(crate::RecordKind::Ranges, &subject, &[7], now);
+        ipam.handle_record(crate::RecordKind::Allocation, &subject, &[7], now);
     });
     assert_eq!(cluster.nodes[1].ipam.as_ref().unwrap().counters().malformed, 5);
     assert_eq!(cluster.owners(1, space), owners);

@@ -12,7 +12,7 @@ use weft_collections::{SortedMap, SortedSet};
 
 use crate::interval::width;
 use crate::machine::{Config, Ipam};
-use crate::output::{FactKind, Output};
+use crate::output::{Output, RecordKind};
 use crate::ranges::Ranges;
 use crate::record::Key;
 use crate::request::{Block, BlockWant, Granted, Purpose, Request, Ticket, Want};
@@ -33,7 +33,7 @@ pub(super) enum Crash {
 
 #[derive(Debug, Default, Clone)]
 pub(super) struct Disk {
-    pub(super) facts: SortedMap<(FactKind, Vec<u8>), Vec<u8>>,
+    pub(super) cluster_records: SortedMap<(RecordKind, Vec<u8>), Vec<u8>>,
     pub(super) records: SortedMap<Vec<u8>, Vec<u8>>,
 }
 
@@ -48,7 +48,7 @@ pub(super) struct Node {
 #[derive(Debug, Clone)]
 enum Payload {
     Message(usize, Vec<u8>),
-    Fact(FactKind, Vec<u8>, Vec<u8>),
+    Record(RecordKind, Vec<u8>, Vec<u8>),
 }
 
 pub(super) struct Cluster {
@@ -175,12 +175,13 @@ impl Cluster {
 
     pub(super) fn boot(&mut self, i: usize) {
         let node = &mut self.nodes[i];
-        let facts = node.disk.facts.iter().map(|((k, s), b)| (*k, s.clone(), b.clone()));
+        let records =
+            node.disk.cluster_records.iter().map(|((k, s), b)| (*k, s.clone(), b.clone()));
         let mut config = Config::new(id(i), [7; 32]);
         // The leave timeout is not a multiple of the other timeouts, so its deadline does not
         // coincide with theirs.
         config.leave_timeout = Duration::from_millis(9700);
-        let ipam = Ipam::new(config, facts, node.disk.records.clone(), self.now).unwrap();
+        let ipam = Ipam::new(config, records, node.disk.records.clone(), self.now).unwrap();
         (node.ipam, node.crash) = (Some(ipam), None);
         self.drain(i);
     }
@@ -366,14 +367,14 @@ impl Cluster {
         }
     }
 
-    /// Exchanges all facts between two nodes.
+    /// Exchanges all records between two nodes.
     pub(super) fn sync(&mut self, i: usize, j: usize) {
         if i == j || !self.is_live(i) || !self.is_live(j) || !self.reach(i, j) {
             return;
         }
         for (from, to) in [(i, j), (j, i)] {
-            for ((kind, subject), bytes) in self.nodes[from].disk.facts.clone() {
-                self.deliver(to, Payload::Fact(kind, subject, bytes));
+            for ((kind, subject), bytes) in self.nodes[from].disk.cluster_records.clone() {
+                self.deliver(to, Payload::Record(kind, subject, bytes));
             }
         }
     }
@@ -386,28 +387,28 @@ impl Cluster {
             Payload::Message(from, bytes) => {
                 self.act(to, |ipam, now| ipam.handle_message(id(from), &bytes, now));
             }
-            Payload::Fact(kind, subject, bytes) => {
+            Payload::Record(kind, subject, bytes) => {
                 let Some(full) = self.put(to, kind, &subject, &bytes) else { return };
                 if self.nodes[to].crash.take().is_some() {
                     return self.kill(to);
                 }
-                self.act(to, |ipam, now| ipam.handle_fact(kind, &subject, &full, now));
+                self.act(to, |ipam, now| ipam.handle_record(kind, &subject, &full, now));
             }
         }
     }
 
     /// Merges a change to a replicated record into a node's disk. Returns the record's complete
     /// state if it changed.
-    fn put(&mut self, i: usize, kind: FactKind, subject: &[u8], delta: &[u8]) -> Option<Vec<u8>> {
+    fn put(&mut self, i: usize, kind: RecordKind, subject: &[u8], delta: &[u8]) -> Option<Vec<u8>> {
         let key = (kind, subject.to_vec());
-        let facts = &mut self.nodes[i].disk.facts;
-        let current = facts.get(&key).map(Vec::as_slice);
+        let records = &mut self.nodes[i].disk.cluster_records;
+        let current = records.get(&key).map(Vec::as_slice);
         let full = match kind {
-            FactKind::Ranges => join_ranges(current, delta),
-            FactKind::Allocation => join_allocations(current, delta),
+            RecordKind::Ranges => join_ranges(current, delta),
+            RecordKind::Allocation => join_allocations(current, delta),
         };
         let full = full.unwrap()?;
-        facts.insert(key, full.clone());
+        records.insert(key, full.clone());
         Some(full)
     }
 
@@ -423,7 +424,7 @@ impl Cluster {
         for output in outputs {
             match output {
                 Output::Persist(write) => self.persist(i, &write.key, write.value),
-                Output::Fact { kind, subject, delta } => {
+                Output::Record { kind, subject, delta } => {
                     if let Some(full) = self.put(i, kind, &subject, &delta) {
                         changed.push((kind, subject, delta, full));
                     }
@@ -440,9 +441,9 @@ impl Cluster {
         for (kind, subject, delta, full) in changed {
             let receivers = if self.no_push { 0 } else { self.nodes.len() };
             for j in (0..receivers).filter(|&j| j != i) {
-                self.transmit(i, j, Payload::Fact(kind, subject.clone(), delta.clone()));
+                self.transmit(i, j, Payload::Record(kind, subject.clone(), delta.clone()));
             }
-            self.act(i, |ipam, now| ipam.handle_fact(kind, &subject, &full, now));
+            self.act(i, |ipam, now| ipam.handle_record(kind, &subject, &full, now));
         }
         for output in rest {
             self.carry_out(i, output);
@@ -466,7 +467,7 @@ impl Cluster {
             Output::LeaveDone { unacknowledged } => {
                 self.leave_done.insert(i, unacknowledged);
             }
-            Output::Persist(_) | Output::Fact { .. } => unreachable!("handled in drain"),
+            Output::Persist(_) | Output::Record { .. } => unreachable!("handled in drain"),
         }
     }
 
@@ -534,7 +535,7 @@ impl Cluster {
     }
 
     pub(super) fn owners(&self, i: usize, space: Space) -> SortedMap<NodeId, u128> {
-        let bytes = &self.nodes[i].disk.facts[&(FactKind::Ranges, space.subject())];
+        let bytes = &self.nodes[i].disk.cluster_records[&(RecordKind::Ranges, space.subject())];
         let Ranges::Marked(marks) = Ranges::decode(bytes).unwrap() else {
             return SortedMap::new();
         };
@@ -554,10 +555,10 @@ impl Cluster {
                 self.sync(i, j);
             }
         }
-        let subject = (FactKind::Ranges, space.subject());
+        let subject = (RecordKind::Ranges, space.subject());
         for &i in &live {
-            let theirs = self.nodes[i].disk.facts.get(&subject);
-            assert_eq!(theirs, self.nodes[live[0]].disk.facts.get(&subject), "node {i}");
+            let theirs = self.nodes[i].disk.cluster_records.get(&subject);
+            assert_eq!(theirs, self.nodes[live[0]].disk.cluster_records.get(&subject), "node {i}");
             let mine = self.nodes[i].ipam.as_ref().unwrap().pools[&space].marks.clone();
             assert_eq!(Some(&crate::ranges::encode_marks(&mine)), theirs, "node {i}");
         }

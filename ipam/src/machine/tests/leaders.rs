@@ -131,7 +131,8 @@ fn live(seed: u64, pool: &str) -> (u64, Vec<Vec<u8>>) {
         }
     }
     cluster.assert_partition(space);
-    let disks = cluster.nodes.iter().flat_map(|node| node.disk.facts.values().cloned()).collect();
+    let disks =
+        cluster.nodes.iter().flat_map(|node| node.disk.cluster_records.values().cloned()).collect();
     (raft.replayed, disks)
 }
 

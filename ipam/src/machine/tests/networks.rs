@@ -155,8 +155,8 @@ fn top_ups_do_not_oscillate_between_nodes() {
     cluster.act(0, |ipam, now| ipam.found_cluster(&small, now));
     cluster.run(Duration::from_secs(10));
     let writes = |cluster: &Cluster| {
-        let facts = &cluster.nodes[0].disk.facts;
-        facts[&(crate::FactKind::Ranges, Space::Blocks(small.default4).subject())].clone()
+        let records = &cluster.nodes[0].disk.cluster_records;
+        records[&(crate::RecordKind::Ranges, Space::Blocks(small.default4).subject())].clone()
     };
     let before = writes(&cluster);
     cluster.run(Duration::from_secs(200));
@@ -199,23 +199,27 @@ fn crashed_creator_initialises_ranges_after_a_restart() {
 }
 
 #[test]
-fn a_deleted_network_leaves_one_byte_and_late_facts_do_not_bring_it_back() {
+fn a_deleted_network_leaves_one_byte_and_late_records_do_not_bring_it_back() {
     let mut cluster = Cluster::new(3, 1);
     let mut network = definition(1, 0, "10.0.0.0/24");
     network.subnets[0].gateway = Some("10.0.0.1".parse().unwrap());
     let space = cluster.define(&network);
     cluster.any(0, space, 1).unwrap();
-    let late = cluster.nodes[0].disk.facts.clone();
+    let late = cluster.nodes[0].disk.cluster_records.clone();
     for node in 0..3 {
         cluster.act(node, |ipam, now| ipam.forget_network(network.id, now));
     }
     for ((kind, subject), bytes) in late {
-        cluster.act(1, |ipam, now| ipam.handle_fact(kind, &subject, &bytes, now));
+        cluster.act(1, |ipam, now| ipam.handle_record(kind, &subject, &bytes, now));
     }
     cluster.run(Duration::from_secs(3));
     for node in 0..3 {
         let disk = &cluster.nodes[node].disk;
-        assert!(disk.facts.values().all(|bytes| bytes.len() == 1), "{:?}", disk.facts);
+        assert!(
+            disk.cluster_records.values().all(|bytes| bytes.len() == 1),
+            "{:?}",
+            disk.cluster_records
+        );
         assert_eq!(disk.records.len(), 1 + donations(disk), "{:?}", disk.records);
         assert_eq!(cluster.any(node, space, 9), Err(Error::BadPool));
         cluster.kill(node);

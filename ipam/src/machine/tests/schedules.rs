@@ -456,8 +456,8 @@ fn one_version_with_two_owners_is_an_alarm() {
     let (one, other) = (forged(id(4)), forged(id(5)));
     for bytes in [one, other] {
         let subject = space.subject();
-        let kind = crate::FactKind::Ranges;
-        cluster.act(1, |ipam, now| ipam.handle_fact(kind, &subject, &bytes, now));
+        let kind = crate::RecordKind::Ranges;
+        cluster.act(1, |ipam, now| ipam.handle_record(kind, &subject, &bytes, now));
     }
     assert_eq!(cluster.alarms.len(), 1, "{:?}", cluster.alarms);
 }

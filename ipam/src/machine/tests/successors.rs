@@ -93,8 +93,8 @@ fn successor_takes_over_ranges_learnt_after_a_restart() {
     let (low, high) = late.bounds();
     marks.set(low, high, crate::ranges::Mark { version: 4, owner: id(0) });
     let bytes = crate::ranges::encode_marks(&marks);
-    let kind = crate::FactKind::Ranges;
-    cluster.act(1, |ipam, now| ipam.handle_fact(kind, &late.subject(), &bytes, now));
+    let kind = crate::RecordKind::Ranges;
+    cluster.act(1, |ipam, now| ipam.handle_record(kind, &late.subject(), &bytes, now));
     assert_eq!(cluster.owners(1, late), [(id(1), 16)].into());
     assert!(!cluster.owners(1, space).contains_key(&id(0)));
 }
@@ -135,7 +135,7 @@ fn unreachable_owner_loses_taken_over_ranges_and_continues() {
 }
 
 #[test]
-fn knows_owners_is_false_until_facts_arrive() {
+fn knows_owners_is_false_until_records_arrive() {
     let mut cluster = Cluster::new(2, 1);
     cluster.no_push = true;
     cluster.act(0, |ipam, now| ipam.found_cluster(&pools(), now));

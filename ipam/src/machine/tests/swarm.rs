@@ -113,7 +113,7 @@ fn a_replay_asks_a_live_owner_which_keeps_its_range() {
 }
 
 #[test]
-fn owner_confirms_a_replay_before_the_fact_arrives() {
+fn owner_confirms_a_replay_before_the_record_arrives() {
     let (mut cluster, space) = with_one_owner(2, "10.0.0.0/24");
     cluster.no_push = true;
     let taken = serial(&mut cluster, 0, space);
@@ -122,9 +122,9 @@ fn owner_confirms_a_replay_before_the_fact_arrives() {
     let before = cluster.now;
     assert_eq!(address(&replay(&mut cluster, 1, space, taken)), taken);
     assert!(cluster.now - before < SECOND / 10);
-    // Both nodes have stored identical facts.
-    let facts = |i: usize| cluster.nodes[i].disk.facts.clone();
-    assert_eq!(facts(0), facts(1));
+    // Both nodes have stored identical records.
+    let records = |i: usize| cluster.nodes[i].disk.cluster_records.clone();
+    assert_eq!(records(0), records(1));
 }
 
 #[test]
@@ -146,16 +146,16 @@ fn replay_of_an_address_with_another_purpose_is_refused() {
 }
 
 #[test]
-fn reserved_address_is_not_held_even_without_its_fact() {
+fn reserved_address_is_not_held_even_without_its_record() {
     let mut cluster = Cluster::new(2, 1);
     let mut network = definition(1, 0, "10.0.0.0/24");
     network.subnets[0].gateway = Some(ip("10.0.0.1"));
     network.subnets[0].auxiliary.insert("dns".into(), ip("10.0.0.3"));
     let space = cluster.define(&network);
     cluster.kill(0);
-    let kinds = |kind| move |key: &(crate::FactKind, Vec<u8>), _: &mut Vec<u8>| key.0 != kind;
+    let kinds = |kind| move |key: &(crate::RecordKind, Vec<u8>), _: &mut Vec<u8>| key.0 != kind;
     cluster.kill(1);
-    cluster.nodes[1].disk.facts.retain(kinds(crate::FactKind::Allocation));
+    cluster.nodes[1].disk.cluster_records.retain(kinds(crate::RecordKind::Allocation));
     cluster.start(1);
     cluster.act(1, |ipam, now| ipam.on_definition(&network, now));
     for bound in ["10.0.0.1", "10.0.0.3"] {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use weft_api::{Boot, NetworkId, NodeId, Space};
 use weft_collections::{SortedMap, SortedSet};
 
-use crate::facts::{FactKind, Join, JoinError, Joined};
+use crate::records::{Join, JoinError, Joined, RecordKind};
 use crate::sync::*;
 use crate::table::{Entry, TableEvent};
 
@@ -30,7 +30,7 @@ impl Join for Union {
 /// those records begin with the network's id.
 pub(crate) struct Part;
 
-pub(crate) const PART: FactKind = FactKind(98);
+pub(crate) const PART: RecordKind = RecordKind(98);
 
 impl Join for Part {
     fn join(&self, current: Option<&[u8]>, incoming: &[u8]) -> Result<Joined, JoinError> {
@@ -54,7 +54,7 @@ pub(crate) fn id(index: usize) -> NodeId {
 }
 
 pub(crate) fn config(index: usize) -> SyncConfig {
-    let kinds = (1..=7).map(FactKind).chain([FactKind::KEY_USE, FactKind::TUNNEL_END]);
+    let kinds = (1..=7).map(RecordKind).chain([RecordKind::KEY_USE, RecordKind::TUNNEL_END]);
     let unions = kinds.map(|kind| (kind, Box::new(Union) as Box<dyn Join>));
     let joins = unions.chain([(PART, Box::new(Part) as Box<dyn Join>)]).collect();
     SyncConfig {
@@ -164,8 +164,8 @@ impl Cluster {
         self.drain(index);
     }
 
-    pub(crate) fn put(&mut self, index: usize, kind: FactKind, subject: &[u8], state: &[u8]) {
-        self.nodes[index].sync.put_fact(kind, subject, state, self.now).unwrap();
+    pub(crate) fn put(&mut self, index: usize, kind: RecordKind, subject: &[u8], state: &[u8]) {
+        self.nodes[index].sync.put_record(kind, subject, state, self.now).unwrap();
         self.drain(index);
     }
 
@@ -289,9 +289,7 @@ impl Cluster {
                 }
                 Output::Table(event) => self.nodes[index].events.push(event),
                 Output::Watch { id, event } => self.nodes[index].watched.push((id, event)),
-                #[expect(deprecated, reason = "this deprecated event is still emitted")]
-                other @ (Output::Fact { .. }
-                | Output::FactsSynced(_)
+                other @ (Output::Record { .. }
                 | Output::PullMember { .. }
                 | Output::Alarm(_)
                 | Output::Overflow(_)
@@ -325,11 +323,11 @@ impl Cluster {
         self.rng >> 11
     }
 
-    /// Asserts that all nodes have the same facts, attachments and, if attached, entries.
+    /// Asserts that all nodes have the same records, attachments and, if attached, entries.
     pub(crate) fn assert_equal(&self) {
         let first = &self.nodes[0].sync;
         for (index, node) in self.nodes.iter().enumerate() {
-            assert_eq!(node.sync.facts.root(), first.facts.root(), "facts of {index}");
+            assert_eq!(node.sync.records.root(), first.records.root(), "records of {index}");
             assert_eq!(node.sync.attached, first.attached, "attachments of {index}");
             for (network, replica) in &node.sync.replicas {
                 assert_eq!(replica.hash(), replica.recomputed_hash(), "hash of {index}");

@@ -4,7 +4,7 @@ use weft_api::{NetworkId, Space};
 
 use super::cluster::{Cluster, NET, PART, id};
 use super::faults::eager_collection;
-use crate::facts::FactKind;
+use crate::records::RecordKind;
 use crate::sync::*;
 
 /// Returns the key of a cluster-wide record that belongs to the test network [`NET`].
@@ -13,18 +13,18 @@ fn part(number: u8) -> Vec<u8> {
 }
 
 /// The cluster-wide records of the network [`NET`] on a node's disk, including its deletion record.
-fn facts_on_disk(cluster: &Cluster, node: usize) -> usize {
+fn records_on_disk(cluster: &Cluster, node: usize) -> usize {
     let disk = cluster.nodes[node].disk.keys();
-    disk.filter(|(space, key)| *space == Space::Facts && key[1..].starts_with(NET.as_bytes()))
+    disk.filter(|(space, key)| *space == Space::Records && key[1..].starts_with(NET.as_bytes()))
         .count()
 }
 
 fn delete(cluster: &mut Cluster, node: usize) {
-    cluster.put(node, FactKind::DELETED, NET.as_bytes(), &[1]);
+    cluster.put(node, RecordKind::DELETED, NET.as_bytes(), &[1]);
 }
 
 #[test]
-fn facts_of_a_deleted_network_are_dropped_permanently_on_every_node() {
+fn records_of_a_deleted_network_are_dropped_permanently_on_every_node() {
     let mut cluster = Cluster::of(3);
     cluster.run(100);
     cluster.put(0, PART, &part(1), &[1]);
@@ -43,24 +43,24 @@ fn facts_of_a_deleted_network_are_dropped_permanently_on_every_node() {
     cluster.restart(2);
     cluster.run(2_500);
     for (index, node) in cluster.nodes.iter().enumerate() {
-        let parts: Vec<_> = node.sync.facts(PART).map(|(subject, _)| subject.to_vec()).collect();
+        let parts: Vec<_> = node.sync.records(PART).map(|(subject, _)| subject.to_vec()).collect();
         assert_eq!(parts, [other.as_bytes().to_vec()], "node {index}");
-        assert_eq!(facts_on_disk(&cluster, index), 1, "node {index}: the tombstone alone");
-        assert_eq!(node.sync.facts.root(), node.sync.facts.recomputed_root());
+        assert_eq!(records_on_disk(&cluster, index), 1, "node {index}: the tombstone alone");
+        assert_eq!(node.sync.records.root(), node.sync.records.recomputed_root());
     }
-    assert_eq!(cluster.nodes[0].sync.facts.root(), cluster.nodes[2].sync.facts.root());
+    assert_eq!(cluster.nodes[0].sync.records.root(), cluster.nodes[2].sync.records.root());
 }
 
 #[test]
-fn facts_of_a_deleted_network_are_dropped_at_startup() {
+fn records_of_a_deleted_network_are_dropped_at_startup() {
     let mut cluster = Cluster::of(1);
     delete(&mut cluster, 0);
     let key = [&[PART.0], part(1).as_slice()].concat();
-    cluster.nodes[0].disk.insert((Space::Facts, key), vec![1]);
+    cluster.nodes[0].disk.insert((Space::Records, key), vec![1]);
     cluster.restart(0);
-    cluster.put(0, FactKind::RANGES, b"s", &[1]);
-    assert_eq!(cluster.nodes[0].sync.facts(PART).count(), 0);
-    assert_eq!(facts_on_disk(&cluster, 0), 1);
+    cluster.put(0, RecordKind::RANGES, b"s", &[1]);
+    assert_eq!(cluster.nodes[0].sync.records(PART).count(), 0);
+    assert_eq!(records_on_disk(&cluster, 0), 1);
 }
 
 #[test]

@@ -393,8 +393,8 @@ fn malformed_messages_are_counted_and_change_nothing() {
         since(owner, (0, 3), vec![record(4, "k", None)]),
         since(owner, (0, 3), vec![record(2, "k", None), record(1, "l", None)]),
         map(owner, 3, 9, (0, 3), vec![]),
-        Message::FactBuckets { buckets: vec![1; 3] },
-        Message::FactDigest { buckets: vec![200, 1], items: vec![] },
+        Message::RecordBuckets { buckets: vec![1; 3] },
+        Message::RecordDigest { buckets: vec![200, 1], items: vec![] },
         Message::Heads { network: NET, extents: vec![(id(2), Extent::default()); 2] },
     ];
     let count = malformed.len();
@@ -406,6 +406,6 @@ fn malformed_messages_are_counted_and_change_nothing() {
     let heads = vec![(id(1), u64::MAX)];
     let wish = message::ReplyMode::Word;
     cluster.deliver(1, 0, Message::Announce { network: other, heads, wish });
-    cluster.deliver(1, 0, Message::Hashes { facts: 0, networks: vec![(other, 1)] });
+    cluster.deliver(1, 0, Message::Hashes { records: 0, networks: vec![(other, 1)] });
     assert!(!cluster.nodes[0].sync.replicas.contains_key(&other));
 }

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use weft_api::NodeId;
 
 use super::cluster::{Cluster, NET, epoch, id};
-use crate::facts::FactKind;
+use crate::records::RecordKind;
 use crate::sync::message::Rest;
 use crate::sync::{Limits, Message, Output};
 use crate::table::log::{Extent, Verdict};
@@ -159,7 +159,7 @@ enum Step {
     Delete(usize, u8),
     Attach(usize),
     Detach(usize),
-    Fact(usize, u8, u8),
+    Record(usize, u8, u8),
     Cut(usize, usize),
     Isolate(usize),
     Heal,
@@ -176,7 +176,7 @@ fn step(nodes: usize) -> impl Strategy<Value = Step> {
         4 => (node.clone(), 0u8..5).prop_map(|(n, k)| Step::Delete(n, k)),
         1 => node.clone().prop_map(Step::Attach),
         1 => node.clone().prop_map(Step::Detach),
-        2 => (node.clone(), 0u8..4, 0u8..9).prop_map(|(n, s, v)| Step::Fact(n, s, v)),
+        2 => (node.clone(), 0u8..4, 0u8..9).prop_map(|(n, s, v)| Step::Record(n, s, v)),
         1 => (node.clone(), node.clone()).prop_map(|(a, b)| Step::Cut(a, b)),
         1 => node.clone().prop_map(Step::Isolate),
         1 => Just(Step::Heal),
@@ -210,7 +210,7 @@ fn take(cluster: &mut Cluster, step: Step) {
         Step::Detach(n) => sync(cluster, n, &|sync| {
             let _ = sync.detach(NET, now);
         }),
-        Step::Fact(n, s, v) => cluster.put(n, FactKind::RANGES, &[s], &[v]),
+        Step::Record(n, s, v) => cluster.put(n, RecordKind::RANGES, &[s], &[v]),
         Step::Cut(a, b) => cluster.cut(a, b),
         Step::Isolate(n) => cluster.isolate(n),
         Step::Heal => cluster.heal(),

@@ -9,7 +9,7 @@ use std::time::Instant;
 use serde::{Deserialize, Serialize};
 use weft_api::{Definition, NetworkId, NodeId};
 use weft_collections::SortedMap;
-use weft_networkdb::{FactError, FactKind};
+use weft_networkdb::{RecordError, RecordKind};
 
 use crate::Node;
 use crate::access::{self, BY_NAME, is_docker_id, next_version, records, with_version};
@@ -121,7 +121,7 @@ pub(super) fn write(
     mut ownership: Ownership,
     writer: Writer,
     now: Instant,
-) -> Result<(), FactError> {
+) -> Result<(), RecordError> {
     let key = id.key();
     let known = access::version_of(node, (id.stored_in, OWNERSHIP, &key));
     let version = match writer {
@@ -139,7 +139,7 @@ pub(super) fn write(
     writes.extend(owner.and_then(|owner| claim(owner, Some(&ownership.owner_name))));
     node.with_db(now, |db| {
         let mut all = writes.iter();
-        all.try_for_each(|(subject, state)| db.put_fact(FactKind::ACCESS, subject, state, now))
+        all.try_for_each(|(subject, state)| db.put_record(RecordKind::ACCESS, subject, state, now))
     })
 }
 
@@ -148,5 +148,5 @@ pub(super) fn write(
 fn side(node: &Node) -> usize {
     let db = node.db();
     let peers = || db.members().filter(|it| it.id != node.id() && it.state.is_live());
-    if peers().any(|it| db.facts_synced(it.id)) { 1 + peers().count() } else { 1 }
+    if peers().any(|it| db.records_synced(it.id)) { 1 + peers().count() } else { 1 }
 }

@@ -25,7 +25,6 @@ pub struct DesiredServices {
     /// The addresses of the containers whose records have arrived.
     pub recorded: BTreeSet<(NetworkId, IpAddr)>,
     /// The backends that keep their existing UDP flows even if they are not in `backends`.
-    #[doc(hidden)]
     pub keeping_udp_flows: BTreeMap<NetworkId, BTreeSet<IpAddr>>,
 }
 

@@ -36,7 +36,6 @@ impl Target {
 
 impl Executor {
     /// Sets the hosts whose packets for these VNIs [`Self::keep_bridge_guard`] accepts.
-    #[doc(hidden)]
     pub fn set_senders(&mut self, senders: Senders, vnis: SortedSet<Vni>) {
         self.netfilter.senders = SenderFilter { senders, vnis };
     }
@@ -45,7 +44,6 @@ impl Executor {
     ///
     /// # Errors
     /// The kernel query fails.
-    #[doc(hidden)]
     pub async fn rejected_senders(&mut self) -> Result<BTreeSet<IpAddr>, NetlinkError> {
         senders::rejected(self.connections.outside().await?.1).await
     }

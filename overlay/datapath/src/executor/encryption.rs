@@ -13,7 +13,6 @@ impl Executor {
     ///
     /// # Errors
     /// The container's interface is not where the agent can reach it, or a kernel query fails.
-    #[doc(hidden)]
     pub async fn check_mtu_change(&mut self, op: &KernelOp, mtu: u32) -> Result<(), NetlinkError> {
         if let KernelOp::EnsureHanded { namespace, link } = op {
             let both = self.connections.both(namespace).await?;
@@ -33,7 +32,6 @@ impl Executor {
     ///
     /// # Errors
     /// When the kernel query fails.
-    #[doc(hidden)]
     pub async fn has_transit(&mut self, namespace: &str) -> Result<bool, NetlinkError> {
         if !namespace::is_pinned(self.pin_path(namespace)) {
             return Ok(false);

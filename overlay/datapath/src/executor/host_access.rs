@@ -35,7 +35,6 @@ pub struct AccessStatus {
     /// The published ports that are closed here, because another program uses them.
     pub busy_ports: BTreeSet<PortMapping>,
     /// The errors of those `busy_ports` that are closed for another reason.
-    #[doc(hidden)]
     pub port_errors: SortedMap<PortMapping, String>,
     /// The number of TCP connections that were evicted from the nearly full eBPF flow table,
     /// which records the host that replies must go through.

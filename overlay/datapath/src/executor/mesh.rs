@@ -78,7 +78,6 @@ impl Mesh {
 }
 
 /// A wrapper of the executor that reads and changes the state of mesh pairs.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct MeshExecutor<'a>(pub &'a mut Executor);
 

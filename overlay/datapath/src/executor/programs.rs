@@ -15,18 +15,17 @@ use crate::programs::policy;
 use crate::programs::return_path::{self, ReturnPath};
 
 impl Executor {
-    #[doc(hidden)]
+    /// Returns the state of the eBPF programs.
     pub const fn filters(&self) -> FiltersView<'_> {
         FiltersView(&self.filters)
     }
 
-    #[doc(hidden)]
+    /// Returns the eBPF programs, to change their desired state.
     pub const fn filters_mut(&mut self) -> &mut Filters {
         &mut self.filters
     }
 
     /// Like [`Self::apply`], but also filters the ports of a container engine's endpoints.
-    #[doc(hidden)]
     pub async fn apply_planned(
         &mut self,
         planner: &Planner,
@@ -37,20 +36,17 @@ impl Executor {
     }
 
     /// Updates all programs. Call it after executing the planner's operations.
-    #[doc(hidden)]
     pub async fn sync_filters(&mut self, planner: &Planner) {
         self.filters.sync(&mut self.connections, planner).await;
     }
 
     /// Updates the policy filters on Docker's veths. Call it after [`Self::sync_filters`].
-    #[doc(hidden)]
     pub async fn sync_engine_links(&mut self, sandboxes: &EngineSandboxes<'_>, trigger: Trigger) {
         self.filters.sync_engine_links(&mut self.connections, sandboxes, trigger).await;
     }
 
     /// Keeps room in the connection tables, ends connections to removed backends and ports,
     /// and retries failed updates of multihoming. Call it about once a second.
-    #[doc(hidden)]
     pub async fn maintain(&mut self, planner: &Planner, now: Instant) {
         self.filters.maintain(planner, now);
         self.access.sync_backends(&mut self.connections, planner, Urgency::Gone).await;
@@ -61,7 +57,6 @@ impl Executor {
 
     /// Ends the connections that this host forwards to an address that another container has taken.
     /// Call it after each change, before [`Self::sync_access`].
-    #[doc(hidden)]
     pub async fn sync_forwarded_backends(&mut self, planner: &Planner) {
         self.access.sync_backends(&mut self.connections, planner, Urgency::Replaced).await;
     }
@@ -97,7 +92,6 @@ impl Executor {
     /// Applies the state from [`Planner::set_access`] to the kernel. Call it after executing the
     /// planner's operations. With `verify`, it also restores rules that other programs removed;
     /// [`Self::observe`] restores the filters.
-    #[doc(hidden)]
     pub async fn sync_access(&mut self, planner: &Planner, verify: bool) {
         let accessed = planner.accessed_networks().map(|(network, _)| network.namespace.clone());
         self.filters.set_accessed(accessed.collect());

@@ -40,7 +40,6 @@ impl Executor {
     }
 
     /// Turns off what the next agent may not maintain, because it may be of another release.
-    #[doc(hidden)]
     pub async fn shut_down(&mut self) {
         self.filters.disable_fast_path();
         self.stop_counting().await;
@@ -54,21 +53,18 @@ impl Executor {
 
     /// Sets the path of the Docker Engine's socket. While it exists, forwarding that Weft has
     /// enabled carries only Weft's traffic.
-    #[doc(hidden)]
     pub fn set_engine_socket(&mut self, path: Option<PathBuf>) {
         self.forwarding.engine_socket = path;
     }
 
     /// Tracks the tunnels' packets again if the host's firewall now needs that. Call it when other
     /// programs' rules change.
-    #[doc(hidden)]
     pub async fn verify_conntrack_exemption(&mut self) {
         self.netfilter.untracked.verify(&mut self.connections).await;
     }
 
     /// Updates the firewall and routing rules whose place depends on other programs' rules. Call it
     /// when those change. A failure is logged, and the next call or scan tries again.
-    #[doc(hidden)]
     pub async fn adapt_to_host(&mut self) {
         let adapted = async {
             let (host, firewall) = self.connections.outside().await?;

@@ -33,7 +33,6 @@ impl Executor {
     }
 
     /// Why `wireguard-go` is not running, if it is needed and failed to start.
-    #[doc(hidden)]
     pub fn wireguard_failure(&self) -> Option<&str> {
         self.wireguard_failure.as_deref()
     }

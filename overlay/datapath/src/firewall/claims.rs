@@ -65,9 +65,9 @@ const V6: Sets = Sets { family: Family::Ip6, given: "given6", holders: "holders6
 
 /// The owner of each address in one network's namespace.
 #[derive(Debug, Default)]
-pub(crate) struct Claims(SortedMap<IpAddr, Mac>);
+pub(crate) struct Proposals(SortedMap<IpAddr, Mac>);
 
-impl Claims {
+impl Proposals {
     /// Installs or repairs the table.
     pub(crate) async fn ensure(
         &mut self,

@@ -57,7 +57,6 @@ pub(super) struct Flow {
 }
 
 /// Deletes the host's NAT flows from and to these addresses, before a new container gets them.
-#[doc(hidden)]
 pub async fn forget_translated_flows(addresses: &[IpAddr]) {
     let is_stale = |flow: &Flow| {
         flow.status & TRANSLATED != 0

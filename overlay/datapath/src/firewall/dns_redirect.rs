@@ -38,8 +38,6 @@ use super::rule::{self, ChainId};
 use super::set::{self, DataType, Set};
 use super::table::{Hook, Table, TableId};
 use super::{Firewall, Namespace, NetlinkError, OUTPUT_HOOK, POSTROUTING_HOOK, installed};
-#[cfg(not(weft_program_only))]
-pub use crate::compat::dns_redirect::*;
 
 /// The packet mark of the resolver's own queries. Marked queries are not redirected, so they reach
 /// the sandbox's original DNS server.

@@ -6,7 +6,7 @@ use futures_util::FutureExt;
 use netlink_proto::sys::protocols::NETLINK_NETFILTER;
 use netlink_proto::sys::{AsyncSocketExt, TokioSocket};
 
-use super::{FORWARD_HOOK, Firewall, table_of};
+use super::{Firewall, table_of};
 use crate::kernel::error::NetlinkError;
 use crate::kernel::message::{DRAIN_MAX, NFTABLES_GROUP};
 use crate::kernel::message::{messages, subscribe};
@@ -15,15 +15,8 @@ use crate::kernel::namespace::Namespace;
 const TABLE: &str = "firewalld";
 /// A chain of the table `filter` that the iptables backend creates at each start and reload.
 const IPTABLES_CHAIN: &str = "INPUT_direct";
-/// The name prefix of the per-zone inbound chains that firewalld creates before version 1.0. Later
-/// versions use one chain for both directions.
-const INTO_ZONE: &str = "filter_FWDI_";
-/// A chain that exists only while firewalld's `trusted` zone, which accepts everything, has a
-/// source or an interface.
-const TRUSTED: &str = "filter_FWDI_trusted";
 
 /// A subscription to changes of firewalld's rules.
-#[doc(hidden)]
 pub struct Watcher {
     host: Namespace,
     socket: TokioSocket,
@@ -60,17 +53,4 @@ impl Debug for Watcher {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         f.debug_struct("Watcher").finish_non_exhaustive()
     }
-}
-
-/// Whether a firewalld before version 1.0 rejects the networks' egress traffic.
-///
-/// # Errors
-/// When the kernel has no nftables.
-#[deprecated(note = "it misses current versions of firewalld; `weft doctor` probes any firewall")]
-pub async fn rejects(host: &Namespace) -> Result<bool, NetlinkError> {
-    let chains = Firewall::open(host).await?.chains().await?;
-    let mut own = chains.iter().filter(|chain| chain.id.table == TABLE);
-    let forwards = own.clone().any(|chain| chain.hook == Some(FORWARD_HOOK));
-    let is_old = own.clone().any(|chain| chain.id.chain.starts_with(INTO_ZONE));
-    Ok(forwards && is_old && !own.any(|chain| chain.id.chain == TRUSTED))
 }

@@ -28,8 +28,6 @@ use super::message::Family;
 use super::reconcile::{is_current, reconcile};
 use super::table::{Table, TableId};
 use super::{Firewall, Namespace, NetlinkError, OUTPUT_HOOK, PREROUTING_HOOK, resets};
-#[cfg(not(weft_program_only))]
-pub use crate::compat::services::*;
 
 /// The table's name in each family.
 const TABLE: &str = "weft-services";
@@ -50,7 +48,6 @@ pub type ServiceBackends = BTreeMap<IpAddr, BTreeSet<IpAddr>>;
 
 /// The backends that belong to a service but receive no new connections, each with whether it
 /// keeps its existing UDP flows.
-#[doc(hidden)]
 pub type DemotedBackends = BTreeMap<IpAddr, bool>;
 
 /// The nftables rules that load-balance one container's connections to virtual IPs.
@@ -134,7 +131,6 @@ impl Services {
     }
 
     /// Sets the demoted backends. Call it together with [`Self::serve`].
-    #[doc(hidden)]
     pub fn set_demoted(&mut self, demoted: DemotedBackends) {
         if self.demoted != demoted {
             self.demoted = demoted;
@@ -147,7 +143,6 @@ impl Services {
     ///
     /// # Errors
     /// The kernel refuses.
-    #[doc(hidden)]
     pub async fn end_connections(
         &mut self,
         is_gone: &mut (dyn FnMut(IpAddr, IpAddr) -> bool + Send),

@@ -44,7 +44,6 @@ static RESPONSES: AtomicU64 = AtomicU64::new(0);
 
 /// Counts the messages with which the kernel has responded to this process. Unlike time, this
 /// measure of work does not depend on the host's load.
-#[doc(hidden)]
 pub fn response_count() -> u64 {
     RESPONSES.load(Ordering::Relaxed)
 }

@@ -108,7 +108,6 @@ impl Listeners {
 
 /// Parses a socket address of `/proc/net`, such as `0100007F:0050`. The address is printed as
 /// 32-bit words in host byte order.
-#[doc(hidden)]
 pub fn parse_socket_address(text: &str) -> Option<SocketAddr> {
     let (ip, port) = text.split_once(':')?;
     let word = |at: usize| Some(u32::from_str_radix(ip.get(at..at + 8)?, 16).ok()?.to_ne_bytes());

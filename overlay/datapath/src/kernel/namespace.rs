@@ -117,7 +117,6 @@ pub fn run_in<R: Send>(
 
 /// Like [`run_in`], but moves the calling thread into the namespace and back, which is far cheaper
 /// than a new thread. The closure must not change other attributes of the thread.
-#[doc(hidden)]
 pub fn visit<R: Send>(
     namespace: &Namespace,
     closure: impl FnOnce() -> R + Send,

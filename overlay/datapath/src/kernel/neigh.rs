@@ -18,8 +18,6 @@ use weft_planner::op::Neighbour;
 use super::address::family;
 use super::connection::{Connection, Request};
 use super::error::{NetlinkError, Tolerate};
-#[cfg(not(weft_program_only))]
-pub use crate::compat::neigh::*;
 
 /// The errors of a removal whose entry or device is already gone.
 pub(crate) const ABSENT: [Errno; 2] = [Errno::ENOENT, Errno::ENODEV];

@@ -4,8 +4,6 @@
 use super::error::NetlinkError;
 use super::namespace::Namespace;
 use super::sysctl;
-#[cfg(not(weft_program_only))]
-pub use crate::compat::neighbour_tables::*;
 
 /// The minimum sizes of the neighbour tables, in entries. Docker's overlay driver sets the same
 /// values, which are enough for thousands of containers.

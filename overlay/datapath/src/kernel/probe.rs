@@ -10,8 +10,6 @@ use super::connection::Connection;
 use super::error::NetlinkError;
 use super::namespace::{Namespace, make_anonymous};
 use super::{link, sysctl};
-#[cfg(not(weft_program_only))]
-pub use crate::compat::probe::*;
 
 /// The VNI of the packets that test whether tunnels between hosts work. The kernel accepts VNI 0,
 /// and no network can use it: [`weft_api::Vni`] starts at 1, and Docker's VNIs at 4096.

@@ -19,8 +19,6 @@ use super::address::family;
 use super::connection::Connection;
 use super::error::{NetlinkError, Tolerate};
 use super::identifiers::{POOL_METRIC, TABLES};
-#[cfg(not(weft_program_only))]
-pub use crate::compat::route::*;
 
 /// The errors of a route lookup for an unreachable address. The last three are for a packet that
 /// fails the reverse path filter, a deleted input link, and a kernel without IPv6.
@@ -117,7 +115,6 @@ pub async fn replace(connection: &mut Connection, entry: &Entry) -> Result<(), N
 ///
 /// # Errors
 /// When the next hop is not reachable by the link.
-#[doc(hidden)]
 pub async fn replace_default(
     connection: &mut Connection,
     link: u32,

@@ -9,8 +9,6 @@ use rtnetlink::{LinkMessageBuilder, LinkUnspec};
 
 use super::connection::Connection;
 use super::error::NetlinkError;
-#[cfg(not(weft_program_only))]
-pub use crate::compat::traffic::*;
 
 pub(crate) const ETHERNET_HEADER_BYTES: u64 = 14;
 

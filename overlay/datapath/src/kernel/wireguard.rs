@@ -28,7 +28,6 @@ use weft_planner::op::Route;
 use weft_planner::wireguard::{DEVICE, Encryption, Found, KEYS_MAX, Peer, PublicKey, Wireguard};
 
 use self::config::{Configurator, Configured, ConfiguredPeer, PeerChange, PeerUpdate};
-#[doc(hidden)]
 pub use self::device::Implementation;
 use super::connection::Connection;
 use super::error::NetlinkError;
@@ -272,7 +271,6 @@ pub(crate) async fn peers_of(
 ///
 /// # Errors
 /// When the kernel query fails.
-#[doc(hidden)]
 pub async fn implementation(pin: &Path) -> Result<Option<Implementation>, NetlinkError> {
     match Place::open(pin).await {
         Ok(mut place) => {

@@ -28,8 +28,6 @@ use crate::bpf::attachments::{LinkRole, Placement, Target};
 pub use crate::bpf::desired::LocalVtep;
 use crate::bpf::desired::{Desired, Devices, FastPathMode, Port};
 use crate::bpf::program::{Change, Context, Hook, Need, Opened, Program, Spec, next_number};
-#[cfg(not(weft_program_only))]
-pub use crate::compat::fast_path::*;
 use crate::kernel::error::NetlinkError;
 pub use crate::kernel::identifiers::TRANSIT_GROUP as GROUP;
 use crate::kernel::namespace::Namespace;

@@ -46,7 +46,6 @@ pub struct ReplyRoutes {
     pub hosts: BTreeSet<IpAddr>,
     /// The UDP ports that the container engine publishes, whose replies keep the default route.
     /// While they are unknown, the existing rules for `hosts` stay.
-    #[doc(hidden)]
     pub engine_ports: Option<BTreeSet<u16>>,
 }
 

@@ -132,7 +132,6 @@ pub struct Feature {
 }
 
 /// Identifies a [`Feature`].
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FeatureKind {
     /// Network namespaces, in which the other features are tested.
@@ -173,7 +172,6 @@ pub async fn features() -> Result<Vec<Feature>, NetlinkError> {
 }
 
 /// Like [`features`], but identifies each feature by its kind.
-#[doc(hidden)]
 pub async fn test_features() -> Result<Vec<(FeatureKind, Result<(), NetlinkError>)>, NetlinkError> {
     let (host, network) = (make_anonymous()?, make_anonymous()?);
     let mut outside = Connection::open(&host).await?;

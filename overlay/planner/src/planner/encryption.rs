@@ -73,14 +73,12 @@ impl Planner {
 
     /// Keeps the networks encrypted whose devices already are, even if the state file was restored
     /// from before their change. Call it before creating networks.
-    #[doc(hidden)]
     pub fn inherit_encryption(&mut self, observed: &Observed) {
         let encrypted = observed.namespaces.iter().filter(|it| has_tunnel(it.1, Origin::Wireguard));
         self.switch.inherited = encrypted.map(|(name, _)| name.clone()).collect();
     }
 
     /// Replaces the plan, and encrypts its networks.
-    #[doc(hidden)]
     pub fn set_encryption_plan(&mut self, plan: EncryptionPlan) {
         if plan.is_preparing {
             self.start_wireguard();
@@ -118,7 +116,6 @@ impl Planner {
     }
 
     /// Plans the WireGuard device again, if it is needed.
-    #[doc(hidden)]
     pub fn retry_wireguard(&mut self) {
         self.ops.extend(self.ensure_wireguard(BTreeSet::new()));
     }
@@ -137,7 +134,6 @@ impl Planner {
     ///
     /// # Errors
     /// The network's MTU is too large for the uplink, or the remaining MTU is too small.
-    #[doc(hidden)]
     pub fn check_encryption(&self, definition: &Definition) -> Result<(), PlanError> {
         let driver = Definition::ENCRYPTED_OVERLAY.to_owned();
         Network::new(&Definition { driver, ..definition.clone() }, &self.host).map(drop)
@@ -145,7 +141,6 @@ impl Planner {
 
     /// Returns the MTU of a network once it is encrypted, and the operations that would apply it to
     /// the joined endpoints.
-    #[doc(hidden)]
     pub fn mtu_changes(&self, id: NetworkId) -> Option<(u32, Vec<(EndpointId, KernelOp)>)> {
         let network = self.networks.get(&id)?;
         let ops = network.joined().filter_map(|(id, ..)| Some((id, network.ensure_endpoint(id)?)));
@@ -154,7 +149,6 @@ impl Planner {
 
     /// Returns whether a network has no unencrypted tunnel in the kernel, will get none, and has
     /// all its encrypted ones.
-    #[doc(hidden)]
     pub fn has_switched(&self, id: NetworkId, observed: &Observed) -> bool {
         let there = observed.namespaces.get(&names::namespace(id));
         let is_complete = |network: &Network| {

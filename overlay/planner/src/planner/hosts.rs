@@ -20,7 +20,6 @@ impl Planner {
     }
 
     /// Sets this host's tunnel address, for the networks and the keys that are added from now on.
-    #[doc(hidden)]
     pub fn set_address(&mut self, vtep: IpAddr) {
         self.host.vtep = vtep;
     }

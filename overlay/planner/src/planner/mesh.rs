@@ -7,7 +7,6 @@ use super::Planner;
 impl Planner {
     /// Sets whether the cluster has a mesh node, and plans the device again. Call it whenever the
     /// executor's [`Layout`](crate::mesh::Layout) changes.
-    #[doc(hidden)]
     pub fn set_mesh(&mut self, has_mesh: bool) {
         self.has_mesh = has_mesh;
         self.has_wireguard |= has_mesh;
@@ -16,7 +15,6 @@ impl Planner {
     }
 
     /// The argument of the last call of [`Self::set_mesh`].
-    #[doc(hidden)]
     pub const fn has_mesh(&self) -> bool {
         self.has_mesh
     }

@@ -37,14 +37,12 @@ impl Presence {
 
 impl Planner {
     /// Sets the hosts that this host cannot reach.
-    #[doc(hidden)]
     pub fn set_failed_hosts(&mut self, hosts: FailedHosts) {
         self.failed_hosts = hosts;
     }
 
     /// Notes that the records of all reachable hosts have arrived. The containers of an unreachable
     /// host may have no record, so they are taken from the kernel's entries.
-    #[doc(hidden)]
     pub fn note_synced(&mut self, observed: &Observed, unreachable: &BTreeSet<IpAddr>) {
         let mut unrecorded = SortedMap::new();
         for network in self.networks.values().filter(|_| !unreachable.is_empty()) {
@@ -62,13 +60,11 @@ impl Planner {
     }
 
     /// Whether any address can be [`Presence::HostLost`].
-    #[doc(hidden)]
     pub fn has_lost_hosts(&self) -> bool {
         !self.failed_hosts.lost.is_empty()
     }
 
     /// Returns the state of the container that has, or had, an address.
-    #[doc(hidden)]
     pub fn presence(&self, network: &Network, ip: IpAddr) -> Presence {
         let unrecorded = || self.unrecorded.as_ref()?.get(&(network.id, ip)).copied();
         match network.host(ip).or_else(unrecorded) {
@@ -80,7 +76,6 @@ impl Planner {
 
     /// Whether no container can have an address, not even as a floating address. `None` stands for
     /// a network that has no devices on this host.
-    #[doc(hidden)]
     pub fn is_vacant(&self, network: Option<&Network>, ip: IpAddr) -> bool {
         network.map_or(self.unrecorded.is_some(), |network| {
             network.is_vacant(ip) && self.presence(network, ip) == Presence::Withdrawn
@@ -88,14 +83,12 @@ impl Planner {
     }
 
     /// Returns the checked ports of all published services, or `None` before [`Self::note_synced`].
-    #[doc(hidden)]
     pub fn checked_ports(&self) -> Option<SortedSet<(SocketAddr, SocketAddr)>> {
         let all = self.access.networks.values().flat_map(|it| it.published.values());
         self.unrecorded.as_ref().map(|_| all.flat_map(|it| &it.checked_ports).copied().collect())
     }
 
     /// Removes the backends on lost hosts, even if their service has no others.
-    #[doc(hidden)]
     pub fn remove_failed_backends(&self, network: &Network, access: &mut NetworkAccess) {
         let is_kept = |ip: &IpAddr| self.presence(network, *ip) != Presence::HostLost;
         access.published.values_mut().for_each(|it| it.backends.retain(|ip, _| is_kept(ip)));

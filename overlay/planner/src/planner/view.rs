@@ -29,19 +29,16 @@ pub struct LocalEndpoint<'a> {
 
 impl Planner {
     /// The host's own address on the underlay.
-    #[doc(hidden)]
     pub fn local_address(&self) -> IpAddr {
         self.local.unwrap_or(self.host.vtep)
     }
 
     /// The networks that have a NAT gateway on this host.
-    #[doc(hidden)]
     pub fn egress_networks(&self) -> impl Iterator<Item = &Network> {
         self.networks.values().filter(|network| network.is_built() && network.egress.is_some())
     }
 
     /// The IP addresses of an endpoint that is handed to a container engine.
-    #[doc(hidden)]
     pub fn addresses_of(
         &self,
         namespace: &str,
@@ -55,7 +52,6 @@ impl Planner {
 
     /// The exposed networks and those with published services, with their access settings. Only
     /// networks that have their devices and egress on this host are included.
-    #[doc(hidden)]
     pub fn accessed_networks(&self) -> impl Iterator<Item = (&Network, &NetworkAccess)> {
         self.access.networks.iter().filter_map(|(id, access)| {
             let network = self.networks.get(id)?;
@@ -64,13 +60,11 @@ impl Planner {
     }
 
     /// The networks that have their devices on this host.
-    #[doc(hidden)]
     pub fn built_networks(&self) -> impl Iterator<Item = &Network> {
         self.networks.values().filter(|network| network.is_built())
     }
 
     /// Whether this host must have a WireGuard device.
-    #[doc(hidden)]
     pub fn needs_wireguard(&self) -> bool {
         self.wireguard().is_some()
     }
@@ -78,7 +72,6 @@ impl Planner {
     /// Omits the kernel objects of endpoints that are not restored yet, so that a repair does not
     /// remove them as orphans. An unused WireGuard device is not omitted, because it would keep the
     /// keys of evicted hosts.
-    #[doc(hidden)]
     pub fn without_unrestored<'a>(
         &self,
         observed: &'a Observed,
@@ -139,13 +132,11 @@ impl Network {
     }
 
     /// A number that increases whenever [`Self::next_hop`] may change for some address.
-    #[doc(hidden)]
     pub const fn revision(&self) -> usize {
         self.peers.changes.0
     }
 
     /// Lists the addresses that have changed since a revision, unless they are too many.
-    #[doc(hidden)]
     pub fn changed_since(&self, revision: usize) -> Option<impl Iterator<Item = IpAddr>> {
         let (count, last) = &self.peers.changes;
         Some(last.range(last.len().checked_sub(count.checked_sub(revision)?)?..).copied())

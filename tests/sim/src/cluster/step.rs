@@ -177,9 +177,9 @@ impl Cluster {
             | Output::Member(_)
             | Output::Table(_)
             | Output::Watch { .. }
-            | Output::Fact { .. }
+            | Output::Record { .. }
             | Output::App { .. }
-            | Output::Claim { .. }
+            | Output::Proposal { .. }
             | Output::Defined(_)
             | Output::Deleted(_)
             | Output::Alarm(_)

@@ -8,7 +8,7 @@ use weft_node::endpoints::{End, Endpoint};
 
 use super::Nodes;
 use super::calls::EndpointRequest;
-use super::host::Claimed;
+use super::host::Proposed;
 use super::mutation::Mutation;
 
 /// VNIs of a simulated cluster.
@@ -124,8 +124,8 @@ impl Nodes {
         if !process.node.ipam().knows_owners() {
             return self.note_on(host, "has not synced address ownership yet");
         }
-        let claim = process.node.forget(ids, reach, now);
-        process.claims.insert(claim, Claimed::Forget(victims));
+        let proposal = process.node.forget(ids, reach, now);
+        process.proposals.insert(proposal, Proposed::Forget(victims));
         self.drain(host);
     }
 

@@ -265,7 +265,7 @@ impl Nodes {
         match (asked, answer) {
             (PendingCall::Create(id, _), Ok(Reply::Network(definition))) if definition.id == id => {
                 self.ledger.tally.networks += 1;
-                self.claim_is_known(host, &Outcome::Defined((*definition).clone()));
+                self.proposal_is_known(host, &Outcome::Defined((*definition).clone()));
                 self.note_on(host, format!("{} is {}", definition.name, id.short()));
                 // Do not expect the network to last if its creator was removed with `weft forget`,
                 // and has not learned of its removal yet.
@@ -273,7 +273,7 @@ impl Nodes {
                     self.ledger.acknowledged.insert(id, *definition);
                 }
             }
-            (PendingCall::Create(id, name), Err(Refusal::Claim(_)))
+            (PendingCall::Create(id, name), Err(Refusal::Proposal(_)))
                 if self.planted.is(Mutation::AcknowledgesRefused) =>
             {
                 self.ledger.acknowledged.insert(id, refused(id, name));
@@ -281,8 +281,8 @@ impl Nodes {
             (PendingCall::Delete(network), Ok(_)) => {
                 let now = self.local(host);
                 let process = self.process_mut(host);
-                let claim = process.node.with_db(now, |db| db.undefine(network, now));
-                process.claims.insert(claim, super::host::Claimed::Delete);
+                let proposal = process.node.with_db(now, |db| db.undefine(network, now));
+                process.proposals.insert(proposal, super::host::Proposed::Delete);
             }
             (
                 PendingCall::Attach(request) | PendingCall::ReservationRequest(request),

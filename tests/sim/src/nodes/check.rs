@@ -51,7 +51,7 @@ impl Nodes {
             ensure(process.calls.is_empty(), Invariant::EndpointsSettle, || {
                 format!("a call on host {index} is still pending")
             })?;
-            at_rest(process.claims.is_empty(), "waits for the cluster")?;
+            at_rest(process.proposals.is_empty(), "waits for the cluster")?;
             at_rest(process.node.db().is_ready(), "is not ready")?;
             self.endpoints_settle(index)?;
         }
@@ -162,9 +162,10 @@ fn compare(host: usize, is: &View, must: &View) -> Check {
     same_set(host, "members failed", &is.failed, &must.failed)?;
     same(equal, host, "networks", &is.networks, &must.networks)?;
     same_set(host, "networks deleted", &is.deleted, &must.deleted)?;
-    if is.facts != must.facts {
-        let odd = is.facts.iter().find(|(key, state)| must.facts.get(*key) != Some(*state));
-        let odd = odd.or_else(|| must.facts.iter().find(|(key, _)| !is.facts.contains_key(*key)));
+    if is.records != must.records {
+        let odd = is.records.iter().find(|(key, state)| must.records.get(*key) != Some(*state));
+        let odd =
+            odd.or_else(|| must.records.iter().find(|(key, _)| !is.records.contains_key(*key)));
         let key = odd.map(|((kind, subject), _)| (kind, Space::from_subject(subject)));
         return Err(Violation::new(equal, format!("host {host} differs about {key:?}")));
     }

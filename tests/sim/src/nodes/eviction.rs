@@ -10,7 +10,7 @@ use std::time::Duration;
 use weft_api::{NodeId, Space, Write};
 use weft_collections::SortedSet;
 use weft_networkdb::{
-    EvictionStep, FactKind, Key, KeyRing, Reach, StreamInput, is_own_record, readmission_key,
+    EvictionStep, Key, KeyRing, Reach, RecordKind, StreamInput, is_own_record, readmission_key,
 };
 use weft_node::{Effect, readmission};
 
@@ -185,8 +185,8 @@ impl Nodes {
     /// Returns whether the planted bug loses this write.
     pub(super) fn keeps_old_record(&self, host: usize, write: &Write) -> bool {
         self.planted.is(Mutation::KeepsRecordsFromOutside)
-            && (write.space, &write.value) == (Space::Facts, &None)
-            && write.key.first() == Some(&FactKind::DEFINITION.0)
+            && (write.space, &write.value) == (Space::Records, &None)
+            && write.key.first() == Some(&RecordKind::DEFINITION.0)
             && self.is_rejoining(host)
     }
 
@@ -203,7 +203,7 @@ impl Nodes {
         let is_accepted = |(_, key, vote): &Record| {
             key == b"quorum/vote" && vote.windows(record.2.len()).any(|part| part == record.2)
         };
-        let is_shared = matches!(write.space, Space::Facts | Space::Keys)
+        let is_shared = matches!(write.space, Space::Records | Space::Keys)
             || (write.space == Space::Logs && is_own_log)
             || (write.key.starts_with(b"quorum/decision/")
                 && !aftermath.seen.iter().any(is_accepted));

@@ -7,7 +7,7 @@ use std::time::Instant;
 use weft_api::{EndpointId, NetworkId, NodeId, Space, Vni, Write};
 use weft_collections::{SortedMap, SortedSet};
 use weft_names::Directory;
-use weft_networkdb::{ClaimId, Key};
+use weft_networkdb::{Key, ProposalId};
 use weft_node::Node;
 use weft_node::catalog::Catalog;
 use weft_node::endpoints::{Call, Endpoint};
@@ -74,7 +74,7 @@ pub(super) struct Process {
     /// Calls that await a response.
     pub(super) calls: SortedMap<Call, PendingCall>,
     pub(super) next_call: u64,
-    pub(super) claims: SortedMap<ClaimId, Claimed>,
+    pub(super) proposals: SortedMap<ProposalId, Proposed>,
     pub(super) writes: Vec<Write>,
     /// Whether the stored state has been restored. The kernel is not reconciled until then.
     pub(super) is_resumed: bool,
@@ -98,9 +98,9 @@ pub(super) struct Process {
     pub(super) encryption: Progress,
 }
 
-/// The purpose of a claim (a change that peers must accept) that an operator started.
+/// The purpose of a proposal (a change that peers must accept) that an operator started.
 #[derive(Debug, Clone)]
-pub(super) enum Claimed {
+pub(super) enum Proposed {
     /// Deletes a network.
     Delete,
     /// Forgets these nodes.
@@ -184,7 +184,7 @@ impl Process {
             knowledge: SyncState::Partial,
             calls: SortedMap::new(),
             next_call: 0,
-            claims: SortedMap::new(),
+            proposals: SortedMap::new(),
             writes: Vec::new(),
             is_resumed: false,
             leaves: false,

@@ -44,9 +44,9 @@ pub enum Invariant {
     OneNetworkAName,
     /// A VNI is never reused for another network.
     VniForEver,
-    /// A successful claim (a change that peers must accept, such as creating a network) is on the
-    /// disk of every node that had to accept it.
-    ClaimsKnown,
+    /// A successful proposal (a change that peers must accept, such as creating a network) is on
+    /// the disk of every node that had to accept it.
+    ProposalsKnown,
     /// No frame of one network arrives in another.
     NetworksApart,
     /// No packet of an encrypted network leaves a host in plaintext.
@@ -88,7 +88,7 @@ impl Invariant {
         Self::NothingAccumulates,
         Self::OneNetworkAName,
         Self::VniForEver,
-        Self::ClaimsKnown,
+        Self::ProposalsKnown,
         Self::NetworksApart,
         Self::EncryptedStaysSo,
         Self::EntriesWhole,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use weft_api::{Definition, EndpointId, NetworkId, NodeId, Space, Vni, Write};
 use weft_collections::{SortedMap, SortedSet};
 use weft_ipam::{Space as Addresses, join_allocations, join_ranges, read_ranges};
-use weft_networkdb::{FactKind, Join, Joined};
+use weft_networkdb::{Join, Joined, RecordKind};
 use weft_node::endpoints::{Choice, Endpoint, Reservation};
 use weft_node::host_routes::HostRoutesJoin;
 use weft_node::tunnel_ends::TunnelEndJoin;
@@ -61,9 +61,9 @@ pub(super) struct Ledger {
     pub(super) copied: BTreeSet<NodeId>,
     /// The author of each removal that the voters have decided.
     pub(super) removed_by: SortedMap<NodeId, NodeId>,
-    /// The changes that needed the peers' agreement (claims) and have succeeded. Each is identified
+    /// The changes that needed the peers' agreement and have succeeded. Each is identified
     /// by the kind of record that it wrote, and the id of the network or node.
-    pub(super) in_force: SortedSet<(FactKind, [u8; 16])>,
+    pub(super) in_force: SortedSet<(RecordKind, [u8; 16])>,
     /// Networks that any disk records as deleted.
     deleted: BTreeSet<NetworkId>,
     /// Whether any disk records the switch to the archive.
@@ -193,11 +193,11 @@ impl Ledger {
     pub(super) fn commit(&mut self, commit: &Commit<'_>) -> Check {
         match commit.write.space {
             Space::Controller => self.commit_endpoint(commit),
-            Space::Facts => self.commit_fact(commit),
+            Space::Records => self.commit_record(commit),
             Space::Node
             | Space::Members
             | Space::Logs
-            | Space::Claims
+            | Space::Proposals
             | Space::Ipam
             | Space::Keys => Ok(()),
         }
@@ -273,77 +273,84 @@ impl Ledger {
         })
     }
 
-    fn commit_fact(&mut self, commit: &Commit<'_>) -> Check {
+    fn commit_record(&mut self, commit: &Commit<'_>) -> Check {
         let Some((&kind, subject)) = commit.write.key.split_first() else { return Ok(()) };
-        let kind = FactKind(kind);
-        if kind == FactKind::FORGOTTEN
+        let kind = RecordKind(kind);
+        if kind == RecordKind::FORGOTTEN
             && let Ok(id) = <[u8; 16]>::try_from(subject)
         {
             self.forgotten.insert(NodeId::from_bytes(id));
         }
-        if kind == FactKind::DELETED
+        if kind == RecordKind::DELETED
             && let Ok(id) = <[u8; 16]>::try_from(subject)
         {
             self.deleted.insert(NetworkId::from_bytes(id));
         }
-        self.is_archiving |= kind == FactKind::ARCHIVING;
-        self.has_archived_networks |= kind == FactKind::ARCHIVED_NETWORKS;
+        self.is_archiving |= kind == RecordKind::ARCHIVING;
+        self.has_archived_networks |= kind == RecordKind::ARCHIVED_NETWORKS;
         if commit.why == WriteCause::Written {
-            self.fact_grows(kind, commit)?;
+            self.record_grows(kind, commit)?;
         }
-        if kind == FactKind::RANGES { self.owners(subject, commit) } else { Ok(()) }
+        if kind == RecordKind::RANGES { self.owners(subject, commit) } else { Ok(()) }
     }
 
     /// Returns whether a record belongs to a deleted network, or the archive can have replaced it.
     /// The lifetime schedule checks that live records remain.
-    fn may_drop(&self, kind: FactKind, commit: &Commit<'_>) -> bool {
+    fn may_drop(&self, kind: RecordKind, commit: &Commit<'_>) -> bool {
         let is_replaceable = match kind {
-            FactKind::DELETED => self.has_archived_networks,
-            FactKind::ACCESS | FactKind::POLICY | FactKind::HOST_ROUTES | FactKind::TUNNEL_END => {
-                self.is_archiving
-            }
+            RecordKind::DELETED => self.has_archived_networks,
+            RecordKind::ACCESS
+            | RecordKind::POLICY
+            | RecordKind::HOST_ROUTES
+            | RecordKind::TUNNEL_END => self.is_archiving,
             _ => false,
         };
         is_replaceable || part_of(kind, commit).is_some_and(|it| self.deleted.contains(&it))
     }
 
     /// Checks that the new value of a cluster-wide record includes everything in its old value.
-    fn fact_grows(&self, kind: FactKind, commit: &Commit<'_>) -> Check {
+    fn record_grows(&self, kind: RecordKind, commit: &Commit<'_>) -> Check {
         let Some(old) = commit.undo.value.as_deref() else { return Ok(()) };
         let adds = match commit.write.value.as_deref() {
             None => !self.may_drop(kind, commit),
             Some(new) => match kind {
-                FactKind::RANGES => join_ranges(Some(new), old).is_ok_and(|more| more.is_some()),
-                FactKind::ALLOCATION => {
+                RecordKind::RANGES => join_ranges(Some(new), old).is_ok_and(|more| more.is_some()),
+                RecordKind::ALLOCATION => {
                     join_allocations(Some(new), old).is_ok_and(|more| more.is_some())
                 }
-                FactKind::HOST_ROUTES => {
+                RecordKind::HOST_ROUTES => {
                     HostRoutesJoin.join(Some(new), old) != Ok(Joined::Unchanged)
                 }
-                FactKind::TUNNEL_END => TunnelEndJoin.join(Some(new), old) != Ok(Joined::Unchanged),
-                FactKind::ACCESS => (access_version(new), new) < (access_version(old), old),
-                FactKind::KEYS | FactKind::KEY_USE => false,
-                FactKind::POLICY => winning_edit(new) < winning_edit(old),
-                FactKind::DEFINITION if is_encrypted(old) != is_encrypted(new) => is_encrypted(old),
+                RecordKind::TUNNEL_END => {
+                    TunnelEndJoin.join(Some(new), old) != Ok(Joined::Unchanged)
+                }
+                RecordKind::ACCESS => (access_version(new), new) < (access_version(old), old),
+                RecordKind::KEYS | RecordKind::KEY_USE => false,
+                RecordKind::POLICY => winning_edit(new) < winning_edit(old),
+                RecordKind::DEFINITION if is_encrypted(old) != is_encrypted(new) => {
+                    is_encrypted(old)
+                }
                 // Otherwise, a definition may change only after `weft forget` has removed a node.
                 // Another node may then have finished creating the removed node's network, and have
                 // stored the definition with a lower Lamport timestamp.
-                FactKind::DEFINITION => new != old && self.forgotten.is_empty(),
+                RecordKind::DEFINITION => new != old && self.forgotten.is_empty(),
                 // Each node that knew the deleted network adds the network's VNIs to the deletion
                 // record, so the set of VNIs may only grow.
-                FactKind::DELETED => {
+                RecordKind::DELETED => {
                     let vnis = |tombstone: &[u8]| -> SortedSet<[u8; 4]> {
                         tombstone[1..].as_chunks().0.iter().copied().collect()
                     };
                     !vnis(old).is_subset(&vnis(new))
                 }
-                FactKind::ARCHIVED_NETWORKS | FactKind::ARCHIVED_RECORDS => new.len() < old.len(),
+                RecordKind::ARCHIVED_NETWORKS | RecordKind::ARCHIVED_RECORDS => {
+                    new.len() < old.len()
+                }
                 _ => new != old,
             },
         };
         ensure(!adds, Invariant::VersionsGrow, || {
             format!(
-                "host {} replaces a fact of {kind:?} with a state that lacks part of the old one",
+                "host {} replaces a record of {kind:?} with a state that lacks part of the old one",
                 commit.host
             )
         })
@@ -457,12 +464,12 @@ impl Ledger {
 
 /// Returns the network that a cluster-wide record belongs to, derived from the record's key on
 /// disk.
-fn part_of(kind: FactKind, commit: &Commit<'_>) -> Option<NetworkId> {
+fn part_of(kind: RecordKind, commit: &Commit<'_>) -> Option<NetworkId> {
     let subject = &commit.write.key[1..];
     match kind {
-        FactKind::DEFINITION => subject.try_into().ok().map(NetworkId::from_bytes),
-        FactKind::RANGES | FactKind::ALLOCATION => Addresses::network_of(subject),
-        FactKind::ACCESS | FactKind::POLICY | FactKind::ARCHIVED_RECORDS => {
+        RecordKind::DEFINITION => subject.try_into().ok().map(NetworkId::from_bytes),
+        RecordKind::RANGES | RecordKind::ALLOCATION => Addresses::network_of(subject),
+        RecordKind::ACCESS | RecordKind::POLICY | RecordKind::ARCHIVED_RECORDS => {
             subject.first_chunk().copied().map(NetworkId::from_bytes)
         }
         _ => None,

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use weft_api::{Definition, EndpointId, NetworkId, NodeId, Space};
 use weft_collections::SortedMap;
 use weft_names::InNetwork;
-use weft_networkdb::{FactKind, MemberState};
+use weft_networkdb::{MemberState, RecordKind};
 use weft_node::endpoints::Endpoint;
 use weft_node::{HOSTNAMES_TABLE, Hostnames, NAMES_TABLE};
 use weft_planner::op::{FdbEntry, Neighbour};
@@ -29,7 +29,7 @@ pub(super) struct View {
     /// Deleted networks.
     pub(super) deleted: BTreeSet<NetworkId>,
     /// The value of every cluster-wide record, by record kind and subject.
-    pub(super) facts: SortedMap<(FactKind, Vec<u8>), Vec<u8>>,
+    pub(super) records: SortedMap<(RecordKind, Vec<u8>), Vec<u8>>,
     /// The entries of each attached network, with their owners.
     pub(super) tables: SortedMap<NetworkId, SortedMap<String, NodeId>>,
     /// The resolver's endpoint names and virtual IP backends, by network.
@@ -56,7 +56,7 @@ pub(super) struct NamespaceState {
 pub(super) struct Model<'a> {
     nodes: &'a Nodes,
     alive: BTreeSet<NodeId>,
-    facts: SortedMap<(FactKind, Vec<u8>), Vec<u8>>,
+    records: SortedMap<(RecordKind, Vec<u8>), Vec<u8>>,
     networks: SortedMap<NetworkId, bool>,
     deleted: BTreeSet<NetworkId>,
     /// Every endpoint, its host and its node.
@@ -65,25 +65,25 @@ pub(super) struct Model<'a> {
 
 impl<'a> Model<'a> {
     pub(super) fn of(nodes: &'a Nodes) -> Self {
-        let mut facts = SortedMap::new();
+        let mut records = SortedMap::new();
         for host in nodes.members() {
-            for (key, value) in nodes.hosts[host].disk.of(Space::Facts) {
+            for (key, value) in nodes.hosts[host].disk.of(Space::Records) {
                 if let Some((kind, subject)) = key.split_first() {
                     // All disks should have the same cluster-wide records, so keep the first copy.
                     // The later comparison with each node reports any difference.
-                    facts.entry((FactKind(*kind), subject.to_vec())).or_insert(value.to_vec());
+                    records.entry((RecordKind(*kind), subject.to_vec())).or_insert(value.to_vec());
                 }
             }
         }
-        let of_kind = |kind: FactKind| -> BTreeSet<NetworkId> {
-            let subjects = facts.keys().filter(|(of, _)| *of == kind);
+        let of_kind = |kind: RecordKind| -> BTreeSet<NetworkId> {
+            let subjects = records.keys().filter(|(of, _)| *of == kind);
             let ids = subjects.filter_map(|(_, subject)| subject.as_slice().try_into().ok());
             ids.map(NetworkId::from_bytes).collect()
         };
-        let mut deleted = of_kind(FactKind::DELETED);
-        let pages = facts.iter().filter(|((kind, _), _)| *kind == FactKind::ARCHIVED_NETWORKS);
+        let mut deleted = of_kind(RecordKind::DELETED);
+        let pages = records.iter().filter(|((kind, _), _)| *kind == RecordKind::ARCHIVED_NETWORKS);
         deleted.extend(pages.flat_map(|(_, page)| archived(page)));
-        let defined = of_kind(FactKind::DEFINITION);
+        let defined = of_kind(RecordKind::DEFINITION);
         let in_force = defined.difference(&deleted);
         let in_force: Vec<&Definition> =
             in_force.filter_map(|id| nodes.ledger.defined.get(id)).collect();
@@ -96,7 +96,7 @@ impl<'a> Model<'a> {
                 nodes.node(host).endpoints().all().map(move |e| (host, node, e))
             })
             .collect();
-        Self { nodes, alive, facts, networks, deleted, endpoints }
+        Self { nodes, alive, records, networks, deleted, endpoints }
     }
 
     /// Returns a network whose creation or deletion was acknowledged to a client, but is missing
@@ -137,7 +137,7 @@ impl<'a> Model<'a> {
             failed: BTreeSet::new(),
             networks: self.networks.clone(),
             deleted: self.deleted.clone(),
-            facts: self.facts.clone(),
+            records: self.records.clone(),
             tables: here.iter().map(entries).collect(),
             resolver: here.iter().map(|network| (*network, self.resolver(*network))).collect(),
             kernel: self.kernel(host),
@@ -229,8 +229,8 @@ impl View {
         };
         let mut failed = standing(MemberState::Failed);
         failed.extend(standing(MemberState::Suspect));
-        let facts = KINDS.into_iter().flat_map(|kind| {
-            db.facts(kind).map(move |(subject, state)| ((kind, subject.to_vec()), state.to_vec()))
+        let records = KINDS.into_iter().flat_map(|kind| {
+            db.records(kind).map(move |(subject, state)| ((kind, subject.to_vec()), state.to_vec()))
         });
         let tables = db.own_attachments().into_iter().map(|network| {
             let peers = db.walk(network, PEER_TABLE);
@@ -250,15 +250,16 @@ impl View {
             let called = called.map(|(_, endpoint, called, _)| (endpoint, called.names.clone()));
             (network, (called.collect(), zone.backends(&[of])))
         });
-        let deleted = db.facts(FactKind::DELETED);
+        let deleted = db.records(RecordKind::DELETED);
         let deleted = deleted.filter_map(|(subject, _)| subject.try_into().ok());
-        let archived = db.facts(FactKind::ARCHIVED_NETWORKS).flat_map(|(_, page)| archived(page));
+        let archived =
+            db.records(RecordKind::ARCHIVED_NETWORKS).flat_map(|(_, page)| archived(page));
         Self {
             alive: standing(MemberState::Alive),
             failed,
             networks: db.definitions().map(|one| (one.id, db.is_frozen(one.id))).collect(),
             deleted: deleted.map(NetworkId::from_bytes).chain(archived).collect(),
-            facts: facts.collect(),
+            records: records.collect(),
             tables: tables.collect(),
             resolver: resolver.collect(),
             kernel: Self::kernel(nodes, host),
@@ -283,21 +284,21 @@ impl View {
     }
 }
 
-/// Every kind of fact (a cluster-wide record that every node stores).
-const KINDS: [FactKind; 15] = [
-    FactKind::DEFINITION,
-    FactKind::DELETED,
-    FactKind::LEFT,
-    FactKind::FORGOTTEN,
-    FactKind::RANGES,
-    FactKind::ALLOCATION,
-    FactKind::HOST_ROUTES,
-    FactKind::KEYS,
-    FactKind::KEY_USE,
-    FactKind::TUNNEL_END,
-    FactKind::POLICY,
-    FactKind::ACCESS,
-    FactKind::ARCHIVING,
-    FactKind::ARCHIVED_NETWORKS,
-    FactKind::ARCHIVED_RECORDS,
+/// Every kind of cluster-wide record.
+const KINDS: [RecordKind; 15] = [
+    RecordKind::DEFINITION,
+    RecordKind::DELETED,
+    RecordKind::LEFT,
+    RecordKind::FORGOTTEN,
+    RecordKind::RANGES,
+    RecordKind::ALLOCATION,
+    RecordKind::HOST_ROUTES,
+    RecordKind::KEYS,
+    RecordKind::KEY_USE,
+    RecordKind::TUNNEL_END,
+    RecordKind::POLICY,
+    RecordKind::ACCESS,
+    RecordKind::ARCHIVING,
+    RecordKind::ARCHIVED_NETWORKS,
+    RecordKind::ARCHIVED_RECORDS,
 ];

@@ -7,7 +7,7 @@ use ipnetwork::IpNetwork;
 use weft_api::{Definition, NetworkId, NodeId, Space, Vni, Write};
 use weft_collections::SortedMap;
 use weft_ipam::read_ranges;
-use weft_networkdb::FactKind;
+use weft_networkdb::RecordKind;
 use weft_node::endpoints::Endpoint;
 use weft_planner::op::{KernelOp, Origin};
 
@@ -42,7 +42,7 @@ pub enum Mutation {
     /// The disk loses the write that records a node's transfer of an address range to a peer.
     KeepsWhatItGave,
     /// The disk writes the first version of a cluster-wide record instead of the current version.
-    WritesOldFact,
+    WritesOldRecord,
     /// A table entry is delivered again after the entry was deleted.
     ReplaysRecord,
     /// The disk of a readmitted node keeps the networks from its lockout.
@@ -109,7 +109,7 @@ impl Mutation {
         Self::RepeatsWork,
         Self::LeavesWithoutHandOver,
         Self::KeepsWhatItGave,
-        Self::WritesOldFact,
+        Self::WritesOldRecord,
         Self::ReplaysRecord,
         Self::KeepsRecordsFromOutside,
         Self::UnseenSplit,
@@ -152,13 +152,13 @@ impl Mutation {
             Self::RepeatsWork => Invariant::AskedOnce,
             Self::LeavesWithoutHandOver => Invariant::RangesPartition,
             Self::KeepsWhatItGave => Invariant::OneDurableOwner,
-            Self::WritesOldFact | Self::LosesArchive => Invariant::VersionsGrow,
+            Self::WritesOldRecord | Self::LosesArchive => Invariant::VersionsGrow,
             Self::NeverArchives => Invariant::NothingAccumulates,
             Self::ReplaysRecord => Invariant::NothingResurrects,
             Self::KeepsRecordsFromOutside => Invariant::EvictionIsFinal,
             Self::UnseenSplit => Invariant::OneNetworkAName,
             Self::TellsVniTwice => Invariant::VniForEver,
-            Self::LosesAcceptance => Invariant::ClaimsKnown,
+            Self::LosesAcceptance => Invariant::ProposalsKnown,
             Self::MixesNetworks => Invariant::NetworksApart,
             Self::SendsPlain | Self::ReportsSwitchEarly | Self::CreatesFromOldDefinition => {
                 Invariant::EncryptedStaysSo
@@ -217,7 +217,7 @@ impl Planted {
         old: Option<&[u8]>,
     ) -> Option<Write> {
         let is_ranges =
-            write.space == Space::Facts && write.key.first() == Some(&FactKind::RANGES.0);
+            write.space == Space::Records && write.key.first() == Some(&RecordKind::RANGES.0);
         match self.mutation {
             Some(Mutation::KeepsWhatItGave) if is_ranges => {
                 let states = old.zip(write.value.as_deref()).zip(node);
@@ -225,7 +225,7 @@ impl Planted {
                     states.is_some_and(|((old, new), node)| owns(new, node) < owns(old, node));
                 (!gives).then_some(write)
             }
-            Some(Mutation::WritesOldFact) if is_ranges && write.value.is_some() => {
+            Some(Mutation::WritesOldRecord) if is_ranges && write.value.is_some() => {
                 self.writes += 1;
                 let key = (host, write.key.clone());
                 let value = write.value.clone().unwrap_or_default();
@@ -234,16 +234,16 @@ impl Planted {
                     if self.writes.is_multiple_of(5) { Some(first.clone()) } else { write.value };
                 Some(Write { value, ..write })
             }
-            Some(Mutation::LosesArchive) if write.space == Space::Facts => {
-                (write.key[0] != FactKind::ARCHIVED_NETWORKS.0).then_some(write)
+            Some(Mutation::LosesArchive) if write.space == Space::Records => {
+                (write.key[0] != RecordKind::ARCHIVED_NETWORKS.0).then_some(write)
             }
-            Some(Mutation::LosesEncryption) if write.space == Space::Facts => {
-                let is_switch = write.key[0] == FactKind::DEFINITION.0 && old.is_some();
+            Some(Mutation::LosesEncryption) if write.space == Space::Records => {
+                let is_switch = write.key[0] == RecordKind::DEFINITION.0 && old.is_some();
                 let is_requirement = write.key[1..].starts_with(&[&[0xff; 16][..], b"E"].concat());
                 (!is_switch && !is_requirement || write.value.is_none()).then_some(write)
             }
             Some(Mutation::LosesAcceptance)
-                if write.space == Space::Claims && write.key.first() == Some(&b'h') =>
+                if write.space == Space::Proposals && write.key.first() == Some(&b'h') =>
             {
                 None
             }

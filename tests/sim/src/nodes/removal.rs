@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use weft_api::{NodeId, Space, Write};
 use weft_collections::SortedMap;
 use weft_ipam::read_ranges;
-use weft_networkdb::{Change, FactKind, Reach};
+use weft_networkdb::{Change, Reach, RecordKind};
 use weft_node::voting::EngineRole;
 use weft_planner::op::FdbEntry;
 use weft_planner::{PEER_TABLE, names};
@@ -80,7 +80,7 @@ impl Nodes {
     /// successor's reach. Only then may two members own the same address.
     pub(super) fn is_uninformed_takeover(&self, host: usize, write: &Write, undo: &Write) -> bool {
         let is_ranges =
-            write.space == Space::Facts && write.key.first() == Some(&FactKind::RANGES.0);
+            write.space == Space::Records && write.key.first() == Some(&RecordKind::RANGES.0);
         let process = self.hosts[host].process.as_ref();
         let Some(process) = process.filter(|_| is_ranges && !self.ledger.forgotten.is_empty())
         else {

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use weft_api::{NetworkId, Write};
 use weft_names::Update;
-use weft_networkdb::{FactKind, Member, MemberEvent, MemberState, RolledBackBy};
+use weft_networkdb::{Member, MemberEvent, MemberState, RecordKind, RolledBackBy};
 use weft_node::Effect;
 use weft_node::endpoints::Reservation;
 use weft_planner::SyncState;
@@ -314,10 +314,10 @@ impl Nodes {
             Effect::StreamFrame { stream, bytes } => self.send_frame(host, stream, bytes),
             Effect::CloseStream { stream } => self.close_stream(host, stream),
             Effect::Table(event) => self.table_event(host, &event),
-            Effect::Claim { id, outcome, .. } => {
+            Effect::Proposal { id, outcome, .. } => {
                 self.hosts[host].unannounced.clear();
-                self.claim_is_known(host, &outcome);
-                self.claim_ended(host, id, outcome);
+                self.proposal_is_known(host, &outcome);
+                self.proposal_ended(host, id, outcome);
             }
             Effect::Granted { ticket: super::embedding::RESERVATION, .. } => {}
             Effect::Granted { ticket, .. } => {
@@ -472,7 +472,7 @@ impl Nodes {
 /// Returns the node that this write records as removed by `weft forget`, if any.
 fn forgotten_by(write: &Write) -> Option<weft_api::NodeId> {
     let (kind, subject) = write.key.split_first()?;
-    let is_forgotten = write.space == weft_api::Space::Facts && *kind == FactKind::FORGOTTEN.0;
+    let is_forgotten = write.space == weft_api::Space::Records && *kind == RecordKind::FORGOTTEN.0;
     let id = <[u8; 16]>::try_from(subject).ok().filter(|_| is_forgotten)?;
     Some(weft_api::NodeId::from_bytes(id))
 }

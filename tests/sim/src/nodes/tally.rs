@@ -72,8 +72,8 @@ tally! {
     concurrent_creates,
     /// Network deletions that began while another host attached to or deleted the same network.
     concurrent_deletes,
-    /// Claims (changes that peers must accept) that were checked against the peers' disks.
-    claims_checked,
+    /// Proposals (changes that peers must accept) that were checked against the peers' disks.
+    proposals_checked,
     /// Frames followed from endpoint to endpoint.
     frames,
     /// Frames that arrived.

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use weft_api::{NodeId, Space, Write};
-use weft_networkdb::{FactKind, JoinRefusal, MemberState, Output};
+use weft_networkdb::{JoinRefusal, MemberState, Output, RecordKind};
 use weft_sim::cluster::Cluster;
 
 const LONG_GONE: u32 = 100_000;
@@ -90,8 +90,8 @@ fn join_is_fast_with_100_000_departed_members() {
         id
     };
     for number in 0..LONG_GONE {
-        let key = [[FactKind::LEFT.0].as_slice(), id(number).as_slice()].concat();
-        let write = Write { space: Space::Facts, key, value: Some(vec![1]) };
+        let key = [[RecordKind::LEFT.0].as_slice(), id(number).as_slice()].concat();
+        let write = Write { space: Space::Records, key, value: Some(vec![1]) };
         cluster.host_mut(founder).disk.apply(write);
     }
     cluster.start(founder);

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use weft_api::{ClusterId, NetworkId};
 use weft_networkdb::{
-    ClaimError, ClaimId, Config, JoinRefusal, Key, KeyRing, KeyRole, Limits, NetworkDb, Outcome,
-    Outdated, Output, Reach, RetireError, RolledBackBy, Timing,
+    Config, JoinRefusal, Key, KeyRing, KeyRole, Limits, NetworkDb, Outcome, Outdated, Output,
+    ProposalError, ProposalId, Reach, RetireError, RolledBackBy, Timing,
 };
 use weft_sim::cluster::{Cluster, Commit, Crash};
 
@@ -39,28 +39,28 @@ fn key(n: u8) -> Key {
     Key::from_bytes([n; 32])
 }
 
-fn rotate(cluster: &mut Cluster, host: usize, n: u8, reach: Reach) -> ClaimId {
+fn rotate(cluster: &mut Cluster, host: usize, n: u8, reach: Reach) -> ProposalId {
     cluster.act(host, |db, now| db.rotate_key(key(n), reach, now))
 }
 
-fn outcome(cluster: &Cluster, host: usize, claim: ClaimId) -> Option<Outcome> {
+fn outcome(cluster: &Cluster, host: usize, proposal: ProposalId) -> Option<Outcome> {
     cluster.outputs(host).iter().find_map(|(_, output)| {
-        if let Output::Claim { id, outcome, .. } = output {
-            return (*id == claim).then(|| outcome.clone());
+        if let Output::Proposal { id, outcome, .. } = output {
+            return (*id == proposal).then(|| outcome.clone());
         }
         None
     })
 }
 
-fn decided(cluster: &mut Cluster, host: usize, claim: ClaimId) -> Outcome {
-    cluster.until(seconds(12), "the rotation is decided", |c| outcome(c, host, claim).is_some());
-    outcome(cluster, host, claim).expect("it was waited for")
+fn decided(cluster: &mut Cluster, host: usize, proposal: ProposalId) -> Outcome {
+    cluster.until(seconds(12), "the rotation is decided", |c| outcome(c, host, proposal).is_some());
+    outcome(cluster, host, proposal).expect("it was waited for")
 }
 
 /// Rotates the key, and waits until all running hosts encrypt with the new key.
 fn rotated(cluster: &mut Cluster, host: usize, n: u8, reach: Reach) {
-    let claim = rotate(cluster, host, n, reach);
-    assert_eq!(decided(cluster, host, claim), Outcome::Rotated(key(n).fingerprint()));
+    let proposal = rotate(cluster, host, n, reach);
+    assert_eq!(decided(cluster, host, proposal), Outcome::Rotated(key(n).fingerprint()));
     cluster.until(seconds(20), "all seal with it", |c| {
         c.running().all(|host| c.db(host).key_ring().primary().1 == &key(n))
     });
@@ -114,14 +114,14 @@ fn a_hundred_rotations_over_a_live_cluster_lose_nothing() {
         cluster.until(seconds(5), "it knows the last one", |c| {
             c.db(host).keys()[0].rotation == u64::from(n)
         });
-        let claim = rotate(&mut cluster, host, n + 100, Reach::Everyone);
-        while outcome(&cluster, host, claim).is_none() {
+        let proposal = rotate(&mut cluster, host, n + 100, Reach::Everyone);
+        while outcome(&cluster, host, proposal).is_none() {
             create(&mut cluster, written % 5, &format!("entry-{written}"));
             written += 1;
             cluster.run(millis(50));
         }
         let new = key(n + 100).fingerprint();
-        assert_eq!(outcome(&cluster, host, claim), Some(Outcome::Rotated(new)), "rotation {n}");
+        assert_eq!(outcome(&cluster, host, proposal), Some(Outcome::Rotated(new)), "rotation {n}");
     }
     assert!(written > 1000, "{written}");
     cluster.until(seconds(20), "all entries are everywhere", |c| {
@@ -172,9 +172,9 @@ fn down_member_blocks_a_rotation_and_catches_up_after_a_forced_one() {
     let away = cluster.node(3);
     cluster.crash(3);
     cluster.run(seconds(20));
-    let claim = rotate(&mut cluster, 0, 20, Reach::Everyone);
-    let refused = Outcome::Refused(ClaimError::Unanswered { members: vec![away] });
-    assert_eq!(decided(&mut cluster, 0, claim), refused);
+    let proposal = rotate(&mut cluster, 0, 20, Reach::Everyone);
+    let refused = Outcome::Refused(ProposalError::Unanswered { members: vec![away] });
+    assert_eq!(decided(&mut cluster, 0, proposal), refused);
     cluster.run(seconds(1));
     for host in 0..3 {
         let ring: Vec<Key> =
@@ -234,12 +234,12 @@ fn one_of_two_concurrent_rotations_is_refused() {
         let mut cluster = attached(seed, 4);
         cluster.network.loss = 0.1;
         cluster.network.jitter = millis(10);
-        let claims = [(0, 20), (1, 21)]
+        let proposals = [(0, 20), (1, 21)]
             .map(|(host, n)| (host, rotate(&mut cluster, host, n, Reach::Everyone)));
-        let outcomes = claims.map(|(host, claim)| decided(&mut cluster, host, claim));
+        let outcomes = proposals.map(|(host, proposal)| decided(&mut cluster, host, proposal));
         let won = outcomes.iter().filter(|outcome| matches!(outcome, Outcome::Rotated(_))).count();
         assert_eq!(won, 1, "seed {seed}: {outcomes:?}");
-        let lost = Outcome::Refused(ClaimError::Rotated);
+        let lost = Outcome::Refused(ProposalError::Rotated);
         assert!(outcomes.contains(&lost), "seed {seed}: {outcomes:?}");
         cluster.until(seconds(40), "all agree", agree);
         assert_eq!(cluster.db(2).keys()[0].rotation, 1);
@@ -255,8 +255,8 @@ fn nodes_join_during_rotations_but_only_with_valid_tokens() {
         let joiner = cluster.add_with_token(primary);
         cluster.join(joiner, &[1]);
         cluster.run(Duration::from_micros(u64::from(n - 20) * 300));
-        let claim = rotate(&mut cluster, 0, n, Reach::Everyone);
-        assert_eq!(decided(&mut cluster, 0, claim), Outcome::Rotated(key(n).fingerprint()));
+        let proposal = rotate(&mut cluster, 0, n, Reach::Everyone);
+        assert_eq!(decided(&mut cluster, 0, proposal), Outcome::Rotated(key(n).fingerprint()));
         let members = joiner + 1;
         cluster.until(seconds(30), "it is a member", |c| all_alive(c, members) && agree(c));
     }
@@ -444,14 +444,14 @@ fn disk_from_before_a_rotation_is_detected_or_locked_out() {
 }
 
 #[test]
-fn keys_travel_on_streams_and_in_no_fact() {
+fn keys_travel_on_streams_and_in_no_record() {
     let mut cluster = attached(11, 3);
     for host in 0..3 {
         cluster.host_mut(host).trace = Some(Vec::new());
     }
     let marked = Key::from_bytes(*b"a key that is easy to recognise.");
-    let claim = cluster.act(0, |db, now| db.rotate_key(marked.clone(), Reach::Everyone, now));
-    assert_eq!(decided(&mut cluster, 0, claim), Outcome::Rotated(marked.fingerprint()));
+    let proposal = cluster.act(0, |db, now| db.rotate_key(marked.clone(), Reach::Everyone, now));
+    assert_eq!(decided(&mut cluster, 0, proposal), Outcome::Rotated(marked.fingerprint()));
     cluster.until(seconds(10), "all agree", agree);
     let holds = |bytes: &[u8]| bytes.windows(32).any(|part| part == marked.as_bytes());
     for host in 0..3 {

@@ -317,10 +317,10 @@ fn sides_that_forget_each_other_stay_separate_until_one_rejoins() {
     cluster.until(seconds(20), "a new one is in one half", |c| c.db(newcomer).is_ready());
     for (successor, victims) in [(0, [2, 3]), (2, [0, 1])] {
         let victims = victims.map(|victim| cluster.node(victim)).to_vec();
-        let claim = cluster.act(successor, |db, now| db.forget(victims, Reach::Present, now));
+        let proposal = cluster.act(successor, |db, now| db.forget(victims, Reach::Present, now));
         let is_forgotten = |output: &Output| {
-            let Output::Claim { id, outcome, .. } = output else { return false };
-            *id == claim && matches!(outcome, Outcome::Forgotten(_))
+            let Output::Proposal { id, outcome, .. } = output else { return false };
+            *id == proposal && matches!(outcome, Outcome::Forgotten(_))
         };
         cluster.until(seconds(10), "the other half is forgotten", |c| {
             c.outputs(successor).iter().any(|(_, output)| is_forgotten(output))

@@ -5,7 +5,7 @@ use std::time::Duration;
 use weft_api::{Definition, NetworkId};
 use weft_ipam::{Request, Space, Want};
 use weft_names::{NameMode, Project, ProjectNames};
-use weft_networkdb::FactKind;
+use weft_networkdb::RecordKind;
 use weft_node::projects::names::Source;
 use weft_node::projects::{mode, names};
 use weft_node::services::ServiceName;
@@ -41,13 +41,13 @@ fn roll_back(nodes: &mut Nodes, host: usize) {
     nodes.crash(host, Crash::Now);
     nodes.with_node(0, |node, now| {
         let mut record =
-            node.db().fact(FactKind::TUNNEL_END, id.as_bytes()).expect("a record").to_vec();
+            node.db().record(RecordKind::TUNNEL_END, id.as_bytes()).expect("a record").to_vec();
         let start = record.windows(15).position(|it| it == br#"{"capabilities""#);
         record.truncate(start.expect("an announcement"));
         // The record starts with its version.
         record[0] += 1;
-        let written =
-            node.with_db(now, |db| db.put_fact(FactKind::TUNNEL_END, id.as_bytes(), &record, now));
+        let written = node
+            .with_db(now, |db| db.put_record(RecordKind::TUNNEL_END, id.as_bytes(), &record, now));
         written.expect("a small record");
     });
     nodes.run(SETTLE);

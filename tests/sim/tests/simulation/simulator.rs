@@ -70,7 +70,7 @@ fn reports(mutation: Mutation) -> impl Iterator<Item = (u64, Invariant, String)>
         | Mutation::RepeatsWork
         | Mutation::TellsVniTwice
         | Mutation::KeepsWhatItGave
-        | Mutation::WritesOldFact
+        | Mutation::WritesOldRecord
         | Mutation::ReplaysRecord
         | Mutation::LosesAcceptance
         | Mutation::MixesNetworks

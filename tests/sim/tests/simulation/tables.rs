@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use weft_api::{Definition, NetworkId, Stamp, Subnet, Vni};
-use weft_networkdb::{ClaimError, ClaimId, Origin, Outcome, Output, Reason, RolledBackBy};
+use weft_networkdb::{Origin, Outcome, Output, ProposalError, ProposalId, Reason, RolledBackBy};
 use weft_sim::cluster::Cluster;
 
 const NET: NetworkId = NetworkId::from_bytes([1; 16]);
@@ -252,27 +252,27 @@ fn network(byte: u8, name: &str, pool: &str) -> Definition {
     }
 }
 
-fn define(cluster: &mut Cluster, host: usize, definition: Definition) -> ClaimId {
+fn define(cluster: &mut Cluster, host: usize, definition: Definition) -> ProposalId {
     cluster.act(host, |db, now| db.define(definition, vec![Origin::Asked], now))
 }
 
-fn outcome(cluster: &Cluster, host: usize, claim: ClaimId) -> Option<Outcome> {
+fn outcome(cluster: &Cluster, host: usize, proposal: ProposalId) -> Option<Outcome> {
     cluster.outputs(host).iter().find_map(|(_, output)| {
-        let Output::Claim { id, outcome, .. } = output else { return None };
-        (*id == claim).then(|| outcome.clone())
+        let Output::Proposal { id, outcome, .. } = output else { return None };
+        (*id == proposal).then(|| outcome.clone())
     })
 }
 
-fn decided(cluster: &mut Cluster, host: usize, claim: ClaimId) -> Outcome {
-    cluster.until(seconds(10), "decided", |c| outcome(c, host, claim).is_some());
-    outcome(cluster, host, claim).expect("decided")
+fn decided(cluster: &mut Cluster, host: usize, proposal: ProposalId) -> Outcome {
+    cluster.until(seconds(10), "decided", |c| outcome(c, host, proposal).is_some());
+    outcome(cluster, host, proposal).expect("decided")
 }
 
 #[test]
 fn network_defined_on_one_member_is_active_on_all() {
     let mut cluster = Cluster::formed(11, 5);
-    let claim = define(&mut cluster, 2, network(1, "blue", "10.1.0.0/24"));
-    assert!(matches!(decided(&mut cluster, 2, claim), Outcome::Defined(_)));
+    let proposal = define(&mut cluster, 2, network(1, "blue", "10.1.0.0/24"));
+    assert!(matches!(decided(&mut cluster, 2, proposal), Outcome::Defined(_)));
     let took = cluster.until(seconds(2), "in force everywhere", |c| {
         c.running().all(|host| c.db(host).definition_by_name("blue").is_some())
     });
@@ -288,33 +288,33 @@ fn network_defined_on_one_member_is_active_on_all() {
 fn network_outlives_its_creator_despite_lost_announcements() {
     for seed in 0..10 {
         let mut cluster = Cluster::formed(seed, 4);
-        let claims = [2, 3].map(|host| {
+        let proposals = [2, 3].map(|host| {
             let byte = u8::try_from(host).expect("small");
             let pool = format!("10.{host}.0.0/24");
-            let claim = define(&mut cluster, host, network(byte, &format!("of-{host}"), &pool));
-            (host, claim)
+            let proposal = define(&mut cluster, host, network(byte, &format!("of-{host}"), &pool));
+            (host, proposal)
         });
         // Hosts 2 and 3 have already sent their proposals for new networks. Drop their further
         // packets to hosts 0 and 1, which therefore accept the proposals but never learn the
         // outcome.
-        for (host, _) in claims {
+        for (host, _) in proposals {
             cluster.network.cut(host, 0);
             cluster.network.cut(host, 1);
         }
-        for (host, claim) in claims {
-            assert!(matches!(decided(&mut cluster, host, claim), Outcome::Defined(_)));
+        for (host, proposal) in proposals {
+            assert!(matches!(decided(&mut cluster, host, proposal), Outcome::Defined(_)));
         }
         assert!((0..2).all(|host| cluster.db(host).definitions().count() == 0));
         cluster.network.heal();
-        for (host, _) in claims {
+        for (host, _) in proposals {
             cluster.act(host, |db, now| db.leave(now));
         }
         cluster.until(seconds(2), "both have left", |c| {
-            claims.iter().all(|(host, _)| {
+            proposals.iter().all(|(host, _)| {
                 c.outputs(*host).iter().any(|(_, output)| *output == Output::LeftCluster)
             })
         });
-        for (host, _) in claims {
+        for (host, _) in proposals {
             cluster.crash(host);
         }
         cluster.run(seconds(3));
@@ -351,18 +351,18 @@ fn two_simultaneous_creates_of_one_network_give_one() {
 #[test]
 fn a_network_in_use_is_not_deleted_and_a_free_one_is() {
     let mut cluster = Cluster::formed(13, 4);
-    let claim = define(&mut cluster, 0, network(1, "blue", "10.1.0.0/24"));
-    assert!(matches!(decided(&mut cluster, 0, claim), Outcome::Defined(_)));
+    let proposal = define(&mut cluster, 0, network(1, "blue", "10.1.0.0/24"));
+    assert!(matches!(decided(&mut cluster, 0, proposal), Outcome::Defined(_)));
     cluster.run(seconds(1));
     cluster.act(3, |db, now| db.attach(NET, now)).unwrap();
     cluster.run(seconds(1));
-    let claim = cluster.act(0, |db, now| db.undefine(NET, now));
-    let refused = decided(&mut cluster, 0, claim);
-    assert!(matches!(refused, Outcome::Refused(ClaimError::InUse { .. })), "{refused:?}");
+    let proposal = cluster.act(0, |db, now| db.undefine(NET, now));
+    let refused = decided(&mut cluster, 0, proposal);
+    assert!(matches!(refused, Outcome::Refused(ProposalError::InUse { .. })), "{refused:?}");
     cluster.act(3, |db, now| db.detach(NET, now)).unwrap();
     cluster.run(seconds(1));
-    let claim = cluster.act(0, |db, now| db.undefine(NET, now));
-    assert_eq!(decided(&mut cluster, 0, claim), Outcome::Deleted(NET));
+    let proposal = cluster.act(0, |db, now| db.undefine(NET, now));
+    assert_eq!(decided(&mut cluster, 0, proposal), Outcome::Deleted(NET));
     cluster.until(seconds(2), "deleted everywhere", |c| {
         c.running().all(|host| c.db(host).is_deleted(NET))
     });

@@ -13,16 +13,15 @@ use ipnetwork::IpNetwork;
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
-use weft_agent::core::{Core, CoreHandle, Ends, Settings};
-use weft_agent::gossip::streams::SharedSecrets;
-use weft_agent::identity;
-use weft_agent::lab::Quantiles;
-use weft_agent::node::Node;
-use weft_agent::store::Store;
+use weft_agent_daemon::core::gossip::streams::SharedSecrets;
+use weft_agent_daemon::core::store::Store;
+use weft_agent_daemon::core::{Channels, Core, CoreHandle, Settings, identity};
+use weft_agent_lab::Quantiles;
 use weft_api::control::EndpointCreate;
 use weft_api::{Definition, EndpointId, NetworkId, Stamp, Subnet, Vni};
 use weft_ipam::{BlockPool, ClusterPools, Granted, Purpose, Request, Space, Want};
 use weft_networkdb::Outcome;
+use weft_node::Node;
 
 use crate::bed::{Fixtures, settle};
 use crate::table::{Row, short, spread};
@@ -90,7 +89,7 @@ pub(crate) fn write_page(file: &mut File) -> std::io::Result<Duration> {
 struct OneCore {
     handle: CoreHandle,
     stop: CancellationToken,
-    task: tokio::task::JoinHandle<Result<(), weft_agent::store::StoreError>>,
+    task: tokio::task::JoinHandle<Result<(), weft_agent_daemon::core::store::StoreError>>,
 }
 
 impl OneCore {
@@ -104,12 +103,12 @@ impl OneCore {
         let (_, incoming) = mpsc::channel(1);
         let store = Store::open(state)?;
         let secrets = SharedSecrets::default();
-        let (core, inputs, Ends { handle, mut news, .. }) =
-            Core::new(settings, store, udp, secrets, incoming, Instant::now())?;
+        let (core, inputs, Channels { handle, mut events, .. }) =
+            Core::open(settings, store, udp, secrets, incoming, Instant::now())?;
         let stop = CancellationToken::new();
         let task = tokio::spawn(core.run(inputs, stop.clone()));
-        tokio::spawn(async move { while news.recv().await.is_some() {} });
-        handle.call(|core, now| core.init(&pools(), now)).await??;
+        tokio::spawn(async move { while events.recv().await.is_some() {} });
+        handle.call(|core, now| core.init(&pools(), false, now)).await??;
         Ok(Self { handle, stop, task })
     }
 
@@ -119,9 +118,9 @@ impl OneCore {
         let define = move |node: &mut Node, now| {
             node.with_db(now, |db| db.define(definition, Vec::new(), now))
         };
-        let claim =
-            self.handle.call_later(move |core, answer, now| core.claim(define, answer, now));
-        match claim.await?.outcome {
+        let proposal =
+            self.handle.call_later(move |core, answer, now| core.proposal(define, answer, now));
+        match proposal.await?.outcome {
             Outcome::Defined(_) => Ok(id),
             other @ (Outcome::Joined(_)
             | Outcome::Refused(_)

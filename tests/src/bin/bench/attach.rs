@@ -5,13 +5,12 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use weft_agent::control::Detail;
-use weft_agent::lab::Quantiles;
-use weft_agent::lab::ping::{Pace, Probe};
+use weft_agent_daemon::control::Detail;
+use weft_agent_diagnostics::ping::{PingTiming, Probe};
+use weft_agent_lab::Quantiles;
 use weft_api::control::{AttachRequest, DetachRequest};
-use weft_overlay::names;
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::{make_pinned, unpin};
+use weft_datapath::kernel::namespace::{Namespace, make_pinned, unpin};
+use weft_planner::names;
 
 use crate::bed::{Fixture, Fixtures, settle};
 use crate::kernel_watch::KernelWatch;
@@ -19,8 +18,10 @@ use crate::table::{Row, spread};
 
 const ATTACHES: usize = 60;
 /// The ping settings. The interval is short, so that it adds little to the measured time.
-const EAGER: Pace = Pace { every: Duration::from_millis(1), give_up: Duration::from_secs(10) };
-const QUICK: Pace = Pace { every: Duration::from_millis(250), give_up: Duration::from_secs(1) };
+const EAGER: PingTiming =
+    PingTiming { every: Duration::from_millis(1), give_up: Duration::from_secs(10) };
+const QUICK: PingTiming =
+    PingTiming { every: Duration::from_millis(250), give_up: Duration::from_secs(1) };
 const PINGS: u16 = 77;
 
 /// How long to wait for a remote endpoint's FDB and neighbour entries after the endpoint has

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
-use weft_agent::client::Client;
-use weft_agent::lab::ping::{Families, Source};
-use weft_agent::lab::{self, Inside, Name, Options, Progress, Size, Standing, StandingEndpoint};
-use weft_overlay::netlink::Namespace;
+use weft_agent_client::client::Client;
+use weft_agent_diagnostics::ping::{Families, Source};
+use weft_agent_lab::{Inside, LabEndpoint, Name, Options, Progress, RunningLab, Size};
+use weft_datapath::kernel::namespace::Namespace;
 
 use crate::process;
 
@@ -25,7 +25,7 @@ pub(crate) struct Fixtures {
 /// A running test cluster with one network.
 #[derive(Debug)]
 pub(crate) struct Fixture {
-    pub(crate) standing: Standing,
+    pub(crate) standing: RunningLab,
     pub(crate) clients: Vec<Client>,
 }
 
@@ -39,7 +39,7 @@ impl Fixtures {
         let number = self.made.fetch_add(1, Ordering::Relaxed);
         let size = Size { nodes, networks: 1, endpoints: 1, inside: Inside::V4, ..Size::default() };
         let options = Options { size, weft: self.weft.clone(), progress: Progress::Quiet };
-        let standing = lab::up(&name(number)?, options).await?;
+        let standing = weft_agent_lab::up(&name(number)?, options).await?;
         let clients = standing.hosts.iter().map(|host| Client::new(&host.socket)).collect();
         Ok(Fixture { standing, clients })
     }
@@ -50,7 +50,7 @@ impl Fixtures {
         for number in self.removed.load(Ordering::Relaxed)..made {
             let Ok(name) = name(number) else { continue };
             if name.directory().exists()
-                && let Err(failure) = lab::down(&name).await
+                && let Err(failure) = weft_agent_lab::down(&name).await
             {
                 eprintln!("bench: {}", failure.report());
             }
@@ -69,7 +69,7 @@ impl Fixture {
     }
 
     /// The endpoint of a host.
-    pub(crate) fn endpoint(&self, host: usize) -> anyhow::Result<&StandingEndpoint> {
+    pub(crate) fn endpoint(&self, host: usize) -> anyhow::Result<&LabEndpoint> {
         let name = &self.standing.hosts[host].name;
         let mut endpoints = self.standing.endpoints.iter();
         endpoints.find(|endpoint| &endpoint.host == name).context("each host has an endpoint")

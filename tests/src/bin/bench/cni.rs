@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use ::cni::libcni::{NetworkConfigList, RuntimeConf, conf_list_from_bytes};
 use anyhow::Context;
 use serde_json::json;
-use weft_agent::lab::Quantiles;
+use weft_agent_lab::Quantiles;
 use weft_tests::testbed::{Runtime, Sandbox, Testbed, pod};
 
 use crate::table::{Row, short, spread};

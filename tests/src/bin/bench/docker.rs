@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
-use weft_agent::lab::Quantiles;
-use weft_agent::lab::ping::{Families, Pace, Probe, Source};
+use weft_agent_diagnostics::ping::{Families, PingTiming, Probe, Source};
+use weft_agent_lab::Quantiles;
 use weft_tests::testbed::{Container, Docker, Engine, IMAGE};
 use weft_tests::transcript::Caller;
 
@@ -27,7 +27,8 @@ const PINGS: u8 = 12;
 /// The number of endpoints that are created and deleted through the plugin socket.
 const ENDPOINTS: u32 = 100;
 /// The ping settings. The interval is short, so that it adds little to the measured time.
-const EAGER: Pace = Pace { every: Duration::from_millis(1), give_up: Duration::from_secs(10) };
+const EAGER: PingTiming =
+    PingTiming { every: Duration::from_millis(1), give_up: Duration::from_secs(10) };
 const IDENTIFIER: u16 = 78;
 /// Plugin calls that wait for the kernel to create or delete devices. They are excluded from the
 /// latency target of the other calls.

@@ -9,7 +9,7 @@ use futures_util::{StreamExt, stream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use weft_agent::client::Client;
+use weft_agent_client::client::Client;
 use weft_api::control::{EntryCreate, TableValue, WatchQuery};
 
 use crate::addresses::write_page;
@@ -70,7 +70,7 @@ pub(crate) async fn measure(beds: &Fixtures) -> anyhow::Result<Vec<Row>> {
 }
 
 fn is_within(times: &[Duration], p50: f64, p99: f64) -> bool {
-    let spread = weft_agent::lab::Quantiles::of(times.to_vec());
+    let spread = weft_agent_lab::Quantiles::of(times.to_vec());
     spread.p50 <= p50 && spread.p99 <= p99
 }
 

@@ -5,7 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::Context;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::lookup::{Client, SERVER};
 use weft_tests::testbed::{Docker, Host, PATIENCE, Testbed};
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use weft_agent::client::Client;
+use weft_agent_client::client::Client;
 use weft_api::control::{JoinRequest, LeaveRequest, TokenResponse};
 
 use crate::bed::{Fixture, Fixtures, settle};

@@ -14,8 +14,7 @@ use nix::sys::socket::{
 use nix::sys::time::TimeVal;
 use tokio::sync::mpsc;
 use weft_api::Mac;
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 
 /// RTMGRP_NEIGH of rtnetlink(7).
 const NEIGHBOURS: u32 = 4;

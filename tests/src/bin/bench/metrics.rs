@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::runtime::Runtime;
-use weft_agent::lab::Quantiles;
+use weft_agent_lab::Quantiles;
 use weft_api::control::{EndpointCreate, InitRequest};
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::{Host, Testbed, Underlay, with_subnets};
 
 use crate::bed::settle;

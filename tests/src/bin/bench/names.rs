@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use tokio::runtime::Runtime;
-use weft_agent::lab::Quantiles;
+use weft_agent_lab::Quantiles;
 use weft_api::control::{
     AttachmentAdd, AttachmentAddresses, AttachmentKey, AttachmentRef, NamedAttachmentAdd,
     NetworkCreate,
 };
-use weft_overlay::netlink::nft::dns_redirect::MARK;
+use weft_datapath::firewall::dns_redirect::MARK;
 use weft_tests::testbed::lookup::{Client, SERVER};
 use weft_tests::testbed::{Container, Docker};
 

@@ -8,15 +8,19 @@ use anyhow::Context;
 use ipnetwork::IpNetwork;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
-use weft_agent::lab::Quantiles;
-use weft_agent::overlay_driver::{OverlayDriver, OverlayTask, options};
+use weft_agent_daemon::drivers::overlay_driver::{OverlayDriver, OverlayTask, options};
+use weft_agent_lab::Quantiles;
 use weft_api::driver::{
     Driver, EventType, Interface, JoinResult, NetworkRegistration, Options, Scope,
 };
 use weft_api::{Definition, EndpointId, Mac, NetworkId, NodeId, Stamp, Subnet, Vni};
-use weft_overlay::netlink::namespace::{make_anonymous, make_pinned, release_directory, unpin};
-use weft_overlay::netlink::{Connection, Executor, Namespace, link};
-use weft_overlay::{Host, PEER_TABLE, PeerRecord, Planner, names};
+use weft_datapath::executor::Executor;
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::link;
+use weft_datapath::kernel::namespace::{
+    Namespace, make_anonymous, make_pinned, release_directory, unpin,
+};
+use weft_planner::{Host, PEER_TABLE, PeerRecord, Planner, names};
 
 use crate::kernel_watch::KernelWatch;
 use crate::table::{Row, spread};

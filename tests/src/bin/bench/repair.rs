@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use tokio::runtime::Runtime;
-use weft_overlay::names;
+use weft_planner::names;
 use weft_tests::testbed::{Testbed, with_subnets};
 
 use crate::bed::settle;

@@ -13,8 +13,7 @@ use weft_agent_client::access::{Access, ServiceSpec};
 use weft_agent_client::policy::{ApplyRequest, Policies, file};
 use weft_api::access::Publication;
 use weft_api::control::{AttachmentKey, AttachmentRef, ServiceCreate, ServiceQuery};
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::{make_pinned, run_in};
+use weft_datapath::kernel::namespace::{Namespace, make_pinned, run_in};
 
 use crate::bed::{Fixture, Fixtures, settle};
 use crate::process::{self, Usage};

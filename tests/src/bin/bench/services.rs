@@ -12,8 +12,7 @@ use weft_api::control::{
     AttachmentAdd, AttachmentAddresses, AttachmentKey, NamedAttachmentAdd, NetworkCreate,
     ServiceCreate,
 };
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::{make_pinned, run_in};
+use weft_datapath::kernel::namespace::{Namespace, make_pinned, run_in};
 
 use crate::bed::{Fixture, Fixtures, settle};
 use crate::process;

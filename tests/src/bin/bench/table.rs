@@ -3,7 +3,7 @@
 use std::fmt::Write;
 use std::time::Duration;
 
-use weft_agent::lab::Quantiles;
+use weft_agent_lab::Quantiles;
 
 const HEAD: [&str; 5] = ["metric", "target", "measured", "against", "verdict"];
 

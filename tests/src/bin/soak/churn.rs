@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use weft_agent::control::HeldByEngine;
-use weft_agent::lab::ping::Stream;
+use weft_agent_daemon::control::HeldByEngine;
+use weft_agent_diagnostics::ping::Stream;
 use weft_api::control::{AttachRequest, DetachRequest, EndpointResource, NetworkCreate};
 use weft_tests::testbed::{Cut, Sandbox, SteadyPing, Testbed, addresses, eventually, knows};
 

@@ -6,8 +6,9 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use weft_overlay::netlink::namespace::{list_pinned, run_in};
-use weft_overlay::netlink::{Connection, Namespace, link};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::link;
+use weft_datapath::kernel::namespace::{Namespace, list_pinned, run_in};
 use weft_tests::testbed::{Host, Testbed};
 
 /// How long deleted objects may take to disappear from the kernel.

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use serde_json::json;
-use weft_agent::lab::ping::Stream;
+use weft_agent_diagnostics::ping::Stream;
 
 use crate::sample::{Process, Sample};
 

@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 
 use super::{Backend, CLIENT_HOST, Cluster, Deployment, ENGINE_TIMEOUT, Mode, nodes_are_ready};
 use crate::testbed::{Cli, Cut, Frozen, PATIENCE, Programs, eventually_within};

@@ -10,8 +10,7 @@ use socket2::{Domain, Socket, Type};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::{TcpSocket, UdpSocket};
 use tokio::time::{MissedTickBehavior, interval, timeout};
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 
 use super::Deployment;
 use crate::failover::Route;

@@ -3,7 +3,7 @@
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 
 use socket2::SockRef;
-use weft_overlay::netlink::Namespace;
+use weft_datapath::kernel::namespace::Namespace;
 use weft_tests::testbed::policy::{Sink, send};
 use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
 use weft_tests::testbed::router::forwarded;

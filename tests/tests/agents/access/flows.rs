@@ -6,8 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use etherparse::TcpHeader;
 use socket2::{Domain, Protocol, Socket, Type};
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 use weft_tests::testbed::reporter::{self, ATTEMPT};
 use weft_tests::testbed::{
     PATIENCE, Release, Testbed, bind_in, connections, eventually, weft_binary,

@@ -6,8 +6,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::process::{Child, Command, Stdio};
 
 use serde_json::{Value, json};
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 use weft_tests::testbed::reporter::{self, ATTEMPT};
 use weft_tests::testbed::router::has_kernel;
 use weft_tests::testbed::{Host, PATIENCE, Testbed, Underlay, eventually};

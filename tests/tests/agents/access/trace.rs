@@ -4,7 +4,7 @@ use std::net::{TcpListener, TcpStream};
 
 use socket2::SockRef;
 use weft_agent_client::views::{Outcome, TraceCode, TraceStatus};
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::policy::{Sink, send};
 use weft_tests::testbed::reporter::{ATTEMPT, Reporter};
 use weft_tests::testbed::{Cut, Host, Trace, eventually, reporter};

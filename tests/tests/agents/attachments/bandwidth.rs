@@ -4,8 +4,8 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 
 use weft_api::control::Bandwidth;
-use weft_overlay::netlink::Namespace;
-use weft_overlay::op::Rates;
+use weft_datapath::kernel::namespace::Namespace;
+use weft_planner::op::Rates;
 use weft_tests::testbed::Kernel;
 
 use super::*;

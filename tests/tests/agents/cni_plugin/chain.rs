@@ -9,8 +9,7 @@ use std::time::{Duration, Instant};
 use cni::libcni::{NetworkConfigList, RuntimeConf, conf_list_from_bytes};
 use cni::types::v100;
 use serde_json::{Value, json};
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 use weft_tests::testbed::{PATIENCE, Runtime, Sandbox, Testbed, pod};
 
 const VERSION: &str = "1.0.0";

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use cni::libcni::{NetworkConfigList, RuntimeConf};
 use serde_json::{Value, json};
-use weft_agent::control::HeldByEngine;
-use weft_overlay::netlink::namespace::run_in;
+use weft_agent_daemon::control::HeldByEngine;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::{Host, Runtime, Sandbox, Testbed, eventually, pod};
 
 const NEWEST: &str = "1.1.0";

@@ -12,9 +12,10 @@ use tokio::process::{Child, ChildStdout, Command};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 use weft_api::NetworkId;
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::link;
+use weft_datapath::kernel::namespace::{Namespace, make_anonymous, run_in};
 use weft_names::{Sandbox, SwarmRecord, Update, Upstream, View, ViewNetwork};
-use weft_overlay::netlink::namespace::{make_anonymous, run_in};
-use weft_overlay::netlink::{Connection, Namespace, link};
 use weft_tests::testbed::lookup::SERVER;
 use weft_tests::testbed::{PATIENCE, Server, weft_binary};
 

@@ -7,7 +7,7 @@ use std::process::Command;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixListener;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::callers::plugins;
 use weft_tests::testbed::PATIENCE;
 

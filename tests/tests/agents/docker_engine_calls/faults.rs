@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use weft_agent::control::Detail;
+use weft_agent_daemon::control::Detail;
 use weft_tests::callers::{engine_id, plugins, start_again};
 use weft_tests::testbed::{eventually, knows};
 
@@ -104,7 +104,8 @@ async fn one_command_may_name_several_subnets() {
         let body = json!({"NetworkID": engine_id(number), "IPv4Data": data, "IPv6Data": []});
         caller.call("NetworkDriver.CreateNetwork", body);
     }
-    let known = testbed.hosts[1].client.network("t", weft_agent::control::Detail::Plain).await;
+    let known =
+        testbed.hosts[1].client.network("t", weft_agent_daemon::control::Detail::Plain).await;
     assert_eq!(known.expect("a network").subnets.len(), 2);
     // The network is now in use, so a third subnet is refused.
     let body = json!({"AddressSpace": "weft-local", "Pool": "10.84.0.0/24",

@@ -1,7 +1,7 @@
 //! Options as users and their tools pass them: each is honoured, or refused with an explanation.
 
 use serde_json::{Value, json};
-use weft_agent::control::Detail;
+use weft_agent_daemon::control::Detail;
 use weft_api::control::NetworkResource;
 use weft_tests::callers::plugins;
 use weft_tests::transcript::{Caller, Reply};

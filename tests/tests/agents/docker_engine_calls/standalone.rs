@@ -46,7 +46,7 @@ async fn all_versions_share_networks_of_every_kind_and_leave_nothing() {
             here.push((engine, network, one));
         }
         let client = &testbed.hosts[0].client;
-        let known = client.network(name, weft_agent::control::Detail::Verbose).await;
+        let known = client.network(name, weft_agent_daemon::control::Detail::Verbose).await;
         let peers = known.expect("a network").detail.expect("details").peers;
         let remote = peers.iter().filter(|peer| !peer.addresses.is_empty()).count();
         assert!(remote >= 2, "{name}: {peers:?}");

@@ -4,7 +4,7 @@ mod tier_long {
     use std::collections::BTreeSet;
     use std::net::{Ipv4Addr, UdpSocket};
 
-    use weft_overlay::netlink::namespace;
+    use weft_datapath::kernel::namespace;
     use weft_tests::encrypted::wire::WIREGUARD_PORT;
     use weft_tests::failover::{OUTSIDE, PORT, PUBLISHED, Scenario};
     use weft_tests::testbed::reporter::{self, ATTEMPT};

@@ -3,8 +3,7 @@
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 use weft_tests::encrypted::{PLAIN, Pair, SECRET, SECRET_SUBNET, cluster};
 use weft_tests::testbed::lookup::{Client, SERVER};
 use weft_tests::testbed::tap::Tap;

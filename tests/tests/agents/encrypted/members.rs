@@ -1,7 +1,8 @@
 //! Encrypted traffic while hosts change their addresses and keys.
 
 use weft_api::control::{ForgetRequest, LeaveRequest, RotateRequest};
-use weft_overlay::netlink::{Connection, address, link};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::{address, link};
 use weft_tests::encrypted::{Pair, SECRET, cluster, encrypted};
 use weft_tests::testbed::{Testbed, Underlay, addresses, eventually};
 

@@ -1,6 +1,6 @@
 //! What the listings, doctor and trace report about encrypted tunnels.
 
-use weft_agent::control::Detail;
+use weft_agent_daemon::control::Detail;
 use weft_api::control::TraceRequest;
 use weft_tests::encrypted::wire::WIREGUARD_PORT;
 use weft_tests::encrypted::{Pair, SECRET, cluster};

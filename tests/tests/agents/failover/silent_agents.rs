@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use socket2::{Domain, Socket, Type};
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::failover::{Fault, OUTSIDE, PORT, PUBLISHED, Scenario, VICTIM};
 use weft_tests::testbed::reporter::{self, Reporter};
 use weft_tests::testbed::{Host, PATIENCE, Testbed, eventually};

@@ -9,8 +9,7 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use weft_agent_client::views::EbpfMaps;
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 use weft_tests::testbed::{
     Host, PATIENCE, Release, Testbed, Underlay, connections, reporter, weft_binary,
 };

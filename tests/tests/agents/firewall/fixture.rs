@@ -5,8 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use weft_api::control::{CheckStatus, NetworkCreate};
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 use weft_tests::testbed::{Host, Sandbox, Testbed, addresses, eventually, with_subnets};
 
 pub(super) const PORT: u16 = 5000;
@@ -61,7 +60,7 @@ async fn container(testbed: &Testbed, name: &str, subnets: [&str; 2]) -> Contain
     let network = testbed.hosts[0].client.create_network(&request).await.expect("a network");
     let (sandbox, endpoint) = testbed.attach(0, name, name).await;
     sandbox.reaches(&testbed.hosts[1].addresses()).await;
-    let network = weft_overlay::names::namespace(network.id);
+    let network = weft_planner::names::namespace(network.id);
     Container { sandbox, addresses: addresses(&endpoint), network }
 }
 

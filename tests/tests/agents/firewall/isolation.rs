@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use weft_overlay::netlink::Namespace;
+use weft_datapath::kernel::namespace::Namespace;
 use weft_tests::testbed::router::{forwarded, has_fast_path};
 use weft_tests::testbed::{Sandbox, Testbed, eventually};
 

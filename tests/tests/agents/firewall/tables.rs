@@ -4,8 +4,7 @@ use std::io::Write;
 use std::process::{Child, Command, Stdio};
 
 use serde_json::json;
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 use weft_tests::callers::{plugins, start_again};
 use weft_tests::testbed::policy::Labelled;
 use weft_tests::testbed::reporter::{self, Reporter};
@@ -86,7 +85,7 @@ impl Fixture {
         let link = endpoint.joined["InterfaceName"]["SrcName"].as_str().expect("a link");
         host.run("ip", &["link", "set", link, "up", "netns", sandbox.text()]);
         engine.program_external(&endpoint);
-        let pin = host.run_dir().join("netns").join(weft_overlay::names::namespace(blue.id));
+        let pin = host.run_dir().join("netns").join(weft_planner::names::namespace(blue.id));
         let namespaces =
             [client.namespace().try_clone(), Namespace::open(pin), host.namespace.try_clone()];
         let (namespaces, _server) = (

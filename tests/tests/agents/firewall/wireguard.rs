@@ -3,9 +3,8 @@
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
-use weft_overlay::wireguard::NAMESPACE;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
+use weft_planner::wireguard::NAMESPACE;
 use weft_tests::testbed::{
     Sandbox, Testbed, Underlay, addresses, eventually, kernel_has_wireguard, knows,
 };

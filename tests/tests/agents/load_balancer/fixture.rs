@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde_json::json;
 use weft_api::control::ServiceResource;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
 use weft_tests::testbed::{PATIENCE, Runtime, Sandbox, Testbed, eventually, knows, pod};
 

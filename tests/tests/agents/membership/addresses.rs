@@ -121,7 +121,7 @@ mod tier_long {
             (&testbed.hosts[0], &testbed.hosts[router], &testbed.hosts[inner]);
         ip(router, "address add 192.168.77.1/24 dev eth0");
         let forwarding = [("ipv4/ip_forward".to_owned(), "1")];
-        weft_overlay::netlink::sysctl::write_all(&router.namespace, &forwarding).unwrap();
+        weft_datapath::kernel::sysctl::write_all(&router.namespace, &forwarding).unwrap();
         let nat = |hook: &str, rule: &str| {
             let chain = format!("chain {hook} {{ type nat hook {hook} priority 0; {rule}; }}");
             router.run("nft", &[&format!("table ip router {{ {chain}; }}")]);

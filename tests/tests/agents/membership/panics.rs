@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::process::Command;
 
-use weft_agent::app::App;
+use weft_agent_daemon::app::App;
 use weft_tests::testbed::{Testbed, Underlay};
 
 /// The agent's arguments, one per line. Set only in the child process.

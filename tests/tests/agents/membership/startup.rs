@@ -3,7 +3,7 @@
 use std::fs;
 use std::net::{TcpStream, UdpSocket};
 
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::{GOSSIP_PORT, Host, Testbed, Underlay, eventually};
 
 use super::fixture::{Pair, accept, invite, ip, start};

@@ -5,8 +5,9 @@ use std::net::TcpStream;
 
 use nix::sys::signal::Signal;
 use serde_json::Value;
-use weft_overlay::netlink::namespace::run_in;
-use weft_overlay::netlink::{Connection, address, link, route};
+use weft_datapath::kernel::connection::Connection;
+use weft_datapath::kernel::namespace::run_in;
+use weft_datapath::kernel::{address, link, route};
 use weft_tests::testbed::{
     Capture, Fault, Host, Internet, Nat, Site, Testbed, eventually, kernel_has_wireguard,
 };

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::{Host, Internet, PATIENCE, Server, Site, bind_in, eventually};
 
 use super::fixture::{Container, NETWORK, advertised, found, home};

@@ -6,7 +6,7 @@ mod tier_ci {
 
     use serde_json::json;
     use weft_api::control::ServiceResource;
-    use weft_overlay::netlink::Namespace;
+    use weft_datapath::kernel::namespace::Namespace;
     use weft_tests::testbed::lookup::resolve;
     use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
     use weft_tests::testbed::{Fault, Internet, PATIENCE, Runtime, Sandbox, Site, eventually, pod};

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, setns};
 use socket2::{Domain, Socket, Type};
-use weft_overlay::netlink::Namespace;
+use weft_datapath::kernel::namespace::Namespace;
 use weft_tests::testbed::lookup;
 
 use super::server::{BULK, BULK_BYTES, CORRECT};

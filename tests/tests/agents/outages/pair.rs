@@ -7,9 +7,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 use weft_api::control::{EndpointResource, NetworkResource, ServiceResource};
-use weft_overlay::names;
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
+use weft_planner::names;
 use weft_tests::testbed::{Host, PATIENCE, Ran, Runtime, Sandbox, Testbed, addresses, pod};
 
 use super::case::{Action, Case, Place, Target, wall};

@@ -10,7 +10,7 @@ use nix::sched::{CloneFlags, setns};
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Packet, PacketFlag, RCODE, ResourceRecord, TYPE};
 use socket2::SockRef;
-use weft_overlay::netlink::Namespace;
+use weft_datapath::kernel::namespace::Namespace;
 use weft_tests::testbed::bind_in;
 
 pub(super) const PORT: u16 = 80;

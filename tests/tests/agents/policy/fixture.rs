@@ -3,8 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 use weft_tests::testbed::policy::{Labelled, Sink, send};
 use weft_tests::testbed::{Host, Ran, Testbed, knows};
 

@@ -4,7 +4,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 
 use weft_api::control::ServiceResource;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::frames::{self, UDP, ethernet, ip, udp};
 use weft_tests::policy_suite;
 use weft_tests::testbed::policy::Labelled;

@@ -3,7 +3,7 @@
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
-use weft_overlay::netlink::Namespace;
+use weft_datapath::kernel::namespace::Namespace;
 use weft_tests::testbed::reporter::{self, Reporter, assert_echoes};
 use weft_tests::testbed::{Host, PATIENCE, Release, Testbed, eventually, weft_binary};
 

@@ -6,7 +6,7 @@ use std::thread;
 use std::time::SystemTime;
 
 use nix::sched::{CloneFlags, setns};
-use weft_overlay::netlink::Namespace;
+use weft_datapath::kernel::namespace::Namespace;
 
 use super::client::{TIMEOUT, reaches, request, resolve};
 use super::cluster::{Cluster, Outcome, Replica, ensure, text};

@@ -6,8 +6,8 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::{Duration, SystemTime};
 
 use socket2::{Domain, Socket, Type};
+use weft_datapath::kernel::namespace::Namespace;
 use weft_datapath::programs::outcomes::PROBE_USER_TIMEOUT;
-use weft_overlay::netlink::Namespace;
 use weft_tests::testbed::lookup::{Client, SERVER};
 
 use super::cluster::{Outcome, ensure};

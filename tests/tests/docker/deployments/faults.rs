@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use weft_api::control::ClusterState;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::{Cut, Host};
 
 use super::cluster::{Cluster, Outcome, ensure};

@@ -5,7 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use weft_agent_client::views::TraceStatus;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::{PATIENCE, Server};
 
 use super::cluster::{Cluster, HOSTS, POLL_INTERVAL};

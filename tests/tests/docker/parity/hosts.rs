@@ -12,7 +12,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use weft_api::control::{CheckStatus, DoctorReport};
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::{Machines, Ran, eventually};
 
 use self::profiles::Profile;

@@ -7,8 +7,7 @@ use std::path::Path;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 use weft_tests::testbed::PATIENCE;
 
 pub(super) const ECHO_PORT: u16 = 7000;

@@ -4,8 +4,7 @@ use std::net::{Ipv4Addr, UdpSocket};
 
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Packet, PacketFlag, RCODE, ResourceRecord, TYPE};
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 
 /// The server's own name, and the only name that it resolves.
 pub(super) const EXTERNAL_NAME: &str = "lan.example.test";

@@ -9,7 +9,7 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::json;
 use weft_api::control::ServiceResource;
-use weft_overlay::netlink::sysctl;
+use weft_datapath::kernel::sysctl;
 use weft_tests::policy_suite::{Identity, Kind, PORTS, Party, Role, Scene, Service};
 use weft_tests::testbed::policy::Labelled;
 use weft_tests::testbed::{self, Docker, IMAGE, Runtime, Sandbox, eventually, knows, pod};

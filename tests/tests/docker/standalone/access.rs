@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 use weft_api::control::ServiceQuery;
-use weft_overlay::netlink::Namespace;
+use weft_datapath::kernel::namespace::Namespace;
 use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
 use weft_tests::testbed::{Container, Docker, Host, IMAGE, PATIENCE, eventually};
 
@@ -98,7 +98,7 @@ async fn publish_expose_and_remove(gateway: Option<&str>) {
         let servers = [PORT, UNPUBLISHED_PORT].map(listen);
         (engine, directory, name, web.addresses("shop_default"), servers)
     }));
-    let network = first.client.network(NETWORK, weft_agent::control::Detail::Plain).await;
+    let network = first.client.network(NETWORK, weft_agent_daemon::control::Detail::Plain).await;
     let ports = on_all_nodes(&docker, PUBLISHED);
     for (_, _, name, ..) in &backends {
         for to in &ports {

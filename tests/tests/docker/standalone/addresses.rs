@@ -4,7 +4,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, UdpSocket};
 
 use serde_json::json;
-use weft_overlay::netlink::Namespace;
+use weft_datapath::kernel::namespace::Namespace;
 use weft_tests::testbed::lookup::resolve;
 use weft_tests::testbed::policy::{Sink, send};
 use weft_tests::testbed::reporter::{self, Reporter};

@@ -129,7 +129,7 @@ mod tier_long {
             assert!(server.inspect()["Config"]["Hostname"] == page.trim(), "{name}: {page}");
         }
         let cluster = &docker.testbed.hosts[2].client;
-        let network = cluster.network("composed", weft_agent::control::Detail::Plain).await;
+        let network = cluster.network("composed", weft_agent_daemon::control::Detail::Plain).await;
         let network = network.expect("a network of the cluster");
         for (number, directory) in projects.iter().enumerate() {
             down(&docker, number, directory);

@@ -3,8 +3,7 @@
 use std::net::IpAddr;
 use std::process::Command;
 
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 use weft_tests::testbed::{Container, Docker, Engine, Shared, eventually};
 
 /// The name and IPv4 address of each container interface that has one, except `lo`.

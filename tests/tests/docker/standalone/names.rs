@@ -8,7 +8,7 @@ use std::time::Duration;
 use simple_dns::rdata::{A, RData};
 use simple_dns::{CLASS, Packet, RCODE, ResourceRecord, TYPE};
 use weft_api::control::{AttachRequest, ContainerQuery, ContainerResource};
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::{Container, Docker, Host, IMAGE, eventually};
 
 async fn resolved(host: &Host, name: &str) -> Vec<ContainerResource> {

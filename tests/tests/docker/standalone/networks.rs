@@ -1,6 +1,6 @@
 //! Networks shared between engines, and containers on them.
 
-use weft_agent::control::Detail;
+use weft_agent_daemon::control::Detail;
 use weft_tests::testbed::{Docker, Shared};
 
 #[tokio::test(flavor = "multi_thread")]

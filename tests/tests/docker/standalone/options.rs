@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use weft_agent::control::Detail;
+use weft_agent_daemon::control::Detail;
 use weft_tests::testbed::{Container, Shared, eventually};
 
 fn address(text: &str) -> IpAddr {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use weft_api::control::{ServiceQuery, ServiceResource};
-use weft_overlay::netlink::Namespace;
+use weft_datapath::kernel::namespace::Namespace;
 use weft_tests::testbed::{Docker, IMAGE, PATIENCE, eventually, reporter};
 
 use super::compose::project;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use weft_api::control::{CheckStatus, MemberState};
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::caller::{self, Caller};
 use weft_tests::testbed::lookup::{Client, SERVER};
 use weft_tests::testbed::{

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use weft_overlay::op::KernelOp;
+use weft_planner::op::KernelOp;
 use weft_tests::frames::{self, UDP, ethernet, ip, udp};
 use weft_tests::testbed::router::forwarded_in;
 

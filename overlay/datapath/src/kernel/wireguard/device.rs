@@ -18,7 +18,6 @@ use crate::kernel::namespace::Namespace;
 const MODULE: &str = "/sys/module/wireguard";
 
 /// The program that encrypts a device's packets.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Implementation {
     /// The kernel.

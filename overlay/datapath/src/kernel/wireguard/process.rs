@@ -44,7 +44,6 @@ fn unusable(reason: String) -> NetlinkError {
 
 impl NetlinkError {
     /// Whether the host has no usable implementation of WireGuard.
-    #[doc(hidden)]
     pub fn lacks_wireguard(&self) -> bool {
         matches!(self, Self::NoWireguard) || self.is_wireguard_go_unusable()
     }

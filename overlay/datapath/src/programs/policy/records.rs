@@ -46,7 +46,6 @@ pub struct FlowRecord {
 
 impl FlowRecord {
     /// Describes flows that the host has opened on behalf of a container.
-    #[doc(hidden)]
     pub const fn forwarded(
         network: NetworkId,
         (client, mac): (IpAddr, Mac),

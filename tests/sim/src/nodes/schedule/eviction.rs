@@ -38,7 +38,7 @@ pub(super) fn run(nodes: &mut Nodes, rng: &mut ChaCha8Rng, knobs: &Knobs) {
     // A failed node's unfinished proposal blocks conflicting ones, and peers learn late of a
     // withdrawal that was lost.
     nodes.until(CONVERGENCE_TIMEOUT, "no node stores a peer's proposal", |nodes| {
-        let mut records = nodes.hosts.iter().flat_map(|it| it.disk.of(weft_api::Space::Claims));
+        let mut records = nodes.hosts.iter().flat_map(|it| it.disk.of(weft_api::Space::Proposals));
         !records.any(|(key, _)| key.starts_with(b"h"))
     });
     let absent = &others[..rng.random_range(1..=others.len().min(2))];

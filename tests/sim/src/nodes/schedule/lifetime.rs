@@ -11,7 +11,7 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use rand_chacha::ChaCha8Rng;
 use weft_api::NetworkId;
 use weft_api::access::Publication;
-use weft_networkdb::{FactError, FactKind, MemberState, Reach};
+use weft_networkdb::{MemberState, Reach, RecordError, RecordKind};
 use weft_node::access::{self, Published};
 use weft_node::{Node, limits, policies};
 use weft_policy::Policy;
@@ -118,7 +118,7 @@ impl Operator<'_> {
     fn command(
         &mut self,
         host: usize,
-        run: impl FnOnce(&mut Node, std::time::Instant) -> Result<(), FactError>,
+        run: impl FnOnce(&mut Node, std::time::Instant) -> Result<(), RecordError>,
     ) {
         let now = self.nodes.local(host);
         let result = run(&mut self.nodes.process_mut(host).node, now);
@@ -139,7 +139,7 @@ impl Operator<'_> {
         let host = *ACTIVE.choose(self.rng).expect("a host");
         self.remove_stacks(host, stack.saturating_sub(LIFETIME));
         self.nodes.run(PAUSE / 2);
-        let records = self.nodes.node(host).db().records();
+        let records = self.nodes.node(host).db().record_store();
         let (counted, is_archiving) = (records.counted(), records.is_archiving());
         self.check(!is_archiving || counted < RECORDS_MAX * 3 / 4, || {
             format!("host {host} counts {counted} records after {stack} stacks")
@@ -229,18 +229,19 @@ impl Operator<'_> {
     fn check_size(&mut self) {
         let db = self.nodes.node(0).db();
         let deleted = self.nodes.ledger.defined.len() - 1;
-        let bytes = |kind| db.facts(kind).map(|(_, state)| state.len()).sum::<usize>();
-        let (networks, names) = (FactKind::ARCHIVED_NETWORKS, FactKind::ARCHIVED_RECORDS);
+        let bytes = |kind| db.records(kind).map(|(_, state)| state.len()).sum::<usize>();
+        let (networks, names) = (RecordKind::ARCHIVED_NETWORKS, RecordKind::ARCHIVED_RECORDS);
         // A stack has a policy by name, a service in `shared`, and at most two edits of it.
         let holds = bytes(networks) == 20 * deleted && bytes(names) <= 4 * 16 * deleted;
         self.check(holds, || format!("{deleted} stacks take {:?}", [networks, names].map(bytes)));
         let [records, ..] = limits::usage(self.nodes.node(0));
-        let kinds = [FactKind::DELETED, FactKind::POLICY, FactKind::ACCESS, FactKind::TUNNEL_END];
-        let counts = kinds.map(|kind| db.facts(kind).count());
+        let kinds =
+            [RecordKind::DELETED, RecordKind::POLICY, RecordKind::ACCESS, RecordKind::TUNNEL_END];
+        let counts = kinds.map(|kind| db.records(kind).count());
         self.check(records.used < 40 && counts.iter().sum::<usize>() < 30, || {
             format!("{records:?} remain, and of {kinds:?}: {counts:?}")
         });
-        let ranges = bytes(FactKind::RANGES);
+        let ranges = bytes(RecordKind::RANGES);
         self.nodes.ledger.tally.range_bytes = ranges as u64;
     }
 

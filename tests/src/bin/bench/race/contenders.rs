@@ -1,7 +1,7 @@
 //! The compared setups. Each has two hosts on a separate underlay, with one container per host.
 
 use weft_api::control::NetworkCreate;
-use weft_overlay::netlink::sysctl;
+use weft_datapath::kernel::sysctl;
 use weft_tests::testbed::{Docker, Sandbox, Testbed, Underlay, addresses, knows};
 
 use super::courses::NamespacePair;

@@ -13,8 +13,7 @@ use std::time::{Duration, Instant};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use socket2::SockRef;
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 
 /// Duration of each throughput measurement, which begins after slow start and once queues are full.
 const STREAM_DURATION: Duration = Duration::from_millis(300);

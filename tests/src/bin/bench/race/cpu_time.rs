@@ -16,7 +16,7 @@ use rand::SeedableRng;
 use rand::seq::SliceRandom;
 use rand_chacha::ChaCha8Rng;
 use socket2::SockRef;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::eventually;
 
 use super::courses::{IO_TIMEOUT, NamespacePair};

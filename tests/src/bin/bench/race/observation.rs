@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use weft_agent_client::views::{Code, NodeReport};
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::policy::Labelled;
 use weft_tests::testbed::{Host, Testbed, knows};
 

@@ -6,11 +6,10 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use weft_agent::control::Detail;
+use weft_agent_daemon::control::Detail;
 use weft_api::Mac;
-use weft_overlay::names;
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
+use weft_planner::names;
 use weft_tests::testbed::{Docker, Host, Testbed, eventually};
 
 use super::contenders::NETWORK;

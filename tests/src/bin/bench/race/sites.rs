@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use weft_api::control::NetworkCreate;
-use weft_overlay::netlink::sysctl;
+use weft_datapath::kernel::sysctl;
 use weft_tests::testbed::{Host, Sandbox, Testbed, addresses, knows};
 
 use super::contenders;

@@ -7,8 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use weft_api::control::{Check, CheckStatus};
-use weft_overlay::netlink::Namespace;
-use weft_overlay::netlink::namespace::run_in;
+use weft_datapath::kernel::namespace::{Namespace, run_in};
 use weft_tests::testbed::{Container, Distribution, Docker, Engine, Host, IMAGE, Ran, eventually};
 
 /// How long one connection attempt may take.

@@ -4,7 +4,7 @@ mod tier_long {
     use std::net::{Ipv4Addr, UdpSocket};
     use std::time::Duration;
 
-    use weft_overlay::netlink::namespace::run_in;
+    use weft_datapath::kernel::namespace::run_in;
     use weft_tests::testbed::eventually;
 
     use super::super::lab::{Lab, source_seen, words};

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde_json::Value;
-use weft_agent::store::Store;
+use weft_agent_daemon::core::store::Store;
 use weft_api::{Space, Write};
-use weft_networkdb::FactKind;
+use weft_networkdb::RecordKind;
 use weft_tests::testbed::{Host, Recording, Testbed, eventually, eventually_within, knows};
 
 use super::{HOSTS, restore_hosts, store_hosts};
@@ -20,25 +20,26 @@ const POLICY: &str = "name: closed\nnetwork: kept\nisolate: {ingress: all}";
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(400);
 
 /// Counts a host's records of each kind. A running agent locks its file, so this reads a copy.
-fn count<const N: usize>(host: &Host, kinds: [FactKind; N]) -> Option<[usize; N]> {
+fn count<const N: usize>(host: &Host, kinds: [RecordKind; N]) -> Option<[usize; N]> {
     let directory = tempfile::tempdir().ok()?;
     let copy = directory.path().join(STATE_FILE);
     fs::copy(host.data_dir().join(STATE_FILE), &copy).ok()?;
-    let records = Store::open(&copy).ok()?.load(Space::Facts).ok()?;
+    let records = Store::open(&copy).ok()?.load(Space::Records).ok()?;
     Some(kinds.map(|kind| records.iter().filter(|(key, _)| key[0] == kind.0).count()))
 }
 
 /// Returns whether the host has switched to the archive, and has both networks and the policy. A
 /// policy has a second record under its network's name.
 fn has_all_records(host: &Host) -> bool {
-    count(host, [FactKind::ARCHIVING, FactKind::DEFINITION, FactKind::POLICY]) == Some([1, 2, 2])
+    count(host, [RecordKind::ARCHIVING, RecordKind::DEFINITION, RecordKind::POLICY])
+        == Some([1, 2, 2])
 }
 
 /// Returns whether the host's archive has both removals, and no marker or record of them is left.
 fn has_only_the_archive(host: &Host) -> bool {
-    let archive = count(host, [FactKind::ARCHIVED_NETWORKS, FactKind::ARCHIVED_RECORDS]);
+    let archive = count(host, [RecordKind::ARCHIVED_NETWORKS, RecordKind::ARCHIVED_RECORDS]);
     archive.is_some_and(|pages| !pages.contains(&0))
-        && count(host, [FactKind::DELETED, FactKind::POLICY]) == Some([0, 0])
+        && count(host, [RecordKind::DELETED, RecordKind::POLICY]) == Some([0, 0])
 }
 
 fn names(host: &Host, object: &str) -> Vec<Value> {
@@ -87,8 +88,8 @@ mod tier_long {
         testbed.has_voters(HOSTS + 1).await;
         let third = &mut testbed.hosts[HOSTS];
         third.stop();
-        let key = vec![FactKind::ARCHIVING.0];
-        let switch = Write { space: Space::Facts, key, value: Some(vec![1]) };
+        let key = vec![RecordKind::ARCHIVING.0];
+        let switch = Write { space: Space::Records, key, value: Some(vec![1]) };
         let store = Store::open(&third.data_dir().join(STATE_FILE)).expect("the state file");
         store.commit(&[switch]).expect("a write");
         drop(store);

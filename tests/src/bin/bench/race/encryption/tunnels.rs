@@ -5,8 +5,8 @@ use std::process::{Child, Command, Stdio};
 use anyhow::Context;
 use weft_api::Definition;
 use weft_api::control::NetworkCreate;
-use weft_overlay::netlink::namespace::run_in;
-use weft_overlay::netlink::sysctl;
+use weft_datapath::kernel::namespace::run_in;
+use weft_datapath::kernel::sysctl;
 use weft_tests::testbed::{Host, Testbed, addresses, knows};
 
 use crate::race::contenders::{between, hosts};
