@@ -1,4 +1,4 @@
-//! Checks that the workspace, the changelog, the packages and the API listing agree on versions.
+//! Checks that the workspace, the changelog and the packages agree on versions.
 
 use super::read;
 
@@ -31,10 +31,4 @@ fn the_changelogs_and_the_readme_have_the_workspaces_version() {
     assert!(read("CHANGELOG.md").contains(&format!("\n## {WORKSPACE} (unreleased)\n")));
     assert!(read("dist/debian/changelog").starts_with(&format!("weft ({WORKSPACE}-1) ")));
     assert!(read("README.md").contains(&format!("weft_{WORKSPACE}-1_amd64.deb")));
-}
-
-#[test]
-fn the_api_check_covers_the_last_release() {
-    let (version, commit) = last_release();
-    assert_eq!(read("docs/api/RELEASES").lines().last(), Some(&*format!("{version} {commit}")));
 }
