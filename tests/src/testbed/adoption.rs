@@ -163,12 +163,12 @@ impl Docker {
         Ran::of(&self.swarm_command(host, arguments).output().expect("weft starts"))
     }
 
-    /// Installs and enables the full managed plugin of a release on all hosts.
+    /// Installs and enables the full managed plugin of the last release on all hosts.
     ///
     /// # Panics
     /// The agents form no cluster.
-    pub async fn install_released_plugin(&self, release: Release) {
-        let plugin = release.packages().join("plugin");
+    pub async fn install_released_plugin(&self) {
+        let plugin = Release::Last.packages().join("plugin");
         for engine in &self.engines {
             engine.docker(&["plugin", "create", "weft", text(&plugin)]).done();
         }

@@ -61,7 +61,7 @@ impl Docker {
         let address = format!("WEFT_ADVERTISE={}", self.testbed.hosts[host].address());
         let name = format!("WEFT_NAME={}", engine.name);
         let mut set = vec!["plugin", "set", PLUGIN, &address, &name];
-        // Plugins do not inherit the environment. Earlier releases lack `WEFT_FAST_PATH`.
+        // Plugins do not inherit the environment.
         if !crate::testbed::router::has_fast_path() {
             set.push("WEFT_SHORTCUT=false");
         }

@@ -22,6 +22,8 @@ pub enum Release {
     V0_4_0,
     /// For tests of what only this version lacks or does.
     V0_5_0,
+    /// The newest release that this build refuses as a peer.
+    Refused,
 }
 
 impl Release {
@@ -55,7 +57,7 @@ impl Release {
             Self::V0_2_0 => "0.2.0".to_owned(),
             Self::V0_3_0 => "0.3.0".to_owned(),
             Self::V0_4_0 => "0.4.0".to_owned(),
-            Self::V0_5_0 => "0.5.0".to_owned(),
+            Self::V0_5_0 | Self::Refused => "0.5.0".to_owned(),
         };
         let mut script =
             Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/released"));
@@ -67,6 +69,19 @@ impl Release {
 }
 
 impl Testbed {
+    /// Creates a converged cluster on IPv4 whose hosts have only ever run the last release.
+    pub async fn cluster_of_last_release(hosts: usize) -> Self {
+        Self::cluster_of(Release::Last, hosts).await
+    }
+
+    /// Replaces one host's agent with `program`, and waits until the cluster has converged.
+    pub async fn replace_agent(&mut self, host: usize, program: &Path) {
+        self.hosts[host].stop();
+        self.hosts[host].install(program);
+        self.hosts[host].start(&[]);
+        self.settled().await;
+    }
+
     /// Creates a converged cluster on IPv4 whose hosts have only ever run `release`.
     pub async fn cluster_of(release: Release, hosts: usize) -> Self {
         let program = release.binary();
@@ -85,7 +100,7 @@ impl Testbed {
         let running = (0..self.hosts.len()).filter(|host| self.hosts[*host].runs());
         let running: Vec<usize> = running.collect();
         let group_size = match release {
-            Release::Last | Release::V0_5_0 | Release::V0_4_0 => 1,
+            Release::Last | Release::Refused | Release::V0_5_0 | Release::V0_4_0 => 1,
             Release::V0_2_0 | Release::V0_3_0 => running.len(),
         };
         for group in running.chunks(group_size) {

@@ -392,11 +392,6 @@ mod tier_long {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn no_lookup_fails_in_an_upgrade_from_0_2_0() {
-        replace_under_lookups(&[Release::V0_2_0.binary(), weft_binary()]).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
     async fn a_slow_upstream_is_awaited_and_a_silent_one_is_servfail() {
         let testbed = with_networks(&["blue"]).await;
         let (sandbox, app) = testbed.attach(0, "blue", "app").await;

@@ -8,9 +8,7 @@ use weft_agent_daemon::core::identity::Identity;
 use weft_agent_daemon::core::store::Store;
 use weft_api::control::{CheckStatus, NetworkCreate};
 use weft_tests::callers::{plugins, start_again};
-use weft_tests::testbed::{
-    Host, Release, Runtime, Testbed, Underlay, eventually, kernel_has_wireguard, pod,
-};
+use weft_tests::testbed::{Host, Runtime, Testbed, Underlay, kernel_has_wireguard, pod};
 
 /// Stops an agent, and gives its cluster the id that `weft init --encrypted` would have chosen.
 /// That command needs WireGuard, which some tests hide.
@@ -163,49 +161,4 @@ async fn a_public_address_causes_warnings_until_the_operator_encrypts_or_accepts
     new.start(&[]);
     new.answers().await;
     assert_eq!(warnings(new, &format!("join --token-file {invitation}")), 1);
-}
-
-mod tier_long {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn an_encrypted_cluster_refuses_release_0_4_0_also_after_a_rollback() {
-        let mut testbed = Testbed::cluster(2).await;
-        let current = std::path::PathBuf::from(testbed.hosts[0].command(&[]).get_program());
-        testbed.hosts.iter_mut().for_each(stop_and_encrypt);
-        testbed.hosts.iter_mut().for_each(|host| host.start(&[]));
-        testbed.settled().await;
-        let starts_of_h2 = async |host: &Host| {
-            let members = host.client.members().await.expect("members");
-            assert_eq!(members.len(), 2, "{members:?}");
-            members.iter().find(|member| !member.this).expect("a peer").boot
-        };
-        let before = starts_of_h2(&testbed.hosts[0]).await;
-
-        testbed.hosts[1].stop();
-        testbed.add_host().await;
-        for host in &mut testbed.hosts[1..] {
-            host.install(&Release::V0_4_0.binary());
-            host.start(&[]);
-            host.answers().await;
-        }
-        let [member, _, newcomer] = &testbed.hosts[..] else { panic!("three hosts") };
-        let invitation = testbed.path("invitation").display().to_string();
-        member.weft(&["invite", "-o", &invitation]).done();
-        let join = ["join", "--token-file", &invitation];
-        newcomer.weft(&join).fails(1, "needs Weft 0.5.0 or later on every node; upgrade this host");
-        eventually("h1 refuses h2 repeatedly", async || {
-            let counters = member.client.status().await.ok()?.counters;
-            (*counters.get("gossip_joins_refused")? >= 4).then_some(())
-        })
-        .await;
-        assert_eq!(starts_of_h2(member).await, before);
-
-        testbed.hosts[2].stop();
-        testbed.hosts[1].stop();
-        testbed.hosts[1].install(&current);
-        testbed.hosts[1].start(&[]);
-        testbed.settled().await;
-        assert_eq!(starts_of_h2(&testbed.hosts[0]).await, before + 2);
-    }
 }

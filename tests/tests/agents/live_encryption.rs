@@ -15,7 +15,7 @@ use weft_tests::live_encryption::{
     switches_under_traffic,
 };
 use weft_tests::testbed::{
-    Capture, Cut, Host, Release, Runtime, Sandbox, Testbed, Underlay, addresses, eventually,
+    Cut, Host, Release, Runtime, Sandbox, Testbed, Underlay, addresses, eventually,
     kernel_has_wireguard, knows, pod, transfer, weft_binary,
 };
 
@@ -311,39 +311,6 @@ mod tier_ci {
 mod tier_long {
     use super::*;
 
-    async fn run_release(testbed: &mut Testbed, host: usize, program: &std::path::Path) {
-        let host = &mut testbed.hosts[host];
-        if host.runs() {
-            host.stop();
-        }
-        host.install(program);
-        host.start(&[]);
-        host.answers().await;
-    }
-
-    /// Checks that a network's traffic is encrypted or does not leave the hosts.
-    async fn leaks_nothing(testbed: &Testbed, pair: &Pair) {
-        let captures = Vec::from_iter(testbed.hosts.iter().map(|it| Capture::on(&it.namespace)));
-        let (far, timeout) = (addresses(&pair.far.1)[0], Duration::from_secs(8));
-        let moved = transfer(&pair.near.0, &pair.far.0, far, "rollback", 100_000, timeout).await;
-        eprintln!("the transfer after the rollback: {moved:?}");
-        assert!(moved.is_ok() || !kernel_has_wireguard());
-        assert!(captures.into_iter().all(|capture| capture.end().labels.is_empty()));
-        for host in &testbed.hosts {
-            let namespaces = host.kernel().await.observed.namespaces.into_values();
-            let mut devices = namespaces.flat_map(|namespace| namespace.vxlans.into_values());
-            assert!(devices.all(|it| it.shape.origin == weft_planner::op::Origin::Wireguard));
-        }
-    }
-
-    /// Without the kernel's WireGuard, release 0.5.0 has detached the earlier containers.
-    async fn new_containers_are_encrypted(testbed: &Testbed) {
-        let near = testbed.attach(0, "blue", "new-near").await;
-        let pair = Pair { near, far: testbed.attach(1, "blue", "new-far").await };
-        pair.near.0.reaches(&addresses(&pair.far.1)).await;
-        assert!(!pair.is_readable(testbed).await);
-    }
-
     #[tokio::test(flavor = "multi_thread")]
     async fn a_hundred_containers_on_each_host_follow() {
         let testbed = Testbed::cluster(2).await;
@@ -407,64 +374,23 @@ mod tier_long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn release_0_5_0_prevents_the_change_and_cannot_undo_it() {
-        let old = Release::V0_5_0.binary();
-        let mut testbed = Testbed::cluster_of(Release::V0_5_0, 3).await;
-        let pair = Pair::create(&testbed, "blue", &[]).await;
-        testbed.hosts[0].weft(&["network", "create", "idle"]).done();
-        for host in 0..3 {
-            run_release(&mut testbed, host, &weft_binary()).await;
-            testbed.settled().await;
-            if host == 1 {
-                let ran = testbed.hosts[0].weft(&["network", "encrypt", "blue"]);
-                ran.refuses(&["node `h3` runs Weft 0.5.0", "nothing has changed"]);
-            }
+    async fn either_release_encrypts_a_network_of_a_mixed_cluster_and_a_rollback_keeps_that() {
+        let mut testbed = Testbed::cluster_of_last_release(2).await;
+        let mut pairs = Vec::new();
+        for network in ["blue", "green"] {
+            pairs.push((network, Pair::create(&testbed, network, &[]).await));
         }
-        encrypt(&testbed.hosts[0], "blue");
-        encrypt(&testbed.hosts[0], "idle");
-
-        for host in 0..2 {
-            run_release(&mut testbed, host, &old).await;
-            testbed.settled().await;
-            assert!(is_encrypted(&testbed.hosts[host], "blue").await);
-            leaks_nothing(&testbed, &pair).await;
+        testbed.replace_agent(0, &weft_binary()).await;
+        for (host, (network, pair)) in testbed.hosts.iter().zip(&pairs) {
+            let connection = pair.connect();
+            encrypt(host, network);
+            connection.end().await;
+            assert!(!pair.is_readable(&testbed).await, "{network}");
         }
-        testbed.hosts[0].weft(&["network", "rm", "idle"]).done();
-        testbed.hosts[0].weft(&["network", "create", "idle"]).refuses(&["a peer rejected it"]);
-
-        for host in 0..2 {
-            run_release(&mut testbed, host, &weft_binary()).await;
+        testbed.replace_agent(0, &Release::Last.binary()).await;
+        for (network, pair) in &pairs {
+            assert!(is_encrypted(&testbed.hosts[0], network).await, "{network}");
+            assert!(!pair.is_readable(&testbed).await, "{network}");
         }
-        testbed.settled().await;
-        new_containers_are_encrypted(&testbed).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn after_all_the_cluster_refuses_release_0_5_0() {
-        let old = Release::V0_5_0.binary();
-        let mut testbed = Testbed::cluster(2).await;
-        let pair = Pair::create(&testbed, "blue", &[]).await;
-        encrypt(&testbed.hosts[0], "--all");
-        let new = testbed.add_host().await;
-        run_release(&mut testbed, new, &old).await;
-        testbed.invite_and_join(0, new, &[]).fails(1, "needs Weft 0.6.0 or later on every node");
-        testbed.hosts[new].stop();
-
-        let refused = async |host: &Host| {
-            let counters = host.client.status().await.expect("a status").counters;
-            counters.get("gossip_joins_refused").copied().unwrap_or_default()
-        };
-        let before = refused(&testbed.hosts[0]).await;
-        run_release(&mut testbed, 1, &old).await;
-        eventually("h1 refuses h2 repeatedly", async || {
-            (refused(&testbed.hosts[0]).await >= before + 3).then_some(())
-        })
-        .await;
-        testbed.hosts[0].is_one_of(1).await;
-        testbed.hosts[0].finds("peer h2", "needs Weft 0.6.0 or later").await;
-        leaks_nothing(&testbed, &pair).await;
-        run_release(&mut testbed, 1, &weft_binary()).await;
-        testbed.settled().await;
-        new_containers_are_encrypted(&testbed).await;
     }
 }

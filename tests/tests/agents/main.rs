@@ -50,7 +50,6 @@ mod plugins;
 mod pod;
 mod policy;
 mod port_filter;
-mod port_ranges;
 mod record_limit;
 mod relay;
 mod resets;

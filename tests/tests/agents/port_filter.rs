@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use weft_datapath::kernel::namespace::run_in;
-use weft_tests::testbed::{Release, Sandbox, Testbed, addresses, knows, weft_binary};
+use weft_tests::testbed::{Sandbox, Testbed, addresses, knows, weft_binary};
 
 /// An address that a container uses although it is not allocated to that container.
 const FLOATING: &str = "10.71.0.200";
@@ -57,19 +57,6 @@ impl Fixture {
     }
 }
 
-async fn upgrade_from(release: Release) {
-    let mut testbed = Testbed::cluster_of(release, 2).await;
-    let fixture = Fixture::attach(&testbed).await;
-    let streams = fixture.targets.map(|target| fixture.client.stream_to(target));
-    testbed.upgrade_from(release).await;
-    for stream in streams {
-        stream.lost_nothing().await;
-    }
-    // Flush the neighbour cache, to check that ARP also passes the port filter.
-    sh(&fixture.client, "ip neigh flush all");
-    fixture.client.reaches(&fixture.targets).await;
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn networks_and_bandwidth_limits_work_without_ebpf() {
     let mut testbed = Testbed::cluster(2).await;
@@ -89,16 +76,15 @@ mod tier_ci {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn routers_and_floating_addresses_lose_nothing_in_an_upgrade() {
-        upgrade_from(Release::Last).await;
-    }
-}
-
-mod tier_long {
-    use super::*;
-
-    /// Release 0.2.0 has no port filter, so the upgrade adds one to ports that carry traffic.
-    #[tokio::test(flavor = "multi_thread")]
-    async fn routers_and_floating_addresses_lose_nothing_in_an_upgrade_from_0_2_0() {
-        upgrade_from(Release::V0_2_0).await;
+        let mut testbed = Testbed::cluster_of_last_release(2).await;
+        let fixture = Fixture::attach(&testbed).await;
+        let streams = fixture.targets.map(|target| fixture.client.stream_to(target));
+        testbed.upgrade_to(&weft_binary()).await;
+        for stream in streams {
+            stream.lost_nothing().await;
+        }
+        // Flush the neighbour cache, to check that ARP also passes the port filter.
+        sh(&fixture.client, "ip neigh flush all");
+        fixture.client.reaches(&fixture.targets).await;
     }
 }

@@ -7,9 +7,7 @@ use serde_json::Value;
 use weft_agent_daemon::core::store::Store;
 use weft_api::{Space, Write};
 use weft_networkdb::RecordKind;
-use weft_tests::testbed::{
-    Host, Release, Testbed, eventually, eventually_within, knows, weft_binary,
-};
+use weft_tests::testbed::{Host, Testbed, eventually, eventually_within, knows};
 
 const LIMIT: u32 = 49_152;
 const CHECK: &str = "cluster limits";
@@ -69,28 +67,12 @@ async fn rotate_key(testbed: &Testbed) {
     }
 }
 
-/// Fills a cluster of release 0.4.0, which has no archive, with deleted networks, and upgrades it.
-async fn upgrade_full_cluster(hosts: usize) -> Testbed {
-    let mut testbed = Testbed::cluster_of(Release::V0_4_0, hosts).await;
+/// Fills a cluster with deleted networks, and waits until it has archived them.
+async fn cluster_with_archive(hosts: usize) -> Testbed {
+    let mut testbed = Testbed::cluster(hosts).await;
     testbed.hosts[0].weft(&["network", "create", "blue"]).done();
     testbed.hosts[0].enforce(&policy("blue", "old"));
     fill(&mut testbed, deleted_network).await;
-    testbed.hosts[0].apply_policy(&policy("blue", "new"), &[]).refuses(&["exceeds the limit"]);
-
-    for index in 0..hosts {
-        if index > 0 {
-            let host = &testbed.hosts[0];
-            host.weft(&["network", "create", "red"]).fails(1, "limit of cluster-wide records");
-            host.finds(CHECK, "cluster-wide records").await;
-            let hint = host.doctor().checks.into_iter().find(|it| it.check == CHECK);
-            let hint = hint.and_then(|it| it.hint).expect("a hint");
-            assert!(hint.contains("upgrade") && hint.contains(&format!("`h{hosts}`")), "{hint}");
-        }
-        testbed.hosts[index].stop();
-        testbed.hosts[index].install(&weft_binary());
-        testbed.hosts[index].start(&[]);
-        loaded(&testbed).await;
-    }
     for host in &testbed.hosts {
         host.finds_well(CHECK).await;
     }
@@ -137,31 +119,17 @@ mod tier_long {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_full_cluster_of_0_4_0_recovers_by_upgrading_and_then_refuses_that_release() {
-        let mut testbed = upgrade_full_cluster(2).await;
+    async fn a_cluster_that_is_full_of_deleted_networks_recovers() {
+        let testbed = cluster_with_archive(2).await;
         testbed.hosts[0].weft(&["network", "create", "red"]).done();
         knows(&testbed.hosts[1].client, "red").await;
         testbed.hosts[1].enforce(&policy("red", "new"));
         rotate_key(&testbed).await;
-
-        let host = &mut testbed.hosts[1];
-        host.stop();
-        host.install(&Release::V0_4_0.binary());
-        host.run_agent(&mut host.agent_command(&[])).refuses(&["has format 2", "a later one"]);
-        let index = testbed.add_host().await;
-        let invitation = testbed.path("invitation").display().to_string();
-        testbed.hosts[0].weft(&["invite", "-o", &invitation]).done();
-        let newcomer = &mut testbed.hosts[index];
-        newcomer.install(&Release::V0_4_0.binary());
-        newcomer.start(&[]);
-        newcomer.answers().await;
-        let joined = newcomer.weft(&["join", "--token-file", &invitation]);
-        joined.fails(1, "needs Weft 0.5.0 or later on every node; upgrade this host");
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_node_that_missed_archived_removals_brings_nothing_back() {
-        let mut testbed = upgrade_full_cluster(3).await;
+        let mut testbed = cluster_with_archive(3).await;
         testbed.hosts[0].weft(&["network", "create", "red"]).done();
         testbed.hosts[0].enforce(&policy("red", "new"));
         testbed.hosts[2].stop();

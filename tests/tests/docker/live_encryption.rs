@@ -9,8 +9,7 @@ use weft_tests::live_encryption::{
 };
 use weft_tests::testbed::web::fetches;
 use weft_tests::testbed::{
-    Capture, Container, Docker, IMAGE, Podman, Release, Role, eventually, kernel_has_wireguard,
-    weft_binary,
+    Capture, Container, Docker, IMAGE, Podman, Role, eventually, kernel_has_wireguard,
 };
 
 /// Writes a Compose or stack file, and returns its directory.
@@ -83,6 +82,10 @@ async fn an_unchanged_compose_file_stays_encrypted_after_a_reboot_and_a_redeploy
 }
 
 mod tier_long {
+    use std::process::Command;
+
+    use weft_datapath::kernel::namespace::run_in;
+
     use super::*;
 
     async fn swarm() -> Docker {
@@ -105,25 +108,21 @@ mod tier_long {
         .await;
     }
 
-    /// Release 0.5.0 cannot use `wireguard-go`, and detaches the containers of encrypted networks.
     #[tokio::test(flavor = "multi_thread")]
-    async fn doctor_names_the_container_that_a_rollback_has_detached() {
-        let old = Release::V0_5_0.binary();
+    async fn doctor_names_a_container_that_has_lost_its_interface() {
         let mut docker = Docker::cluster(1).await;
         docker.engines[0].create_network("blue", &[]);
         docker.engines[0].run_program(&["--name=web", "--network=blue"], &["sleep", "1000"]);
         encrypt(&docker.testbed.hosts[0], "blue");
-        for program in [old, weft_binary()] {
-            docker.testbed.hosts[0].stop();
-            docker.testbed.hosts[0].install(&program);
-            docker.start_agent(0).await;
-            docker.testbed.hosts[0].is_one_of(1).await;
-        }
+        docker.testbed.hosts[0].stop();
+        let delete = || Command::new("ip").args(["link", "delete", "eth0"]).status();
+        let deleted = run_in(docker.engines[0].container("web").sandbox().namespace(), delete);
+        assert!(deleted.expect("the namespace").expect("ip starts").success());
+        docker.start_agent(0).await;
+
         let host = &docker.testbed.hosts[0];
-        if !kernel_has_wireguard() {
-            host.finds("endpoint web", "has lost its interface in `blue`").await;
-            docker.engines[0].docker(&["restart", "-t", "0", "web"]).done();
-        }
+        host.finds("endpoint web", "has lost its interface in `blue`").await;
+        docker.engines[0].docker(&["restart", "-t", "0", "web"]).done();
         host.finds_well("endpoint web").await;
         assert_eq!(docker.engines[0].container("web").sandbox().link("eth0").await.mtu, 1390);
     }

@@ -2,7 +2,6 @@
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, TcpListener, TcpStream};
-use std::path::Path;
 
 use weft_datapath::kernel::namespace::{Namespace, run_in};
 use weft_tests::testbed::{Docker, PATIENCE, Release, weft_binary};
@@ -27,13 +26,8 @@ fn transfer(mut from: &TcpStream, mut to: &TcpStream) {
 #[tokio::test(flavor = "multi_thread")]
 async fn published_and_egress_connections_survive_upgrade_and_rollback() {
     let (today, before) = (weft_binary(), Release::Last.binary());
-    replace(&before, &[&today, &before, &today]).await;
-}
-
-/// Starts the agent `first`, and replaces it with each of `later`.
-async fn replace(first: &Path, later: &[&Path]) {
     let mut docker = Docker::hosts(1).await;
-    docker.testbed.hosts[0].install(first);
+    docker.testbed.hosts[0].install(&before);
     docker.start_agent(0).await;
     docker.testbed.hosts[0].weft(&["init"]).done();
     docker.start(&[]).await;
@@ -46,7 +40,7 @@ async fn replace(first: &Path, later: &[&Path]) {
     // The open connections, each as (end on the LAN, end in the container). The LAN end sends first
     // in the later check, because its packets are the ones that depend on the firewall mark.
     let mut open = Vec::new();
-    for weft in later {
+    for weft in [&today, &before, &today] {
         let [host, lan] = &mut docker.testbed.hosts[..] else { panic!("two hosts") };
         open.push(connect(&lan.namespace, (host.address(), 8080), &inside));
         let [client, server] = connect(sandbox.namespace(), (lan.address(), 80), &outside);
@@ -66,14 +60,4 @@ async fn replace(first: &Path, later: &[&Path]) {
     // rule would let outside traffic into the network.
     docker.testbed.hosts[0].run("sh", &["-c", "! ip -d rule | grep -v 'proto kernel'"]);
     container.remove();
-}
-
-mod tier_long {
-    use super::*;
-
-    /// Release 0.2.0 uses another packet mark and other routing rules.
-    #[tokio::test(flavor = "multi_thread")]
-    async fn published_and_egress_connections_survive_an_upgrade_from_0_2_0() {
-        replace(&Release::V0_2_0.binary(), &[&weft_binary()]).await;
-    }
 }

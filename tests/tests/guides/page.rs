@@ -32,8 +32,8 @@ pub(crate) fn create_cluster(machines: &Machines) {
 }
 
 /// Installs a release's package.
-pub(crate) fn install_release(machines: &Machines, machine: usize, release: Release) {
-    let package = release.packages().join("weft.deb");
+pub(crate) fn install_release(machines: &Machines, machine: usize) {
+    let package = Release::Last.packages().join("weft.deb");
     machines.sh(machine, &format!("apt install {}", package.display())).done();
 }
 

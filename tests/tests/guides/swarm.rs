@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use weft_tests::testbed::caller::Calls;
-use weft_tests::testbed::{Machines, Release, eventually_within};
+use weft_tests::testbed::{Machines, eventually_within};
 
 use crate::page::{blocks, install, install_release};
 use crate::shell::{assert_silent_doctor, paste, save};
@@ -134,14 +134,13 @@ async fn a_running_stack_moves_to_weft_and_survives_an_upgrade_a_reboot_and_a_re
     swarm.deploy("", "shop_default").await;
 
     let calls = swarm.keep_calling();
-    (0..3).for_each(|node| install_release(&swarm.0, node, Release::Last));
+    (0..3).for_each(|node| install_release(&swarm.0, node));
     let [init, _] = blocks(GUIDE, "Install from the package", "sh");
     swarm.0.sh(0, &init).done();
     (1..3).for_each(|node| swarm.set_up(node, 0));
     calls.all_succeeded();
 
     let calls = swarm.keep_calling();
-    // The stack file defines the network, so that releases without `--docker` work too.
     let [network] = blocks(PLUGIN_REFERENCE, "Networks in a stack file", "yaml");
     swarm.deploy(&format!("{network}    name: shop_weft\n"), "shop_weft").await;
     swarm.manage("docker network rm shop_default").await;

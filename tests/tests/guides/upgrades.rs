@@ -31,7 +31,7 @@ fn assert_no_ping_was_lost(machines: &Machines) {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_guide_upgrades_each_node_and_rolls_one_back_under_traffic() {
     let machines = Machines::boot(2).await;
-    (0..2).for_each(|node| install_release(&machines, node, Release::Last));
+    (0..2).for_each(|node| install_release(&machines, node));
     let [cluster] = blocks("docs/guides/install.md", "Create the cluster", "sh");
     paste(&machines, 0, &cluster);
     run(&machines, 0, "weft network create blue --docker");
@@ -63,7 +63,7 @@ async fn the_last_package_upgrades_under_traffic_and_then_serves_the_swarm() {
     let [enable] = blocks(PLUGIN_REFERENCE, "Enable the plugin", "sh");
     let [create] = blocks(PLUGIN_REFERENCE, "Networks that Docker creates", "sh");
     for node in 0..2 {
-        install_release(machines, node, Release::Last);
+        install_release(machines, node);
         machines.sh(node, &enable).done();
     }
     machines.sh(0, "weft init; weft token -o token").done();

@@ -121,7 +121,7 @@ const PARTS: [(&str, Part); 30] = [
 
 struct Arguments {
     weft: PathBuf,
-    /// Release 0.5.0, built with the same profile as `weft`.
+    /// The last release, built with the same profile as `weft`.
     baseline: Option<PathBuf>,
     markdown: Option<PathBuf>,
     parts: Vec<(&'static str, Part)>,

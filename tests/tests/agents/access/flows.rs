@@ -8,9 +8,7 @@ use etherparse::TcpHeader;
 use socket2::{Domain, Protocol, Socket, Type};
 use weft_datapath::kernel::namespace::{Namespace, run_in};
 use weft_tests::testbed::reporter::{self, ATTEMPT};
-use weft_tests::testbed::{
-    PATIENCE, Release, Testbed, bind_in, connections, eventually, weft_binary,
-};
+use weft_tests::testbed::{PATIENCE, Testbed, bind_in, connections, eventually, weft_binary};
 
 use super::fixture::{Fixture, NODES, PUBLISHED, sh, weft};
 
@@ -101,11 +99,11 @@ mod tier_long {
     #[tokio::test(flavor = "multi_thread")]
     async fn an_idle_connection_outlives_an_upgrade_and_more_unanswered_flows_than_the_tables_hold()
     {
-        let testbed = Testbed::cluster_of(Release::V0_3_0, NODES).await;
+        let testbed = Testbed::cluster_of_last_release(NODES).await;
         let mut fixture = Fixture::on(testbed).await;
         let mut idle = idle_connection(&fixture).await;
         fixture.create_service("-p 8082:82 -p 8083:83 -p 8084:84 -p 8085:85");
-        fixture.testbed.upgrade_from(Release::V0_3_0).await;
+        fixture.testbed.upgrade_to(&weft_binary()).await;
         // Make the backend drop the test's packets, so that it sends no TCP resets.
         let silence = "nft 'add table ip t { chain i { type filter hook input priority 0; \
                        tcp dport 83-85 drop; }; }'";

@@ -1,7 +1,7 @@
 //! A request to expose a network or publish a port changes nothing if any node cannot honour it.
 
 use serde_json::{Value, json};
-use weft_tests::testbed::{Host, Release, Server, Testbed, eventually, reporter};
+use weft_tests::testbed::{Host, Server, eventually, reporter};
 
 use super::fixture::{Fixture, PORT, PUBLISHED, weft};
 use crate::port_filter::launcher_without_bpf;
@@ -70,15 +70,6 @@ async fn invalid_requests_are_refused() {
 
 mod tier_long {
     use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn doctor_reports_an_ipv6_port_of_an_ipv4_network_after_an_upgrade() {
-        let mut testbed = Testbed::cluster_of(Release::V0_3_0, 1).await;
-        weft(&testbed.hosts[0], "network create blue").done();
-        weft(&testbed.hosts[0], &format!("{PUBLISH} -p [fd98::1]:8081:80")).done();
-        testbed.upgrade_from(Release::V0_3_0).await;
-        testbed.hosts[0].finds("host-access", "has no IPv6 subnet").await;
-    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_node_without_ebpf_is_named_and_services_keep_working() {

@@ -237,31 +237,22 @@ mod tier_long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_rollback_to_0_5_0_stops_the_encrypted_traffic_only() {
-        let old = Release::V0_5_0.binary();
+    async fn encrypted_traffic_continues_after_a_rollback_and_an_upgrade() {
+        let old = Release::Last.binary();
         let mut testbed = cluster(2).await;
         let Some(secret) = connect(&testbed).await else { return };
         let plain = Pair::attach(&testbed, PLAIN).await;
         let host = &mut testbed.hosts[0];
         let (current, capture) =
             (PathBuf::from(host.command(&[]).get_program()), Capture::on(host));
-        host.stop();
-        host.install(&old);
-        host.start(&[]);
-        host.is_one_of(2).await;
-        process_exits(host).await;
-        secret.are_silent().await;
-        plain.talk().await;
-        host.finds("encryption", "no WireGuard").await;
-
-        host.stop();
-        host.install(&current);
-        host.start(&[]);
-        host.is_one_of(2).await;
-        // 0.5.0 has disconnected the container that it could not restore.
-        host.detach("secret-near").await;
-        host.attach(SECRET, "secret-near", &secret.near.0).await;
-        secret.talk().await;
+        for program in [old, current] {
+            host.stop();
+            host.install(&program);
+            host.start(&[]);
+            host.is_one_of(2).await;
+            secret.talk().await;
+            plain.talk().await;
+        }
         let seen = capture.end();
         assert_eq!(seen.plain_of(&secret.far()), 0);
         assert!(seen.plain_of(&plain.far()) > 0, "the capture contains cleartext packets");

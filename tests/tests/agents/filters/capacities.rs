@@ -11,7 +11,7 @@ use std::{fs, thread};
 use weft_agent_client::views::EbpfMaps;
 use weft_datapath::kernel::namespace::{Namespace, run_in};
 use weft_tests::testbed::{
-    Host, PATIENCE, Release, Testbed, Underlay, connections, reporter, weft_binary,
+    PATIENCE, Release, Testbed, Underlay, connections, reporter, weft_binary,
 };
 
 use super::{Fixture, POLICY, preload, weft};
@@ -165,14 +165,11 @@ mod tier_long {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn limits_stay_in_an_upgrade_from_0_3_0_and_resized_maps_survive_a_rollback() {
-        let testbed = Testbed::cluster_of(Release::V0_3_0, 2).await;
-        let mut fixture = Fixture::on(testbed).await;
+    async fn an_old_installation_keeps_its_limits_and_resized_maps_survive_a_rollback() {
+        let mut fixture = Fixture::on(Testbed::cluster_of_last_release(2).await).await;
         let (mut idle, flood) = (fixture.idle_flows().await, fixture.flood());
-        // Release 0.3.0 cannot share a cluster with this one, so both agents stop first.
-        fixture.testbed.hosts.iter_mut().for_each(Host::stop);
-        fixture.testbed.hosts[1].install(&weft_binary());
-        fixture.testbed.hosts[1].start(&[]);
+        // An installation from before the limits followed the host's memory lacks this file.
+        fs::remove_file(fixture.host().data_dir().join("scaled-limits")).expect("the marker");
         preload(&mut fixture.testbed, include_str!("small_host.c"));
         assert_eq!(fixture.resize("max_flows = 4096").await.max_connections, 98_304);
         idle.assert_open();

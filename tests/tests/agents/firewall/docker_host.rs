@@ -153,34 +153,20 @@ async fn forwarding_on_single_interfaces_outlasts_wefts_networks() {
     }
 }
 
-async fn routes_after_a_rollback_to(release: Release) {
-    let mut fixture = Fixture::new().await;
-    let container = fixture.start_container().await;
-    let host = &mut fixture.testbed.hosts[0];
-    host.stop();
-    host.install(&release.binary());
-    host.start(&[]);
-    host.is_one_of(1).await;
-    fixture.sh("sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1");
-    arrives(&fixture.sender, &server(), &fixture.receiver).await;
-    container.sandbox.reaches(&server()).await;
-}
-
 mod tier_ci {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_rollback_leaves_no_rule_that_blocks_a_router() {
-        routes_after_a_rollback_to(Release::Last).await;
-    }
-}
-
-mod tier_long {
-    use super::*;
-
-    /// Release 0.4.0 does not know the rules that limit forwarding, and cannot remove them.
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_rollback_to_0_4_0_leaves_no_rule_that_blocks_a_router() {
-        routes_after_a_rollback_to(Release::V0_4_0).await;
+        let mut fixture = Fixture::new().await;
+        let container = fixture.start_container().await;
+        let host = &mut fixture.testbed.hosts[0];
+        host.stop();
+        host.install(&Release::Last.binary());
+        host.start(&[]);
+        host.is_one_of(1).await;
+        fixture.sh("sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1");
+        arrives(&fixture.sender, &server(), &fixture.receiver).await;
+        container.sandbox.reaches(&server()).await;
     }
 }

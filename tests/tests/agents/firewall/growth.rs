@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use weft_tests::testbed::policy::{Labelled, Sender, Sink};
 use weft_tests::testbed::reporter::{self, Reporter};
-use weft_tests::testbed::{Release, Testbed, eventually, rule_count, weft_binary};
+use weft_tests::testbed::{Release, eventually, rule_count, weft_binary};
 
 use super::fixture::{Fixture, PORT, arrives, route_by_default, sh, udp};
 
@@ -142,12 +142,6 @@ mod tier_ci {
 
 mod tier_long {
     use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn the_rules_of_0_3_0_are_replaced_under_traffic() {
-        let fixture = Fixture::on(Testbed::cluster_of(Release::V0_3_0, 1).await).await;
-        replace_under_traffic(fixture, &[weft_binary()]).await;
-    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn packets_traverse_no_more_rules_with_more_ports_networks_and_policies() {

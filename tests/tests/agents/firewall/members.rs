@@ -120,60 +120,43 @@ async fn a_member_behind_nat_is_accepted_from_its_first_packet() {
     client.sandbox.reaches(&to).await;
 }
 
-async fn upgrade_and_roll_back_beside_nat(release: Release) {
-    let (mut testbed, older) = (Testbed::new(Underlay::V4).await, release.binary());
-    for _ in 0..2 {
-        let host = testbed.add_host().await;
-        testbed.hosts[host].install(&older);
-    }
-    testbed.hosts[1].translate_sources(200, 200);
-    testbed.found(&[]).await;
-    let outsider = testbed.add_host().await;
-    create_network(&testbed);
-    let (server, client) = (container(&testbed, 0).await, container(&testbed, 1).await);
-    let to = [server.at(PORT).ip()];
-    tunnel(&testbed, outsider, to[0]).await;
-    let sender = udp(&testbed.hosts[outsider].namespace, "::", 0);
-    let receiver = udp(server.namespace(), "::", PORT);
-    let check_outsider = async |is_filtered: bool| {
-        if is_filtered {
-            stops(&sender, &to, &receiver).await;
-        } else {
-            arrives(&sender, &to, &receiver).await;
-        }
-    };
-    let older_filters = release != Release::V0_4_0;
-    check_outsider(older_filters).await;
-    client.sandbox.reaches(&to).await;
-
-    let stream = client.sandbox.stream_to(to[0]);
-    for (program, is_filtered) in [(weft_binary(), true), (older, older_filters)] {
-        testbed.hosts[0].stop();
-        testbed.hosts[0].install(&program);
-        testbed.hosts[0].start(&[]);
-        testbed.settled().await;
-        check_outsider(is_filtered).await;
-    }
-    stream.lost_nothing().await;
-}
-
 mod tier_ci {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_member_behind_nat_and_the_filter_survive_an_upgrade_and_a_rollback() {
-        upgrade_and_roll_back_beside_nat(Release::Last).await;
+        let (mut testbed, older) = (Testbed::new(Underlay::V4).await, Release::Last.binary());
+        for _ in 0..2 {
+            let host = testbed.add_host().await;
+            testbed.hosts[host].install(&older);
+        }
+        testbed.hosts[1].translate_sources(200, 200);
+        testbed.found(&[]).await;
+        let outsider = testbed.add_host().await;
+        create_network(&testbed);
+        let (server, client) = (container(&testbed, 0).await, container(&testbed, 1).await);
+        let to = [server.at(PORT).ip()];
+        tunnel(&testbed, outsider, to[0]).await;
+        let sender = udp(&testbed.hosts[outsider].namespace, "::", 0);
+        let receiver = udp(server.namespace(), "::", PORT);
+        stops(&sender, &to, &receiver).await;
+        client.sandbox.reaches(&to).await;
+
+        let stream = client.sandbox.stream_to(to[0]);
+        for program in [weft_binary(), older] {
+            testbed.hosts[0].stop();
+            testbed.hosts[0].install(&program);
+            testbed.hosts[0].start(&[]);
+            testbed.settled().await;
+            stops(&sender, &to, &receiver).await;
+        }
+        stream.lost_nothing().await;
     }
 }
 
 mod tier_long {
     use super::*;
     use crate::port_filter::launcher_without_bpf;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_member_of_0_4_0_behind_nat_survives_an_upgrade_and_a_rollback_removes_the_filter() {
-        upgrade_and_roll_back_beside_nat(Release::V0_4_0).await;
-    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_host_that_is_not_a_member_is_blocked_on_an_ipv6_underlay() {

@@ -5,9 +5,9 @@ use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use weft_tests::testbed::{PATIENCE, Release, Testbed, reporter};
+use weft_tests::testbed::{PATIENCE, reporter};
 
-use super::fixture::{DUAL_STACK, Fixture, sh};
+use super::fixture::{Fixture, sh};
 
 /// Uses one connection and opens new ones, until the sender is dropped.
 fn keep_busy(fixture: &Fixture, stream: TcpStream) -> (mpsc::Sender<()>, JoinHandle<()>) {
@@ -21,11 +21,6 @@ fn keep_busy(fixture: &Fixture, stream: TcpStream) -> (mpsc::Sender<()>, JoinHan
         }
     });
     (sender, work)
-}
-
-fn translates_with_nftables(fixture: &Fixture) -> bool {
-    let rules = sh(&fixture.client.sandbox, "nft list ruleset");
-    rules.contains("dnat ip to") || rules.contains("dnat to")
 }
 
 mod tier_ci {
@@ -59,28 +54,5 @@ mod tier_ci {
         let _second = fixture.backend(0, "near");
         fixture.client.reaches(service, &["near", "far"]).await;
         assert!(!sh(&fixture.client.sandbox, "nft list ruleset").contains("weft-services"));
-    }
-}
-
-mod tier_long {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn connections_through_nftables_continue_after_an_upgrade_from_0_2_0() {
-        let testbed = Testbed::cluster_of(Release::V0_2_0, 1).await;
-        let mut fixture = Fixture::on(testbed, DUAL_STACK).await;
-        let _backend = fixture.backend(0, "old");
-        let service = fixture.service()[0];
-        fixture.client.reaches(service, &["old"]).await;
-        assert!(translates_with_nftables(&fixture));
-        let idle = fixture.client.connect(0, service);
-        let (stop, work) = keep_busy(&fixture, fixture.client.connect(0, service));
-        fixture.testbed.upgrade_from(Release::V0_2_0).await;
-        let _second = fixture.backend(0, "new");
-        fixture.client.reaches(service, &["new", "old"]).await;
-        assert!(!translates_with_nftables(&fixture));
-        drop(stop);
-        work.join().expect("no connection failed");
-        reporter::assert_echoes(&idle, 100);
     }
 }

@@ -1,19 +1,13 @@
-//! Removals during partitions, and the quorum of a cluster that was created without voters.
+//! Removals during partitions.
 
-use serde_json::{Value, json};
+use serde_json::json;
 use weft_api::control::EndpointResource;
 use weft_tests::callers::{engine_id, plugins};
-use weft_tests::testbed::{
-    Cut, Host, Release, Runtime, Testbed, addresses, eventually, knows, pod, weft_binary,
-};
+use weft_tests::testbed::{Cut, Runtime, Testbed, addresses, eventually, knows, pod};
 
-use super::fixture::{Pair, node_id, sees_failed, start, succeeds, weft};
+use super::fixture::{node_id, sees_failed, start, succeeds, weft};
 
 const DISPOSABLE: &str = "forget_after_seconds = 10\n";
-
-fn automatic_removal(host: &Host) -> Value {
-    weft(host, "quorum status --json").json::<Value>()["automatic_removal"].take()
-}
 
 mod tier_ci {
     use super::*;
@@ -46,35 +40,6 @@ mod tier_ci {
 
 mod tier_long {
     use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn one_command_enables_the_quorum_of_a_cluster_that_0_3_0_created() {
-        let mut testbed = Testbed::cluster_of(Release::V0_3_0, 3).await;
-        let pair = Pair::attach(&testbed).await;
-        let pings = pair.client.stream_to(pair.server);
-        testbed.upgrade_from(Release::V0_3_0).await;
-        testbed.hosts[0].finds("quorum", "not enabled").await;
-        let doctor = weft(&testbed.hosts[0], "doctor");
-        assert!(doctor.code == 0 && doctor.stdout.contains("`weft quorum enable`"), "{doctor:?}");
-        assert_eq!(automatic_removal(&testbed.hosts[0]), "disabled");
-        for host in &testbed.hosts {
-            weft(host, "quorum enable").done();
-            assert_eq!(automatic_removal(host), "active");
-        }
-        for program in [Release::Last.binary(), weft_binary()] {
-            testbed.hosts[1].stop();
-            testbed.hosts[1].install(&program);
-            testbed.hosts[1].start(&[]);
-            testbed.settled().await;
-        }
-        testbed.has_voters(3).await;
-        let dead = node_id(&testbed.hosts[2]).await;
-        testbed.hosts[2].kill();
-        sees_failed(&testbed.hosts[1], dead).await;
-        weft(&testbed.hosts[1], "forget --failed").done();
-        testbed.hosts[0].reports_removal(dead, "`weft forget`").await;
-        pings.lost_nothing().await;
-    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn an_isolated_disposable_node_explains_its_refusals_and_rejoins() {

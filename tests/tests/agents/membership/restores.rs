@@ -63,11 +63,11 @@ mod tier_long {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_rollback_to_0_4_0_and_an_upgrade_are_no_restore() {
+    async fn a_rollback_and_an_upgrade_are_no_restore() {
         let mut testbed = with_network().await;
         let id = node_id(&testbed.hosts[2]).await;
         let mut containers = vec![testbed.container(0, "client", "blue")];
-        let programs = [weft_binary(), Release::V0_4_0.binary()];
+        let programs = [weft_binary(), Release::Last.binary()];
         for (step, program) in programs.iter().cycle().take(5).enumerate() {
             testbed.hosts[2].kill();
             testbed.hosts[2].install(program);

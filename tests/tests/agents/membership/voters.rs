@@ -48,8 +48,6 @@ mod tier_ci {
 }
 
 mod tier_long {
-    use weft_tests::testbed::{Release, weft_binary};
-
     use super::*;
 
     /// To an agent, a suspension is an advance of the wall clock without the monotonic clock.
@@ -67,25 +65,5 @@ mod tier_long {
         weft(&testbed.hosts[host], "endpoint create blue").refuses(&["allocations are paused"]);
         testbed.cut(&[]);
         succeeds(&testbed.hosts[host], "endpoint create blue").await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn disposable_nodes_vote_after_a_rollback_to_0_4_0_and_stop_after_an_upgrade() {
-        let (older, newer) = (Release::V0_4_0.binary(), weft_binary());
-        let mut testbed = Testbed::cluster(3).await;
-        for _ in 0..2 {
-            launch(&mut testbed, 3600, None).await;
-        }
-        let config = testbed.config();
-        for (program, voters) in [(&older, 5), (&newer, 3)] {
-            for (index, host) in testbed.hosts.iter_mut().enumerate() {
-                host.stop();
-                host.install(program);
-                let disposable = ["--config", &config];
-                start(host, if index < 3 { &[] } else { &disposable }).await;
-            }
-            testbed.settled().await;
-            testbed.has_voters(voters).await;
-        }
     }
 }

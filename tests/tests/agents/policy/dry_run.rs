@@ -5,7 +5,7 @@ use std::net::UdpSocket;
 use serde_json::{Value, json};
 use weft_tests::testbed::policy::{Labelled, Sink};
 use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
-use weft_tests::testbed::{Host, PATIENCE, Ran, Release, Testbed, bind_in, knows, weft_binary};
+use weft_tests::testbed::{Host, PATIENCE, Ran, Release, Testbed, bind_in, knows};
 
 use super::fixture::{Fixture, PORT, weft};
 use super::replication::sees_failed;
@@ -269,15 +269,9 @@ mod tier_long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn an_agent_of_0_5_0_reports_its_flows_and_never_removes_in_a_dry_run() {
+    async fn a_dry_run_includes_the_flows_of_a_peer_of_the_last_release() {
         let mut fixture = with_a_needed_policy().await;
-        let old = &mut fixture.testbed.hosts[1];
-        old.stop();
-        old.install(&Release::Last.binary());
-        old.start(&[]);
-        // The commands are those of this build, as after an upgrade without a restart.
-        old.install(&weft_binary());
-        fixture.testbed.settled().await;
+        fixture.testbed.replace_agent(1, &Release::Last.binary()).await;
         let [new, old] = &fixture.testbed.hosts[..] else { panic!("two hosts") };
         let cache = fixture.testbed.container(1, "cache", "blue");
         let _servers = [&fixture.db, &cache].map(|it| Reporter::start(it.namespace(), "it", PORT));
@@ -287,12 +281,6 @@ mod tier_long {
         let removal = weft(new, "policy rm --dry-run web --json");
         assert_eq!(predicted(&removal), [&["name:db name:cache 5432/tcp", WEB_TO_DB][..], &[]]);
         assert_eq!(gaps(&removal), json!([]));
-
-        weft(old, "policy rm --dry-run web").fails(1, "runs release 0.5.0 or earlier");
-        weft(old, "policy rm --dry-run wbe --network blue").fails(1, "has no policy `wbe`");
-        weft(old, "policy inspect web").done();
-        passes(&fixture.web, &fixture.db, PORT);
-        assert_eq!(gaps(&dry_run(old, ISOLATE)), json!([{"code": "agent_outdated"}]));
-        assert!(weft(old, "policy learn blue").stderr.contains("does not report whether"));
+        assert_eq!(predicted(&weft(old, "policy rm --dry-run web --json")), predicted(&removal));
     }
 }

@@ -1,7 +1,7 @@
 //! Policies in a network that grows.
 
 use weft_tests::testbed::policy::{Sink, send};
-use weft_tests::testbed::{Host, Release, Testbed, eventually};
+use weft_tests::testbed::{Host, Testbed, eventually, weft_binary};
 
 use super::fixture::{Fixture, POLICY, PORT, weft};
 
@@ -30,13 +30,13 @@ mod tier_long {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn an_oversized_policy_keeps_its_verdicts_after_an_upgrade() {
-        let testbed = Testbed::cluster_of(Release::V0_3_0, 2).await;
+        let testbed = Testbed::cluster_of_last_release(2).await;
         let mut fixture = Fixture::on(testbed, 1).await;
         let (mut sink, to) = (Sink::on(fixture.db.namespace(), PORT), fixture.db.at(PORT));
         let gone = fixture.testbed.container(1, "gone", "blue -o weft.label.role=web");
         fixture.host().enforce(&large_policy());
         let _late = fixture.testbed.container(1, "late", "blue");
-        fixture.testbed.upgrade_from(Release::V0_3_0).await;
+        fixture.testbed.upgrade_to(&weft_binary()).await;
         fixture.testbed.hosts[1].finds("policy", "more than").await;
 
         // A container that reuses an allowed container's address inherits nothing.

@@ -197,10 +197,9 @@ mod tier_long {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_project_spans_the_last_release_and_its_labels_gain_hashes_with_the_upgrade() {
+    async fn projects_stay_apart_through_an_upgrade_and_a_rollback() {
         let mut testbed = cluster().await;
-        testbed.hosts[1].stop();
-        restart(&mut testbed, &Release::Last.binary()).await;
+        testbed.replace_agent(1, &Release::Last.binary()).await;
         let all = [(0, "web", "shop82560"), (1, "db", "shop82560"), (1, "collides", "shop95892")];
         let all = all.map(|(host, name, value)| {
             (name, testbed.container(host, name, &format!("apps -o weft.label.project={value}")))
@@ -209,13 +208,11 @@ mod tier_long {
         testbed.hosts[0].enforce(&policy("{from: all, to: all, same: label:project}"));
         only_these_pass(&all, &["web>db", "db>web"]).await;
 
-        testbed.hosts[1].stop();
-        restart(&mut testbed, &weft_binary()).await;
+        testbed.replace_agent(1, &weft_binary()).await;
         testbed.hosts[0].enforce(&policy("{from: label:project=shop82560, to: name:web}"));
         only_these_pass(&all, &["db>web"]).await;
 
-        testbed.hosts[1].stop();
-        restart(&mut testbed, &Release::Last.binary()).await;
+        testbed.replace_agent(1, &Release::Last.binary()).await;
         testbed.hosts[0].enforce(&policy("{from: all, to: all, same: label:project}"));
         only_these_pass(&all, &["web>db", "db>web"]).await;
     }
@@ -233,73 +230,5 @@ mod tier_long {
         only_these_pass(&all, &["blog_web>most", "most>blog_web"]).await;
         let doctor = format!("{:?}", testbed.hosts[0].doctor());
         assert!(doctor.contains("`more` on `h2`") && doctor.contains("512 labels"), "{doctor}");
-    }
-
-    const REFUSAL: &str = "has `same` or a name prefix, but node `h2` may run a release before";
-
-    async fn restart(testbed: &mut Testbed, program: &std::path::Path) {
-        testbed.hosts[1].install(program);
-        testbed.hosts[1].start(&[]);
-        testbed.settled().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_node_that_rolls_back_to_0_4_0_denies_everything_and_blocks_project_rules() {
-        let older = Release::V0_4_0.binary();
-        let mut testbed = cluster().await;
-        let all = [(0, "blog_web"), (0, "blog_cache"), (1, "blog_db"), (1, "wiki_db")];
-        let all = all.map(|(host, name)| attach(&testbed, host, name));
-        // The node misses the change, so its last good table allows everything.
-        testbed.hosts[0].enforce("network: apps\nmode: audit");
-        testbed.hosts[1].stop();
-        eventually("the policy is applied without the stopped node", async || {
-            (testbed.hosts[0].apply_policy(guide_policy(), &[]).code == 0).then_some(())
-        })
-        .await;
-        restart(&mut testbed, &older).await;
-        eventually("the older node has the substitute", async || {
-            let shown = weft(&testbed.hosts[1], "policy inspect test").stdout;
-            (shown.contains("needs-weft-0.5.0") && shown.contains("interfaces: all")).then_some(())
-        })
-        .await;
-        let on_first = ["blog_web>blog_cache", "blog_cache>blog_web"];
-        only_these_pass(&all, &on_first).await;
-        let host = &testbed.hosts[0];
-        host.finds("policy", "`h2` may run a release before 0.5.0, which denies all").await;
-        prints(host, "policy check blog_web blog_db 80", 0, "which denies all traffic");
-        host.apply_policy(guide_policy(), &[]).fails(1, REFUSAL);
-        host.apply_policy("network: later\nisolate: {ingress: name:a*}", &["--before-network"])
-            .fails(1, REFUSAL);
-
-        // The older node has stored the record unchanged.
-        testbed.hosts[1].stop();
-        restart(&mut testbed, &weft_binary()).await;
-        let others = ["web>blog_db", "cache>blog_db", "db>blog_web", "db>blog_cache"];
-        let expected = [&others.map(|it| format!("blog_{it}"))[..], &on_first.map(String::from)];
-        only_these_pass(&all, &expected.concat()).await;
-        testbed.hosts[0].finds_well("policy").await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_0_4_0_node_that_joins_later_blocks_traffic_unless_the_policy_is_an_audit() {
-        let older = Release::V0_4_0.binary();
-        let mut testbed = Testbed::cluster(1).await;
-        for network in ["apps", "audited"] {
-            weft(&testbed.hosts[0], &format!("network create {network}")).done();
-        }
-        testbed.hosts[0].enforce(guide_policy());
-        let audit = guide_policy().replace("network: apps", "network: audited\nmode: audit");
-        testbed.hosts[0].enforce(&audit);
-        let old = testbed.add_host().await;
-        testbed.hosts[old].install(&older);
-        testbed.hosts[old].start(&[]);
-        testbed.hosts[old].answers().await;
-        testbed.join(old).await;
-        testbed.settled().await;
-        let all = [(0, "blog_web"), (0, "blog_cache"), (old, "blog_db"), (old, "wiki_db")];
-        let all = all.map(|(host, name)| attach(&testbed, host, name));
-        only_these_pass(&all, &["blog_web>blog_cache", "blog_cache>blog_web"]).await;
-        let [one, other] = ["one", "other"].map(|name| testbed.container(old, name, "audited"));
-        one.sandbox.reaches(&other.addresses).await;
     }
 }

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 
 use weft_datapath::kernel::namespace::Namespace;
 use weft_tests::testbed::reporter::{self, Reporter, assert_echoes};
-use weft_tests::testbed::{Host, PATIENCE, Release, Testbed, eventually, weft_binary};
+use weft_tests::testbed::{PATIENCE, Testbed, eventually, weft_binary};
 
 use super::fixture::{Fixture, PORT, sh, weft};
 use crate::conntrack_fault::ConntrackFault;
@@ -103,8 +103,7 @@ mod tier_long {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_policy_resets_the_connections_that_began_before_an_upgrade() {
-        let mut testbed = Testbed::cluster(2).await;
-        testbed.upgrade_to(&Release::V0_4_0.binary()).await;
+        let testbed = Testbed::cluster_of_last_release(2).await;
         let mut fixture = Fixture::on(testbed, 1).await;
         let _servers = [PORT, 81].map(|it| Reporter::start(fixture.db.namespace(), "db", it));
         publish(&fixture, "-p 8080:5432 -p 8081:5432 -p 8082:81");
@@ -122,28 +121,6 @@ mod tier_long {
         deny_intruder(&fixture, PORT);
         assert_reset(denied).await;
         unaffected.iter().for_each(|stream| assert_echoes(stream, 1));
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_policy_resets_the_connections_to_a_backend_that_was_unhealthy_during_an_upgrade() {
-        let mut testbed = Testbed::cluster(2).await;
-        testbed.upgrade_to(&Release::V0_4_0.binary()).await;
-        let mut fixture = Fixture::on(testbed, 1).await;
-        let server = Reporter::start(fixture.db.namespace(), "db", PORT);
-        publish(&fixture, "--port 5432 -p 8080:5432");
-        let streams = connect_to_nodes(&fixture, fixture.intruder.namespace(), 8080).await;
-        let list = "nft list table ip weft-access";
-        let forwards = |host: &Host| sh(&host.namespace, list).contains("chain published-8080");
-        assert!(fixture.testbed.hosts.iter().all(forwards));
-        drop(server);
-        let is_closed = async || (!fixture.testbed.hosts.iter().any(forwards)).then_some(());
-        eventually("the port has no backend", is_closed).await;
-
-        fixture.testbed.upgrade_to(&weft_binary()).await;
-        publish(&fixture, "--port 5432 -p 8081:5432");
-        streams.iter().for_each(|stream| assert_echoes(stream, 1));
-        deny_intruder(&fixture, PORT);
-        assert_reset(streams).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

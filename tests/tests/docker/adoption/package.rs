@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use weft_agent_client::views::TraceStatus;
 use weft_api::control::{NetworkResource, StatusResource};
 use weft_tests::testbed::{
-    Docker, IMAGE, Release, Role, eventually, eventually_within, router, weft_binary,
+    Docker, IMAGE, Release, Role, eventually, eventually_within, weft_binary,
 };
 
 use super::stack::{self, Client, FAILOVER, NETWORK, SERVICE};
@@ -150,11 +150,11 @@ mod tier_long {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn local_networks_of_0_2_0_work_beside_the_relay_in_either_boot_order() {
+    async fn local_networks_of_an_upgraded_host_work_beside_the_relay_in_either_boot_order() {
         let mut docker = Docker::without_weft(2).await;
         docker.join_swarm(1, Role::Worker);
         for host in &mut docker.testbed.hosts {
-            host.install(&Release::V0_2_0.binary());
+            host.install(&Release::Last.binary());
         }
         docker.testbed.found(&["--docker-socket", "/run/docker/plugins/weft.sock"]).await;
         let local = [0, 1].map(|host| {
@@ -164,7 +164,7 @@ mod tier_long {
         });
         // Unlike a fresh installation, an upgrade adds no defaults file, so `weft swarm setup` has
         // to enable the plugin again.
-        docker.testbed.upgrade_from(Release::V0_2_0).await;
+        docker.testbed.upgrade_to(&weft_binary()).await;
         for host in 0..2 {
             with_restart(&mut docker, host, &["setup"]);
         }
@@ -249,10 +249,12 @@ mod tier_long {
         hosts[1].finds_well("mesh node").await;
     }
 
-    async fn migrate_full_plugin(release: Release, nodes: usize) {
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_full_plugin_migrates_without_losing_a_request() {
+        let nodes = 2;
         let mut docker = Docker::without_weft(nodes).await;
         (1..nodes).for_each(|host| docker.join_swarm(host, Role::Worker));
-        docker.install_released_plugin(release).await;
+        docker.install_released_plugin().await;
         let mut network = stack::on_weft();
         network["ipam"] = json!({"driver": "weft:latest"});
         stack::deploy(&docker, 0, &network).await;
@@ -267,13 +269,7 @@ mod tier_long {
             let config = format!("data_dir = {:?}\n", docker.testbed.hosts[host].data_dir());
             std::fs::write(docker.testbed.path(&format!("h{}/weft.toml", host + 1)), config)
                 .expect("a file");
-            // Without the fast path, the ports of 0.2.0 have no qdisc. The load balancer adds one,
-            // which can drop a packet.
-            let calls = if release != Release::V0_2_0 || router::has_fast_path() {
-                client.keep_calling().await
-            } else {
-                client.keep_calling_with_retransmission().await
-            };
+            let calls = client.keep_calling().await;
             with_restart(&mut docker, host, &["migrate"]);
             docker.agents_know(nodes).await;
             calls.all_succeeded();
@@ -295,17 +291,6 @@ mod tier_long {
         stack::runs(&docker, NETWORK, nodes).await;
         client.reaches(nodes).await;
         calls.all_succeeded();
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn the_full_plugin_migrates_without_losing_a_request() {
-        migrate_full_plugin(Release::Last, 2).await;
-    }
-
-    /// Release 0.2.0 cannot share a cluster with this one, so the Swarm has one node.
-    #[tokio::test(flavor = "multi_thread")]
-    async fn the_full_plugin_of_0_2_0_migrates_without_losing_a_request() {
-        migrate_full_plugin(Release::V0_2_0, 1).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -104,12 +104,6 @@ impl Client {
     pub(super) async fn keep_calling(&self) -> Calls {
         Caller::inside(self.0.sandbox().namespace()).goes_on(self.resolve().await)
     }
-
-    /// Like [`Self::keep_calling`], but a connection may retransmit its SYN once.
-    pub(super) async fn keep_calling_with_retransmission(&self) -> Calls {
-        let caller = Caller::inside(self.0.sandbox().namespace());
-        caller.repeat_with_timeout(self.resolve().await, std::time::Duration::from_millis(1900))
-    }
 }
 
 /// Returns the virtual IP that the Swarm lists for the service, if it has one.

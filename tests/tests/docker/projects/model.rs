@@ -29,7 +29,7 @@ pub(super) struct Model {
     pub(super) plan: Plan,
     states: Vec<Vec<State>>,
     pub(super) powered_off: Option<usize>,
-    /// The network answers as release 0.5.0 did, with the containers of all projects.
+    /// The network answers with the containers of all projects.
     pub(super) shares_names: bool,
 }
 

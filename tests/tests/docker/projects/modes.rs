@@ -106,9 +106,9 @@ fn recreate_with_docker(trial: &Trial, network: &str) {
 }
 
 fn upgrade_switch_and_roll_back(mode: Mode) {
-    let release = Release::V0_5_0.binary();
+    let release = Release::Last.binary();
     let mut trial = with_shared_names(Cluster::with_agents(mode, &release), plan(mode));
-    trial.create_network(&[]);
+    trial.create_network(&["--names", "shared"]);
     trial.deploy_all();
     under_traffic(&mut trial, &|trial| {
         for host in 0..HOSTS {
@@ -126,8 +126,6 @@ fn upgrade_switch_and_roll_back(mode: Mode) {
 
     under_traffic(&mut trial, &|trial| trial.switch_names("project"));
 
-    // That release resolves each name to all projects.
-    trial.watch.share_names();
     under_traffic(&mut trial, &|trial| trial.cluster.install(1, &release));
     under_traffic(&mut trial, &|trial| {
         trial.cluster.install(1, &weft_binary());
@@ -166,15 +164,10 @@ mod tier_long {
 
     #[test]
     fn a_recreated_network_keeps_the_mode_of_its_name() {
-        let cluster = Cluster::with_agents(Mode::Compose, &Release::V0_5_0.binary());
-        let mut trial = with_shared_names(cluster, plan(Mode::Compose));
-        trial.create_network(&[]);
+        let mut trial = with_shared_names(Cluster::create(Mode::Compose), plan(Mode::Compose));
+        trial.create_network(&["--names", "shared"]);
         trial.cluster.manager().create_network("old", &[]);
-        (0..HOSTS).for_each(|host| trial.cluster.install(host, &weft_binary()));
-
-        recreate_with_docker(&trial, "old");
-        assert_mode(&trial, "old", "shared");
-        for mode in ["project", "shared"] {
+        for mode in ["shared", "project"] {
             until(mode, &mut || succeeded(&trial.weft(&format!("network names old {mode}"))));
             recreate_with_docker(&trial, "old");
             assert_mode(&trial, "old", mode);

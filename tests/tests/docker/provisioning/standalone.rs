@@ -1,7 +1,7 @@
 //! Each agent creates the network in its own engine.
 
 use serde_json::{Value, json};
-use weft_tests::testbed::{COMPOSE_5, Container, Docker, IMAGE, Release, eventually, weft_binary};
+use weft_tests::testbed::{COMPOSE_5, Container, Docker, IMAGE, eventually};
 
 use super::{
     balances, cli, doctor_is_silent, id, inspect, port_is_published, project, succeeds_with, weft,
@@ -82,24 +82,15 @@ mod tier_long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn flag_is_added_later_and_reaches_an_older_peer_with_its_upgrade() {
-        let older = Release::V0_4_0.binary();
-        let mut docker = Docker::hosts(2).await;
-        docker.testbed.hosts[1].install(&older);
-        docker.testbed.found(&["--docker-socket", "/run/docker/plugins/weft.sock"]).await;
-        docker.start(&[]).await;
-        let first = |docker: &Docker, line: &str| weft(&docker.testbed.hosts[0], line);
-        let plain = first(&docker, "network create shop");
+    async fn flag_is_added_later() {
+        let docker = Docker::cluster(2).await;
+        let plain = weft(&docker.testbed.hosts[0], "network create shop");
         succeeds_with(&plain, "repeat this command with --docker");
         docker.engines[0].create_network("shop", &[]);
         let _server = docker.engines[0].run(&["--network=shop", "--network-alias=server"]);
-        let added = first(&docker, CREATE);
-        succeeds_with(&added, "`h2` lacks `shop`: it runs an earlier release");
-        assert_eq!(added.line(), plain.line());
-        docker.testbed.hosts[1].stop();
-        docker.testbed.hosts[1].install(&weft_binary());
-        docker.start_agent(1).await;
-        eventually("the upgraded agent creates it", async || id(&docker.engines[1], "shop")).await;
+
+        assert_eq!(weft(&docker.testbed.hosts[0], CREATE).line(), plain.line());
+        eventually("the second agent creates it", async || id(&docker.engines[1], "shop")).await;
         let ping = format!("run --rm --network shop {IMAGE} ping -c1 server");
         let replies = async || (cli(&docker.engines[1], &ping).code == 0).then_some(());
         eventually("the first host's container replies", replies).await;

@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
 use weft_tests::testbed::{
-    Container, Docker, Host, IMAGE, PATIENCE, Release, eventually, eventually_within, weft_binary,
+    Container, Docker, Host, IMAGE, PATIENCE, eventually, eventually_within,
 };
 
 use super::compose::{container, project, up};
@@ -97,11 +97,16 @@ mod tier_long {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn an_upgraded_host_trusts_images_until_the_switch_and_then_protects_older_peers() {
-        let mut docker = Docker::hosts(2).await;
-        docker.testbed.hosts.iter_mut().for_each(|host| host.install(&Release::V0_4_0.binary()));
-        docker.testbed.found(&PLUGIN).await;
-        docker.start(&[]).await;
+    async fn an_old_installation_trusts_images_until_the_switch_and_then_protects_its_peers() {
+        let mut docker = Docker::cluster(2).await;
+        for index in 0..2 {
+            let host = &mut docker.testbed.hosts[index];
+            host.stop();
+            // An installation from before Weft distrusted images lacks this file.
+            std::fs::remove_file(host.data_dir().join("distrusts-images")).expect("the marker");
+            docker.start_agent(index).await;
+        }
+        docker.testbed.settled().await;
         docker.engines.iter().for_each(|engine| engine.create_network("blue", &[]));
         docker.import(0, "pulled", &PULLED);
         docker.import(0, "good", &["role=good"]);
@@ -119,7 +124,6 @@ mod tier_long {
         let restart = async |docker: &mut Docker, settings: &str| {
             let host = &mut docker.testbed.hosts[0];
             host.stop();
-            host.install(&weft_binary());
             std::fs::write(host.data_dir().with_file_name("weft.toml"), settings).expect("a file");
             docker.start_agent(0).await;
             docker.testbed.settled().await;

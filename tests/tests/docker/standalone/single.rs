@@ -7,13 +7,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use weft_api::control::{CheckStatus, MemberState};
+use weft_api::control::MemberState;
 use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::caller::{self, Caller};
 use weft_tests::testbed::lookup::{Client, SERVER};
-use weft_tests::testbed::{
-    Container, Cut, Docker, Host, IMAGE, PATIENCE, Ran, Release, Role, eventually,
-};
+use weft_tests::testbed::{Container, Cut, Docker, Host, IMAGE, PATIENCE, Ran, Role, eventually};
 
 use super::compose::{container, down, project};
 
@@ -138,12 +136,9 @@ impl Shop {
     }
 
     /// Adds a member without an engine.
-    async fn add_member(&mut self, release: Option<Release>) {
+    async fn add_member(&mut self) {
         let testbed = &mut self.docker.testbed;
         let index = testbed.add_host().await;
-        if let Some(release) = release {
-            testbed.hosts[index].install(&release.binary());
-        }
         testbed.hosts[index].start(&[]);
         testbed.hosts[index].answers().await;
         testbed.join(index).await;
@@ -156,10 +151,6 @@ fn assert_reset(mut connection: TcpStream) {
     connection.set_read_timeout(Some(PATIENCE)).expect("a timeout");
     let read = connection.read(&mut [0]).map_err(|error| error.kind());
     assert_eq!(read, Err(ErrorKind::ConnectionReset));
-}
-
-fn status_of(host: &Host, check: &str) -> Option<CheckStatus> {
-    host.doctor().checks.into_iter().find(|it| it.check == check).map(|it| it.status)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -214,7 +205,7 @@ mod tier_long {
     #[tokio::test(flavor = "multi_thread")]
     async fn the_owner_outlasts_a_power_failure_and_its_removal_until_the_service_is_moved() {
         let mut shop = Shop::new("shared").await;
-        shop.add_member(None).await;
+        shop.add_member().await;
         shop.up(0, "db", &single_labels());
         shop.clients_reach(&[0, 1], Some("h1")).await;
         shop.up(1, "db", &single_labels());
@@ -239,7 +230,7 @@ mod tier_long {
     #[tokio::test(flavor = "multi_thread")]
     async fn one_side_of_a_partition_wins_and_a_former_owner_does_not_take_the_service_back() {
         let mut shop = Shop::new("project").await;
-        shop.add_member(None).await;
+        shop.add_member().await;
         shop.docker.testbed.cut(&[Cut::Both(1)]);
         for host in 0..2 {
             shop.await_failed_peer(host).await;
@@ -298,21 +289,6 @@ mod tier_long {
         weft(shop.host(1), "service rm db --network shop").done();
         weft(shop.host(1), create_single).done();
         shop.clients_reach(&[1, 0], Some("h2")).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn doctor_fails_while_a_member_runs_the_last_release() {
-        let mut shop = Shop::new("shared").await;
-        shop.add_member(Some(Release::Last)).await;
-        assert_eq!(status_of(shop.host(0), "single service release"), None);
-        shop.up(0, "db", &single_labels());
-        shop.host(1).finds("single service release", "not enforced on `h3`").await;
-        assert_eq!(status_of(shop.host(1), "single service release"), Some(CheckStatus::Fail));
-        let older = &mut shop.docker.testbed.hosts[2];
-        older.stop();
-        older.install(&weft_tests::testbed::weft_binary());
-        older.start(&[]);
-        shop.host(1).finds_well("single service release").await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -139,8 +139,8 @@ mod tier_long {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_deny_rule_matches_a_unique_name_or_doctor_fails() {
-        let mut docker = Docker::cluster(2).await;
+    async fn a_deny_rule_matches_a_unique_name() {
+        let docker = Docker::cluster(2).await;
         docker.testbed.hosts[0].weft(&["network", "create", "apps", "--docker"]).done();
         let service = json!({"image": IMAGE, "stop_signal": "SIGKILL"});
         let directory = deploy(&docker, "blog", &json!({"web": service, "db": service}));
@@ -151,11 +151,6 @@ mod tier_long {
         host.enforce("network: apps\ndeny: [{from: containers, to: service:blog_db}]");
         client.reaches(&web.addresses("apps")).await;
         client.reaches_none_of(&db.addresses("apps")).await;
-
-        docker.testbed.hosts[0].stop();
-        docker.testbed.hosts[0].install(&Release::V0_5_0.binary());
-        docker.start_agent(0).await;
-        docker.testbed.hosts[1].finds("policy", "`service:blog_db` is not enforced on h1").await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -189,25 +184,6 @@ mod tier_long {
             (service["single"]["host"] == "h1").then_some(())
         };
         eventually("the label's own host owns the service", is_owned).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn doctor_fails_if_a_rolled_back_host_reuses_a_removed_projects_service() {
-        let mut docker = Docker::cluster(2).await;
-        docker.testbed.hosts[1].weft(&["network", "create", "apps", "--docker"]).done();
-        docker.engines[1].run(&["--network=apps"]);
-        let services = json!({"web": {"image": IMAGE, "labels": {"weft.service": "web"}}});
-        let blog = deploy(&docker, "blog", &services);
-        let is_listed =
-            async || docker.testbed.hosts[1].weft(&["service", "ls"]).stdout.find("1/1");
-        eventually("the service exists", is_listed).await;
-        docker.engines[0].cli.compose(&blog, &["down", "--timeout=0"]).done();
-
-        docker.testbed.hosts[0].stop();
-        docker.testbed.hosts[0].install(&Release::V0_5_0.binary());
-        docker.start_agent(0).await;
-        deploy(&docker, "wiki", &services);
-        docker.testbed.hosts[1].finds("compose project", "into another project's service").await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -83,9 +83,10 @@ impl Shop {
     }
 }
 
-async fn upgrade_and_roll_back(release: Release) {
-    let (today, before) = (weft_binary(), release.binary());
-    let mut testbed = Testbed::cluster_of(release, 2).await;
+#[tokio::test(flavor = "multi_thread")]
+async fn policies_exposures_and_published_ports_hold_through_an_upgrade_and_a_rollback() {
+    let (today, before) = (weft_binary(), Release::Last.binary());
+    let mut testbed = Testbed::cluster_of_last_release(2).await;
     declare(&testbed).await;
     let mut shop = Shop::open(&mut testbed).await;
     shop.check(&testbed, "released").await;
@@ -119,18 +120,4 @@ async fn upgrade_and_roll_back(release: Release) {
     assert!(denied.end() > 0);
     shop.sink.receives("allowed", allowed.end()).await;
     assert_eq!(shop.sink.count("denied"), 0);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn policies_exposures_and_published_ports_hold_through_an_upgrade_and_a_rollback() {
-    upgrade_and_roll_back(Release::Last).await;
-}
-
-mod tier_long {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn policies_exposures_and_published_ports_hold_through_a_rollback_to_0_4_0() {
-        upgrade_and_roll_back(Release::V0_4_0).await;
-    }
 }

@@ -114,8 +114,9 @@ async fn replace(testbed: &mut Testbed, weft: &Path, round: &str, ends: &[(Sandb
     }
 }
 
-async fn upgrade_and_roll_back(release: Release) {
-    let (today, before) = (weft_binary(), release.binary());
+#[tokio::test(flavor = "multi_thread")]
+async fn rolling_upgrade_and_rollback_lose_no_packets() {
+    let (today, before) = (weft_binary(), Release::Last.binary());
     let mut testbed = Testbed::new(Underlay::V4).await;
     for host in 0..HOSTS {
         testbed.add_host().await;
@@ -142,26 +143,11 @@ async fn upgrade_and_roll_back(release: Release) {
         sandbox.reaches(&all).await;
     }
     replace(&mut testbed, &today, "up", &ends).await;
-    // Attach more containers, so that the rollback also covers the eBPF fast path. Only containers
-    // that the current version attached use the fast path.
+    // The rollback must also keep the containers that the current version has attached.
     for host in 0..HOSTS {
         let late = attach(&testbed, host, "lasting", &format!("late-{host}"));
         late.0.reaches(&all).await;
         ends.push(late);
     }
     replace(&mut testbed, &before, "back", &ends).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn rolling_upgrade_and_rollback_lose_no_packets() {
-    upgrade_and_roll_back(Release::Last).await;
-}
-
-mod tier_long {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn rolling_upgrade_from_0_4_0_and_rollback_lose_no_packets() {
-        upgrade_and_roll_back(Release::V0_4_0).await;
-    }
 }

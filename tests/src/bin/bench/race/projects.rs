@@ -1,7 +1,7 @@
 //! The cost of project names: lookups and attaches in a network with many projects.
 //!
-//! Release 0.5.0, which has no project names, runs beside this build with the same endpoints. The
-//! rounds alternate between the two clusters, so that both have the same load.
+//! The last release runs beside this build with the same endpoints. The rounds alternate between
+//! the two clusters, so that both have the same load.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -39,12 +39,10 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// The name that a project's client looks up.
 type Query = fn(usize) -> String;
 
-/// Each kind of lookup, with its name on the baseline and on this build.
-const LOOKUPS: [(&str, [Query; 2]); 3] = [
-    ("its own container", [own_container; 2]),
-    ("another project's container", [|project| own_container(project + 1); 2]),
-    // The baseline lacks `PROJECT_SERVICE`, and resolves the container's name instead.
-    ("another project's service", [|it| own_container(it + 1), |it| format!("p{}_db", it + 1)]),
+const LOOKUPS: [(&str, Query); 3] = [
+    ("its own container", own_container),
+    ("another project's container", |project| own_container(project + 1)),
+    ("another project's service", |project| format!("p{}_db", project + 1)),
 ];
 
 fn own_container(project: usize) -> String {
@@ -80,10 +78,10 @@ async fn compare(baseline: &Path) -> anyhow::Result<Vec<Row>> {
     settle(AFTER_SETUP).await;
 
     let mut rows = Vec::new();
-    for (kind, queries) in LOOKUPS {
+    for (kind, query) in LOOKUPS {
         let mut times = [Vec::new(), Vec::new()];
         for index in (0..LOOKUP_ROUNDS).flat_map(|round| order(clusters.len(), round)) {
-            times[index].push(clusters[index].lookup_time(queries[index])?);
+            times[index].push(clusters[index].lookup_time(query)?);
         }
         rows.push(row(&format!("lookup of {kind}"), times)?);
     }
@@ -109,7 +107,7 @@ fn row(metric: &str, [baseline, own]: [Vec<f64>; 2]) -> anyhow::Result<Row> {
     let baseline = Quartiles::of(baseline).context("no round was measured")?;
     let (metric, target) = (format!("{PROJECTS} projects: {metric}"), format!("<= {RATIO_MAX:.2}"));
     let row = Row::judged(&metric, &target, ratio.text(), ratio.median <= RATIO_MAX);
-    Ok(row.against(format!("0.5.0: {} ms", short(baseline.median))))
+    Ok(row.against(format!("last release: {} ms", short(baseline.median))))
 }
 
 impl Cluster {
