@@ -6,7 +6,7 @@ use weft_agent_client::engine::tasks::TaskContainer;
 use weft_collections::SharedSort;
 
 use super::concern::{Concerns, Kind};
-use super::start::may_have_finished;
+use super::start::{former_nodes, may_have_finished};
 use super::{Plan, Stop, is_placeholder};
 use crate::adoption::swarm::{
     Driver, Mode, MountKind, Restart, Service, ServiceRecord, ServiceSpec, Swarm, Task, Update,
@@ -45,6 +45,11 @@ pub(super) fn examine(swarm: &Swarm, plan: &mut Plan) {
             let review = Review::new(swarm, service);
             review.refuse(&mut plan.concerns);
             restarted = review.without_finished_tasks();
+        } else if plan.record.is_forced && spec.has_mount(MountKind::Persistent) {
+            // Without `--force`, the stopped service would wait for these nodes.
+            for node_id in former_nodes(&plan.record, service) {
+                add_paused(swarm, node_id, &mut plan.concerns);
+            }
         }
         if may_have_finished(&plan.record, service) {
             plan.concerns.add(Kind::MayHaveFinished, &spec.name, "");
@@ -59,6 +64,14 @@ pub(super) fn examine(swarm: &Swarm, plan: &mut Plan) {
                 stopped,
             });
         }
+    }
+}
+
+/// Adds a concern if a node runs, but accepts no tasks.
+fn add_paused(swarm: &Swarm, node_id: &str, concerns: &mut Concerns) {
+    if let Some(node) = swarm.node(node_id).filter(|node| node.is_ready && !node.is_active) {
+        let command = format!("`docker node update --availability active {}`", node.name);
+        concerns.add(Kind::PausedNode, &node.name, &command);
     }
 }
 
@@ -179,11 +192,9 @@ impl<'a> Review<'a> {
             add(kind, &format!("docker service {command} --detach {name}"));
         }
         for node_id in self.nodes() {
+            add_paused(self.swarm, &node_id, concerns);
             let Some(node) = self.swarm.node(&node_id) else { continue };
-            if node.is_ready && !node.is_active {
-                let command = format!("`docker node update --availability active {}`", node.name);
-                concerns.add(Kind::PausedNode, &node.name, &command);
-            } else if !node.is_ready && self.service.spec.has_mount(MountKind::Persistent) {
+            if !node.is_ready && self.service.spec.has_mount(MountKind::Persistent) {
                 concerns.add(Kind::VolumeUnreachable, &format!("{name} on {}", node.name), "");
             }
         }

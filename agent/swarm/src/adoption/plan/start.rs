@@ -95,7 +95,8 @@ impl Start {
         let (Mode::Replicated(replicas), Mode::Replicated(started)) = (own_mode, spec.mode) else {
             return Some(spec.released());
         };
-        let usable = former_nodes(record, service).iter().filter(|id| swarm.accepts_tasks(id));
+        let former = former_nodes(record, service).iter();
+        let usable = former.filter(|id| may_return_to(swarm, record, spec, id));
         let nodes = Vec::from_iter(usable.take(replicas as usize));
         let stays_pinned = stays_pinned(swarm, record, service);
         if lacks_nodes(spec, &tasks) {
@@ -241,7 +242,7 @@ pub(super) fn may_have_finished(record: &Record, service: &Service) -> bool {
         && record.services.get(&service.id).is_some_and(|before| before.running == 0)
 }
 
-fn former_nodes<'a>(record: &'a Record, service: &Service) -> &'a [String] {
+pub(super) fn former_nodes<'a>(record: &'a Record, service: &Service) -> &'a [String] {
     record.services.get(&service.id).map(|it| &it.nodes[..]).unwrap_or_default()
 }
 
@@ -251,7 +252,14 @@ fn stays_pinned(swarm: &Swarm, record: &Record, service: &Service) -> bool {
     spec.saved.as_ref().is_some_and(|saved| matches!(saved.mode, Mode::Replicated(1..)))
         && spec.has_mount(MountKind::Persistent)
         && !former.is_empty()
-        && former.iter().all(|id| swarm.accepts_tasks(id))
+        && former.iter().all(|id| may_return_to(swarm, record, spec, id))
+}
+
+/// Whether a service starts on a former node. If that node has the service's volumes and is paused
+/// or drained, the tasks wait for it. Only `--force` starts them elsewhere.
+fn may_return_to(swarm: &Swarm, record: &Record, spec: &ServiceSpec, node_id: &str) -> bool {
+    let waits = spec.has_mount(MountKind::Persistent) && !record.is_forced;
+    swarm.accepts_tasks(node_id) || (waits && !swarm.is_lost(node_id))
 }
 
 /// Whether a task has exited in a network that the service has left. A global service keeps those.

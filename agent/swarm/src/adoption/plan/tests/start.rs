@@ -84,6 +84,33 @@ fn a_service_with_a_volume_stays_pinned_until_its_node_is_lost() {
 }
 
 #[test]
+fn a_resumed_move_keeps_a_service_on_the_paused_node_that_has_its_volume() {
+    let mut db = Stopped::new(Some("data"), &["h2"]);
+    db.swarm.nodes[1].is_active = false;
+    db.record = plan(&Swarm { record: Some(db.record), ..db.swarm.clone() }, Driver::Weft).record;
+    assert_eq!(db.advance(0), "pinned Replicated(1) node.id!=h1 node.id!=h3");
+    db.add_task(1, "", "pending");
+    assert_eq!(db.advance(200), "no update");
+    let status = db.status(310);
+    assert!(status.is_overdue && status.missing[0].cause.ends_with("keep it on h2"));
+    assert_eq!(db.last(false), None);
+}
+
+#[test]
+fn a_service_leaves_a_paused_node_only_without_volumes_or_with_force() {
+    let mut web = Stopped::new(None, &["h2"]);
+    web.swarm.nodes[1].is_active = false;
+    assert_eq!(web.advance(0), "released Replicated(1)");
+
+    let mut db = Stopped::new(Some("data"), &["h2"]);
+    db.swarm.nodes[1].is_active = false;
+    let undo = forced(&Swarm { record: Some(db.record), ..db.swarm.clone() });
+    assert_eq!(verdicts(&undo), [Verdict::Warn(Kind::PausedNode)]);
+    db.record = undo.record;
+    assert_eq!(db.advance(0), "released Replicated(1)");
+}
+
+#[test]
 fn slots_with_their_own_volumes_start_one_at_a_time() {
     let mut db = Stopped::new(Some("data{{.Task.Slot}}"), &["h3", "h1", "h2"]);
     assert_eq!(db.advance(0), "pinned Replicated(1) node.id!=h1 node.id!=h2");
