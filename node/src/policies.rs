@@ -15,7 +15,7 @@ use std::time::Instant;
 use weft_api::{Definition, NetworkId, NodeId, Stamp};
 use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::{MemberState, RecordError, RecordKind};
-use weft_policy::{Policy, ScopedPolicy};
+use weft_policy::Policy;
 
 use self::record::Record;
 use crate::access::BY_NAME;
@@ -137,7 +137,7 @@ pub fn are_incomplete(node: &Node, network: NetworkId) -> bool {
 pub fn write(
     node: &mut Node,
     (network, name): (NetworkId, &str),
-    policy: Option<&ScopedPolicy>,
+    policy: Option<&Policy>,
     now: Instant,
 ) -> Result<Stamp, RecordError> {
     let mut keys = vec![(network, name.to_owned())];
@@ -154,7 +154,7 @@ pub fn write(
     if policy.is_some() && !keys.iter().any(exists) {
         limits::check_room(node)?;
     }
-    let json = policy.map(ScopedPolicy::to_record).unwrap_or_default();
+    let json = policy.map(Policy::to_record).unwrap_or_default();
     let current = keys.iter().filter_map(|(id, key)| stored_in(node, *id, key));
     let archived = keys.iter().map(|(id, key)| archived_until(node, *id, key).saturating_add(1));
     let earliest = Stamp { lamport: archived.fold(node.db().lamport(), u64::max), node: node.id() };

@@ -3,11 +3,11 @@
 use weft_collections::{SortedMap, SortedSet};
 
 use crate::compile::boundaries;
-use crate::decide::{Verdict, decide_in};
+use crate::decide::{Verdict, decide};
 use crate::perimeter::Publisher;
+use crate::policy_set::{PolicySet, Scope};
 use crate::ports::{Port, Ports};
 use crate::reason::Cause;
-use crate::scoped::{PolicySet, Scope};
 use crate::selector::Selector;
 use crate::site::Site;
 use crate::topology::{Match, Member, Party, Topology, Zone};
@@ -63,7 +63,7 @@ fn denies_all(
     let judgements = |selector: &Selector| {
         let parties = site.topology.other_parties(selector).into_iter();
         parties.filter(|(_, client)| client.zone != Zone::Container).map(|(_, client)| {
-            decide_in((policies, Scope::Network), &site.perimeter, (&client, server), port)
+            decide((policies, Scope::Network), &site.perimeter, (&client, server), port)
         })
     };
     let rules = policies.all().flat_map(|policy| &policy.allow);

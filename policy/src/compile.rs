@@ -19,9 +19,9 @@ pub(crate) use self::classes::{Classes, Index};
 pub(crate) use self::published::{Derivation, boundaries};
 use crate::decide::Verdict;
 use crate::perimeter::Perimeter;
-use crate::policy::{Mode, Rule};
+use crate::policy::{Interfaces, Mode, Rule};
+use crate::policy_set::{PolicySet, Scope};
 use crate::ports::{Port, Ports, Protocol};
-use crate::scoped::{Interfaces, PolicySet, Scope};
 use crate::topology::{Match, Party, Zone};
 
 /// The maximum number of pairs, of port prefixes and of address ranges per network.
@@ -205,15 +205,15 @@ pub(crate) fn match_rules<'a>(
     selects: &dyn Fn(&Rule) -> bool,
 ) -> Result<Draft<'a>, Exceeded> {
     let mut draft = Draft::default();
-    for &(policy, interfaces) in &policies.0 {
-        let denied = restriction(Flags::DENY, policy.mode, interfaces);
+    for policy in policies.all() {
+        let denied = restriction(Flags::DENY, policy.mode, policy.interfaces);
         let allowed = shifted(Flags::ALLOW, policy.mode);
         let allow = policy.allow.iter().map(|rule| (rule, allowed, Match::Yes));
         let deny = policy.deny.iter().map(|rule| (rule, denied, Match::Maybe));
         for (rule, flags, needed) in allow.chain(deny).filter(|(rule, ..)| selects(rule)) {
-            let mut clients = classes.select(&rule.from, rule.exceptions_and_same().0, needed);
+            let mut clients = classes.select(&rule.from, &rule.except_from, needed);
             let mut servers = classes.select(&rule.to, &rule.except_to, needed);
-            if needed == Match::Maybe && interfaces == Interfaces::Network {
+            if needed == Match::Maybe && !policy.covers_all() {
                 clients.extend(classes.formerly_selected(&rule.from, &rule.except_from));
                 servers.extend(classes.formerly_selected(&rule.to, &rule.except_to));
             }

@@ -3,10 +3,10 @@
 use serde::{Deserialize, Serialize};
 
 use crate::perimeter::Perimeter;
-use crate::policy::{Policy, Rule};
+use crate::policy::{Interfaces, Policy, Rule};
+use crate::policy_set::{PolicySet, Scope};
 use crate::ports::Port;
 use crate::reason::{Cause, Judgement, MatchedRule, Mismatch, Reason, Role};
-use crate::scoped::{Interfaces, PolicySet, Scope};
 use crate::topology::{Match, Party, Zone};
 
 /// What happens to a connection. The numbers are those of the data path's flow records.
@@ -32,22 +32,8 @@ impl Verdict {
     }
 }
 
-/// A verdict and its cause.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Decision {
-    /// The verdict.
-    pub verdict: Verdict,
-    /// The deciding rule or isolation, as a clause for messages.
-    pub reason: String,
-}
-
 /// Decides whether `from` may open a connection to `to`.
-pub fn decide(policies: &[&Policy], (from, to): (&Party, &Party), port: Port) -> Decision {
-    let policies = PolicySet::unscoped(policies);
-    decide_in((&policies, Scope::Network), &Perimeter::default(), (from, to), port).into()
-}
-
-pub(crate) fn decide_in(
+pub(crate) fn decide(
     (policies, scope): (&PolicySet<'_>, Scope),
     perimeter: &Perimeter,
     (from, to): (&Party, &Party),
@@ -91,7 +77,7 @@ fn mismatch(
     }
     let mut otherwise_matching =
         rules().filter(|rule| matches_selectors(rule, (from, to), port) == Match::Yes);
-    let label = otherwise_matching.find_map(Rule::same)?;
+    let label = otherwise_matching.find_map(Rule::same_selector)?;
     let is_only_obstacle = matches!(cause, Cause::Isolated { .. })
         && ends.iter().all(|(_, party)| party.zone == Zone::Container)
         && rules().all(|rule| matches(rule, (from, to), port) == Match::No);
@@ -111,9 +97,9 @@ fn evaluate(
     };
     let former = (perimeter.former(ends.0), perimeter.former(ends.1));
     let former = (former.0.as_ref().unwrap_or(ends.0), former.1.as_ref().unwrap_or(ends.1));
-    for (policy, interfaces) in &policies.0 {
+    for policy in policies.all() {
         let denial = |ends| find(policy, &policy.deny, ends, Match::Maybe);
-        let found = match interfaces {
+        let found = match policy.interfaces {
             Interfaces::All => denial(ends),
             Interfaces::Network if scope == Scope::Engine => None,
             Interfaces::Network => denial(ends).or_else(|| denial(former)),
@@ -125,9 +111,8 @@ fn evaluate(
     if let Some(rule) = policies.all().find_map(|it| find(it, &it.allow, ends, Match::Yes)) {
         return Ok(Cause::AllowRule(rule));
     }
-    let isolating =
-        policies.0.iter().filter(|it| scope == Scope::Network || it.1 == Interfaces::All);
-    for (Policy { name, isolate, .. }, _) in isolating {
+    let isolating = policies.all().filter(|it| scope == Scope::Network || it.covers_all());
+    for Policy { name, isolate, .. } in isolating {
         let sides =
             [(Role::Client, ends.0, &isolate.egress), (Role::Server, ends.1, &isolate.ingress)];
         for (end, party, selectors) in sides {

@@ -8,8 +8,8 @@ use weft_collections::SortedSet;
 use crate::compile::{TooLarge, boundaries};
 use crate::perimeter::Publisher;
 use crate::policy::Policy;
+use crate::policy_set::PolicySet;
 use crate::predict::Predictor;
-use crate::scoped::{Interfaces, PolicySet};
 use crate::selector::Selector;
 use crate::site::{Site, Via};
 use crate::topology::Member;
@@ -38,10 +38,10 @@ impl Gaps {
     /// # Errors
     /// The tables would be too large.
     pub fn find(policies: &PolicySet<'_>, site: &Site) -> Result<Self, TooLarge> {
-        let partial = policies.0.iter().filter(|(policy, interfaces)| {
-            *interfaces == Interfaces::Network && policy.name != Policy::ICC && policy.restricts()
-        });
-        let partial_policies = partial.map(|(policy, _)| policy.name.clone()).collect();
+        let partial = policies
+            .all()
+            .filter(|it| !it.covers_all() && it.name != Policy::ICC && it.restricts());
+        let partial_policies = partial.map(|policy| policy.name.clone()).collect();
         let mut gaps = Self { partial_policies, ..Self::default() };
         site.topology.members.iter().for_each(|member| gaps.add_interfaces(site, member));
         if gaps.partial_policies.is_empty() {

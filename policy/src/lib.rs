@@ -1,13 +1,11 @@
 //! Network policies: which containers may open connections to which (ADR 43).
 //!
-//! A [`Policy`] has rules, whose [`Selector`]s match the two ends of a connection. [`decide()`]
-//! evaluates the rules for one connection, and names the deciding rule. [`Table::compile`] turns
-//! the same rules into lookup tables for the data path. Nothing here does I/O.
-//!
-//! This crate is internal.
+//! A [`Policy`] has rules, whose [`Selector`]s match the two ends of a connection. A
+//! [`Predictor`] evaluates the rules for a connection, and names the deciding rule.
+//! [`Table::build`] turns the same rules into lookup tables for the data path. Nothing here does
+//! I/O.
 
 mod ambiguity;
-mod check;
 mod closed_ports;
 mod compile;
 mod decide;
@@ -18,12 +16,12 @@ mod learn;
 mod overlap;
 mod perimeter;
 mod policy;
+mod policy_set;
 mod ports;
 mod predict;
 mod reason;
+mod record;
 mod review;
-mod same;
-mod scoped;
 mod selector;
 mod site;
 mod table;
@@ -31,35 +29,30 @@ mod text;
 mod topology;
 mod yaml;
 
-pub use check::{Checked, Checker};
-pub use compile::Exceeded;
-pub use compile::{Class, ENTRIES_MAX, Flags, Pair, PortPrefix, TooLarge};
-pub use decide::{Decision, Verdict, decide};
-pub use labels::Labels;
-pub use learn::learn;
-pub use policy::{Expected, Isolation, LimitError, Mode, POLICIES_MAX, Policy, Rule, Test};
-pub use ports::{Port, PortError, Ports, Protocol};
-pub use review::{Review, review};
-pub use selector::{Selector, SelectorError};
-pub use table::{Compiler, PreferredTable};
-pub use table::{End, Table};
-pub use topology::{Identity, Member, Party, Topology, Zone};
-pub use {
-    ambiguity::ambiguous_names,
-    closed_ports::{ClosedPort, closed_ports},
-    compile::{MESH_CLASS, MESH_MAC},
-    gaps::Gaps,
-    hashes::LabelHashes,
-    labels::LabelValue,
-    learn::{keep_general_rules, omit_project_flows},
-    overlap::adds_to,
-    perimeter::{Binding, Perimeter, PublishedPort, Publisher},
-    predict::{Prediction, Predictor},
-    reason::{Judgement, Reason, ReasonCode},
-    review::{run_tests, unmatched},
-    scoped::{Interfaces, PolicySet, ScopedPolicy},
-    site::{Interface, Site, Via},
+pub use ambiguity::ambiguous_names;
+pub use closed_ports::{ClosedPort, closed_ports};
+pub use compile::{
+    Class, ENTRIES_MAX, Exceeded, Flags, MESH_CLASS, MESH_MAC, Pair, PortPrefix, TooLarge,
 };
+pub use decide::Verdict;
+pub use gaps::Gaps;
+pub use hashes::LabelHashes;
+pub use labels::{LabelValue, Labels};
+pub use learn::{keep_general_rules, learn, omit_project_flows};
+pub use overlap::adds_to;
+pub use perimeter::{Binding, Perimeter, PublishedPort, Publisher};
+pub use policy::{
+    Expected, Interfaces, Isolation, LimitError, Mode, POLICIES_MAX, Policy, Rule, Test,
+};
+pub use policy_set::PolicySet;
+pub use ports::{Port, PortError, Ports, Protocol};
+pub use predict::{Prediction, Predictor};
+pub use reason::{Judgement, Reason, ReasonCode};
+pub use review::{Review, run_tests, unmatched};
+pub use selector::{SameLabel, SameLabelError, Selector, SelectorError};
+pub use site::{Interface, Site, Via};
+pub use table::{Compiler, End, PreferredTable, Table};
+pub use topology::{Identity, Member, Party, Topology, Zone};
 
 #[cfg(test)]
 mod tests;

@@ -19,8 +19,9 @@ pub fn adds_to(other: &Policy, policy: &Policy, topology: &Topology) -> bool {
         let all = all.chain([&Selector::Containers]).flat_map(|it| topology.other_parties(it));
         Vec::from_iter(all.map(|(_, party)| party))
     };
-    let can_share =
-        |party: &Party, rule: &Rule| rule.same().is_none_or(|it| party.matches(it) == Match::Yes);
+    let can_share = |party: &Party, rule: &Rule| {
+        rule.same_selector().is_none_or(|it| party.matches(it) == Match::Yes)
+    };
     let is_server = |party: &Party, rules: &[Rule]| {
         let mut rules = rules.iter().filter(|rule| can_share(party, rule));
         rules.any(|rule| party.matches_end(&rule.to, &rule.except_to) == Match::Yes)

@@ -112,7 +112,7 @@ pub struct PublishedPort {
 pub struct Perimeter {
     /// The nodes that have each host address. Floating and host-local addresses can have several.
     pub owners: SortedMap<IpAddr, BTreeSet<NodeId>>,
-    /// The host addresses that release 0.3.0 counted as `outside`.
+    /// The host addresses that a deny rule without `interfaces: all` also matches as `outside`.
     pub secondary: BTreeSet<IpAddr>,
     /// The subnets of `docker_gwbridge`.
     pub bridge_subnets: BTreeSet<IpNetwork>,
@@ -133,7 +133,7 @@ impl Perimeter {
         })
     }
 
-    /// Returns a party as release 0.3.0 classified it, if that differs.
+    /// Returns a secondary host address as an `outside` party.
     pub(crate) fn former(&self, party: &Party) -> Option<Party> {
         let is_secondary = self.secondary.contains(&party.host_address()?);
         is_secondary.then(|| Party { zone: Zone::Outside, ..party.clone() })
@@ -145,8 +145,8 @@ impl Perimeter {
         party.zone == Zone::Outside && party.ranges.iter().any(is_inside)
     }
 
-    /// Returns what gives a party its own class besides the selectors. It is empty for most
-    /// parties, whose class ids thus stay those of release 0.3.0.
+    /// Returns what gives a party its own class besides the selectors.
+    /// It is empty for most parties.
     pub(crate) fn distinction(&self, party: &Party) -> Vec<u8> {
         let ports = party.host_address().into_iter().flat_map(|ip| self.ports_at(ip));
         let ports = ports.flat_map(|(_, port)| {

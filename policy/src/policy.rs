@@ -1,10 +1,10 @@
-//! A policy and its limits. The JSON form is replicated, and is also a valid policy file.
+//! A policy and its limits. Its JSON form is also a valid policy file.
 
-use serde::{Deserialize, Serialize};
+use serde::de::Error;
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::ports::{Port, Ports};
-use crate::same::{RuleJson, deny_rules};
-use crate::selector::Selector;
+use crate::selector::{SameLabel, Selector};
 
 /// The maximum number of policies per network.
 pub const POLICIES_MAX: usize = 64;
@@ -35,6 +35,23 @@ impl Mode {
     }
 }
 
+/// The interfaces on which a policy isolates and denies.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Interfaces {
+    /// The containers' interfaces in the policy's network.
+    #[default]
+    Network,
+    /// Also their interfaces on `docker_gwbridge` and in Swarm's ingress network.
+    All,
+}
+
+impl Interfaces {
+    fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
 /// The containers whose connections need an allow rule.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -47,25 +64,39 @@ pub struct Isolation {
 
 /// Matches connections. In each list, any one item must match.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "RuleJson", into = "RuleJson")]
+#[serde(deny_unknown_fields, expecting = "a rule")]
 pub struct Rule {
     /// The clients.
     pub from: Vec<Selector>,
-    /// Clients that the rule leaves out. If a rule was read with `same`, the last two items store
-    /// that condition, and must stay last.
+    /// Clients that the rule leaves out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub except_from: Vec<Selector>,
     /// The servers.
     pub to: Vec<Selector>,
     /// Servers that the rule leaves out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub except_to: Vec<Selector>,
     /// The servers' ports. Empty matches every protocol.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<Ports>,
+    /// The label of which both ends must have the same value. Only allow rules can have it.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "not_null")]
+    pub same: Option<SameLabel>,
 }
 
 impl Rule {
+    /// Returns the selector of the containers that have the label of `same`.
+    pub fn same_selector(&self) -> Option<&Selector> {
+        self.same.as_ref().map(SameLabel::selector)
+    }
+
+    pub(crate) fn same_key(&self) -> Option<&str> {
+        self.same.as_ref().map(SameLabel::key)
+    }
+
     fn selectors(&self) -> impl Iterator<Item = &Selector> {
-        let (except_from, same) = self.exceptions_and_same();
-        [&self.from[..], except_from, &self.to, &self.except_to].into_iter().flatten().chain(same)
+        let lists = [&self.from, &self.except_from, &self.to, &self.except_to];
+        lists.into_iter().flatten().chain(self.same_selector())
     }
 
     /// Whether the rule applies to a server's port.
@@ -75,7 +106,7 @@ impl Rule {
 
     /// Whether the rule has `same` or a name prefix, and so covers services that it does not name.
     pub(crate) fn is_general(&self) -> bool {
-        self.same().is_some() || self.selectors().any(|it| it.prefix().is_some())
+        self.same.is_some() || self.selectors().any(|it| it.prefix().is_some())
     }
 }
 
@@ -127,6 +158,9 @@ pub struct Policy {
     /// Statements that held when the policy was applied.
     #[serde(default)]
     pub tests: Vec<Test>,
+    /// Where the policy isolates and denies.
+    #[serde(default, skip_serializing_if = "Interfaces::is_default")]
+    pub interfaces: Interfaces,
 }
 
 /// A policy exceeds a limit.
@@ -173,9 +207,14 @@ impl Policy {
         exceeded.map_or(Ok(()), |(what, count, limit)| Err(LimitError::Count(what, count, limit)))
     }
 
-    /// Returns the replicated form.
+    /// Returns the policy as a JSON file.
     pub fn to_json(&self) -> Vec<u8> {
         serde_json::to_vec(self).expect("a policy has text keys only")
+    }
+
+    /// Whether the policy has `interfaces: all`.
+    pub fn covers_all(&self) -> bool {
+        self.interfaces == Interfaces::All
     }
 
     /// Whether the policy isolates or denies anything.
@@ -183,9 +222,9 @@ impl Policy {
         self.isolate != Isolation::default() || !self.deny.is_empty()
     }
 
-    /// Whether the policy has `same` or a name prefix, which not every member may evaluate.
+    /// Whether the policy has `same` or a name prefix.
     pub fn selects_projects(&self) -> bool {
-        self.allow.iter().any(|rule| rule.same().is_some())
+        self.allow.iter().any(|rule| rule.same.is_some())
             || self.all_selectors().any(|it| it.prefix().is_some())
     }
 
@@ -199,4 +238,17 @@ impl Policy {
         let rules = self.allow.iter().chain(&self.deny).flat_map(Rule::selectors);
         self.isolate.ingress.iter().chain(&self.isolate.egress).chain(rules)
     }
+}
+
+/// Reading `null` as no condition would allow too much.
+fn not_null<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<SameLabel>, D::Error> {
+    SameLabel::deserialize(deserializer).map(Some)
+}
+
+fn deny_rules<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Rule>, D::Error> {
+    let rules = Vec::<Rule>::deserialize(deserializer)?;
+    if rules.iter().any(|rule| rule.same.is_some()) {
+        return Err(D::Error::custom("only allow rules can have `same`"));
+    }
+    Ok(rules)
 }

@@ -11,12 +11,11 @@ use weft_collections::{SortedMap, SortedSet};
 
 use self::ends::{End, Ends};
 use self::paths::{Cause, Outcome};
-use crate::check::Checked;
 use crate::compile::{Rules, TooLarge};
-use crate::decide::{Decision, Verdict, decide_in};
+use crate::decide::{Verdict, decide};
+use crate::policy_set::PolicySet;
 use crate::ports::Port;
 use crate::reason::{self, Judgement, Reason, ReasonCode};
-use crate::scoped::PolicySet;
 use crate::selector::Selector;
 use crate::site::{Site, Via};
 use crate::topology::Zone;
@@ -27,18 +26,22 @@ const BY_ADDRESS: &str = "the result can depend on the outside address, so check
 /// The result for some clients and servers. It is `denied` only if every path is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Prediction {
-    /// The ends and the verdict.
-    #[serde(flatten)]
-    pub checked: Checked,
+    /// The clients' names.
+    pub from: Vec<String>,
+    /// The servers' names.
+    pub to: Vec<String>,
+    /// The verdict.
+    pub verdict: Verdict,
+    /// The deciding rule or isolation, as a clause for messages.
+    pub reason: String,
     /// The open path, if the direct one is denied.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bypass: Option<String>,
     /// Why a real client may see another result.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uncertain: Option<String>,
-    /// The kind of the reason for the direct path's verdict. `None` from release 0.5.0.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub code: Option<ReasonCode>,
+    /// The kind of the reason for the direct path's verdict.
+    pub code: ReasonCode,
     /// The rule that decides the direct path, as YAML.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rule: Option<String>,
@@ -54,7 +57,7 @@ impl Prediction {
 
     /// Records why a real client may see another result.
     pub fn add_doubt(&mut self, doubt: &str) {
-        self.checked.decision.reason += &format!("; {doubt}");
+        self.reason += &format!("; {doubt}");
         let earlier = self.uncertain.take().map(|it| it + "; ").unwrap_or_default();
         self.uncertain = Some(earlier + doubt);
     }
@@ -159,7 +162,7 @@ impl<'a> Predictor<'a> {
         let mut seen = SortedSet::new();
         rows.into_iter().filter_map(move |((outcome, summary), names)| {
             let row = self.describe(&outcome, summary, &names);
-            seen.insert((names, row.checked.decision.reason.clone())).then_some(row)
+            seen.insert((names, row.reason.clone())).then_some(row)
         })
     }
 
@@ -204,7 +207,7 @@ impl<'a> Predictor<'a> {
             Cause::Fixed(cause) => Reason::new(reason::Cause::Path(cause)),
             Cause::Rules { from, to, port, scope } => {
                 let ends = (&self.ends.samples[&from], &self.ends.samples[&to]);
-                decide_in((&self.policies, scope), &self.site.perimeter, ends, port).reason
+                decide((&self.policies, scope), &self.site.perimeter, ends, port).reason
             }
         };
         reason.translation = outcome.note;
@@ -214,10 +217,13 @@ impl<'a> Predictor<'a> {
         };
         let [from, to] = names.each_ref().map(|all| all.iter().copied().cloned().collect());
         let mut row = Prediction {
-            checked: Checked { from, to, decision: Decision { verdict: overall, reason: text } },
+            from,
+            to,
+            verdict: overall,
+            reason: text,
             bypass,
             uncertain: None,
-            code: Some(reason.code()),
+            code: reason.code(),
             rule: reason.rule().map(str::to_owned),
             direct: Some(Judgement { verdict: outcome.verdict, reason }),
         };

@@ -4,21 +4,15 @@ use std::fmt::{self, Display};
 
 use serde::{Deserialize, Serialize};
 
-use crate::decide::{Decision, Verdict};
+use crate::decide::Verdict;
 
-/// A verdict and its reason. [`Decision`] is its released form.
+/// A verdict and its reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Judgement {
     /// The verdict.
     pub verdict: Verdict,
     /// The reason.
     pub reason: Reason,
-}
-
-impl From<Judgement> for Decision {
-    fn from(Judgement { verdict, reason }: Judgement) -> Self {
-        Self { verdict, reason: reason.to_string() }
-    }
 }
 
 /// What decides a connection, and what else the user should know about it.

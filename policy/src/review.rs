@@ -4,12 +4,11 @@ use std::borrow::Cow;
 
 use weft_collections::SortedSet;
 
-use crate::check::Checked;
 use crate::compile::{Index, TooLarge};
 use crate::decide::Verdict;
 use crate::policy::{Expected, Mode, Policy};
-use crate::predict::{Predictor, Summary};
-use crate::scoped::{Interfaces, PolicySet};
+use crate::policy_set::PolicySet;
+use crate::predict::{Prediction, Predictor, Summary};
 use crate::selector::Selector;
 use crate::site::Site;
 use crate::table::Table;
@@ -27,40 +26,13 @@ pub struct Review {
     pub warnings: Vec<String>,
 }
 
-/// Reviews a policy beside the network's `others`. The tests see the policy as enforced.
-///
-/// # Errors
-/// The network's tables would be too large.
-pub fn review(
-    policy: &Policy,
-    others: &[&Policy],
-    topology: &Topology,
-) -> Result<Review, TooLarge> {
-    let (others, site) = (PolicySet::unscoped(others), topology.clone().into());
-    let mut review = run_tests((policy, Interfaces::Network), &others, &site)?;
-    review.warnings.extend(unmatched(policy.all_selectors(), topology).into_iter().map(
-        |selector| {
-            let text = format!("`{selector}` matches no running container");
-            let Selector::Name(name) = selector else { return text };
-            let service = Selector::Service(name.clone());
-            let is_used = unmatched([&service], topology).is_empty();
-            if is_used { format!("{text}; did you mean `{service}`?") } else { text }
-        },
-    ));
-    Ok(review)
-}
-
 /// Runs a policy's tests beside the network's `others`, as if the policy were enforced.
 ///
 /// # Errors
 /// The network's tables would be too large.
-pub fn run_tests(
-    (policy, interfaces): (&Policy, Interfaces),
-    others: &PolicySet<'_>,
-    site: &Site,
-) -> Result<Review, TooLarge> {
+pub fn run_tests(policy: &Policy, others: &PolicySet<'_>, site: &Site) -> Result<Review, TooLarge> {
     let enforced = Policy { mode: Mode::Enforce, ..policy.clone() };
-    let with = |policy| PolicySet([&others.0[..], &[(policy, interfaces)]].concat());
+    let with = |policy| PolicySet::from_iter(others.all().chain([policy]));
     Table::build(&with(policy), &site.topology, &site.perimeter).map_err(|_| TooLarge)?;
     let mut review = Review::default();
     if policy.tests.is_empty() {
@@ -76,8 +48,8 @@ pub fn run_tests(
             Expected::Allowed => (Verdict::Denied, first(|it| it.direct == Verdict::Denied)),
             Expected::Denied => (Verdict::Allowed, first(Summary::is_certainly_open)),
         };
-        if let Some(Checked { from, to, decision }) = failed.map(|row| row.checked) {
-            let (from, to, is, reason) = (&from[0], &to[0], wrong.words(), decision.reason);
+        if let Some(Prediction { from, to, reason, .. }) = failed {
+            let (from, to, is) = (&from[0], &to[0], wrong.words());
             let text = format!("test {number} {test} fails: `{from}` to `{to}` is {is}: {reason}");
             review.failures.push(text);
         } else if review.warnings.len() < FINDINGS_MAX

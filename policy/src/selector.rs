@@ -39,6 +39,16 @@ pub enum Selector {
     Cidr(IpNetwork),
 }
 
+/// The operand of a rule's `same`: a selector of the form `label:KEY` (ADR 83).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "Selector")]
+pub struct SameLabel(Selector);
+
+/// The operand of `same` is another selector than `label:KEY`.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("`same` takes `label:KEY`, not `{0}`")]
+pub struct SameLabelError(Selector);
+
 /// Why a text is not a selector.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SelectorError {
@@ -82,6 +92,27 @@ impl Selector {
     /// `deploy.labels`, or an alias. A worker can look up a whole alias, but not a prefix.
     pub fn needs_manager(&self) -> bool {
         matches!(self, Self::Label { .. }) || matches!(self, Self::Service(it) if it.ends_with('*'))
+    }
+}
+
+impl SameLabel {
+    /// Returns the selector of the containers that have the label.
+    pub const fn selector(&self) -> &Selector {
+        &self.0
+    }
+
+    pub(crate) fn key(&self) -> &str {
+        let Selector::Label { key, .. } = &self.0 else { unreachable!("`try_from` checks this") };
+        key
+    }
+}
+
+impl TryFrom<Selector> for SameLabel {
+    type Error = SameLabelError;
+
+    fn try_from(selector: Selector) -> Result<Self, SameLabelError> {
+        let is_key = matches!(&selector, Selector::Label { values, .. } if values.is_empty());
+        if is_key { Ok(Self(selector)) } else { Err(SameLabelError(selector)) }
     }
 }
 

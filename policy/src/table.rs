@@ -11,12 +11,12 @@ use weft_collections::SortedSet;
 use xxhash_rust::xxh3::Xxh3;
 
 pub use self::compiler::Compiler;
-use crate::compile::{Class, Exceeded, Flags, Pair, PortPrefix, Rules, TooLarge};
+use crate::compile::{Class, Exceeded, Flags, Pair, PortPrefix, Rules};
 use crate::decide::Verdict;
 use crate::perimeter::Perimeter;
-use crate::policy::{Isolation, Mode, Policy};
+use crate::policy::{Interfaces, Isolation, Mode, Policy};
+use crate::policy_set::{PolicySet, Scope};
 use crate::ports::{Port, Protocol};
-use crate::scoped::{Interfaces, PolicySet, Scope};
 use crate::selector::Selector;
 use crate::topology::{Member, Topology, Zone};
 
@@ -62,15 +62,6 @@ impl Table {
     /// Compiles the policies of a network. Containers that share an address count as unidentified.
     ///
     /// # Errors
-    /// The tables would be too large.
-    pub fn compile(policies: &[&Policy], topology: &Topology) -> Result<Self, TooLarge> {
-        Self::build(&PolicySet::unscoped(policies), topology, &Perimeter::default())
-            .map_err(|_| TooLarge)
-    }
-
-    /// Like [`Self::compile`].
-    ///
-    /// # Errors
     /// The limit that the tables would exceed.
     pub fn build(
         policies: &PolicySet<'_>,
@@ -80,20 +71,21 @@ impl Table {
         Compiler::new(policies, topology, perimeter).map(|(_, table)| table)
     }
 
-    /// Returns a table that denies every connection, or in audit mode would deny it.
-    pub fn closed(topology: &Topology, mode: Mode) -> Self {
-        Self::closed_on(topology, mode, None)
-    }
-
-    /// Like [`Self::closed`], and also for Docker's interfaces if they have a mode.
-    pub fn closed_on(topology: &Topology, mode: Mode, engine_mode: Option<Mode>) -> Self {
+    /// Returns a table that denies every connection, or in audit mode would deny it. The table also
+    /// covers Docker's interfaces if they have a mode.
+    pub fn closed(topology: &Topology, mode: Mode, engine_mode: Option<Mode>) -> Self {
         let isolate = Isolation { ingress: vec![Selector::All], egress: vec![Selector::All] };
         let hosts = BTreeSet::new();
         let bare = Topology { pools: topology.pools.clone(), hosts, ..Topology::default() };
-        let policy = |mode| Policy { mode, isolate: isolate.clone(), ..Policy::default() };
-        let (network, engine) = (policy(mode), engine_mode.map(policy));
-        let mut policies = PolicySet::unscoped(&[&network]);
-        policies.0.extend(engine.iter().map(|policy| (policy, Interfaces::All)));
+        let policy = |mode, interfaces| Policy {
+            mode,
+            isolate: isolate.clone(),
+            interfaces,
+            ..Policy::default()
+        };
+        let network = policy(mode, Interfaces::Network);
+        let engine = engine_mode.map(|mode| policy(mode, Interfaces::All));
+        let policies = [&network].into_iter().chain(&engine).collect();
         Self::build(&policies, &bare, &Perimeter::default()).expect("it has no rules")
     }
 
@@ -206,15 +198,8 @@ fn difference<K: Ord + Copy, V: PartialEq + Copy>(
 
 fn version(policies: &PolicySet<'_>) -> u32 {
     let mut hash = Xxh3::new();
-    for (policy, interfaces) in &policies.0 {
-        hash.update(&policy.to_json());
-        if *interfaces == Interfaces::All {
-            hash.update(b"all");
-        }
-        // Release 0.5.0 derived other class ids for `same`, so its table needs another version.
-        if policy.allow.iter().any(|rule| rule.same().is_some()) {
-            hash.update(b"sha-256");
-        }
+    for policy in policies.all() {
+        hash.update(&policy.version_input());
     }
     (hash.digest() >> 32) as u32
 }

@@ -14,6 +14,7 @@ use serde_json::json;
 use weft_api::{EndpointId, Mac, NodeId};
 
 use super::*;
+use crate::policy_set::Scope;
 
 const SELECTORS: [&str; 20] = [
     "all",
@@ -96,8 +97,17 @@ fn policy(mut fields: serde_json::Value) -> Policy {
     serde_json::from_value(fields).unwrap()
 }
 
+fn compile(policies: &[&Policy], topology: &Topology) -> Result<Table, Exceeded> {
+    Table::build(&policies.iter().copied().collect(), topology, &Perimeter::default())
+}
+
+fn decide(policies: &[&Policy], ends: (&Party, &Party), port: Port) -> Judgement {
+    let policies = policies.iter().copied().collect();
+    crate::decide::decide((&policies, Scope::Network), &Perimeter::default(), ends, port)
+}
+
 fn verdict(policies: &[&Policy], from: &str, to: &str, port: &str) -> Verdict {
-    let table = Table::compile(policies, &topology()).unwrap();
+    let table = compile(policies, &topology()).unwrap();
     table.verdict(from.parse().unwrap(), to.parse().unwrap(), port.parse().unwrap())
 }
 
@@ -111,12 +121,13 @@ fn any_policy() -> impl Strategy<Value = Policy> {
             to,
             except_to,
             ports,
+            same: None,
         });
     let same =
         select(vec![None, None, Some("label:env"), Some("label:com.docker.compose.service")]);
-    let allow = (rule.clone(), same).prop_map(|(rule, same)| match same {
-        Some(label) => rule.with_same(label.parse().unwrap()).unwrap(),
-        None => rule,
+    let allow = (rule.clone(), same).prop_map(|(rule, same)| Rule {
+        same: same.map(|label| label.parse::<Selector>().unwrap().try_into().unwrap()),
+        ..rule
     });
     let mode = select(vec![Mode::Enforce, Mode::Audit]);
     (mode, selectors(0..3), selectors(0..2), vec(allow, 0..8), vec(rule, 0..3)).prop_map(
@@ -136,7 +147,7 @@ proptest! {
     #[test]
     fn tables_agree_with_the_rules(policies in vec(any_policy(), 1..4)) {
         let (policies, topology): (Vec<_>, _) = (policies.iter().collect(), topology());
-        let table = Table::compile(&policies, &topology).unwrap();
+        let table = compile(&policies, &topology).unwrap();
         let addresses = ADDRESSES.map(|text| text.parse::<IpAddr>().unwrap());
         for (from, to) in addresses.iter().flat_map(|from| addresses.map(|to| (*from, to))) {
             for port in ["78", "80", "81", "1023", "1024", "5432", "53/udp", "54/udp", "icmp"] {
@@ -154,7 +165,7 @@ proptest! {
         let mut fewer = topology();
         fewer.members.remove(0);
         let [before, after] =
-            [fewer, topology()].map(|it| Table::compile(&[&policy], &it).unwrap());
+            [fewer, topology()].map(|it| compile(&[&policy], &it).unwrap());
         prop_assert_eq!(before.version, after.version);
         for (ends, pair) in before.pairs() {
             prop_assert_eq!(after.pairs().get(ends), Some(pair));
@@ -241,7 +252,7 @@ fn containers_that_share_an_address_gain_nothing_from_each_other() {
     }));
     let mut topology = topology();
     topology.members.push(member(2, &["intruder"], &[]));
-    let table = Table::compile(&[&policy], &topology).unwrap();
+    let table = compile(&[&policy], &topology).unwrap();
     assert_eq!(table.macs[&topology.members[0].mac], table.unknown);
     let port = "80".parse().unwrap();
     assert_eq!(table.verdict([10, 1, 0, 2].into(), [10, 1, 0, 4].into(), port), Verdict::Denied);
@@ -259,14 +270,12 @@ fn a_review_reports_failing_tests_and_unused_selectors() {
             {"from": "outside", "to": "containers", "port": "1", "is": "denied"},
         ],
     }));
-    let Review { failures, warnings } = review(&policy, &[], &topology()).unwrap();
+    let Review { failures, warnings } =
+        run_tests(&policy, &PolicySet::default(), &topology().into()).unwrap();
     assert!(matches!(&failures[..], [one] if one.contains("test 2") && one.contains("`web-2`")));
-    let unused = "matches no running container";
-    let expected = [
-        format!("`name:web` {unused}; did you mean `service:web`?"),
-        format!("`service:new` {unused}"),
-    ];
-    assert_eq!(warnings, expected);
+    assert_eq!(warnings, [""; 0]);
+    let unused = unmatched(policy.all_selectors(), &topology()).into_iter();
+    assert_eq!(Vec::from_iter(unused.map(ToString::to_string)), ["name:web", "service:new"]);
 }
 
 #[test]
@@ -274,7 +283,7 @@ fn oversized_tables_are_refused() {
     let ranges = (0..2000_u32).map(|n| Selector::Cidr(IpAddr::from((n << 8).to_be_bytes()).into()));
     let rule = Rule { from: ranges.clone().collect(), to: ranges.collect(), ..Rule::default() };
     let policy = Policy { deny: vec![rule], ..Policy::default() };
-    assert_eq!(Table::compile(&[&policy], &topology()), Err(TooLarge));
+    assert!(compile(&[&policy], &topology()).is_err());
 }
 
 #[test]
@@ -314,7 +323,7 @@ fn an_outdated_table_gives_a_departed_containers_address_no_rights() {
     let topology = topology();
     let (client, server) = (&topology.members[0], &topology.members[1]);
     let (from, to, port) = (client.addresses[0], server.addresses[0], "80".parse().unwrap());
-    let table = Table::compile(&[&policy], &topology).unwrap();
+    let table = compile(&[&policy], &topology).unwrap();
     assert_eq!(table.verdict(from, to, port), Verdict::Allowed);
     let table = table.without([client]);
     assert_eq!(table.verdict(from, to, port), Verdict::Denied);
@@ -347,7 +356,7 @@ fn a_test_warns_if_an_outside_address_or_the_clients_own_backend_passes() {
             "allow": [{"from": ["203.0.113.0/24"], "to": ["name:db"]}],
             "tests": [{"from": from, "to": to, "port": "80", "is": "denied"}],
         }));
-        let found = review(&policy, &[], &topology).unwrap();
+        let found = run_tests(&policy, &PolicySet::default(), &topology.clone().into()).unwrap();
         assert!(found.failures.is_empty(), "{found:?}");
         found.warnings.concat()
     };

@@ -161,7 +161,7 @@ impl Party {
     }
 
     pub(crate) fn matches_client(&self, rule: &Rule) -> Match {
-        self.matches_end(&rule.from, rule.exceptions_and_same().0)
+        self.matches_end(&rule.from, &rule.except_from)
     }
 
     /// Matches one end of a rule.

@@ -3,7 +3,6 @@
 use std::fmt::{self, Display};
 
 use crate::policy::{Expected, Policy, Rule, Test};
-use crate::scoped::{Interfaces, ScopedPolicy};
 
 /// Formats a text as a YAML scalar. A JSON string is also a YAML string.
 fn scalar(value: &impl Display) -> String {
@@ -25,9 +24,8 @@ fn list(items: &[impl Display]) -> String {
 impl Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{{from: {}", list(&self.from))?;
-        let (except_from, same) = self.exceptions_and_same();
-        if !except_from.is_empty() {
-            write!(f, ", except_from: {}", list(except_from))?;
+        if !self.except_from.is_empty() {
+            write!(f, ", except_from: {}", list(&self.except_from))?;
         }
         write!(f, ", to: {}", list(&self.to))?;
         if !self.except_to.is_empty() {
@@ -36,7 +34,7 @@ impl Display for Rule {
         if !self.ports.is_empty() {
             write!(f, ", ports: {}", list(&self.ports))?;
         }
-        if let Some(label) = same {
+        if let Some(label) = self.same_selector() {
             write!(f, ", same: {}", scalar(label))?;
         }
         f.write_str("}")
@@ -60,21 +58,9 @@ fn section(f: &mut fmt::Formatter<'_>, key: &str, items: &[impl Display]) -> fmt
 
 impl Display for Policy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.write(f, Interfaces::Network)
-    }
-}
-
-impl Display for ScopedPolicy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.policy.write(f, self.interfaces)
-    }
-}
-
-impl Policy {
-    fn write(&self, f: &mut fmt::Formatter<'_>, interfaces: Interfaces) -> fmt::Result {
         writeln!(f, "name: {}\nnetwork: {}", scalar(&self.name), scalar(&self.network))?;
         writeln!(f, "mode: {}", self.mode.name())?;
-        if interfaces == Interfaces::All {
+        if self.covers_all() {
             writeln!(f, "interfaces: all")?;
         }
         let (ingress, egress) = (list(&self.isolate.ingress), list(&self.isolate.egress));

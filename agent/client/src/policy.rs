@@ -6,7 +6,7 @@ pub mod file;
 use hyper::Method;
 use serde::{Deserialize, Serialize};
 use weft_api::control::ErrorKind;
-use weft_policy::{Interfaces, Mode, Port, Prediction, Reason, ScopedPolicy, Selector, Verdict};
+use weft_policy::{Interfaces, Mode, Policy, Port, Prediction, Reason, Selector, Verdict};
 
 use crate::client::{Called, Client, ClientError, Target, segment};
 use crate::views::{Subject, SubjectKind};
@@ -19,7 +19,7 @@ pub use effect::{RecordedEffect, RecordingGap};
 #[serde(deny_unknown_fields)]
 pub struct ApplyRequest {
     /// Replaces the network's policy of the same name.
-    pub policy: ScopedPolicy,
+    pub policy: Policy,
     /// Changes nothing, and lists the flows that the policy would deny.
     #[serde(default)]
     pub dry_run: bool,
@@ -126,7 +126,7 @@ pub struct LearnRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Learned {
     /// The policy.
-    pub policy: ScopedPolicy,
+    pub policy: Policy,
     /// Why the policy may be incomplete.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
@@ -202,7 +202,7 @@ impl Policies<'_> {
     }
 
     /// Returns one policy.
-    pub async fn inspect(self, network: &str, name: &str) -> Called<ScopedPolicy> {
+    pub async fn inspect(self, network: &str, name: &str) -> Called<Policy> {
         self.0.get(policy(network, name)).await
     }
 

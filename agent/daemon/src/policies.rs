@@ -31,8 +31,8 @@ use weft_node::policies::waiting::{self, Unbound};
 use weft_node::policies::{self, Version};
 use weft_node::release::{UNSUPPORTED, unsupported_members};
 use weft_policy::{
-    Interfaces, Isolation, Mode, Perimeter, Policy, PolicySet, Port, Predictor, ScopedPolicy,
-    Selector, Site, TooLarge, Verdict, keep_general_rules, omit_project_flows,
+    Interfaces, Isolation, Mode, Perimeter, Policy, PolicySet, Port, Predictor, Selector, Site,
+    TooLarge, Verdict, keep_general_rules, omit_project_flows,
 };
 
 use crate::control::{Answer, NetworkRef};
@@ -69,7 +69,7 @@ impl Policies {
         let networks = self.enforcer.networks();
         let summaries = self.core.with_node(move |node, _| {
             let versions = policies::versions(node);
-            let all = networks.iter().flat_map(|(id, it)| it.scoped().map(move |p| (id, p)));
+            let all = networks.iter().flat_map(|(id, it)| it.policies().map(move |p| (id, p)));
             let summaries = all.filter_map(|(id, policy)| {
                 let version = versions.get(id)?.get(&policy.name)?;
                 let error = networks[id].error.clone();
@@ -89,13 +89,13 @@ impl Policies {
         Ok(all)
     }
 
-    pub(crate) async fn inspect(&self, network: NetworkRef, name: String) -> Answer<ScopedPolicy> {
+    pub(crate) async fn inspect(&self, network: NetworkRef, name: String) -> Answer<Policy> {
         if let Some(unbound) = self.find_unbound(network.as_str(), &name).await? {
             return decode(&unbound);
         }
         let network = self.definitions.resolve(&network).await?;
         let current = self.current(network.id).await;
-        let found = current.and_then(|it| it.scoped().find(|p| p.name == name).cloned());
+        let found = current.and_then(|it| it.policies().find(|p| p.name == name).cloned());
         let Some(policy) = found else { return Err(self.no_such(&network, &name).await) };
         Ok(policy)
     }
@@ -122,14 +122,14 @@ impl Policies {
         self.enforcer.networks().remove(&network)
     }
 
-    async fn current_policies(&self, network: NetworkId) -> Vec<ScopedPolicy> {
-        self.current(network).await.iter().flat_map(|it| it.scoped()).cloned().collect()
+    async fn current_policies(&self, network: NetworkId) -> Vec<Policy> {
+        self.current(network).await.iter().flat_map(|it| it.policies()).cloned().collect()
     }
 
     /// Returns the error for a policy that does not exist.
     async fn no_such(&self, network: &Definition, name: &str) -> AgentError {
         let current = self.current(network.id).await;
-        let all = current.as_ref().map(|one| one.policies()).unwrap_or_default();
+        let all = current.as_ref().map(|one| Vec::from_iter(one.policies())).unwrap_or_default();
         let meant = nearest(name, all.iter().map(|policy| policy.name.as_str()));
         let hint = meant.map_or_else(
             || "`weft policy ls` lists the policies".to_owned(),
@@ -151,8 +151,8 @@ impl Policies {
     }
 
     /// Runs the checks for a policy that is to wait.
-    async fn review_waiting(&self, policy: &ScopedPolicy) -> Answer<Applied> {
-        let Policy { name, network, .. } = &policy.policy;
+    async fn review_waiting(&self, policy: &Policy) -> Answer<Applied> {
+        let Policy { name, network, .. } = policy;
         check_network_name(network)?;
         check_name(name)?;
         // Beside such a member, releases 0.4.0 and 0.5.0 mark every waiting policy as lost. Any
@@ -181,7 +181,7 @@ impl Policies {
         Ok(Applied { changed, warnings, waiting: true, ..Applied::default() })
     }
 
-    async fn apply_waiting(&self, policy: ScopedPolicy) -> Answer<Applied> {
+    async fn apply_waiting(&self, policy: Policy) -> Answer<Applied> {
         let editing = self.editing.lock().await;
         let applied = self.review_waiting(&policy).await?;
         let (network, name) = (policy.network.clone(), policy.name.clone());
@@ -205,7 +205,7 @@ impl Policies {
     pub(crate) async fn start_audit(&self, network: NetworkRef) -> Answer<Applied> {
         let network = self.definitions.resolve(&network).await?;
         let current = self.current(network.id).await;
-        let current = Vec::from_iter(current.iter().flat_map(|it| it.scoped()));
+        let current = Vec::from_iter(current.iter().flat_map(|it| it.policies()));
         if current.iter().any(|it| it.covers_all()) {
             return Ok(Applied::default());
         }
@@ -218,8 +218,7 @@ impl Policies {
         });
         // A network's name can be longer than a policy's.
         let free = candidates.find(|it| it.check().is_ok() && !taken.contains(&&it.name));
-        let policy = free.expect("there are more names");
-        let policy = ScopedPolicy { policy, interfaces: Interfaces::All };
+        let policy = Policy { interfaces: Interfaces::All, ..free.expect("there are more names") };
         let request = ApplyRequest { policy, dry_run: false, before_network: false };
         self.apply_policy(request).await
     }
@@ -250,7 +249,7 @@ impl Policies {
         let survey = self.surveys.survey_cluster(&network, SurveyDepth::Connections).await?;
         let mut warnings = Vec::new();
         let has_bridge = survey.uses_bridge == Some(true) && !network.internal;
-        if has_bridge && !current.scoped().any(ScopedPolicy::covers_all) {
+        if has_bridge && !current.policies().any(Policy::covers_all) {
             warnings.push(format!(
                 "the flows of Docker's published ports and egress were not recorded, so rules may \
                  be missing; run `weft policy audit {}`, and learn again later",
@@ -266,9 +265,9 @@ impl Policies {
         let enforced = current.clone();
         let learned = compiling(move || {
             let (site, mut flows) = (&survey.site, Vec::from_iter(flows));
-            drop_failed_detours(&mut flows, &closed, (enforced.scoped().collect(), site))?;
+            drop_failed_detours(&mut flows, &closed, (enforced.policies().collect(), site))?;
             for connection @ &(_, (from, to, port, _)) in
-                open_under(enforced.scoped().collect(), &survey)?
+                open_under(enforced.policies().collect(), &survey)?
             {
                 let (client, server) = ends_of(site, connection);
                 let backends =
@@ -278,15 +277,15 @@ impl Policies {
             }
             let flows = Vec::from_iter(SortedSet::from_iter(flows));
             let mut learned = weft_policy::learn(isolate, &site.topology, flows.clone());
-            let replaced = replaced_by_learning(enforced.scoped().collect());
-            let all = Vec::from_iter(enforced.scoped().map(|scoped| &scoped.policy));
+            let replaced = replaced_by_learning(enforced.policies().collect());
+            let all = Vec::from_iter(enforced.policies());
             let omitted = omit_project_flows(&all, &mut learned, &site.topology);
             let kept = replaced.filter(|old| keep_general_rules(old, &mut learned));
             let mut notes = describe_exited(&learned, &site.topology);
             notes.extend(omitted.iter().map(describe_omitted));
-            notes.extend(kept.map(|old| describe_kept(&old.policy)));
-            let learned = ScopedPolicy { policy: learned, interfaces: Interfaces::All };
-            let others = Vec::from_iter(enforced.scoped().filter(|it| Some(*it) != replaced));
+            notes.extend(kept.map(describe_kept));
+            learned.interfaces = Interfaces::All;
+            let others = Vec::from_iter(enforced.policies().filter(|it| Some(*it) != replaced));
             let (depends_on, advice): (Vec<_>, Vec<_>) =
                 dependencies::of_learned(&learned, &others, site, &flows)?.into_iter().unzip();
             notes.extend(advice);
@@ -294,7 +293,7 @@ impl Policies {
         });
         let (mut policy, notes, depends_on) = learned.await?;
         warnings.extend(notes);
-        let replaced = replaced_by_learning(current.scoped().collect());
+        let replaced = replaced_by_learning(current.policies().collect());
         warnings.extend(replaced.and_then(|old| describe_loss(old, &policy)));
         replaced.map_or(LEARNED, |old| &old.name).clone_into(&mut policy.name);
         policy.network = network.name;
@@ -302,7 +301,7 @@ impl Policies {
     }
 }
 
-fn summary(node: &Node, policy: &ScopedPolicy, version: &Version) -> PolicySummary {
+fn summary(node: &Node, policy: &Policy, version: &Version) -> PolicySummary {
     PolicySummary {
         name: policy.name.clone(),
         network: policy.network.clone(),
@@ -317,8 +316,8 @@ fn summary(node: &Node, policy: &ScopedPolicy, version: &Version) -> PolicySumma
     }
 }
 
-fn decode(policy: &Unbound) -> Answer<ScopedPolicy> {
-    ScopedPolicy::from_record(&policy.json).map_err(|error| {
+fn decode(policy: &Unbound) -> Answer<Policy> {
+    Policy::from_record(&policy.json).map_err(|error| {
         let name = &policy.name;
         AgentError::internal(format!("this release cannot read policy `{name}`: {error}"))
     })

@@ -97,8 +97,10 @@ pub fn affected_by_distrust(
 
 /// Lists the selectors whose match lets a connection pass.
 fn granting_selectors(policy: &Policy) -> impl Iterator<Item = &Selector> {
-    let allowed =
-        policy.allow.iter().flat_map(|rule| rule.from.iter().chain(&rule.to).chain(rule.same()));
+    let allowed = policy
+        .allow
+        .iter()
+        .flat_map(|rule| rule.from.iter().chain(&rule.to).chain(rule.same_selector()));
     allowed
         .chain(policy.deny.iter().flat_map(|rule| rule.except_from.iter().chain(&rule.except_to)))
 }

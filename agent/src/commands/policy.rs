@@ -14,7 +14,7 @@ use weft_agent_client::policy::{
 use weft_agent_client::progress::with_progress;
 use weft_agent_client::text;
 use weft_collections::SortedSet;
-use weft_policy::{Mode, Policy, ScopedPolicy, Verdict};
+use weft_policy::{Mode, Policy, Verdict};
 
 use crate::cli::{
     PolicyApplyArgs, PolicyAuditArgs, PolicyCheckArgs, PolicyCommand, PolicyInspectArgs,
@@ -36,7 +36,7 @@ pub(crate) async fn exec(command: PolicyCommand) -> Result<(), Failure> {
     }
 }
 
-fn read(path: &Path) -> Result<ScopedPolicy, Failure> {
+fn read(path: &Path) -> Result<Policy, Failure> {
     let is_stdin = path == Path::new("-");
     let shown = if is_stdin { "standard input".to_owned() } else { path.display().to_string() };
     let decoded = text::read(if is_stdin { Path::new("/dev/stdin") } else { path })
@@ -57,7 +57,7 @@ async fn apply(args: PolicyApplyArgs) -> Result<(), Failure> {
     let request =
         ApplyRequest { policy, dry_run: args.dry_run, before_network: args.before_network };
     let applied = with_progress("waiting for all nodes", Policies(&client).apply(&request)).await?;
-    let Policy { name, network, mode, .. } = &*request.policy;
+    let Policy { name, network, mode, .. } = &request.policy;
     let policy = format!("policy `{name}` of network `{network}`");
     if args.dry_run {
         let edit = match mode {
@@ -184,11 +184,11 @@ async fn check(args: PolicyCheckArgs) -> Result<(), Failure> {
     let few = |names: &[String]| abridged_to(names, if names.len() > 2 { 1 } else { 2 });
     output::list(&args.output, &all, &["FROM", "TO", "VERDICT", "REASON"], |row: &CheckResult| {
         let doubt = if row.prediction.uncertain.is_some() { " (uncertain)" } else { "" };
-        let row = &row.prediction.checked;
-        let verdict = format!("{}{doubt}", row.decision.verdict.words());
-        vec![few(&row.from), few(&row.to), verdict, row.decision.reason.clone()]
+        let row = &row.prediction;
+        let verdict = format!("{}{doubt}", row.verdict.words());
+        vec![few(&row.from), few(&row.to), verdict, row.reason.clone()]
     })?;
-    if all.iter().any(|row| row.prediction.checked.decision.verdict == Verdict::Denied) {
+    if all.iter().any(|row| row.prediction.verdict == Verdict::Denied) {
         let CheckRequest { from, to, port } = request;
         return Err(Failure::failed(format!("{port} from `{from}` to `{to}` is denied")));
     }

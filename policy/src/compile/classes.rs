@@ -9,7 +9,7 @@ use super::{Class, restriction};
 use crate::labels::{self, LabelValue};
 use crate::perimeter::Perimeter;
 use crate::policy::{Policy, Rule};
-use crate::scoped::PolicySet;
+use crate::policy_set::PolicySet;
 use crate::selector::Selector;
 use crate::topology::{Identity, Match, Party, Zone};
 
@@ -105,7 +105,7 @@ pub(crate) struct Classes {
     by_value: SortedMap<u64, Vec<(u64, LabelValue)>>,
     /// The classes that some selectors match with `Maybe`, each with one of its parties.
     uncertain: Vec<(u64, Party)>,
-    /// The classes of secondary host addresses, each with its party now and in release 0.3.0.
+    /// The classes of secondary host addresses, each with its party as `host` and as `outside`.
     secondary: Vec<(u64, Party, Party)>,
 }
 
@@ -128,8 +128,8 @@ impl Classes {
     ) -> (Vec<Class>, SortedSet<u64>) {
         let mut new = SortedSet::new();
         let ids = Vec::from_iter(parties.iter().map(|it| self.add(it, perimeter, &mut new)));
-        for &(policy, interfaces) in policies.0.iter().filter(|_| !new.is_empty()) {
-            let bits = |bit| restriction(bit, policy.mode, interfaces);
+        for policy in policies.all().filter(|_| !new.is_empty()) {
+            let bits = |bit| restriction(bit, policy.mode, policy.interfaces);
             self.isolate(&policy.isolate.ingress, bits(Class::INGRESS));
             self.isolate(&policy.isolate.egress, bits(Class::EGRESS));
         }
@@ -257,7 +257,7 @@ impl Classes {
         groups
     }
 
-    /// Returns the classes that one end of a rule matched in release 0.3.0, and no longer matches.
+    /// Returns the secondary host addresses' classes that one end of a rule matches as `outside`.
     pub(super) fn formerly_selected(
         &self,
         selected: &[Selector],

@@ -7,9 +7,9 @@ use weft_collections::{SortedMap, SortedSet};
 use super::{Class, Draft, Exceeded, Flags, MESH_CLASS, Rules, restriction, shifted};
 use crate::decide::Verdict;
 use crate::perimeter::{Perimeter, Publisher};
-use crate::policy::Mode;
+use crate::policy::{Interfaces, Mode};
+use crate::policy_set::{PolicySet, Scope};
 use crate::ports::{Port, Ports, Protocol};
-use crate::scoped::{Interfaces, PolicySet, Scope};
 use crate::topology::{Party, Zone};
 
 /// The compiled policies from which the rules are derived.
@@ -155,13 +155,13 @@ mod tests {
     use weft_api::NodeId;
 
     use super::*;
-    use crate::{Binding, Identity, Member, PublishedPort, ScopedPolicy, Table, Topology};
+    use crate::{Binding, Identity, Member, Policy, PublishedPort, Table, Topology};
 
     #[test]
     fn mesh_ports_get_the_rules_of_their_targets_and_unknown_ones_fail_closed() {
         let deny = json!([{"from": ["outside"], "to": ["containers"], "ports": ["81"]}]);
         let policy = json!({"name": "p", "network": "blue", "interfaces": "all", "deny": deny});
-        let policy: ScopedPolicy = from_value(policy).unwrap();
+        let policy: Policy = from_value(policy).unwrap();
         let (endpoint, mac) = (EndpointId::from_bytes([1; 16]), Mac::from_bytes([2; 6]));
         let (node, identity) = (NodeId::from_bytes([1; 16]), Some(Identity::default()));
         let task = Member { endpoint, node, name: "db".into(), mac, addresses: vec![], identity };

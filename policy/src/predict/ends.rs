@@ -7,7 +7,7 @@ use weft_api::{EndpointId, NodeId};
 use weft_collections::{SortedMap, SortedSet};
 
 use crate::compile::{Class, Exceeded, Rules, compile};
-use crate::scoped::PolicySet;
+use crate::policy_set::PolicySet;
 use crate::selector::Selector;
 use crate::site::{Site, Via};
 use crate::topology::{Match, Member, Party, Topology, Zone};

@@ -10,9 +10,9 @@ use crate::compile::Class;
 use crate::decide::Verdict;
 use crate::perimeter::{PublishedPort, Publisher};
 use crate::policy::Mode;
+use crate::policy_set::Scope;
 use crate::ports::{Port, Protocol};
 use crate::reason::{PathCause, Translation};
-use crate::scoped::Scope;
 use crate::site::{Interface, Via};
 use crate::topology::Zone;
 

@@ -16,7 +16,7 @@ use crate::compile::{
 };
 use crate::perimeter::Perimeter;
 use crate::policy::Mode;
-use crate::scoped::PolicySet;
+use crate::policy_set::PolicySet;
 use crate::selector::Selector;
 use crate::topology::{Member, Party, Topology};
 

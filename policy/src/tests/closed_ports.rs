@@ -24,7 +24,7 @@ fn closed(
     let backends = Vec::from_iter(site.topology.members.iter().map(|it| it.endpoint));
     let binding = Binding::merged(bindings)[0];
     site.perimeter.ports.push(PublishedPort { node: None, binding, backends });
-    let all = closed_ports(&PolicySet::unscoped(&[&policy(fields)]), &site).into_iter();
+    let all = closed_ports(&PolicySet::from_iter([&policy(fields)]), &site).into_iter();
     all.map(|ClosedPort { ports, clients, backends, .. }| {
         let backends = backends.map_or("?".to_owned(), |it| it.to_string());
         format!("{}-{}: {clients} to {backends}", ports.first, ports.last)

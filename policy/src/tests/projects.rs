@@ -16,20 +16,13 @@ fn selects(selector: &str, names: &[&str]) -> bool {
 fn same_needs_an_equal_trusted_label_at_both_ends() {
     let mut topology = topology();
     topology.members.extend([member(8, &["other"], &[]), member(9, &["x"], &[("env", "prod")])]);
-    let table = Table::compile(&[&same_env()], &topology).unwrap();
+    let table = compile(&[&same_env()], &topology).unwrap();
     let pairs = (1..10).flat_map(|from| (2..10).map(move |to| (from, to)));
     let allowed = pairs.filter(|&(from, to)| {
         let verdict = table.verdict([10, 1, 0, from].into(), [10, 1, 0, to].into(), tcp(80));
         from != to && verdict == Verdict::Allowed
     });
     assert_eq!(Vec::from_iter(allowed), [(2, 9), (3, 7), (7, 3), (9, 2)]);
-}
-
-/// Within one version, the data path replaces classes one at a time, and would deny packets.
-#[test]
-fn a_table_with_same_does_not_share_its_version_with_release_0_5() {
-    let released = (xxhash_rust::xxh3::xxh3_64(&same_env().to_json()) >> 32) as u32;
-    assert_ne!(Table::compile(&[&same_env()], &topology()).unwrap().version, released);
 }
 
 fn tcp(number: u16) -> Port {
@@ -40,7 +33,7 @@ fn tcp(number: u16) -> Port {
 fn each_project_costs_one_table_entry() {
     let project = |number: u32| member(2, &["web"], &[("env", &number.to_string())]);
     let topology = Topology { members: (0..5000).map(project).collect(), ..topology() };
-    assert_eq!(Table::compile(&[&same_env()], &topology).unwrap().pairs().len(), 5000);
+    assert_eq!(compile(&[&same_env()], &topology).unwrap().pairs().len(), 5000);
 }
 
 #[test]
@@ -64,33 +57,12 @@ fn an_alias_with_a_star_is_not_learned_as_a_prefix() {
 fn a_malformed_condition_is_refused() {
     let read = |kind: &str, same| {
         let rule = json!({"from": ["all"], "to": ["all"], "same": same});
-        serde_json::from_value::<ScopedPolicy>(json!({"name": "p", "network": "n", kind: [rule]}))
+        serde_json::from_value::<Policy>(json!({"name": "p", "network": "n", kind: [rule]}))
     };
     assert!(read("allow", json!("label:env")).is_ok());
     assert!(read("deny", json!("label:env")).is_err());
     for same in [json!(null), json!("label:env=a"), json!("all"), json!(["label:env"])] {
         assert!(read("allow", same).is_err());
-    }
-}
-
-#[test]
-fn a_record_has_a_substitute_that_keeps_the_mode_and_the_interfaces() {
-    let prefix = policy(json!({"isolate": {"ingress": ["service:web*"]}}));
-    for policy in [same_env(), prefix] {
-        for (mode, interfaces) in [Mode::Enforce, Mode::Audit]
-            .into_iter()
-            .flat_map(|mode| [(mode, Interfaces::All), (mode, Interfaces::Network)])
-        {
-            let policy = ScopedPolicy { policy: Policy { mode, ..policy.clone() }, interfaces };
-            let record = policy.to_record();
-            assert_eq!(ScopedPolicy::from_record(&record).unwrap(), policy);
-            // With a leading space, the record is decoded as in release 0.4.0.
-            let older = ScopedPolicy::from_record(&[&b" "[..], &record].concat()).unwrap();
-            assert!(
-                !older.selects_projects() && (older.mode, older.interfaces) == (mode, interfaces)
-            );
-            assert_ne!(verdict(&[&older], "10.1.0.2", "192.0.2.7", "80"), Verdict::Allowed);
-        }
     }
 }
 
@@ -130,7 +102,7 @@ fn same_separates_values_whose_digests_collide() {
     let text = format!("{:016x}", crate::labels::digest("env", &one));
     members[3].identity.as_mut().unwrap().labels = text.parse().unwrap();
     let (topology, policy) = (Topology { members, ..topology() }, same_env());
-    let table = Table::compile(&[&policy], &topology).unwrap();
+    let table = compile(&[&policy], &topology).unwrap();
     for (a, b, is_allowed) in [(0, 1, true), (0, 2, false), (0, 3, true)] {
         for ends in [[a, b], [b, a]] {
             let [from, to] = ends.map(|at: usize| &topology.members[at]);
@@ -150,7 +122,7 @@ const COLLIDING: [&str; 2] = ["shop82560", "shop95892"];
 /// that the table and the rule-by-rule evaluation agree.
 fn passing(policy: &Policy, members: Vec<Member>) -> Vec<(u8, u8)> {
     let topology = Topology { members, ..topology() };
-    let (table, mut passing) = (Table::compile(&[policy], &topology).unwrap(), Vec::new());
+    let (table, mut passing) = (compile(&[policy], &topology).unwrap(), Vec::new());
     for from in &topology.members {
         for to in topology.members.iter().filter(|to| to.endpoint != from.endpoint) {
             let verdict = table.verdict(from.addresses[0], to.addresses[0], tcp(80));

@@ -6,7 +6,7 @@ use super::*;
 
 fn predict(policy: &Policy, from: &str, to: &str) -> Prediction {
     let [from, to] = [from, to].map(|text| text.parse::<Selector>().unwrap());
-    let (policies, site) = (PolicySet::unscoped(&[policy]), Cow::Owned(topology().into()));
+    let (policies, site) = (PolicySet::from_iter([policy]), Cow::Owned(topology().into()));
     let predictor = Predictor::new(policies, site, [&from, &to].into()).unwrap();
     predictor.select((&from, &to), "80".parse().unwrap(), |_| true).next().unwrap()
 }
@@ -59,18 +59,20 @@ fn a_prediction_has_the_code_and_the_policy_of_its_sentence() {
         ),
     ] {
         let row = predict(&policy(fields), "name:web-1", to);
-        assert_eq!((row.code, &*row.checked.decision.reason), (Some(code), sentence));
+        assert_eq!((row.code, &*row.reason), (code, sentence));
         assert_eq!(row.direct().unwrap().reason.policy(), name);
         assert_eq!(row.rule.as_deref(), sentence.split_once("matches: ").map(|(_, rule)| rule));
     }
 }
 
 #[test]
-fn a_prediction_of_another_release_is_decoded() {
-    let mut row = json!({"from": ["web"], "to": ["db"], "verdict": "denied", "reason": "r"});
-    let released: Prediction = serde_json::from_value(row.clone()).unwrap();
-    assert_eq!(serde_json::to_value(released).unwrap(), row);
-    row["code"] = json!("rate_limited");
-    let later: Prediction = serde_json::from_value(row).unwrap();
-    assert_eq!(later.code, Some(ReasonCode::Unknown));
+fn a_prediction_is_flat_json() {
+    let expected = json!({
+        "from": ["web-1"],
+        "to": ["db"],
+        "verdict": "allowed",
+        "reason": "no policy isolates either end, and no deny rule matches",
+        "code": "not_isolated",
+    });
+    assert_eq!(json!(predict(&policy(json!({})), "name:web-1", "name:db")), expected);
 }

@@ -28,7 +28,7 @@ fn perimeter(topology: &Topology) -> Perimeter {
 }
 
 /// Applies batches of changes, and returns how many of them needed no full compilation.
-fn compare(policies: &[ScopedPolicy], batches: Vec<Vec<(u8, Option<usize>)>>) -> usize {
+fn compare(policies: &[Policy], batches: Vec<Vec<(u8, Option<usize>)>>) -> usize {
     let policies = PolicySet::from_iter(policies);
     let (mut topology, mut updated) = (Topology { members: Vec::new(), ..topology() }, 0);
     let mut last = Compiler::new(&policies, &topology, &perimeter(&topology)).unwrap();
@@ -64,7 +64,7 @@ proptest! {
         policies in vec((any_policy(), select(vec![Interfaces::Network, Interfaces::All])), 1..3),
         batches in vec(vec((0..16_u8, option::of(0..6_usize)), 1..3), 12),
     ) {
-        let scoped = |(policy, interfaces)| ScopedPolicy { policy, interfaces };
+        let scoped = |(policy, interfaces)| Policy { interfaces, ..policy };
         compare(&Vec::from_iter(policies.into_iter().map(scoped)), batches);
     }
 }
@@ -76,7 +76,7 @@ fn only_shared_addresses_and_new_kinds_of_backends_need_a_full_compilation() {
     let (web, db) = (Some(0), Some(2));
     let changes = [(1, web), (2, db), (3, web), (1, None), (2, None)].map(|it| vec![it]);
     for (interfaces, updated) in [(Interfaces::Network, 5), (Interfaces::All, 4)] {
-        let policies = [ScopedPolicy { policy: policy.clone(), interfaces }];
+        let policies = [Policy { interfaces, ..policy.clone() }];
         assert_eq!(compare(&policies, changes.to_vec()), updated);
         assert_eq!(compare(&policies, vec![vec![(0, db)], vec![(15, db)], vec![(0, None)]]), 1);
     }

@@ -70,7 +70,7 @@ pub fn policy(bytes: &[u8]) {
     if let Ok(policy) = file::parse(&text, Some("fuzz")) {
         assert_eq!(serde_json::from_slice(&policy.to_json()).ok().as_ref(), Some(&policy));
         assert_eq!(file::parse(&policy.to_string(), None).as_ref(), Ok(&policy));
-        let _either = weft_policy::review(&policy, &[], &Default::default());
+        let _either = weft_policy::run_tests(&policy, &Default::default(), &Default::default());
     }
 }
 

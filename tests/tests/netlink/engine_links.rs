@@ -115,7 +115,7 @@ fn handles_in(namespace: &Namespace) -> Vec<String> {
 }
 
 fn set_policy(host: &mut Host) {
-    let table = Table::closed_on(&Topology::default(), Mode::Enforce, Some(Mode::Enforce));
+    let table = Table::closed(&Topology::default(), Mode::Enforce, Some(Mode::Enforce));
     host.executor.filters_mut().set_policies([(BLUE, Arc::new(table))].into());
 }
 

@@ -6,8 +6,8 @@ use std::rc::Rc;
 
 use weft_collections::SortedMap;
 use weft_policy::{
-    Expected, Interfaces, Isolation, Mode, Policy, Ports, Rule, ScopedPolicy, Selector,
-    SelectorError, Test,
+    Expected, Interfaces, Isolation, Mode, Policy, Ports, Rule, SameLabel, Selector, SelectorError,
+    Test,
 };
 
 use self::tree::{Node, Value};
@@ -252,21 +252,24 @@ fn rule(node: &Node) -> Parsed<Rule> {
             .required(key)
             .map_err(|e| e.with_hint(format!("`{key}: all` matches everything")))?;
     }
-    let rule = Rule {
+    Ok(Rule {
         from: fields.filled("from", selector)?,
         except_from: fields.list("except_from", selector)?,
         to: fields.filled("to", selector)?,
         except_to: fields.list("except_to", selector)?,
         ports: fields.filled("ports", ports)?.concat(),
-    };
-    let Some(same) = fields.values.get("same") else { return Ok(rule) };
+        same: fields.values.get("same").copied().map(same_label).transpose()?,
+    })
+}
+
+fn same_label(node: &Node) -> Parsed<SameLabel> {
     let hint = "write one label without a value, as in `same: label:com.docker.stack.namespace`";
-    let label = selector(same).map_err(|error| error.with_hint(hint))?;
-    rule.with_same(label).map_err(|cause| FileError::at(same.line, cause).with_hint(hint))
+    let label = selector(node).map_err(|error| error.with_hint(hint))?;
+    SameLabel::try_from(label).map_err(|cause| FileError::at(node.line, cause).with_hint(hint))
 }
 
 fn deny_rule(node: &Node) -> Parsed<Rule> {
-    Some(rule(node)?).filter(|rule| rule.same().is_none()).ok_or_else(|| {
+    Some(rule(node)?).filter(|rule| rule.same.is_none()).ok_or_else(|| {
         FileError::at(node.line, "only allow rules can have `same`")
             .with_hint("to keep projects apart, isolate all containers and use an allow rule")
     })
@@ -287,11 +290,12 @@ fn test(node: &Node) -> Parsed<Test> {
 ///
 /// # Errors
 /// The first mistake in the file, or a limit that the policy exceeds.
-pub fn parse(source: &str, default_name: Option<&str>) -> Result<ScopedPolicy, FileError> {
+pub fn parse(source: &str, default_name: Option<&str>) -> Result<Policy, FileError> {
     let root = tree::parse(source)?;
     let fields = Fields::of(&root, &POLICY_KEYS)?;
     let optional = |key| fields.values.get(key).copied();
     let modes = [("enforce", Mode::Enforce), ("audit", Mode::Audit)];
+    let scopes = [("all", Interfaces::All), ("network", Interfaces::Network)];
     let name = match default_name.filter(|_| optional("name").is_none()) {
         Some(name) => name,
         None => text(fields.required("name")?)?,
@@ -304,6 +308,8 @@ pub fn parse(source: &str, default_name: Option<&str>) -> Result<ScopedPolicy, F
         allow: fields.list("allow", rule)?,
         deny: fields.list("deny", deny_rule)?,
         tests: fields.list("tests", test)?,
+        interfaces: optional("interfaces")
+            .map_or(Ok(Interfaces::Network), |node| choice(node, scopes))?,
     };
     if let Some(allow) = optional("allow").filter(|_| !policy.allow.is_empty())
         && optional("isolate").is_none()
@@ -314,9 +320,7 @@ pub fn parse(source: &str, default_name: Option<&str>) -> Result<ScopedPolicy, F
         ));
     }
     policy.check().map_err(|error| FileError::at(optional("name").unwrap_or(&root).line, error))?;
-    let scopes = [("all", Interfaces::All), ("network", Interfaces::Network)];
-    let interfaces = optional("interfaces").map(|node| choice(node, scopes)).transpose()?;
-    Ok(ScopedPolicy { policy, interfaces: interfaces.unwrap_or_default() })
+    Ok(policy)
 }
 
 #[cfg(test)]

@@ -311,7 +311,7 @@ impl Listings {
         let site = self.surveys.assemble(network, surveys).await?.site;
         let enforced = self.enforcer.networks().remove(&network);
         compiling(move || {
-            let all = enforced.iter().flat_map(|it| it.scoped()).flat_map(|it| it.selectors());
+            let all = enforced.iter().flat_map(|it| it.policies()).flat_map(|it| it.selectors());
             let labels =
                 all.filter(|it| matches!(it, Selector::Label { .. }) || it.prefix().is_some());
             let labels = labels.collect();

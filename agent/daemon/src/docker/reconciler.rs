@@ -112,7 +112,7 @@ impl Reconciler {
 
     fn selected_names(&self, network: NetworkId) -> BTreeSet<String> {
         let Some(network) = self.engine_endpoints.policies(network) else { return BTreeSet::new() };
-        let selectors = network.policies().into_iter().flat_map(|policy| policy.selectors());
+        let selectors = network.policies().flat_map(|policy| policy.selectors());
         let names = selectors.filter_map(|selector| {
             let Selector::Service(name) = selector else { return None };
             selector.prefix().is_none().then(|| name.clone())

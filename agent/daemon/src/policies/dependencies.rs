@@ -1,6 +1,6 @@
 //! Finds the other policies that recorded flows need beside a new or a learned policy.
 
-use weft_policy::{Mode, Policy, ScopedPolicy, Site, TooLarge, adds_to};
+use weft_policy::{Mode, Policy, Site, TooLarge, adds_to};
 
 use super::dry_run::Edit;
 use super::effect::{Change, FlowEnds, enforced, list_flows, lost_restrictions};
@@ -9,7 +9,7 @@ use super::recording::Recording;
 const FLOWS_LISTED_MAX: usize = 3;
 
 /// Lists the other policies that allow traffic of the same containers as the edit's new policy.
-pub(super) fn overlapping<'a>(edit: &'a Edit, site: &Site) -> Vec<&'a ScopedPolicy> {
+pub(super) fn overlapping<'a>(edit: &'a Edit, site: &Site) -> Vec<&'a Policy> {
     let Some(policy) = &edit.policy else { return Vec::new() };
     edit.others().filter(|other| adds_to(other, policy, &site.topology)).collect()
 }
@@ -24,8 +24,8 @@ pub(super) fn describe_overlaps(
 ) -> Vec<String> {
     let flows = recording.map(Recording::ends).unwrap_or_default();
     let is_complete = recording.is_some_and(|it| it.gaps.is_empty());
-    let describe = |other: &ScopedPolicy| {
-        let Policy { name, network, .. } = &other.policy;
+    let describe = |other: &Policy| {
+        let Policy { name, network, .. } = other;
         let remaining = edit.others().filter(|it| it.name != *name).chain(&edit.policy);
         let lost = lost_restrictions(other, &Vec::from_iter(remaining));
         let advice = match needing(other, edit, site, &flows) {
@@ -51,7 +51,7 @@ pub(super) fn describe_overlaps(
 
 /// Returns the flows that need `other` after the edit, now or once the new policy is enforced.
 fn needing<'f>(
-    other: &ScopedPolicy,
+    other: &Policy,
     edit: &Edit,
     site: &Site,
     flows: &'f [FlowEnds],
@@ -71,8 +71,8 @@ fn needing<'f>(
 /// Returns the names of the `others` that allow some `flows` that `learned` lacks a rule for, each
 /// with a warning. Each is judged alone, because two policies can allow the same flow.
 pub(super) fn of_learned(
-    learned: &ScopedPolicy,
-    others: &[&ScopedPolicy],
+    learned: &Policy,
+    others: &[&Policy],
     site: &Site,
     flows: &[FlowEnds],
 ) -> Result<Vec<(String, String)>, TooLarge> {

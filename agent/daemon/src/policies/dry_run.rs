@@ -7,8 +7,7 @@ use weft_agent_diagnostics::peer_messages::{Connections, SurveyDepth};
 use weft_api::Definition;
 use weft_collections::{SortedMap, SortedSet};
 use weft_policy::{
-    Mode, PolicySet, Predictor, Protocol, ScopedPolicy, Selector, Site, TooLarge, Verdict, Via,
-    Zone,
+    Mode, Policy, PolicySet, Predictor, Protocol, Selector, Site, TooLarge, Verdict, Via, Zone,
 };
 
 use super::effect::{Change, Effect, FlowEnds, enforced, list_flows, lost_restrictions};
@@ -27,20 +26,20 @@ const FLOWS_LISTED_MAX: usize = 50;
 #[derive(Debug, Clone)]
 pub(super) struct Edit {
     /// The network's policies before the edit.
-    pub(super) current: Vec<ScopedPolicy>,
+    pub(super) current: Vec<Policy>,
     /// The name of the edited policy.
     pub(super) name: String,
     /// `None` removes the policy.
-    pub(super) policy: Option<ScopedPolicy>,
+    pub(super) policy: Option<Policy>,
 }
 
 impl Edit {
     /// Lists the policies that the edit leaves as they are.
-    pub(super) fn others(&self) -> impl Iterator<Item = &ScopedPolicy> {
+    pub(super) fn others(&self) -> impl Iterator<Item = &Policy> {
         self.current.iter().filter(|it| it.name != self.name)
     }
 
-    fn change_to<'a>(&'a self, policy: Option<&'a ScopedPolicy>) -> Change<'a> {
+    fn change_to<'a>(&'a self, policy: Option<&'a Policy>) -> Change<'a> {
         let after = self.others().chain(policy).collect();
         Change { before: self.current.iter().collect(), after }
     }
@@ -96,8 +95,8 @@ impl Policies {
         recording.add_gaps_of(survey);
         if survey.may_use_bridge(network)
             && !edit.current.is_empty()
-            && !edit.current.iter().any(ScopedPolicy::covers_all)
-            && edit.policy.iter().any(ScopedPolicy::covers_all)
+            && !edit.current.iter().any(Policy::covers_all)
+            && edit.policy.iter().any(Policy::covers_all)
         {
             recording.gaps.push(RecordingGap::DockerInterfaces);
         }

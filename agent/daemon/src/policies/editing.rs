@@ -16,7 +16,7 @@ use weft_node::access::BY_NAME;
 use weft_node::capabilities::{Capability, members_without};
 use weft_node::policies::{self, waiting};
 use weft_node::release::{self, UNSUPPORTED};
-use weft_policy::{Gaps, POLICIES_MAX, Policy, Review, ScopedPolicy, Site, run_tests};
+use weft_policy::{Gaps, POLICIES_MAX, Policy, Review, Site, run_tests};
 
 use super::dependencies::{describe_overlaps, overlapping};
 use super::dry_run::Edit;
@@ -145,7 +145,7 @@ impl Policies {
         &self,
         (id, network): (NetworkId, &str),
         name: &str,
-        policy: Option<Arc<ScopedPolicy>>,
+        policy: Option<Arc<Policy>>,
     ) -> Answer<((NetworkId, String), Stamp)> {
         let text = policy.as_ref().map_or_else(
             || "was removed".to_owned(),
@@ -183,8 +183,8 @@ fn describe_unsupported(node: &Node) -> Option<String> {
 
 /// Runs a policy's tests beside the network's other policies, and returns the warnings.
 pub(super) async fn review_beside(
-    policy: ScopedPolicy,
-    others: Vec<ScopedPolicy>,
+    policy: Policy,
+    others: Vec<Policy>,
     (site, may_use_bridge): (Site, bool),
 ) -> Answer<Vec<String>> {
     let (name, network) = (policy.name.clone(), &policy.network);
@@ -193,7 +193,7 @@ pub(super) async fn review_beside(
         return Err(AgentError::invalid(error).with_hint("merge some of the policies"));
     }
     let reviewed = compiling(move || {
-        let mut review = run_tests((&policy, policy.interfaces), &others.iter().collect(), &site)?;
+        let mut review = run_tests(&policy, &others.iter().collect(), &site)?;
         let gaps = Gaps::find(&others.iter().chain([&policy]).collect(), &site)?;
         let described = describe_gaps(&gaps).into_iter();
         review.warnings.extend(described.map(|(detail, hint)| format!("{detail}; {hint}")));

@@ -7,8 +7,8 @@ use ipnetwork::IpNetwork;
 use weft_agent_client::failed_nodes::abridged_to;
 use weft_collections::{SortedMap, SortedSet};
 use weft_policy::{
-    Mode, Port, Predictor, Rule, ScopedPolicy, Selector, Site, TooLarge, Topology, Verdict, Via,
-    Zone, unmatched,
+    Mode, Policy, Port, Predictor, Rule, Selector, Site, TooLarge, Topology, Verdict, Via, Zone,
+    unmatched,
 };
 
 /// The client, the server and the port of a flow.
@@ -36,8 +36,8 @@ impl Effect {
 /// A network's policies before and after a change.
 #[derive(Debug, Clone)]
 pub(super) struct Change<'a> {
-    pub(super) before: Vec<&'a ScopedPolicy>,
-    pub(super) after: Vec<&'a ScopedPolicy>,
+    pub(super) before: Vec<&'a Policy>,
+    pub(super) after: Vec<&'a Policy>,
 }
 
 impl Change<'_> {
@@ -85,7 +85,7 @@ impl Change<'_> {
 }
 
 /// Returns a policy as it would be in enforce mode.
-pub(super) fn enforced(policy: &ScopedPolicy) -> ScopedPolicy {
+pub(super) fn enforced(policy: &Policy) -> Policy {
     let mut policy = policy.clone();
     policy.mode = Mode::Enforce;
     policy
@@ -168,7 +168,7 @@ struct Restrictions<'a> {
 }
 
 impl<'a> Restrictions<'a> {
-    fn of(policies: &[&'a ScopedPolicy]) -> Self {
+    fn of(policies: &[&'a Policy]) -> Self {
         let mut all = Self::default();
         for policy in policies.iter().copied().filter(|it| it.mode == Mode::Enforce) {
             all.allow.extend(&policy.allow);
@@ -182,7 +182,7 @@ impl<'a> Restrictions<'a> {
 
 /// Describes the restrictions of `policy` that no enforced policy in `others` repeats. A selector
 /// that is only written differently counts as lost.
-pub(super) fn lost_restrictions(policy: &ScopedPolicy, others: &[&ScopedPolicy]) -> Option<String> {
+pub(super) fn lost_restrictions(policy: &Policy, others: &[&Policy]) -> Option<String> {
     let (own, others) = (Restrictions::of(&[policy]), Restrictions::of(others));
     let mut lost = Vec::new();
     for (side, own, others) in
@@ -219,8 +219,8 @@ impl HiddenMatches {
             return Self::default();
         }
         let may_match = |rule: &&Rule| {
-            let mut clients = rule.from.iter().chain(&rule.except_from).chain(rule.same());
-            let mut servers = rule.to.iter().chain(&rule.except_to).chain(rule.same());
+            let mut clients = rule.from.iter().chain(&rule.except_from).chain(rule.same_selector());
+            let mut servers = rule.to.iter().chain(&rule.except_to).chain(rule.same_selector());
             rule.has_port(port)
                 && (clients.any(|it| from.may_match(it)) || servers.any(|it| to.may_match(it)))
         };

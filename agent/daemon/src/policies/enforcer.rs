@@ -24,7 +24,7 @@ use weft_node::Node;
 use weft_node::access::BY_NAME;
 use weft_node::endpoints::{EgressProvider, Endpoint};
 use weft_node::policies::{self, Versions, waiting};
-use weft_policy::{Mode, ScopedPolicy};
+use weft_policy::{Mode, Policy};
 
 use self::cache::Cache;
 use self::flow_log::FlowLog;
@@ -411,7 +411,7 @@ impl Enforcer {
     /// removes the interface and the published ports only afterwards.
     pub(crate) async fn before_leave(&self, id: EndpointId) {
         let mut networks = self.networks();
-        networks.retain(|_, it| it.scoped().any(enforces_all));
+        networks.retain(|_, it| it.policies().any(enforces_all));
         if networks.is_empty() {
             return;
         }
@@ -438,13 +438,13 @@ impl Enforcer {
     }
 }
 
-fn enforces_all(policy: &ScopedPolicy) -> bool {
+fn enforces_all(policy: &Policy) -> bool {
     policy.covers_all() && policy.mode == Mode::Enforce
 }
 
 /// After an error, the table in force is not that of the current policies.
 fn is_guarded(network: &Enforced) -> bool {
     let Enforced { error, table, .. } = network;
-    network.scoped().any(enforces_all)
+    network.policies().any(enforces_all)
         || (error.is_some() && table.covers_all() && table.is_enforcing)
 }

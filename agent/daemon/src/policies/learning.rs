@@ -1,13 +1,13 @@
 //! Selects the name of a learned policy, and describes what that policy lacks.
 
-use weft_policy::{Mode, Policy, ScopedPolicy, Selector, Topology, unmatched};
+use weft_policy::{Mode, Policy, Selector, Topology, unmatched};
 
 /// The name of a learned policy that replaces no other.
 pub(super) const LEARNED: &str = "learned";
 
 /// Returns the policy whose name a learned policy gets, so that applying the result replaces it:
 /// the audit, or else the result of an earlier audit, or else the network's only policy.
-pub(super) fn replaced_by_learning(mut all: Vec<&ScopedPolicy>) -> Option<&ScopedPolicy> {
+pub(super) fn replaced_by_learning(mut all: Vec<&Policy>) -> Option<&Policy> {
     all.retain(|it| it.name != Policy::ICC);
     let preferences: [&dyn Fn(&Policy) -> bool; 5] = [
         &|it| it.mode == Mode::Audit,

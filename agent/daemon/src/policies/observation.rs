@@ -8,14 +8,14 @@ use super::enforcer::Enforced;
 
 /// Returns the observation without its gaps and unmatched selectors, which need a survey.
 pub(super) fn observe(node: &Node, network: &Enforced) -> NetworkObservation {
-    let (members, policies) = (&network.topology.members, network.policies());
+    let (members, policies) = (&network.topology.members, Vec::from_iter(network.policies()));
     let located = |member: &Member| (node.member_name(member.node), member.name.clone());
     let names = |selects: &dyn Fn(&Member) -> bool| {
         members.iter().filter(|it| selects(it)).map(|it| it.name.clone()).collect()
     };
     let marked =
         |it: &Member, has: fn(&Labels) -> bool| it.identity.iter().any(|it| has(&it.labels));
-    let uses_labels = network.scoped().flat_map(|it| it.selectors()).any(|it| it.needs_manager());
+    let uses_labels = network.policies().flat_map(|it| it.selectors()).any(|it| it.needs_manager());
     let ambiguous = ambiguous_names(&policies, &network.topology).into_iter();
     NetworkObservation {
         name: network.name.clone(),

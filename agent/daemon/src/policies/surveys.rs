@@ -263,7 +263,7 @@ impl Surveys {
     /// enforced policy, each with a sentence about the effect.
     async fn closed_nodes(&self, network: NetworkId) -> Answer<Vec<(NodeId, String)>> {
         let enforced = self.enforcer.networks().remove(&network);
-        let all = enforced.as_ref().map(|it| it.policies()).unwrap_or_default();
+        let all = enforced.as_ref().map(|it| Vec::from_iter(it.policies())).unwrap_or_default();
         let Some(policy) = all.iter().find(|it| it.mode == Mode::Enforce && it.selects_projects())
         else {
             return Ok(Vec::new());
@@ -300,7 +300,7 @@ impl Surveys {
         let from = client.map_or(from, at);
         let to = self.node_address(&to, &site).await?.filter(is_published).map_or(to, at);
         compiling(move || {
-            let policies = current.iter().flat_map(|it| it.scoped()).collect();
+            let policies = current.iter().flat_map(|it| it.policies()).collect();
             let predictor = Predictor::new(policies, Cow::Borrowed(&site), [&from, &to].into())?;
             let verdicts = [Verdict::Denied, Verdict::WouldDeny, Verdict::Allowed].into_iter();
             let rows = |it| predictor.with_verdict((&from, &to), port, it).take(PREDICTIONS_MAX);
@@ -424,7 +424,7 @@ impl Surveys {
             }
             let survey = self.survey(id, SurveyDepth::Members).await?;
             let fault = survey.paths.as_ref().and_then(|paths| paths.fault.clone());
-            if network.error.is_none() && network.scoped().any(|it| it.covers_all()) {
+            if network.error.is_none() && network.policies().any(|it| it.covers_all()) {
                 status.error = status.error.take().or(fault);
             }
             // A starting container may be the one that a selector is meant for.
@@ -433,9 +433,9 @@ impl Surveys {
             let site = self.assemble(id, vec![(String::new(), survey)]).await?.site;
             let enforced = network.clone();
             let examined = compiling(move || {
-                let selectors = enforced.scoped().flat_map(|it| it.all_selectors());
+                let selectors = enforced.policies().flat_map(|it| it.all_selectors());
                 let unmatched = Unmatched::among(selectors.filter(|_| is_running), &site.topology);
-                let policies = enforced.scoped().collect();
+                let policies = enforced.policies().collect();
                 // The network's error reports tables that are too large.
                 let gaps = Gaps::find(&policies, &site).unwrap_or_default();
                 Ok((gaps, unmatched, closed_ports(&policies, &site)))

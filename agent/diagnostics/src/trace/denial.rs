@@ -75,7 +75,7 @@ mod tests {
 
     use serde_json::json;
     use weft_agent_client::views::{Subject, SubjectKind};
-    use weft_policy::{PolicySet, Predictor, ScopedPolicy, Site, Topology};
+    use weft_policy::{PolicySet, Predictor, Site, Topology};
 
     use super::*;
 
@@ -106,7 +106,6 @@ mod tests {
         let rule = json!({"from": ["outside", "label:note=client matches `x`"], "to": ["all"]});
         let policy = json!({"name": "p", "network": "blue", "deny": [rule]});
         let policy = serde_json::from_value(policy).unwrap();
-        let policy = ScopedPolicy { policy, ..ScopedPolicy::default() };
         let topology =
             Topology { pools: vec!["10.1.0.0/24".parse().unwrap()], ..Topology::default() };
         let ends = (&Selector::Outside, &Selector::Cidr("10.1.0.2/32".parse().unwrap()));

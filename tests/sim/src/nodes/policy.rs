@@ -2,7 +2,7 @@
 
 use weft_api::NetworkId;
 use weft_node::policies::{self, TopologySource};
-use weft_policy::{Policy, Table};
+use weft_policy::{Perimeter, Policy, Table};
 
 use super::Nodes;
 
@@ -15,8 +15,7 @@ impl Nodes {
         self.note_on(host, format!("apply policy {}", policy.name));
         let now = self.local(host);
         let node = &mut self.process_mut(host).node;
-        policies::write(node, (network, &policy.name), Some(&policy.clone().into()), now)
-            .expect("a small policy");
+        policies::write(node, (network, &policy.name), Some(policy), now).expect("a small policy");
         self.drain(host);
     }
 
@@ -29,9 +28,10 @@ impl Nodes {
         let names = policies::versions(node).remove(&network).unwrap_or_default().into_keys();
         let stored = names.filter_map(|name| policies::read(node, network, &name));
         let all: Vec<Policy> =
-            stored.map(|json| serde_json::from_slice(&json).expect("JSON")).collect();
+            stored.map(|json| Policy::from_record(&json).expect("a policy")).collect();
         let definition = node.db().definition(network).expect("a known network");
         let topology = TopologySource::of(node, definition).build();
-        Table::compile(&all.iter().collect::<Vec<_>>(), &topology).expect("small policies")
+        Table::build(&all.iter().collect(), &topology, &Perimeter::default())
+            .expect("small policies")
     }
 }

@@ -103,9 +103,9 @@ impl Doctor {
     async fn image_labels(&self) -> Vec<Finding> {
         let (containers, networks) = (self.engine.containers(), self.surveys.enforcer.networks());
         let checks = self.core.with_node(move |node, _| {
-            let policies = networks.iter().flat_map(|(id, network)| {
-                network.policies().into_iter().map(|policy| (*id, policy))
-            });
+            let policies = networks
+                .iter()
+                .flat_map(|(id, network)| network.policies().map(|policy| (*id, policy)));
             let relying =
                 identity::affected_by_distrust(node, &containers, &Vec::from_iter(policies));
             engine::image_labels(&identity::unreadable_images(node, &containers), &relying)

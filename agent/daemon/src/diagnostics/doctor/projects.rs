@@ -34,7 +34,8 @@ pub(super) fn name_checks(node: &Node, enforced: &Networks) -> Vec<Finding> {
             let of_services = all.filter(|(_, kind)| **kind == NameKind::Service);
             unique.extend(of_services.map(|(name, _)| (name.as_str(), project)));
         }
-        let policies = enforced.get(&id).map(|it| it.policies()).unwrap_or_default();
+        let policies =
+            enforced.get(&id).map(|it| Vec::from_iter(it.policies())).unwrap_or_default();
         let reserving = |name: &str| unique.get(name).copied().cloned();
         [
             projects::ambiguous_names(network, &older),

@@ -64,7 +64,7 @@ async fn explain(
         let ends = |flow: &Flow| [flow.from, flow.to].map(|ip| Selector::Cidr(ip.into()));
         let selectors: Vec<_> = flows.iter().flat_map(ends).collect();
         let predictor = Predictor::new(
-            network.scoped().collect(),
+            network.policies().collect(),
             Cow::Borrowed(&site),
             selectors.iter().collect(),
         );
@@ -85,7 +85,7 @@ async fn explain(
             };
             let denial = Denial {
                 network: &network.name,
-                policies: network.scoped().map(|one| &*one.name).collect(),
+                policies: network.policies().map(|one| &*one.name).collect(),
                 from: flow.from,
                 client: match site.topology.zone_of(flow.from.into()) {
                     Zone::Outside => Selector::Outside,

@@ -12,8 +12,7 @@ use weft_node::policies::perimeter::{HostAddresses, PerimeterSource};
 use weft_node::policies::{self, TopologySource, Versions};
 use weft_node::{Node, access};
 use weft_policy::{
-    Compiler, Member, Mode, Perimeter, Policy, PolicySet, Port, ScopedPolicy, Table, TooLarge,
-    Topology, Verdict,
+    Compiler, Member, Mode, Perimeter, Policy, PolicySet, Port, Table, TooLarge, Topology, Verdict,
 };
 
 use super::Networks;
@@ -28,7 +27,7 @@ fn lazily(build: impl FnOnce() -> Topology + Send + 'static) -> LazyTopology {
 }
 
 /// A decoded policy or the decoding error, with the hash of its JSON.
-type Decoded = (u64, Result<Arc<ScopedPolicy>, String>);
+type Decoded = (u64, Result<Arc<Policy>, String>);
 
 /// The policies of one network, as this host enforces them.
 #[derive(Debug, Clone)]
@@ -76,7 +75,7 @@ impl Source {
 /// A table, and what it was compiled from.
 #[derive(Debug)]
 pub(super) struct Compiled {
-    pub(super) policies: Vec<Arc<ScopedPolicy>>,
+    pub(super) policies: Vec<Arc<Policy>>,
     pub(super) topology: LazyTopology,
     pub(super) perimeter: Arc<Perimeter>,
     pub(super) table: Arc<Table>,
@@ -84,7 +83,7 @@ pub(super) struct Compiled {
 
 impl Compiled {
     fn new(
-        policies: Vec<Arc<ScopedPolicy>>,
+        policies: Vec<Arc<Policy>>,
         topology: LazyTopology,
         perimeter: Arc<Perimeter>,
     ) -> Result<(Arc<Self>, Compiler), String> {
@@ -106,7 +105,7 @@ impl Compiled {
 }
 
 /// The inputs of a network's last good table, as the previous agent stored them.
-pub(super) type StoredInputs = (Vec<ScopedPolicy>, Topology, Perimeter);
+pub(super) type StoredInputs = (Vec<Policy>, Topology, Perimeter);
 
 /// What the previous agent left for one network.
 #[derive(Debug, Clone, Default)]
@@ -151,16 +150,12 @@ impl Enforced {
         Some(self.unchanged.as_ref()? & &same)
     }
 
-    pub(crate) fn policies(&self) -> Vec<&Policy> {
-        self.scoped().map(|it| &it.policy).collect()
-    }
-
     /// Returns whether the installed table denies a new connection.
     pub(crate) fn denies(&self, from: IpAddr, to: IpAddr, port: Port) -> bool {
         self.table.verdict(from, to, port) == Verdict::Denied
     }
 
-    pub(crate) fn scoped(&self) -> impl Iterator<Item = &ScopedPolicy> {
+    pub(crate) fn policies(&self) -> impl Iterator<Item = &Policy> {
         self.decoded.values().filter_map(|(_, policy)| policy.as_deref().ok())
     }
 }
@@ -258,7 +253,7 @@ impl Inputs {
             let known =
                 before.and_then(|before| before.decoded.get(&name)).filter(|_| json.is_none());
             let policy = known.map(|(_, policy)| policy.clone()).unwrap_or_else(|| {
-                let decoded = ScopedPolicy::from_record(&json.unwrap_or_default()).map(Arc::new);
+                let decoded = Policy::from_record(&json.unwrap_or_default()).map(Arc::new);
                 decoded
                     .map_err(|error| format!("this release cannot read policy `{name}`: {error}"))
             });
@@ -327,7 +322,7 @@ fn fallback(
         table.version = !table.version;
         return table;
     }
-    Table::closed_on(topology, mode, readable.engine_mode())
+    Table::closed(topology, mode, readable.engine_mode())
 }
 
 /// Runs the compiler, which can take a while, off the runtime's threads.
@@ -374,7 +369,7 @@ mod tests {
         let isolate = serde_json::json!({"ingress": ["name:db"]});
         let json =
             serde_json::json!({"name": "p", "network": "n", "isolate": isolate, "allow": allow});
-        let policy: ScopedPolicy = serde_json::from_value(json).unwrap();
+        let policy: Policy = serde_json::from_value(json).unwrap();
         let address = std::net::IpAddr::from([10, 1, 0, 2]);
         let db = Member {
             endpoint: EndpointId::from_bytes([2; 16]),
@@ -386,7 +381,10 @@ mod tests {
         };
         let pools = vec!["10.1.0.0/24".parse().unwrap()];
         let topology = Topology { pools, members: vec![db], ..Topology::default() };
-        assert!(Table::compile(&[&policy.policy], &topology).is_err());
+        assert!(
+            Table::build(&PolicySet::from_iter([&policy]), &topology, &Perimeter::default())
+                .is_err()
+        );
         let allows = |decoded: &SortedMap<String, Decoded>| {
             let table = fallback(decoded, &topology, &Perimeter::default());
             let verdict =

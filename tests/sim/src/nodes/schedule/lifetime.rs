@@ -152,7 +152,7 @@ impl Operator<'_> {
 
     /// Gives a network a policy and a published service.
     fn configure(&mut self, host: usize, network: NetworkId, name: &str) {
-        let policy = Policy { name: name.to_owned(), ..Policy::default() }.into();
+        let policy = Policy { name: name.to_owned(), ..Policy::default() };
         self.command(host, |node, now| {
             policies::write(node, (network, name), Some(&policy), now).map(|_| ())
         });
