@@ -1,7 +1,9 @@
 //! Progress messages on standard error, for operations that take more than two seconds.
 
-use std::io::{self, IsTerminal, Write};
-use std::time::{Duration, Instant};
+use std::io::{self, Write};
+use std::time::Duration;
+
+use indicatif::{ProgressBar, ProgressStyle};
 
 /// How long an operation runs before progress is shown.
 const PROGRESS_DELAY: Duration = Duration::from_secs(2);
@@ -21,26 +23,22 @@ pub async fn with_progress<T>(what: &str, work: impl Future<Output = T>) -> T {
     }
 }
 
-async fn show_progress(what: &str) -> ! {
-    let start = Instant::now();
+/// Shows `what` after two seconds. Dropping the future erases the message from a terminal.
+pub async fn show_progress(what: &str) -> ! {
     tokio::time::sleep(PROGRESS_DELAY).await;
-    if !io::stderr().is_terminal() {
-        write_stderr(&format!("{what} ...\n"));
+    let style = ProgressStyle::with_template("{msg} ... {elapsed}").expect("a valid template");
+    let bar = ProgressBar::new_spinner().with_style(style).with_elapsed(PROGRESS_DELAY);
+    if bar.is_hidden() {
+        write_stderr(&format!(
+            "{what} ...
+"
+        ));
         std::future::pending::<!>().await;
     }
-    let _line = TerminalLine;
+    bar.set_message(what.to_owned());
     loop {
-        write_stderr(&format!("\r{what} ... {} s", start.elapsed().as_secs()));
         tokio::time::sleep(Duration::from_secs(1)).await;
-    }
-}
-
-/// Erases the message when the work finishes or is cancelled.
-struct TerminalLine;
-
-impl Drop for TerminalLine {
-    fn drop(&mut self) {
-        write_stderr("\r\x1b[K");
+        bar.tick();
     }
 }
 

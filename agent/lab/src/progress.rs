@@ -1,14 +1,12 @@
 //! Shows a test cluster's progress on standard error: a spinner on a terminal, plain lines
 //! otherwise.
 
-use std::io::{IsTerminal, stderr};
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use weft_agent_client::progress::write_stderr;
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use tokio::task::JoinHandle;
+use weft_agent_client::progress::{show_progress, write_stderr};
 
-const FRAMES: [&str; 10] = ["⠋", "⠙", "⠹", "⠸", "⠼", "⠴", "⠦", "⠧", "⠇", "⠏"];
 const FRAME: Duration = Duration::from_millis(80);
 
 /// How progress is shown.
@@ -16,7 +14,7 @@ const FRAME: Duration = Duration::from_millis(80);
 pub enum Progress {
     /// An animated line while a step runs.
     Live,
-    /// One line per finished step.
+    /// One line per finished step, and one more for a slow step.
     Plain,
     /// No output.
     Quiet,
@@ -26,31 +24,27 @@ impl Progress {
     /// Returns animated progress if standard error is a terminal that supports it, and plain lines
     /// otherwise.
     pub fn for_stderr() -> Self {
-        let dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
-        if stderr().is_terminal() && !dumb { Self::Live } else { Self::Plain }
+        if ProgressDrawTarget::stderr().is_hidden() { Self::Plain } else { Self::Live }
     }
 
     /// Begins a step. It ends as failed unless [`Step::done`] is called. Needs a tokio runtime.
     pub(super) fn step(self, what: impl Into<String>) -> Step {
-        let shown = Arc::new(StepState {
-            what: what.into(),
-            total: AtomicUsize::new(0),
-            reached: AtomicUsize::new(0),
-            begin: Instant::now(),
-            ended: Mutex::new(false),
-        });
-        if self == Self::Live {
-            let shown = shown.clone();
-            tokio::spawn(async move {
-                for frame in FRAMES.iter().cycle() {
-                    if !shown.spin(frame) {
-                        break;
-                    }
-                    tokio::time::sleep(FRAME).await;
-                }
-            });
-        }
-        Step { progress: self, shown, has_passed: false, found: String::new() }
+        let what = what.into();
+        let (bar, notice) = match self {
+            Self::Live => {
+                let bar = ProgressBar::new_spinner().with_style(style("{spinner:.cyan} {msg}"));
+                bar.enable_steady_tick(FRAME);
+                (bar, None)
+            }
+            Self::Plain => {
+                let what = what.clone();
+                let notice = tokio::spawn(async move { show_progress(&what).await });
+                (ProgressBar::hidden(), Some(notice))
+            }
+            Self::Quiet => (ProgressBar::hidden(), None),
+        };
+        bar.set_message(what);
+        Step { progress: self, bar, notice, has_passed: false, found: String::new() }
     }
 
     /// Prints a separate line.
@@ -62,37 +56,16 @@ impl Progress {
     }
 }
 
-struct StepState {
-    what: String,
-    total: AtomicUsize,
-    reached: AtomicUsize,
-    begin: Instant,
-    ended: Mutex<bool>,
-}
-
-impl StepState {
-    /// Draws a spinner frame. Returns false once the step has ended, so that its final line is not
-    /// overwritten.
-    fn spin(&self, frame: &str) -> bool {
-        let ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
-        if !*ended {
-            write_stderr(&format!("\r\x1b[K\x1b[36m{frame}\x1b[0m {}", self.line()));
-        }
-        !*ended
-    }
-
-    fn line(&self) -> String {
-        match self.total.load(Ordering::Relaxed) {
-            0 => self.what.clone(),
-            total => format!("{} {}/{total}", self.what, self.reached.load(Ordering::Relaxed)),
-        }
-    }
+fn style(template: &str) -> ProgressStyle {
+    ProgressStyle::with_template(template).expect("a valid template").tick_chars("⠋⠙⠹⠸⠼⠴⠦⠧⠇⠏ ")
 }
 
 /// A running step.
 pub(super) struct Step {
     progress: Progress,
-    shown: Arc<StepState>,
+    bar: ProgressBar,
+    /// The task that reports a slow step without a terminal.
+    notice: Option<JoinHandle<!>>,
     has_passed: bool,
     found: String,
 }
@@ -100,13 +73,14 @@ pub(super) struct Step {
 impl Step {
     /// Sets the total number of work items in this step, for its progress counter.
     pub(super) fn of(self, total: usize) -> Self {
-        self.shown.total.store(total, Ordering::Relaxed);
+        self.bar.set_length(total as u64);
+        self.bar.set_style(style("{spinner:.cyan} {msg} {pos}/{len}"));
         self
     }
 
     /// Counts one part as complete.
     pub(super) fn tick(&self) {
-        self.shown.reached.fetch_add(1, Ordering::Relaxed);
+        self.bar.inc(1);
     }
 
     /// Marks the progress step as successful. `found` is the result text that is shown next to it.
@@ -123,13 +97,17 @@ impl Step {
 
 impl Drop for Step {
     fn drop(&mut self) {
-        *self.shown.ended.lock().unwrap_or_else(PoisonError::into_inner) = true;
-        let took = self.shown.begin.elapsed().as_millis();
+        self.notice.iter().for_each(JoinHandle::abort);
+        let (took, found) = (self.bar.elapsed().as_millis(), &self.found);
+        let line = match self.bar.length() {
+            None | Some(0) => self.bar.message(),
+            Some(total) => format!("{} {}/{total}", self.bar.message(), self.bar.position()),
+        };
+        self.bar.finish_and_clear();
         let (mark, colour) = if self.has_passed { ("✓", 32) } else { ("✗", 31) };
-        let (line, found) = (self.shown.line(), &self.found);
         match self.progress {
             Progress::Live => write_stderr(&format!(
-                "\r\x1b[K\x1b[{colour}m{mark}\x1b[0m {line:<32} \x1b[2m{took:>6} ms\x1b[0m  {found}\n"
+                "\x1b[{colour}m{mark}\x1b[0m {line:<32} \x1b[2m{took:>6} ms\x1b[0m  {found}\n"
             )),
             Progress::Plain => {
                 let text = format!("{mark} {line:<32} {took:>6} ms  {found}");
