@@ -2,10 +2,11 @@
 //! the address of one of these servers.
 
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, SocketAddrV6};
 use std::path::Path;
 
 use nix::net::if_::if_nametoindex;
+use resolv_conf::{Config, ScopedIp};
 use weft_agent_client::engine::settings::EngineSettings;
 
 /// The host's resolver configuration.
@@ -64,20 +65,30 @@ fn read_below(roots: &[&Path]) -> Vec<IpAddr> {
     servers.iter().map(SocketAddr::ip).filter(|server| !server.is_loopback()).collect()
 }
 
+/// Like glibc, ignores the lines that it cannot parse.
 fn servers(resolv: &str) -> Vec<SocketAddr> {
-    resolv.lines().filter_map(server).collect()
+    let (config, _) = Config::parse_with_errors(with_numeric_zones(resolv).as_bytes());
+    let address = |server| match server {
+        ScopedIp::V4(ip) => SocketAddr::from((ip, 53)),
+        ScopedIp::V6(ip, zone) => {
+            let scope = zone.and_then(|zone| zone.parse().ok()).unwrap_or(0);
+            SocketAddrV6::new(ip, 53, 0, scope).into()
+        }
+    };
+    config.nameservers.into_iter().map(address).collect()
 }
 
-/// Parses `nameserver ADDRESS[%ZONE]`, and ignores the rest of the line as glibc does.
-fn server(line: &str) -> Option<SocketAddr> {
-    let rest = line.trim().strip_prefix("nameserver")?;
-    let word = rest.split(['#', ';']).next()?.split_whitespace().next()?;
-    let mut parts = word.split('%');
-    let mut server = SocketAddr::new(parts.next()?.parse().ok()?, 53);
-    if let (SocketAddr::V6(server), Some(zone)) = (&mut server, parts.next()) {
-        server.set_scope_id(if_nametoindex(zone).or_else(|_| zone.parse()).unwrap_or(0));
+/// Replaces the link in `ADDRESS%LINK` with its index. The parser refuses names such as `br-lan`.
+fn with_numeric_zones(resolv: &str) -> String {
+    let mut parts = resolv.split('%');
+    let mut text = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let end = part.find(|c: char| c.is_whitespace() || "#;".contains(c));
+        let (zone, rest) = part.split_at(end.unwrap_or(part.len()));
+        let index = if_nametoindex(zone).or_else(|_| zone.parse()).unwrap_or(0);
+        text += &format!("%{index}{rest}");
     }
-    Some(server)
+    text
 }
 
 #[cfg(test)]
@@ -101,6 +112,15 @@ mod tests {
         let text = "# nameserver 9.9.9.9\nnameserver 10.7.0.2\nnameserver 127.0.0.53\n\
                     search example\nnameserver fe80::1%eth0\n";
         assert_eq!(found(&[(RESOLV, text)]), ["10.7.0.2", "fe80::1"]);
+    }
+
+    #[test]
+    fn invalid_lines_are_ignored_and_zones_are_resolved() {
+        let text = "unknown x\r\nnameserver dns.example\r\noptions new ndots:x\r\n\
+                    nameserver 10.7.0.2 extra\r\nnameserver fe80::1%lo#x\r\n\
+                    nameserver fe80::2%no-such.link\r\nnameserver fe80::3%7\r\n";
+        let expected = ["10.7.0.2:53", "[fe80::1%1]:53", "[fe80::2]:53", "[fe80::3%7]:53"];
+        assert_eq!(Vec::from_iter(servers(text).iter().map(ToString::to_string)), expected);
     }
 
     #[test]

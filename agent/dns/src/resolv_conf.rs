@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
+use resolv_conf::{Config, ScopedIp};
 use weft_agent_client::atomic_file;
 use weft_collections::SortedSet;
 
@@ -12,8 +13,6 @@ use super::sockets::SERVER;
 
 const NAMESPACES: &str = "/etc/netns";
 const RESOLV: &str = "resolv.conf";
-/// The directives that are copied from the host's file.
-const KEPT: [&str; 3] = ["search", "domain", "options"];
 
 /// A `resolv.conf` that points to the resolver. The file is removed on drop.
 #[derive(Debug)]
@@ -30,19 +29,8 @@ impl ResolvConf {
     }
 
     fn write_below(root: &Path, etc: &Path, netns: &str, socket: &Path) -> Option<Self> {
-        let host = fs::read_to_string(etc.join(RESOLV)).unwrap_or_default();
         let head = head(netns, socket);
-        let kept = host
-            .lines()
-            .filter(|line| line.split_whitespace().next().is_some_and(|word| KEPT.contains(&word)));
-        let own = format!("{head}nameserver {SERVER}\n");
-        let mut text: String =
-            [&*own].into_iter().chain(kept.flat_map(|line| [line, "\n"])).collect();
-        // As in Docker, set `ndots:0` so that `db` is tried as a container name before the search
-        // domains are appended.
-        if !text.split_whitespace().any(|word| word.starts_with("ndots:")) {
-            text.push_str("options ndots:0\n");
-        }
+        let text = format!("{head}{}", derive(&fs::read(etc.join(RESOLV)).unwrap_or_default()));
         let path = root.join(netns).join(RESOLV);
         fs::create_dir_all(path.parent()?).ok()?;
         match File::create_new(&path) {
@@ -61,9 +49,7 @@ impl ResolvConf {
         }
         Some(Self { path, text })
     }
-}
 
-impl ResolvConf {
     /// Leaves the file on disk for the next resolver process, instead of removing it on drop.
     pub(super) fn leave(self) {
         std::mem::forget(self);
@@ -92,6 +78,17 @@ pub(super) fn sweep(socket: &Path, served: &SortedSet<&str>) {
     }
 }
 
+/// Returns the host's search domains and options, with the resolver as the only name server.
+fn derive(host: &[u8]) -> Config {
+    // As in Docker, the default is `ndots:0`, so that `db` is tried as a container name before the
+    // search domains are appended.
+    let (mut config, _) =
+        Config::parse_with_errors(&[b"options ndots:0\n".as_slice(), host].concat());
+    config.nameservers = vec![ScopedIp::V4(SERVER)];
+    config.sortlist.clear();
+    config
+}
+
 /// Returns the header line that marks a file as Weft's.
 fn head(netns: &str, socket: &Path) -> String {
     format!("# Weft's, as long as `{netns}` is on a network: {}\n", socket.display())
@@ -106,6 +103,15 @@ fn remove(path: &Path) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_line_that_glibc_ignores_does_not_hide_the_hosts_settings() {
+        let host = b"# Z\xfcrich\nunknown x\nsearch shop.example\noptions new edns0\n";
+        let expected =
+            "nameserver 127.0.0.11\nsearch shop.example\noptions ndots:0\noptions edns0\n";
+        assert_eq!(derive(host).to_string(), expected);
+        assert_eq!(derive(b"options ndots:1\n").ndots, 1);
+    }
 
     #[test]
     fn file_is_removed_on_drop_and_user_files_are_kept() {

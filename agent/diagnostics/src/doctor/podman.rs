@@ -6,6 +6,8 @@ use serde::Deserialize;
 use weft_agent_client::runtimes::PODMAN_DOMAIN;
 use weft_agent_client::views::{Condition, Finding};
 
+use crate::probe::resolver::WEFT_SERVER;
+
 /// A container in the output of `podman inspect`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -79,8 +81,10 @@ fn name_servers(container: &Container, read: &dyn Fn(&str) -> Option<String>) ->
     container.host_config.dns.as_ref()?.first()?;
     // On a bridge network with DNS, aardvark-dns forwards to the container's servers.
     let text = read(&container.resolv_conf_path)?;
-    let uses_weft = text.lines().any(|line| line.starts_with("nameserver 127.0.0.11"));
-    (uses_weft && !text.contains(PODMAN_DOMAIN)).then(|| {
+    let (config, _) = resolv_conf::Config::parse_with_errors(text.as_bytes());
+    let uses_weft = config.nameservers.contains(&WEFT_SERVER.into());
+    let uses_podman = config.get_last_search_or_domain().any(|domain| domain == PODMAN_DOMAIN);
+    (uses_weft && !uses_podman).then(|| {
         Finding::warn(
             Condition::PodmanDnsIgnored(&container.name),
             "podman does not pass `--dns` to Weft, whose resolver uses the host's name servers",

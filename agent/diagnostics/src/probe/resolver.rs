@@ -5,6 +5,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use resolv_conf::{Config, ScopedIp};
 use serde::{Deserialize, Serialize};
 use simple_dns::rdata::{OPT, RData};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
@@ -107,39 +108,31 @@ impl QueryIds {
 
 /// The settings in a `resolv.conf` that determine which names are queried, and at which servers.
 #[derive(Debug, PartialEq, Eq)]
-struct Settings<'a> {
+struct Settings {
     servers: Vec<IpAddr>,
-    domains: Vec<&'a str>,
+    domains: Vec<String>,
     ndots: usize,
     /// `no-tld-query`: a name without a dot is queried only with the search domains.
     needs_domain: bool,
 }
 
-impl<'a> Settings<'a> {
-    fn parse(text: &'a str) -> Self {
-        let mut settings =
-            Self { servers: Vec::new(), domains: Vec::new(), ndots: 1, needs_domain: false };
-        for line in text.lines() {
-            let mut words = line.split_whitespace();
-            match words.next() {
-                Some("nameserver") => {
-                    settings.servers.extend(words.next().and_then(|ip| ip.parse::<IpAddr>().ok()));
-                }
-                Some("search" | "domain") => settings.domains = words.take(DOMAINS_MAX).collect(),
-                Some("options") => {
-                    settings.needs_domain |= words.clone().any(|word| word == "no-tld-query");
-                    let mut ndots =
-                        words.filter_map(|word| word.strip_prefix("ndots:")?.parse().ok());
-                    settings.ndots = ndots.next_back().unwrap_or(settings.ndots);
-                }
-                _ => {}
-            }
+impl Settings {
+    /// Like glibc, ignores the lines that it cannot parse.
+    fn parse(text: &str) -> Self {
+        let (config, _) = Config::parse_with_errors(text.as_bytes());
+        // A probe cannot query a server in a zone, because it has only the server's address.
+        let servers =
+            config.nameservers.iter().filter(|it| !matches!(it, ScopedIp::V6(_, Some(_))));
+        let mut servers = Vec::from_iter(servers.take(SERVERS_MAX).map(IpAddr::from));
+        if servers.is_empty() {
+            servers.push(Ipv4Addr::LOCALHOST.into());
         }
-        settings.servers.truncate(SERVERS_MAX);
-        if settings.servers.is_empty() {
-            settings.servers.push(Ipv4Addr::LOCALHOST.into());
+        Self {
+            servers,
+            domains: config.get_last_search_or_domain().take(DOMAINS_MAX).cloned().collect(),
+            ndots: config.ndots as usize,
+            needs_domain: config.no_tld_query,
         }
-        settings
     }
 
     /// The names to query, in order.
@@ -275,6 +268,13 @@ mod tests {
         let docker = Settings::parse("search .\noptions edns0 ndots:0");
         assert_eq!(docker.candidates("db"), ["db"]);
         assert_eq!(docker.servers, [IpAddr::from(Ipv4Addr::LOCALHOST)]);
+    }
+
+    #[test]
+    fn invalid_lines_are_ignored() {
+        let settings =
+            Settings::parse("junk\nnameserver x\nnameserver 10.0.0.2\noptions new ndots:3");
+        assert_eq!((settings.servers, settings.ndots), (vec![IpAddr::from([10, 0, 0, 2])], 3));
     }
 
     #[test]
