@@ -13,10 +13,6 @@ use crate::zone::InNetwork;
 pub enum Upstream {
     /// The container engine's embedded DNS server in the container's network namespace.
     Engine,
-    /// Docker's embedded DNS server, for a container in a Docker Swarm. That server knows all
-    /// container and service names, so the resolver forwards every query to it. Only agents of
-    /// release 0.3.0 and earlier select this.
-    Swarm,
     /// The host's name servers.
     Host,
 }

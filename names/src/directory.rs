@@ -59,11 +59,10 @@ impl Directory {
         let tasks = self.zone.swarm.readiness.iter();
         let tasks =
             tasks.map(|(&(of, id), &is_ready)| Update::TaskReadiness(of, id, Some(is_ready)));
-        let statuses = self.zone.statuses().flat_map(|(network, endpoint, status)| {
-            let avoided =
-                (!status.state.probably_works()).then_some(Update::Avoided(network, endpoint));
-            [Update::ContainerStatus(network, endpoint, status)].into_iter().chain(avoided)
-        });
+        let statuses = self
+            .zone
+            .statuses()
+            .map(|(network, id, status)| Update::ContainerStatus(network, id, status));
         let withheld = Update::WithheldNames(self.zone.withheld.clone().into_iter().collect());
         [balanced, services, withheld, Update::EgressFilters(self.egress_filters.clone())]
             .into_iter()
@@ -129,7 +128,6 @@ impl Directory {
             Update::ContainerStatus(network, endpoint, status) => {
                 self.zone.set_status(network, endpoint, status);
             }
-            Update::Avoided(network, endpoint) => self.zone.set_avoided(network, endpoint),
             Update::EgressFilters(all) => self.egress_filters = all,
             Update::SwarmServices(all) => self.zone.swarm.set_services(all),
             Update::TaskReadiness(network, endpoint, Some(is_ready)) => {
@@ -180,8 +178,7 @@ impl Directory {
         unused.into_iter().for_each(|endpoint| self.identities.remove(endpoint));
     }
 
-    /// The part of [`Directory::snapshot`] that uses only the `Update` variants that resolvers of
-    /// every Weft release understand.
+    /// The part of [`Directory::snapshot`] that has the records, the host and the sandboxes.
     fn records(&self) -> impl Iterator<Item = Update> {
         let containers = self.zone.all().map(|(network, endpoint, record, is_unreachable)| {
             Update::Container { network, endpoint, record: record.clone(), is_unreachable }
@@ -256,25 +253,6 @@ impl Directory {
         let networks = &self.host.networks;
         answer(query, &self.zone, Querier::Host(networks), |_| false, transport, seed)
             .or_else(|| deny_below(query, networks))
-    }
-
-    /// Whether a sandbox's query is for a name without dots that matches no container in the
-    /// sandbox's non-Weft networks. If Weft has no record for the name either, the name belongs to
-    /// no known container.
-    pub fn is_bare_name(&self, query: &[u8], sandbox: &str) -> bool {
-        let sandbox = self.sandboxes.get(sandbox);
-        asked_name(query).is_some_and(|name| {
-            !name.contains('.')
-                && !sandbox.is_some_and(|sandbox| self.is_engine_name(sandbox, &name))
-        })
-    }
-
-    /// Whether a name belongs to a container in one of the sandbox's non-Weft networks, so that the
-    /// container engine resolves it.
-    fn is_engine_name(&self, sandbox: &Sandbox, name: &str) -> bool {
-        let name = name.to_ascii_lowercase();
-        let mut sets = sandbox.others.iter().filter_map(|set| self.others.get(set));
-        sets.any(|names| names.contains(&name))
     }
 
     /// Answers a query from a sandbox. `None` if the query has to be forwarded.

@@ -18,7 +18,6 @@ use crate::zone::{ContainerRecord, ContainerStatus, ServiceRecord};
 /// resolver ignores variants that its release does not know.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Update {
     /// Starts a full synchronisation.
     #[serde(rename = "anew")]
@@ -93,8 +92,6 @@ pub enum Update {
     SwarmServices(Vec<SwarmRecord>),
     /// Whether a Swarm task is ready, if its node reports that. Precedes the task's record.
     TaskReadiness(NetworkId, EndpointId, Option<bool>),
-    /// New connections avoid a container's host. Only handovers with release 0.5.0 use this.
-    Avoided(NetworkId, EndpointId),
     /// Replaces the policies' verdicts for forwarded queries.
     EgressFilters(Vec<EgressFilter>),
     /// Adds or replaces one of the `Services`. A record without addresses removes the service.

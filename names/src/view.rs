@@ -12,7 +12,6 @@ use crate::zone::InNetwork;
 /// How names are resolved for one sandbox.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct View {
     /// The networks in search order. A name resolves to the matching containers of the first
     /// network that contains a match.
@@ -37,7 +36,6 @@ pub struct View {
 /// the network plugin do not include that list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Inspection {
     /// The container engine has reported the container's networks, or no container engine manages
     /// the sandbox.
@@ -52,7 +50,6 @@ pub enum Inspection {
 /// One network of a [`View`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct ViewNetwork {
     /// The id of the Weft network. `None` for a non-Weft network, such as a Docker bridge, whose
     /// container names the container engine resolves.

@@ -126,7 +126,7 @@ struct Entry {
     record: ContainerRecord,
     /// The agent on the container's host is unreachable.
     is_unreachable: bool,
-    /// `None` until the agent has sent it, and for programs that use only the released API.
+    /// `None` until the agent has sent it.
     status: Option<ContainerStatus>,
     /// Whether the record is left over from before the current full synchronisation, and the agent
     /// has not sent the record again yet.
@@ -222,16 +222,6 @@ impl Zone {
         let has_changed = entry.status.replace(new) != Some(new);
         let changes_backends = has_changed && !entry.record.serves.is_empty();
         self.revision += u64::from(changes_backends);
-    }
-
-    /// Derives a status from the handover of a resolver of release 0.5.0.
-    pub(crate) fn set_avoided(&mut self, network: NetworkId, endpoint: EndpointId) {
-        let entry = self.entry_mut(network, endpoint);
-        if entry.is_some_and(|entry| entry.status.is_none() && !entry.is_unreachable) {
-            let (node, state) = (NodeId::default(), BackendState::Unreachable);
-            let status = ContainerStatus { node, state, keeps_udp_flows: false, is_gone: false };
-            self.set_status(network, endpoint, status);
-        }
     }
 
     fn entry_mut(&mut self, network: NetworkId, endpoint: EndpointId) -> Option<&mut Entry> {

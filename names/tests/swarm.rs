@@ -2,8 +2,11 @@
 
 use std::net::IpAddr;
 
-use weft_api::{EndpointId, NetworkId};
-use weft_names::{ContainerRecord, Directory, SwarmRecord, Transport, Update, View, ViewNetwork};
+use weft_api::ranking::BackendState;
+use weft_api::{EndpointId, NetworkId, NodeId};
+use weft_names::{
+    ContainerRecord, ContainerStatus, Directory, SwarmRecord, Transport, Update, View, ViewNetwork,
+};
 
 const PLAIN: NetworkId = NetworkId::from_bytes([1; 16]);
 const ENCRYPTED: NetworkId = NetworkId::from_bytes([2; 16]);
@@ -102,11 +105,16 @@ fn an_alias_resolves_to_the_virtual_ip_in_the_encrypted_network() {
 }
 
 #[test]
-fn an_avoided_host_is_preferred_only_to_one_that_gossip_has_lost() {
+fn an_unreachable_host_is_preferred_only_to_one_that_gossip_has_lost() {
     let mut all = Directory::default();
     add_task(&mut all, PLAIN, "web", 10, true);
     add_task(&mut all, PLAIN, "web", 20, false);
-    all.apply(Update::Avoided(PLAIN, EndpointId::from_bytes([20; 16])));
+    let status = |state| {
+        let node = NodeId::default();
+        let status = ContainerStatus { node, state, keeps_udp_flows: false, is_gone: false };
+        Update::ContainerStatus(PLAIN, EndpointId::from_bytes([20; 16]), status)
+    };
+    all.apply(status(BackendState::Unreachable));
     assert_eq!(resolve(&all, "tasks.web"), Some(vec![ip(21)]));
     add_task(&mut all, PLAIN, "web", 30, false);
     assert_eq!(resolve(&all, "tasks.web"), Some(vec![ip(31)]));
@@ -114,9 +122,6 @@ fn an_avoided_host_is_preferred_only_to_one_that_gossip_has_lost() {
     all.snapshot().for_each(|update| _ = successor.apply(update));
     successor.apply(Update::SyncStart);
     assert_eq!(resolve(&successor, "tasks.web").map(|all| all.contains(&ip(21))), Some(false));
-    let (node, state) = (weft_api::NodeId::default(), weft_api::ranking::BackendState::Healthy);
-    let status =
-        weft_names::ContainerStatus { node, state, keeps_udp_flows: false, is_gone: false };
-    all.apply(Update::ContainerStatus(PLAIN, EndpointId::from_bytes([20; 16]), status));
+    all.apply(status(BackendState::Healthy));
     assert_eq!(resolve(&all, "tasks.web").map(|addresses| addresses.len()), Some(2));
 }

@@ -6,8 +6,6 @@
 //! that socket (`spool.rs`).
 //!
 //! [`netavark`] is the equivalent plugin for podman.
-//!
-//! This crate is internal. `weft-agent` re-exports the items that are released.
 
 mod add;
 mod check;

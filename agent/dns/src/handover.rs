@@ -93,8 +93,8 @@ pub(super) async fn take_over(
 
 /// Opens the lock file, which only its owner may open, because any reader can hold the lock.
 ///
-/// A file that an earlier release left readable is replaced. Changing its mode would not close the
-/// descriptors that other users already have.
+/// A file that others can read is replaced. Changing its mode would not close the descriptors that
+/// other users already have.
 fn open_lock(path: &Path) -> io::Result<File> {
     if std::fs::metadata(path).is_ok_and(|found| found.permissions().mode() & 0o077 != 0) {
         std::fs::remove_file(path)?;

@@ -5,8 +5,6 @@
 //! agent exits, the resolver keeps serving the last records. The next agent starts a new resolver,
 //! which takes over (`handover`). A resolver without an agent exits once none of its sandboxes
 //! (container network namespaces) exists.
-//!
-//! This crate is internal. `weft-agent` re-exports the items that are released.
 
 mod aardvark;
 mod egress;

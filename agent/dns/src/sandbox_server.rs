@@ -130,24 +130,16 @@ async fn serve(
     let inode = namespace.inode();
     let _placed = Registration::note(shared.clone(), inode, &place.path);
     let mut balancer = Balancer::new(shared.clone(), namespace.clone());
-    let answering = match place.behind {
-        Upstream::Swarm => None,
-        Upstream::Engine | Upstream::Host => {
-            Some(DnsListener::begin(place, namespace.clone(), shared.clone()).await)
-        }
-    };
+    let answering = DnsListener::begin(place, namespace.clone(), shared.clone()).await;
     // Write the load balancing rules before returning any DNS setup error, so that service
     // addresses work even if the kernel refuses to redirect DNS queries.
     let mut services_fault = balancer.follow(Trigger::BackendsChanged).await.flatten();
-    let mut answering = answering.transpose()?;
-    let mut dns_fault = None;
-    if let Some(answering) = &mut answering {
-        dns_fault = answering.follow_podman(&shared, &namespace).await.flatten();
-    }
+    let mut answering = answering?;
+    let mut dns_fault = answering.follow_podman(&shared, &namespace).await.flatten();
     report(events, &place.path, dns_fault.clone(), services_fault.clone()).await;
     // Check periodically whether the container was deleted, because the open sockets would
     // otherwise keep its namespace alive.
-    let must_renew = answering.as_ref().is_some_and(|listener| listener.lookups.expires());
+    let must_renew = answering.lookups.expires();
     let mut check_at = Instant::now();
     let mut has_ended = false;
     loop {
@@ -158,11 +150,9 @@ async fn serve(
                 if !is_at(&namespace, &place.path) {
                     return Ok(());
                 }
-                if let Some(answering) = &mut answering {
-                    answering.lookups.renew().await?;
-                }
+                answering.lookups.renew().await?;
             }
-            () = DnsListener::bridges_changed(&mut answering), if !has_ended => {}
+            () = answering.bridges_changed(), if !has_ended => {}
             // Stop updating the load balancing rules once a new resolver process has taken over.
             trigger = balancer.next_trigger(), if !has_ended => {
                 if let Some(fault) = balancer.follow(trigger).await {
@@ -171,13 +161,11 @@ async fn serve(
                 }
             }
             () = ends.cancelled(), if !has_ended => {
-                if let Some(answering) = &mut answering {
-                    answering.end_queries().await?;
-                }
+                answering.end_queries().await?;
                 has_ended = true;
             }
         }
-        if let Some(answering) = answering.as_mut().filter(|_| !has_ended)
+        if !has_ended
             && let Some(fault) = answering.follow_podman(&shared, &namespace).await
             && fault != dns_fault
         {
@@ -231,8 +219,6 @@ impl DnsListener {
     }
 
     /// Redirects the other name servers of a podman container. After an attempt, returns its error.
-    ///
-    /// A view from release 0.5.0 lacks the container's ID, which then arrives with a later view.
     async fn follow_podman(
         &mut self,
         shared: &Shared,
@@ -253,8 +239,8 @@ impl DnsListener {
     }
 
     /// Waits until a podman container's bridge networks may have changed.
-    async fn bridges_changed(listener: &mut Option<Self>) {
-        match listener.as_mut().and_then(|it| it.podman.as_mut()) {
+    async fn bridges_changed(&mut self) {
+        match &mut self.podman {
             Some(podman) => podman.changed().await,
             None => std::future::pending().await,
         }

@@ -30,12 +30,8 @@ pub(crate) fn labels_of(
     let untrusted = Labels::untrusted(container.image.distrusted(), names.map(String::as_str));
     let own = Labels::of(container.labels.iter().map(|(key, value)| (&**key, &**value)));
     let own = own.and_then(|own| untrusted.with(&own));
-    // A manager of release 0.4.0 or earlier never publishes the labels, so waiting for them would
-    // block traffic during an upgrade.
-    let is_published = record.is_none_or(|it| it.label_digests.is_some() || it.has_label_hashes);
-    let needs_service = service.is_some() && is_published;
     EngineLabels {
-        container: if needs_service {
+        container: if service.is_some() {
             own.and_then(|it| it.with(&Labels::incomplete()))
         } else {
             own

@@ -3,8 +3,6 @@
 //! [`engine::Follower`] turns the engine's events and responses into a [`engine::Snapshot`]. All
 //! decisions read a snapshot and the `Node`, so the order in which they start does not matter. A
 //! decision that needs a reading newer than something it saw in the cluster requests one.
-//!
-//! This crate is internal.
 
 // A refused write must not pass as a success. `clippy.toml` also disallows `drop`.
 #![cfg_attr(

@@ -6,8 +6,6 @@
 //!
 //! One directory holds the test cluster's pinned namespaces, sockets, data and logs. The same
 //! teardown removes everything from there after an error, a panic or Ctrl-C.
-//!
-//! This crate is internal. `weft-agent` re-exports the items that are released.
 
 mod build;
 mod checks;

@@ -1,7 +1,5 @@
 //! Sends and answers the probes between hosts. Failover uses their results, and `weft doctor` and
 //! `weft trace` send further probes to explain a fault.
-//!
-//! This crate is internal. `weft-agent` re-exports the items that are released.
 
 pub mod host_probe;
 pub mod paths;

@@ -101,7 +101,7 @@ pub async fn remove(node: &mut LocalNode) -> Result<(), Failure> {
 }
 
 /// Checks that the agent listens on the socket that the relay plugin connects to. A packaged agent
-/// that was upgraded from 0.2.0 may not be configured to do so.
+/// may not be configured to do so.
 fn check_relay_socket() -> Result<(), Failure> {
     UnixStream::connect(relay::agent_socket()).map(drop).map_err(|error| {
         Failure::failed(format!("the agent does not serve the plugin's socket: {error}"))

@@ -7,8 +7,6 @@
 //! that a global Swarm service installs ([`deployment`]).
 //!
 //! Every command can be repeated, and continues where an interrupted run stopped.
-//!
-//! This crate is internal.
 
 pub mod adoption;
 pub mod agent_plugin;

@@ -37,7 +37,7 @@ pub(crate) struct Swarm {
     services: SortedMap<Key, SwarmRecord>,
     /// The lower-case names of the services that have each alias.
     by_alias: SortedMap<Key, Vec<String>>,
-    /// Whether each task is ready. Release 0.3.0 does not report this for its tasks.
+    /// Whether each task is ready.
     pub(crate) readiness: SortedMap<(NetworkId, EndpointId), bool>,
 }
 

@@ -91,10 +91,6 @@ fn step_towards<'a>(
              `weft expose` uses it"
                 .to_owned(),
         )),
-        Some(_) if cluster.irreplaceable.contains(&wanted.id) => Step::Report(Failed(
-            "the Swarm lacks the network, and gets it with its policies once all nodes are upgraded"
-                .to_owned(),
-        )),
         // One manager restores a removed network, so that one that lags cannot undo a deletion.
         Some(role) if swarm_network_id(wanted).is_some() && !role.is_leader => pending(UNALLOCATED),
         Some(_) => Step::CreateInSwarm(wanted),

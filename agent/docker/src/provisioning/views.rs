@@ -8,7 +8,7 @@ use weft_agent_client::docker_networks::{SWARM_OPTION, is_provisioned};
 use weft_api::{Definition, NetworkId};
 use weft_collections::SortedMap;
 use weft_node::endpoints::AttachedFor;
-use weft_node::{Node, access, conflicts, mesh, policies, release};
+use weft_node::{Node, access, conflicts, mesh};
 
 use super::{has_docker_flag, is_created_by_docker, with_docker_flag};
 use crate::engine::{Failure, Network, Snapshot};
@@ -33,9 +33,6 @@ pub struct ClusterView {
     pub(super) ending: BTreeSet<NetworkId>,
     /// Those of them in which a live node may have a container or a published port.
     pub(super) used: BTreeSet<NetworkId>,
-    /// Those of them whose policies could be lost in a replacement. Releases 0.4.0 and 0.5.0 mark
-    /// waiting policies as lost while an unsupported release is a member, even a failed one.
-    pub(super) irreplaceable: BTreeSet<NetworkId>,
     /// The cluster's network behind each of the engine's network ids.
     pub(super) holds: SortedMap<String, NetworkId>,
     /// The engine's ids of the local networks that this agent created, and that have no endpoint.
@@ -94,14 +91,10 @@ impl ClusterView {
                 && conflicts::named(node, &one.name).is_some_and(|named| named.id == one.id)
         });
         let exposures = access::exposures(node);
-        let may_lose_policies = release::unsupported_members(node).next().is_some();
         for network @ &Definition { id, .. } in wanted {
             // Only an attached node knows the containers of a host that exposes the network.
             let is_empty = db.attached(id).contains(&node.id())
                 && node.catalog().network(id).containers().next().is_none();
-            if may_lose_policies && policies::versions(node).contains_key(&id) {
-                view.irreplaceable.insert(id);
-            }
             let is_used = db.attached(id).into_iter().any(|host| {
                 db.member(host).is_some_and(|member| member.state.is_live())
                     && !(is_empty && exposures.contains_key(&(id, host)))

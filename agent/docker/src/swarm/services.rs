@@ -14,7 +14,6 @@ use weft_node::access::swarm_services::{self, SwarmService, SwarmServices};
 use weft_node::swarm::swarm_network_id;
 use weft_policy::{Binding, Labels, Publisher};
 
-use super::vips;
 use crate::engine::{Network, Part, Service, Snapshot, weft_labels};
 use crate::plan::{Inputs, Plan, Step};
 
@@ -30,7 +29,6 @@ type Compared = (Arc<SortedMap<String, Arc<Service>>>, Option<Arc<Vec<Network>>>
 /// Keeps the records of the services equal to the engine's services.
 #[derive(Debug, Default)]
 pub(crate) struct ServiceRecords {
-    has_withdrawn_legacy: bool,
     compared: Option<Compared>,
     /// The [`digest`] when the records were last decoded. `None` after a write.
     digest: Option<u64>,
@@ -52,9 +50,6 @@ impl ServiceRecords {
         plan: &mut Plan,
         now: Instant,
     ) {
-        if node.db().is_ready() && !std::mem::replace(&mut self.has_withdrawn_legacy, true) {
-            vips::withdraw_legacy(node, now);
-        }
         let current = if *is_node_changed { Some(digest(node)) } else { self.digest };
         let is_changed = std::mem::replace(&mut self.digest, current) != current;
         if is_changed {

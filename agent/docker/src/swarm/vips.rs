@@ -6,7 +6,6 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::time::Instant;
 
 use weft_api::NetworkId;
 use weft_names::service_of_task;
@@ -15,9 +14,6 @@ use weft_node::access::swarm_services::{SwarmService, SwarmServices};
 use weft_node::holders::live_holder;
 
 use super::lookups::Answer;
-
-/// The table in which release 0.3.0 published the VIPs that its engine returned.
-const LEGACY_TABLE: &str = "weft.swarm_vips";
 
 /// A Swarm service in one network.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -91,19 +87,6 @@ fn can_answer_for(alias: &str, service: &str) -> bool {
     alias.split_at_checked(service.len()).is_some_and(|(start, rest)| {
         start.eq_ignore_ascii_case(service) && (rest.is_empty() || rest.starts_with('.'))
     })
-}
-
-/// Deletes the VIPs that this node published before an upgrade. They would keep it attached.
-pub(super) fn withdraw_legacy(node: &mut Node, now: Instant) {
-    for network in node.db().own_attachments() {
-        let own = node.db().walk(network, LEGACY_TABLE).filter(|entry| entry.owner == node.id());
-        let keys: Vec<_> = own.map(|entry| entry.key.to_string()).collect();
-        for key in keys {
-            #[expect(clippy::disallowed_methods, reason = "it fails only in a deleted network")]
-            drop(node.with_db(now, |db| db.delete_entry(network, LEGACY_TABLE, &key, now)));
-            node.spare_network(network, now);
-        }
-    }
 }
 
 #[cfg(test)]

@@ -125,12 +125,6 @@ fn only_the_leader_restores_a_swarm_network_and_only_if_it_is_unused() {
 }
 
 #[test]
-fn a_swarm_network_is_not_restored_without_its_policies() {
-    let cluster = ClusterView { irreplaceable: [SHOP].into(), ..cluster(&IN_SWARM) };
-    assert_eq!(decide(&cluster, &swarm_node("leader", &[])), "failed");
-}
-
-#[test]
 fn only_a_manager_that_knows_of_the_deletion_removes_a_swarm_network() {
     let (none, mut listed) =
         (ClusterView::default(), [EngineNetwork { is_swarms: true, ..owned() }]);

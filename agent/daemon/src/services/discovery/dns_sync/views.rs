@@ -251,11 +251,11 @@ mod tests {
 
     use super::*;
 
-    /// Decodes a number into one of twelve endpoint states: two sandboxes, two networks and three
+    /// Decodes a number into one of eight endpoint states: two sandboxes, two networks and two
     /// kinds of upstream server.
     fn joined(id: u8, state: u8) -> Joined {
         let network = NetworkId::from_bytes([state % 2; 16]);
-        let behind = [Upstream::Host, Upstream::Engine, Upstream::Swarm][usize::from(state / 4)];
+        let behind = [Upstream::Host, Upstream::Engine][usize::from(state / 4)];
         Joined {
             path: format!("/netns/{}", state / 2 % 2),
             id: String::new(),
@@ -273,7 +273,7 @@ mod tests {
     /// Applies changes, and keeps in `resolver` the last update for each sandbox.
     fn apply(views: &mut Views, resolver: &mut SortedMap<String, Update>, changes: &[(u8, u8)]) {
         let changes = changes.iter().map(|&(id, state)| {
-            (EndpointId::from_bytes([id; 16]), (state < 12).then(|| joined(id, state)))
+            (EndpointId::from_bytes([id; 16]), (state < 8).then(|| joined(id, state)))
         });
         let (updates, removed) = views.update(changes.collect(), &Containers::default());
         for update in updates {
@@ -304,9 +304,9 @@ mod tests {
 
     #[test]
     fn incremental_updates_give_the_same_views_as_a_rebuild() {
-        // State 12 stands for an endpoint without a sandbox.
-        for code in 0..13_u32.pow(4) {
-            let [a, b, next_a, next_b] = [1, 13, 169, 2197].map(|unit| (code / unit % 13) as u8);
+        // State 8 stands for an endpoint without a sandbox.
+        for code in 0..9_u32.pow(4) {
+            let [a, b, next_a, next_b] = [1, 9, 81, 729].map(|unit| (code / unit % 9) as u8);
             let (mut views, mut resolver) = (Views::default(), SortedMap::new());
             apply(&mut views, &mut resolver, &[(1, a), (2, b)]);
             apply(&mut views, &mut resolver, &[(1, next_a)]);
