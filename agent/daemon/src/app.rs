@@ -50,7 +50,6 @@ use crate::diagnostics::MetricsServer;
 use crate::docker::swarm_gossip::SwarmGossipGuard;
 use crate::docker::{Plugin, PluginServer};
 use crate::drivers::ipam_driver::{self, WeftIpam};
-use crate::drivers::overlay_driver::encryption::EncryptionDriver;
 use crate::drivers::overlay_driver::{OverlayDriver, OverlayTask, Vanished};
 use crate::drivers::plugins::{PluginTimeouts, Plugins};
 use crate::drivers::registry::Registry;
@@ -444,8 +443,7 @@ async fn start_maintenance(controller: &Controller, catalog: CatalogHandle, task
     tasks.supervise("WireGuard", wireguard, |this, _| this.maintain());
     tasks.supervise("mesh paths", &wireguard.paths, |this, _| this.run());
     gossip::start_mesh(&controller.cluster.mesh, tasks);
-    let overlay = EncryptionDriver(controller.overlay.clone());
-    let encryption = cloned!(controller => EncryptionTasks { core, uplink, wireguard; overlay });
+    let encryption = cloned!(controller => EncryptionTasks { core, uplink, wireguard, overlay });
     tasks.supervise("encryption", &encryption, |this, _| this.run());
     let parts = (enforcer.clone(), controller.access_changes.clone(), catalog);
     tasks.supervise("policies", &parts, |(this, changes, catalog), _| async move {

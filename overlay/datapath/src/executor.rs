@@ -9,6 +9,7 @@ mod entries;
 mod flooding;
 mod host_access;
 mod mesh;
+mod migrations;
 mod multihoming;
 mod netfilter;
 mod offloads;
@@ -35,7 +36,6 @@ use self::entries::Entry;
 use self::flooding::Flooding;
 pub use self::host_access::AccessStatus;
 use self::host_access::HostAccess;
-pub use self::mesh::MeshExecutor;
 use self::netfilter::Netfilter;
 use self::wireguard_source::WireguardSource;
 pub use crate::bpf::desired::DesiredServices;
@@ -240,7 +240,7 @@ impl Executor {
                 let sandbox = self.open_place(&link.sandbox)?;
                 let network = &mut self.connections.network(namespace).await?.connection;
                 let filters = self.filters.for_port(namespace, op);
-                endpoint::ensure_filtered(network, &sandbox, link, filters).await
+                endpoint::ensure(network, &sandbox, link, filters).await
             }
             KernelOp::EnsureHanded { namespace, link } => {
                 let both = self.connections.both(namespace).await?;

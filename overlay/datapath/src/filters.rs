@@ -26,7 +26,7 @@ use weft_policy::Table;
 pub use self::engine_bridges::{GATEWAY_BRIDGE, engine_interfaces, set_engine_links_down};
 use self::engine_links::EngineLinks;
 pub use self::engine_links::{EngineSandboxes, Trigger};
-pub use self::status::{BalancerStatus, FiltersView, PolicyStatus, ProgramStatus};
+pub use self::status::{BalancerStatus, PolicyStatus, ProgramStatus};
 use crate::bpf::attachments::{self, LinkRole, Placement, Target, Wanted};
 pub use crate::bpf::capacity::Capacities;
 use crate::bpf::desired::{Desired, DesiredServices, Devices, FastPathMode};
@@ -404,8 +404,7 @@ impl Filters {
         Ok(changed)
     }
 
-    /// Only the fast path needs `clsact`. After a rollback, release 0.2.0 with its fast path off
-    /// could not limit the bandwidth of a port that has `clsact`.
+    /// Only the fast path needs `clsact`.
     fn port_qdisc(&self) -> Qdisc {
         match self.desired.fast_path {
             FastPathMode::On(_) | FastPathMode::Removing(Some(_)) => Qdisc::Clsact,

@@ -28,7 +28,6 @@ pub fn host_mac(node: NodeId) -> Mac {
 
 /// All networks that some host exposes or that have a published service.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Access {
     /// This node. It may have joined its cluster after the planner was created.
     pub node: NodeId,
@@ -38,7 +37,6 @@ pub struct Access {
 
 /// How hosts reach one network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct NetworkAccess {
     /// The other hosts that forward traffic into the network, with their tunnel addresses.
     pub hosts: BTreeMap<NodeId, IpAddr>,
@@ -66,7 +64,6 @@ impl NetworkAccess {
 
 /// A published service and its healthy backends.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PublishedService {
     /// The ports and options.
     pub publication: Publication,

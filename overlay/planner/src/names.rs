@@ -9,8 +9,7 @@ use weft_api::{EndpointId, NetworkId, Vni};
 
 const NAMESPACE: &str = "weft-";
 const DIGITS: usize = 10;
-/// The name of the probe device's namespace. It has the format of a network's namespace, so that
-/// an earlier release removes it as an orphan, and can create its own probe device.
+/// The name of the probe device's namespace.
 pub const PROBE_NAMESPACE: &str = "weft-00000088b5";
 
 /// The name of a network's namespace in the run directory: `weft-` and the first ten hex digits of

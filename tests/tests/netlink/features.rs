@@ -9,8 +9,8 @@ use crate::bed::{Testbed, Underlay, net};
 #[tokio::test]
 async fn kernel_has_all_required_features() {
     let _bed = Testbed::new(0, Underlay::V4).await;
-    for feature in uplink::features().await.unwrap() {
-        assert!(feature.outcome.is_ok(), "{}: {}", feature.name, feature.outcome.unwrap_err());
+    for (feature, outcome) in uplink::test_features().await.unwrap() {
+        assert!(outcome.is_ok(), "{}: {outcome:?}", feature.name());
     }
 }
 

@@ -144,6 +144,7 @@ async fn limits_and_filter_share_a_port_through_changes_and_restarts() {
             filtered();
         }
         adopt(host, 11, &receiver).await;
+        host.executor.migrate().await.unwrap();
         filtered();
         let observed = host.executor.observe().await.unwrap();
         assert_eq!(observed.namespaces[NETWORK].rates["p10"], limits.rates());

@@ -19,23 +19,19 @@ use weft_api::{Definition, EndpointId, NetworkId, Vni};
 use weft_collections::SortedSet;
 use weft_datapath::firewall::senders::Senders;
 use weft_datapath::kernel::traffic::{Traffic, TunnelTraffic};
-use weft_datapath::kernel::wireguard::PeerState;
 use weft_planner::op::Limits;
 use weft_planner::publish::PublishedPort;
-use weft_planner::wireguard::{Encryption, PublicKey};
 use weft_planner::{Addresses, ContainerEnd, PlanError, SyncState};
 
 mod announcements;
 mod contract;
-pub(crate) mod encryption;
 mod error;
-pub(crate) mod mesh;
 pub mod options;
 pub mod portmap;
 mod programs;
 mod status;
 pub mod task;
-pub(crate) mod wireguard;
+mod wireguard;
 
 use error::OverlayError;
 use portmap::PortBinding;
@@ -166,25 +162,6 @@ impl OverlayDriver {
         read.await?.map_err(|error| netlink_error(&error).into())
     }
 
-    /// Sets this node's keys for encrypted networks, and the members that have keys.
-    pub async fn set_encryption(&self, encryption: Encryption) {
-        self.submit(move |task| task.planner.set_encryption(encryption)).await;
-    }
-
-    /// Reads the state of this host's WireGuard peers, which is empty while no encrypted network is
-    /// in use here. Triggers a handshake with the peers in `greeted`.
-    ///
-    /// # Errors
-    /// The kernel query fails.
-    pub async fn encrypted_peers(
-        &self,
-        greeted: BTreeSet<PublicKey>,
-    ) -> Result<BTreeMap<PublicKey, PeerState>, DriverError> {
-        let peers =
-            self.query(|it| Box::pin(async move { it.executor.wireguard_peers(&greeted).await }));
-        peers.await?.map_err(|error| netlink_error(&error).into())
-    }
-
     /// Reads the tunnel traffic counters of the networks in use here, selected by VNI.
     ///
     /// # Errors
@@ -272,21 +249,7 @@ impl OverlayDriver {
     }
 
     /// Joins an endpoint to a sandbox, or hands its interface to an engine that will. Returns the
-    /// peer record for the other nodes.
-    ///
-    /// # Errors
-    /// The planner or the kernel rejects the join, which is then rolled back.
-    pub async fn join_sandbox(
-        &self,
-        network: NetworkId,
-        endpoint: EndpointId,
-        sandbox_key: String,
-        far: ContainerEnd,
-    ) -> Result<Vec<u8>, DriverError> {
-        Ok(self.join_endpoint(network, endpoint, sandbox_key, far).await?)
-    }
-
-    /// Like [`Self::join_sandbox`], but the error keeps its code.
+    /// peer record for the other nodes. A join that fails is rolled back.
     pub(crate) async fn join_endpoint(
         &self,
         network: NetworkId,
@@ -328,19 +291,6 @@ impl OverlayDriver {
     }
 
     /// Publishes host ports for an endpoint, replacing its previous ones.
-    ///
-    /// # Errors
-    /// A port is in use or cannot be forwarded to the endpoint.
-    pub async fn publish(
-        &self,
-        network: NetworkId,
-        endpoint: EndpointId,
-        bindings: Vec<PortBinding>,
-    ) -> Result<(), DriverError> {
-        Ok(self.publish_ports(network, endpoint, bindings).await?)
-    }
-
-    /// Like [`Self::publish`], but the error keeps its code.
     pub(crate) async fn publish_ports(
         &self,
         network: NetworkId,

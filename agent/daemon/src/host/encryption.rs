@@ -9,14 +9,14 @@ use weft_node::encryption::{self, Inspection, Obstacle, Step, Task};
 use super::{Uplink, WireGuard, kernel_release};
 use crate::control::Answer;
 use crate::core::{Core, CoreHandle};
-use crate::drivers::overlay_driver::encryption::EncryptionDriver;
+use crate::drivers::overlay_driver::OverlayDriver;
 use crate::runtime::errors::driver_error;
 
 /// Passes the node's plan to the data path, and inspects the result.
 #[derive(Debug, Clone)]
 pub(crate) struct EncryptionTasks {
     pub(crate) core: CoreHandle,
-    pub(crate) overlay: EncryptionDriver,
+    pub(crate) overlay: OverlayDriver,
     pub(crate) uplink: Arc<Uplink>,
     pub(crate) wireguard: Arc<WireGuard>,
 }

@@ -16,7 +16,6 @@ use weft_node::paths::{self, Message, OBSERVE_INTERVAL, Output, PathStatus, Path
 
 use crate::core::CoreHandle;
 use crate::drivers::overlay_driver::OverlayDriver;
-use crate::drivers::overlay_driver::mesh::MeshTunnels;
 use crate::runtime::locks::locked;
 use crate::runtime::settings::Settings;
 
@@ -118,7 +117,7 @@ impl MeshPaths {
     /// Reads the kernel's state, and returns a prober in the current namespace. The overlay task
     /// reports and repairs a missing device.
     async fn observe(&self, prober: Option<PathProber>) -> Option<PathProber> {
-        match MeshTunnels(&self.overlay).observe_paths().await {
+        match self.overlay.observe_paths().await {
             Ok(observed) => {
                 self.with_selection(|it, now| it.paths.handle_observation(&observed, now));
             }
@@ -150,7 +149,7 @@ impl MeshPaths {
             }
         }
         let has_changes = !changes.is_empty();
-        if has_changes && let Err(error) = MeshTunnels(&self.overlay).change_paths(changes).await {
+        if has_changes && let Err(error) = self.overlay.change_paths(changes).await {
             tracing::warn!(%error, "cannot change the path to a peer; will retry");
         }
         // A probe that cannot be sent counts as lost, as a container's packet would be.

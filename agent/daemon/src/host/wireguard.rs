@@ -27,8 +27,6 @@ use crate::control::Answer;
 use crate::core::CoreHandle;
 use crate::core::cluster::cluster_encrypts;
 use crate::drivers::overlay_driver::OverlayDriver;
-use crate::drivers::overlay_driver::mesh::MeshTunnels;
-use crate::drivers::overlay_driver::wireguard::WireguardDevice;
 use crate::runtime::errors::no_cluster;
 use crate::runtime::settings::Settings;
 
@@ -123,7 +121,7 @@ impl WireGuard {
             return Err(no_cluster());
         };
         let layout = topology.as_ref().map(|topology| topology.layout().clone());
-        let applied = MeshTunnels(&self.overlay).set_tunnels((address, encryption), layout).await;
+        let applied = self.overlay.set_tunnels((address, encryption), layout).await;
         // The overlay task reports its failures. Only mesh gossip cannot wait for a repair.
         let applied = applied.or_else(|error| if topology.is_some() { Err(error) } else { Ok(()) });
         self.paths.set_topology(topology);
@@ -138,7 +136,7 @@ impl WireGuard {
 
     /// Returns the bytes that this node has forwarded as a relay, by sender.
     pub(crate) async fn forwarded_bytes(&self) -> Vec<(NodeId, u64)> {
-        let counted = MeshTunnels(&self.overlay).forwarded_bytes().await.unwrap_or_else(|error| {
+        let counted = self.overlay.forwarded_bytes().await.unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot read the counters of relayed traffic");
             Vec::new()
         });
@@ -159,10 +157,8 @@ impl WireGuard {
         &self,
         probed: BTreeSet<PublicKey>,
     ) -> SortedMap<NodeId, EncryptedTunnel> {
-        let read = tokio::try_join!(
-            self.overlay.encrypted_peers(probed),
-            MeshTunnels(&self.overlay).relayed_peers()
-        );
+        let read =
+            tokio::try_join!(self.overlay.encrypted_peers(probed), self.overlay.relayed_peers());
         let (peers, relayed) = match read {
             Ok(read) if !read.0.is_empty() => read,
             Ok(_) => return SortedMap::new(),
@@ -257,8 +253,7 @@ impl WireGuard {
         let tried = async { wireguard::try_out(&Namespace::current()?, port).await };
         tried.await?;
         // The test starts no device of `wireguard-go`, so it misses some failures.
-        let failure =
-            if exists { WireguardDevice(&self.overlay).start_failure().await } else { None };
+        let failure = if exists { self.overlay.wireguard_failure().await } else { None };
         failure.map_or(Ok(()), |text| Err(Unsupported { obstacle: Obstacle::Kernel, text }))
     }
 

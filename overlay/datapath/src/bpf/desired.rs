@@ -15,7 +15,6 @@ use crate::kernel::tc::Qdisc;
 
 /// The desired state of the eBPF load balancer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct DesiredServices {
     /// The services of each network.
     pub backends: BTreeMap<NetworkId, ServiceBackends>,
@@ -82,7 +81,7 @@ pub(crate) struct Devices {
 pub(crate) struct Port {
     pub(crate) index: u32,
     pub(crate) container: Container,
-    /// `None` if an earlier release created the port without a qdisc. Adding one drops packets.
+    /// `None` if the port was inherited without a qdisc. Adding one drops packets.
     pub(crate) qdisc: Option<Qdisc>,
     pub(crate) is_inherited: bool,
     /// The port has bandwidth limits.

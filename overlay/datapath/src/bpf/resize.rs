@@ -45,9 +45,6 @@ impl Plan {
         wanted: Capacities,
     ) -> Result<Self, NetlinkError> {
         let newest = |table: &Resizable| inherited.get(table.name)?.last_key_value();
-        // Release 0.3.0 keeps the open connections of some programs among their handshakes.
-        let is_mixed =
-            spec.resizable().any(|it| it.content == Content::Connections && newest(it).is_none());
         let mut needed = SortedMap::<Limit, u32>::new();
         for table in spec.resizable() {
             let size = table.size_at(wanted.of(table.limit()));
@@ -57,7 +54,6 @@ impl Plan {
             let used = match table.content {
                 Content::Connections => entries.len() * 4 / 3 + 1,
                 Content::Services => entries.len(),
-                Content::Handshakes(_) if is_mixed => entries.len(),
                 Content::Datagrams(_) => {
                     entries.values().filter(|it| seen_ns(table, it) > expired).count()
                 }

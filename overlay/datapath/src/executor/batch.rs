@@ -33,8 +33,8 @@ impl Batch {
         }
     }
 
-    /// Reads the host's rules for the second egress link, because the first one replaces the shared
-    /// rules of another release, and most batches have no second one.
+    /// Reads the host's rules for the second egress link, because the first one adds the shared
+    /// rules, and most batches have no second one.
     pub(super) async fn host_rules(
         &mut self,
         sockets: &mut Connections,

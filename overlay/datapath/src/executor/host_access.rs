@@ -28,7 +28,6 @@ use crate::routing::{egress, uplink};
 
 /// The state of exposed networks and published services on this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct AccessStatus {
     /// Why the last update failed.
     pub error: Option<String>,
@@ -102,7 +101,7 @@ impl HostAccess {
                 }
             }
         }
-        self.stale.clear_pending(self.has_failed);
+        self.stale.clear_pending();
     }
 
     /// Ends the forwarded connections whose backend no longer exists.

@@ -1,4 +1,4 @@
-//! Keeps the kernel state of mesh pairs, for which the planner's released types have no room.
+//! Keeps the kernel state of mesh pairs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -77,37 +77,33 @@ impl Mesh {
     }
 }
 
-/// A wrapper of the executor that reads and changes the state of mesh pairs.
-#[derive(Debug)]
-pub struct MeshExecutor<'a>(pub &'a mut Executor);
-
-impl MeshExecutor<'_> {
+impl Executor {
     /// Sets the layout that the next WireGuard operation applies. Returns whether it has changed.
-    pub fn set_layout(self, layout: Layout) -> bool {
-        let before = std::mem::replace(&mut self.0.mesh.layout, layout);
-        for (key, pair) in &self.0.mesh.layout.pairs {
+    pub fn set_mesh_layout(&mut self, layout: Layout) -> bool {
+        let before = std::mem::replace(&mut self.mesh.layout, layout);
+        for (key, pair) in &self.mesh.layout.pairs {
             if before.pairs.get(key).is_some_and(|before| before.epoch != pair.epoch) {
-                self.0.mesh.resets.push(*key);
+                self.mesh.resets.push(*key);
             }
         }
-        let Mesh { layout, resets, endpoints, .. } = &mut self.0.mesh;
+        let Mesh { layout, resets, endpoints, .. } = &mut self.mesh;
         endpoints.retain(|key, _| layout.pairs.contains_key(key) && !resets.contains(key));
-        before != self.0.mesh.layout
+        before != self.mesh.layout
     }
 
     /// Reads the state of the mesh pairs.
     ///
     /// # Errors
     /// When the kernel query fails.
-    pub async fn observe_paths(self) -> Result<Observation, NetlinkError> {
-        let place = self.0.connections.wireguard().await?;
-        let Some(place) = place.filter(|_| self.0.mesh.device.is_some()) else {
+    pub async fn observe_paths(&mut self) -> Result<Observation, NetlinkError> {
+        let place = self.connections.wireguard().await?;
+        let Some(place) = place.filter(|_| self.mesh.device.is_some()) else {
             return Ok(Observation::default());
         };
-        let observed = mesh::observe(place, &self.0.mesh.layout).await;
-        let observed = observed.inspect_err(|error| self.0.connections.reset_after(error))?;
+        let observed = mesh::observe(place, &self.mesh.layout).await;
+        let observed = observed.inspect_err(|error| self.connections.reset_after(error))?;
         let endpoints = observed.peers.iter().filter_map(|(key, it)| Some((*key, it.endpoint?)));
-        self.0.mesh.endpoints.extend(endpoints);
+        self.mesh.endpoints.extend(endpoints);
         Ok(observed)
     }
 
@@ -115,8 +111,8 @@ impl MeshExecutor<'_> {
     ///
     /// # Errors
     /// When the kernel query fails.
-    pub async fn relayed_peers(self) -> Result<BTreeMap<PublicKey, PeerState>, NetlinkError> {
-        match self.0.connections.wireguard().await?.filter(|_| self.0.mesh.device.is_some()) {
+    pub async fn relayed_peers(&mut self) -> Result<BTreeMap<PublicKey, PeerState>, NetlinkError> {
+        match self.connections.wireguard().await?.filter(|_| self.mesh.device.is_some()) {
             Some(place) => wireguard::peers_of(place, RELAY_DEVICE).await,
             None => Ok(BTreeMap::new()),
         }
@@ -126,11 +122,11 @@ impl MeshExecutor<'_> {
     ///
     /// # Errors
     /// When the kernel query fails.
-    pub async fn forwarded_bytes(self) -> Result<Vec<(PublicKey, u64)>, NetlinkError> {
-        let place = self.0.connections.wireguard().await?.filter(|_| self.0.mesh.is_counting);
+    pub async fn forwarded_bytes(&mut self) -> Result<Vec<(PublicKey, u64)>, NetlinkError> {
+        let place = self.connections.wireguard().await?.filter(|_| self.mesh.is_counting);
         let Some(place) = place else { return Ok(Vec::new()) };
         let counted = relay::read(&mut Firewall::open(&place.namespace).await?).await?;
-        let senders = self.0.mesh.layout.senders.iter();
+        let senders = self.mesh.layout.senders.iter();
         Ok(senders.filter_map(|(key, ip)| Some((*key, *counted.get(&IpAddr::V4(*ip))?))).collect())
     }
 
@@ -138,10 +134,13 @@ impl MeshExecutor<'_> {
     ///
     /// # Errors
     /// When the kernel refuses a change.
-    pub async fn change_paths(self, changes: &[(PublicKey, Change)]) -> Result<(), NetlinkError> {
-        let place = self.0.connections.wireguard().await?;
-        let Some((place, device)) = place.zip(self.0.mesh.device.as_ref()) else { return Ok(()) };
+    pub async fn change_paths(
+        &mut self,
+        changes: &[(PublicKey, Change)],
+    ) -> Result<(), NetlinkError> {
+        let place = self.connections.wireguard().await?;
+        let Some((place, device)) = place.zip(self.mesh.device.as_ref()) else { return Ok(()) };
         let changed = mesh::change(place, device, changes).await;
-        changed.inspect_err(|error| self.0.connections.reset_after(error))
+        changed.inspect_err(|error| self.connections.reset_after(error))
     }
 }

@@ -8,7 +8,7 @@ use weft_planner::op::KernelOp;
 
 use super::{AccessStatus, Executor, PolicyStatus};
 use crate::bpf::desired::LocalVtep;
-use crate::filters::{EngineSandboxes, Filters, FiltersView, Trigger};
+use crate::filters::{EngineSandboxes, Filters, Trigger};
 use crate::firewall::forwarded_backends::Urgency;
 use crate::kernel::error::NetlinkError;
 use crate::programs::policy;
@@ -16,8 +16,8 @@ use crate::programs::return_path::{self, ReturnPath};
 
 impl Executor {
     /// Returns the state of the eBPF programs.
-    pub const fn filters(&self) -> FiltersView<'_> {
-        FiltersView(&self.filters)
+    pub const fn filters(&self) -> &Filters {
+        &self.filters
     }
 
     /// Returns the eBPF programs, to change their desired state.

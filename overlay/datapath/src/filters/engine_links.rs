@@ -66,19 +66,17 @@ pub enum Trigger {
     Scan,
 }
 
-impl super::FiltersView<'_> {
+impl Filters {
     /// Whether changes of the host's links can need a new filter.
     pub fn follows_engine_links(&self) -> bool {
-        self.0.engine_links.covered.as_ref().is_none_or(|covered| !covered.is_empty())
+        self.engine_links.covered.as_ref().is_none_or(|covered| !covered.is_empty())
     }
 
     /// Whether the last update of the filters on Docker's veths failed.
     pub fn engine_links_failed(&self) -> bool {
-        self.0.engine_links.error.is_some()
+        self.engine_links.error.is_some()
     }
-}
 
-impl Filters {
     fn covers_all(&self, namespace: &str) -> bool {
         let tables = self.desired.policies.as_ref();
         tables.and_then(|all| all.get(namespace)).is_some_and(|(_, table)| table.covers_all())

@@ -39,7 +39,6 @@ pub struct ProgramStatus {
 
 /// The state of network policies on this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PolicyStatus {
     /// Why this host cannot run eBPF programs, and so cannot enforce policies.
     pub unavailable: Option<String>,
@@ -51,7 +50,6 @@ pub struct PolicyStatus {
 
 /// The state of the eBPF load balancer on this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct BalancerStatus {
     /// Why this host cannot run the load balancer. Services then need nftables rules in each
     /// container.
@@ -64,11 +62,7 @@ pub struct BalancerStatus {
     pub overflows: u64,
 }
 
-/// Reads the state of the programs.
-#[derive(Debug)]
-pub struct FiltersView<'a>(pub(crate) &'a Filters);
-
-impl<'a> FiltersView<'a> {
+impl Filters {
     /// The state of each program.
     pub fn status(&self) -> Vec<ProgramStatus> {
         let status = |program: &Lifecycle| ProgramStatus {
@@ -77,29 +71,29 @@ impl<'a> FiltersView<'a> {
             repairs: program.repairs,
             refused_resizes: program.loaded().map(|it| it.refusals.clone()).unwrap_or_default(),
         };
-        self.0.programs.iter().map(status).collect()
+        self.programs.iter().map(status).collect()
     }
 
     /// The configured sizes of the maps.
     pub fn capacities(&self) -> Capacities {
-        self.0.desired.capacities
+        self.desired.capacities
     }
 
     /// The kernel memory of the loaded programs' maps.
     pub fn map_bytes(&self) -> u64 {
-        let loaded = self.0.programs.iter().filter_map(Lifecycle::loaded);
+        let loaded = self.programs.iter().filter_map(Lifecycle::loaded);
         let ids: SortedSet<u32> = loaded.flat_map(|it| it.maps.values().copied()).collect();
         ids.into_iter().filter_map(memory::of_map).sum()
     }
 
     /// The state of network policies. A host without policies does not miss eBPF.
     pub fn policy_status(&self) -> PolicyStatus {
-        let program = self.0.lifecycle(&policy::SPEC);
-        let is_used = self.0.desired.policies.as_ref().is_some_and(|all| !all.is_empty());
+        let program = self.lifecycle(&policy::SPEC);
+        let is_used = self.desired.policies.as_ref().is_some_and(|all| !all.is_empty());
         PolicyStatus {
             unavailable: program.unsupported().filter(|_| is_used).cloned(),
-            error: program.error().or(self.0.engine_links.error.as_ref()).cloned(),
-            denials: self.0.program().map(PolicyFilter::denials).unwrap_or_default(),
+            error: program.error().or(self.engine_links.error.as_ref()).cloned(),
+            denials: self.program().map(PolicyFilter::denials).unwrap_or_default(),
         }
     }
 
@@ -111,17 +105,17 @@ impl<'a> FiltersView<'a> {
 
     /// Returns the reader of the flow records, if any network on this host has a policy.
     pub fn flow_reader(&self) -> Option<FlowReader> {
-        self.0.program().map(PolicyFilter::records)
+        self.program().map(PolicyFilter::records)
     }
 
     /// The state of the load balancer.
     pub fn balancer_status(&self) -> BalancerStatus {
-        let program = self.0.lifecycle(&balancer::SPEC);
-        let unsupported = program.unsupported().filter(|_| !self.0.desired.balanced.is_empty());
+        let program = self.lifecycle(&balancer::SPEC);
+        let unsupported = program.unsupported().filter(|_| !self.desired.balanced.is_empty());
         let is_down = !program.has_filters() || program.outage() >= FALLBACK_DELAY;
         let unavailable = unsupported.or(program.error().filter(|_| is_down));
         let error = program.error().filter(|_| unavailable.is_none()).cloned();
-        let counters = self.0.program().map(Balancer::counters);
+        let counters = self.program().map(Balancer::counters);
         let [evicted_connections, overflows] = counters.unwrap_or_default();
         BalancerStatus { unavailable: unavailable.cloned(), error, evicted_connections, overflows }
     }
@@ -129,9 +123,9 @@ impl<'a> FiltersView<'a> {
     /// Returns the last eviction from each connection table.
     pub fn evictions(&self) -> Vec<(TableKind, Eviction)> {
         let tables = [
-            (TableKind::Services, self.0.program().and_then(Balancer::last_eviction)),
-            (TableKind::Policies, self.0.program().and_then(PolicyFilter::last_eviction)),
-            (TableKind::ReturnPath, self.0.program().and_then(ReturnPath::last_eviction)),
+            (TableKind::Services, self.program().and_then(Balancer::last_eviction)),
+            (TableKind::Policies, self.program().and_then(PolicyFilter::last_eviction)),
+            (TableKind::ReturnPath, self.program().and_then(ReturnPath::last_eviction)),
         ];
         tables.into_iter().filter_map(|(kind, last)| Some((kind, last?))).collect()
     }
@@ -143,33 +137,33 @@ impl<'a> FiltersView<'a> {
         protocol: Protocol,
         ends: (SocketAddr, SocketAddr),
     ) -> Option<IpAddr> {
-        let number = self.0.lifecycle(&balancer::SPEC).number(&names::namespace(network))?;
-        self.0.program::<Balancer>()?.backend(number, protocol, ends)
+        let number = self.lifecycle(&balancer::SPEC).number(&names::namespace(network))?;
+        self.program::<Balancer>()?.backend(number, protocol, ends)
     }
 
     pub(crate) fn return_path_error(&self) -> Option<String> {
-        let program = self.0.lifecycle(&return_path::SPEC);
-        let is_used = self.0.desired.accessed.as_ref().is_some_and(|all| !all.is_empty());
+        let program = self.lifecycle(&return_path::SPEC);
+        let is_used = self.desired.accessed.as_ref().is_some_and(|all| !all.is_empty());
         program.unsupported().filter(|_| is_used).or(program.error()).cloned()
     }
 
     /// The fast path's status; `None` if it is not running.
     pub fn fast_path_status(&self) -> Option<fast_path::Status> {
-        let mut status = self.0.program::<FastPath>()?.status();
-        status.repairs += self.0.lifecycle(&fast_path::SPEC).repairs;
+        let mut status = self.program::<FastPath>()?.status();
+        status.repairs += self.lifecycle(&fast_path::SPEC).repairs;
         Some(status)
     }
 
     /// The fast path's traffic to and from a host.
     pub fn fast_path_traffic(&self, host: IpAddr) -> Traffic {
-        self.0.program::<FastPath>().map(|fast_path| fast_path.traffic(host)).unwrap_or_default()
+        self.program::<FastPath>().map(|fast_path| fast_path.traffic(host)).unwrap_or_default()
     }
 
     /// Why the fast path failed to start, or why it carries only some packets.
-    pub fn fast_path_failure(&self) -> Option<&'a str> {
-        match self.0.program::<FastPath>() {
+    pub fn fast_path_failure(&self) -> Option<&str> {
+        match self.program::<FastPath>() {
             Some(fast_path) => fast_path.restriction(),
-            None => self.0.lifecycle(&fast_path::SPEC).error().map(String::as_str),
+            None => self.lifecycle(&fast_path::SPEC).error().map(String::as_str),
         }
     }
 }

@@ -58,6 +58,19 @@ impl Firewall {
         Ok(())
     }
 
+    /// Removes Weft's accept rules from `DOCKER-USER`, where they would override the
+    /// administrator's rules.
+    pub(crate) async fn remove_docker_user_rules(&mut self) -> Result<(), NetlinkError> {
+        for chain in self.chains().await?.iter().filter(|chain| is_iptables_forward(&chain.id)) {
+            let user = ChainId { chain: DOCKER_USER.to_owned(), ..chain.id.clone() };
+            let rules = self.rules(&user).await?;
+            let ours = rules.iter().filter(|rule| is_ours(rule));
+            let deletions = Vec::from_iter(ours.map(|rule| rule::delete_rule(&user, rule.handle)));
+            self.transact("remove the accept rules from `DOCKER-USER`", deletions).await?;
+        }
+        Ok(())
+    }
+
     /// The links to accept, in the notation of `iptables`. One wildcard stands for several links,
     /// unless it would also match another program's link.
     async fn accepted_links(
@@ -110,11 +123,6 @@ impl Firewall {
                 deletions.push(rule::delete_rule(&forward.id, rule.handle));
             }
         }
-        // Releases up to 0.3.0 use `DOCKER-USER`, and a saved ruleset can restore their rules.
-        let user = ChainId { chain: DOCKER_USER.to_owned(), ..forward.id.clone() };
-        let outdated = self.rules(&user).await?;
-        let outdated = outdated.iter().filter(|rule| is_ours(rule));
-        deletions.extend(outdated.map(|rule| rule::delete_rule(&user, rule.handle)));
         let place = rules.get(end).map_or(Place::Tail, |rule| Place::Before(rule.handle));
         let additions = missing.into_iter().map(|(comment, accept)| {
             rule::add_rule(&forward.id, place, (&comment, None), accept.encoded)

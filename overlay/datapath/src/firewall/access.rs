@@ -160,7 +160,8 @@ impl AccessRules {
         for family in FAMILIES {
             if !stale.has_table(family) {
                 // A port without backends can have connections, but no `PUBLISHED` rule.
-                stale.inherit(family, &port_mappings(firewall, family, "").await?);
+                let ports = port_mappings(firewall, family, "").await?;
+                stale.add_unknown(family, ports.into_iter().map(Destination::Port));
             }
             let outcome = reconcile(firewall, &Builder::build(family, self)).await;
             match &outcome {

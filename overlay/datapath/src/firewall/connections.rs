@@ -32,8 +32,6 @@ const STATUS: u16 = 3;
 const MARK: u16 = 8;
 /// `CTA_ZONE`: the conntrack zone.
 const ZONE: u16 = 18;
-/// `CTA_MARK_MASK`: the bits of the conntrack mark that an update replaces.
-const MARK_MASK: u16 = 21;
 /// The number of entries in a namespace (CTA_STATS_GLOBAL_ENTRIES).
 const COUNT: u16 = 1;
 /// `IPS_SEEN_REPLY`: the status bit of a flow that has received a reply.
@@ -119,8 +117,7 @@ impl Firewall {
 
     /// Deletes the conntrack entries of UDP flows and unanswered flows to published services and
     /// virtual IPs, if the flow's backend or client is not valid. The flow's next packet then
-    /// passes the NAT rules again. It also adds [`SERVICE_PORT_MARK`] to the TCP connections that
-    /// an earlier release forwarded.
+    /// passes the NAT rules again.
     ///
     /// A UDP flow stays if its backend `keeps_udp_flows`, because replies need the entry. Returns
     /// whether no such flow was left.
@@ -136,12 +133,6 @@ impl Firewall {
         let lacks_timeouts = self.lacks_timeouts;
         let is_stuck = |flow: &Flow| {
             flow.status & SEEN_REPLY == 0 && (lacks_timeouts || flow.to == flow.backend)
-        };
-        let tcp_ports = stale.inherited_tcp_ports();
-        let lacks_mark = |flow @ &Flow { to, backend, .. }: &Flow| {
-            let addresses = [None, Some(unspecified(to.ip())), Some(to.ip())];
-            !(flow.is_udp || flow.is_to_service_port || to == backend)
-                && addresses.iter().any(|ip| tcp_ports.contains(&(*ip, to.port())))
         };
         for entry in &self.flows(Family::Any).await? {
             let Some(flow) = &Flow::decode(entry) else { continue };
@@ -161,9 +152,6 @@ impl Firewall {
             is_complete &= !stays;
             if is_stale && !stays {
                 self.change_flow(Tracked::Delete, entry, Attributes::default()).await?;
-            } else if is_local && lacks_mark(flow) {
-                let mask = Attributes::default().number(MARK_MASK, SERVICE_PORT_MARK);
-                self.change_flow(Tracked::New, entry, mask.number(MARK, SERVICE_PORT_MARK)).await?;
             }
         }
         Ok(is_complete)

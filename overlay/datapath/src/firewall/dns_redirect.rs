@@ -48,9 +48,7 @@ pub const RENEW_EVERY: Duration = Duration::from_secs(1);
 /// The prefix of the table's name. The resolver's UDP port is appended, because an earlier
 /// resolver's table may still exist.
 const TABLE: &str = "weft-names-";
-/// The prefix on kernels that cannot tie a table to a socket. It differs because releases up to
-/// 0.3.0 delete all tables with the other prefix when they start, so a rollback would lose
-/// responses.
+/// The prefix on kernels that cannot tie a table to a socket.
 const EXPIRING_TABLE: &str = "weft-dns-";
 /// The name of the set that contains the DNS server's address while the resolver is running. It is
 /// used on kernels that cannot tie a table to a socket.

@@ -9,8 +9,7 @@
 //!   meta nfproto ipv4 drop
 //! }
 //! ```
-//! An engine that starts while the agent is down needs the first rules. The jump is in a chain that
-//! earlier releases rewrite, so a rollback leaves nothing blocked.
+//! An engine that starts while the agent is down needs the first rules.
 
 use super::expression::{Expressions, Is, Meta, Verdict};
 use super::guard::{ENGINE_BRIDGES, is_exempt};

@@ -157,8 +157,6 @@ impl HostGuard<'_> {
         table.rule(BY_OUTPUT, "weft to other hosts", new().jump(BY_INPUT));
         self.senders.add_to(table);
         table.rule(senders::CHAIN, "weft from bridges", new().jump(BY_INPUT));
-        // Releases 0.3.0 and 0.4.0 rewrite the input chain if its comments differ from theirs, so a
-        // rollback leaves no host blocked.
         for (chain, number, comment, target) in [
             (INPUT, INPUT_HOOK, "weft senders ", senders::CHAIN),
             ("forward", FORWARD_HOOK, VXLAN_PORT, BY_OUTPUT),

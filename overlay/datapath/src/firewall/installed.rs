@@ -37,7 +37,7 @@ pub(super) struct InstalledChain {
 pub(super) struct InstalledRule {
     pub(super) handle: u64,
     pub(super) comment: String,
-    /// `None` if another program or a release up to 0.4.0 wrote the rule.
+    /// `None` if the rule has no tag, for example because another program wrote it.
     pub(super) tag: Option<u64>,
 }
 

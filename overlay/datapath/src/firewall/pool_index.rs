@@ -9,8 +9,7 @@
 //!   ip saddr != @pools4 accept
 //! }
 //! ```
-//! A network that is missing from the sets falls back to its own rule. Earlier releases can
-//! therefore ignore the index. They delete the jump with the link that its comment names.
+//! A network that is missing from the sets falls back to its own rule.
 
 use std::net::IpAddr;
 

@@ -15,7 +15,7 @@
 //!   chain ports-8080 {
 //!     tcp dport 8080 fib daddr type local MARK dnat ip to 10.1.0.2:80 comment "weft port …"
 //!   }
-//!   chain published { … }                 # lists all ports; only earlier releases jump here
+//!   chain published { … }                 # stores all ports for the next agent
 //!   chain turning {
 //!     type nat hook postrouting priority srcnat - 1; policy accept;
 //!     iifgroup OURS oifgroup OURS ct status dnat masquerade

@@ -64,7 +64,6 @@ impl SenderFilter {
         let (name, hosts) = match &self.senders {
             Senders::Members(hosts) => ("members", hosts),
             Senders::AllExcept(hosts) if hosts.is_empty() => return,
-            // Release 0.4.0 uses the name `removed` for sets of another shape.
             Senders::AllExcept(hosts) => ("forgotten", hosts),
         };
         let encode = |vni: u32| vni.to_be_bytes()[1..].to_vec();

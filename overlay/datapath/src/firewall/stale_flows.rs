@@ -5,7 +5,6 @@
 
 use std::net::IpAddr;
 
-use weft_api::access::PortMapping;
 use weft_collections::{SortedMap, SortedSet};
 
 use super::access::{Destination, ValidFlows};
@@ -17,18 +16,11 @@ pub(crate) struct StaleFlows {
     tables: SortedMap<Family, SortedMap<Destination, ValidFlows>>,
     /// The destinations whose conntrack entries must be checked.
     pending: SortedSet<(Family, Destination)>,
-    /// The ports that the previous agent published, until their conntrack entries are checked.
-    inherited: Vec<PortMapping>,
 }
 
 impl StaleFlows {
     pub(super) fn has_table(&self, family: Family) -> bool {
         self.tables.contains_key(&family)
-    }
-
-    pub(super) fn inherit(&mut self, family: Family, ports: &[PortMapping]) {
-        self.inherited.extend(ports);
-        self.add_unknown(family, ports.iter().copied().map(Destination::Port));
     }
 
     /// Records destinations that a table may have, with unknown backends.
@@ -62,19 +54,11 @@ impl StaleFlows {
     }
 
     pub(crate) fn has_pending(&self) -> bool {
-        !self.pending.is_empty() || !self.inherited.is_empty()
+        !self.pending.is_empty()
     }
 
-    /// The host address and port of each inherited TCP port.
-    pub(super) fn inherited_tcp_ports(&self) -> SortedSet<(Option<IpAddr>, u16)> {
-        let ports = self.inherited.iter().filter(|port| !port.is_udp);
-        ports.map(|port| (port.address, port.port)).collect()
-    }
-
-    /// Keeps the inherited ports if the update failed, because their old rules may still forward.
-    pub(crate) fn clear_pending(&mut self, has_update_failed: bool) {
+    pub(crate) fn clear_pending(&mut self) {
         self.pending.clear();
-        self.inherited.retain(|_| has_update_failed);
     }
 
     /// Whether a pending destination rejects a flow's client or backend. `goes_to` selects the
@@ -92,24 +76,5 @@ impl StaleFlows {
                 && goes_to(destination)
                 && !table.get(destination).is_some_and(|valid| valid.contains(client, backend))
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_port_stays_inherited_until_an_update_succeeds() {
-        let mut stale = StaleFlows::default();
-        stale.inherit(Family::Ip, &["8080:80".parse().expect("a port mapping")]);
-        stale.mark_all();
-        stale.clear_pending(true);
-        assert!(stale.inherited_tcp_ports().contains(&(None, 8080)));
-        // The next update may change no destination, and must still clear the port.
-        assert!(stale.has_pending());
-        stale.clear_pending(false);
-        assert!(stale.inherited_tcp_ports().is_empty());
-        assert!(!stale.has_pending());
     }
 }

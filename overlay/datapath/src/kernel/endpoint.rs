@@ -29,22 +29,13 @@ pub const HANDED_GROUP: u32 = 0x7768;
 /// port without its container end is replaced.
 ///
 /// MAC learning is off. The endpoint's MAC gets a static FDB entry, and unknown unicast goes only
-/// to the tunnel, not to other endpoints.
+/// to the tunnel, not to other endpoints. A new port gets its filters while it is still down,
+/// because a program may already be running in the sandbox.
 ///
 /// # Errors
 /// [`NetlinkError::InterfaceExists`] when the sandbox has an interface of that name that is not
 /// the other end of this port.
-pub async fn ensure(
-    network: &mut Connection,
-    sandbox: &Namespace,
-    wanted: &EndpointLink,
-) -> Result<(), NetlinkError> {
-    ensure_filtered(network, sandbox, wanted, ()).await
-}
-
-/// Like [`ensure`]. A new port gets its filters while it is still down, because a program may
-/// already be running in the sandbox.
-pub(crate) async fn ensure_filtered(
+pub(crate) async fn ensure(
     network: &mut Connection,
     sandbox: &Namespace,
     wanted: &EndpointLink,

@@ -29,9 +29,7 @@ pub(crate) const SERVICE_PORT_MARK: u32 = 0x1000;
 /// rules recognise egress links by this group.
 pub const EGRESS_GROUP: u32 = 0x7765;
 pub(crate) const MARK_PRIORITY: u32 = RULE_PRIORITY - 2;
-/// The priority of the rule for `DISCARD_TABLE`. The rule comes after the rules that earlier
-/// releases create. After a downgrade, the older release's rules therefore match first, and this
-/// leftover rule does not discard their packets.
+/// The priority of the rule for `DISCARD_TABLE`.
 pub(crate) const DISCARD_PRIORITY: u32 = RULE_PRIORITY + 1;
 /// The routing table of the subnets that must not be routed to the default gateway.
 pub(crate) const UNREACHABLE_TABLE: u32 = 7952;

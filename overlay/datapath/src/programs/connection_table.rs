@@ -19,9 +19,8 @@ use crate::kernel::error::NetlinkError;
 /// The interval between sweeps of a table that has room. It exceeds the lifetime of an idle UDP
 /// flow, which needs its service's entry but does not show in a sweep.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(300);
-/// `BOTH_FINS` and `BOTH_ACKS` of `enum connection_state`.
+/// `BOTH_FINS` of `enum connection_state`.
 pub(crate) const BOTH_FINS: u8 = 6;
-pub(crate) const BOTH_ACKS: u8 = 24;
 
 /// The programs that have a connection table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

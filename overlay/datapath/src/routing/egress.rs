@@ -169,9 +169,6 @@ async fn complete(
     let outer = set_end(host, &egress.host_link, egress, &ON_HOST).await?;
     route_to_host(network.connection, inner, &egress.pools, MAIN).await?;
     route_pools(host.connection, &egress.pools, outer).await?;
-    if host_rules == HostRules::Unknown {
-        rules::remove_outdated(host.connection, &egress.pools).await?;
-    }
     Ok(restored)
 }
 

@@ -30,7 +30,6 @@ pub async fn find(connection: &mut Connection, ip: IpAddr) -> Result<Option<Link
 
 /// The state of a link's transmit queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-#[non_exhaustive]
 pub struct Queue {
     /// The bytes that wait to be sent.
     pub backlog_bytes: u32,
@@ -123,15 +122,6 @@ pub async fn obstacles(host: &Namespace) -> Result<BTreeSet<Obstacle>, NetlinkEr
 }
 
 /// A kernel feature that the overlay needs.
-#[derive(Debug)]
-pub struct Feature {
-    /// The feature's name, for example "VXLAN over IPv6".
-    pub name: &'static str,
-    /// `Ok` if the kernel feature works, or else the error from testing it.
-    pub outcome: Result<(), NetlinkError>,
-}
-
-/// Identifies a [`Feature`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FeatureKind {
     /// Network namespaces, in which the other features are tested.
@@ -149,7 +139,7 @@ pub enum FeatureKind {
 }
 
 impl FeatureKind {
-    /// Returns the value of [`Feature::name`].
+    /// Returns the feature's name, for example "VXLAN over IPv6".
     pub const fn name(self) -> &'static str {
         match self {
             Self::Namespaces => "namespaces",
@@ -166,12 +156,6 @@ impl FeatureKind {
 ///
 /// # Errors
 /// When no namespace can be created, for example without root.
-pub async fn features() -> Result<Vec<Feature>, NetlinkError> {
-    let tested = test_features().await?.into_iter();
-    Ok(tested.map(|(kind, outcome)| Feature { name: kind.name(), outcome }).collect())
-}
-
-/// Like [`features`], but identifies each feature by its kind.
 pub async fn test_features() -> Result<Vec<(FeatureKind, Result<(), NetlinkError>)>, NetlinkError> {
     let (host, network) = (make_anonymous()?, make_anonymous()?);
     let mut outside = Connection::open(&host).await?;

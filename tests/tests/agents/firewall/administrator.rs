@@ -14,8 +14,8 @@ async fn a_ban_applies_wherever_and_whenever_it_is_added() {
     let (host, lan) = (&fixture.host().namespace, [fixture.lan().address()]);
     let sender = udp(fixture.blue.sandbox.namespace(), "::", 0);
     let ban = |port| format!("-p udp --dport {port} -j DROP");
-    let [allowed, before, appended, restored] =
-        [0, 1, 2, 3].map(|offset| udp(&fixture.lan().namespace, "::", PORT + offset));
+    let [allowed, before, appended] =
+        [0, 1, 2].map(|offset| udp(&fixture.lan().namespace, "::", PORT + offset));
     sh(
         host,
         &DOCKER.replacen(';', &format!("; iptables-nft -A DOCKER-USER {};", ban(PORT + 1)), 1),
@@ -36,19 +36,40 @@ async fn a_ban_applies_wherever_and_whenever_it_is_added() {
         host,
         "saved=$(nft list table ip filter); echo \"delete table ip filter; $saved\" | nft -f -",
     );
-    // A ruleset that was saved under release 0.3.0 has Weft's rules above the bans.
-    let link = &fixture.blue.network;
-    let saved = format!(
-        "-I DOCKER-USER {}\n-I DOCKER-USER -i {link} -m comment --comment \"weft from {link}\" \
-         -j ACCEPT",
-        ban(PORT + 3)
-    );
-    sh(host, &format!("echo '*filter\n{saved}\nCOMMIT' | iptables-nft-restore --noflush"));
-    stops(&sender, &lan, &restored).await;
     arrives(&sender, &lan, &allowed).await;
     let rules = sh(host, "iptables-nft -S");
     assert_eq!(rules.matches("-i weft-").count(), 1, "{rules}");
     assert_eq!(fixture.problems(), [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_starting_agent_removes_the_rules_of_earlier_releases() {
+    let mut fixture = Fixture::new().await;
+    let (link, lan) = (fixture.blue.network.clone(), [fixture.lan().address()]);
+    let sender = udp(fixture.blue.sandbox.namespace(), "::", 0);
+    let [allowed, banned] = [0, 1].map(|offset| udp(&fixture.lan().namespace, "::", PORT + offset));
+    let host = &mut fixture.testbed.hosts[0];
+    host.stop();
+    sh(&host.namespace, DOCKER);
+    // Weft's accept rule is above the administrator's ban, and a routing rule needs no mark.
+    let saved = format!(
+        "-I DOCKER-USER -p udp --dport {} -j DROP\n\
+         -I DOCKER-USER -i {link} -m comment --comment \"weft from {link}\" -j ACCEPT",
+        PORT + 1
+    );
+    let restore = format!("echo '*filter\n{saved}\nCOMMIT' | iptables-nft-restore --noflush");
+    sh(&host.namespace, &restore);
+    sh(&host.namespace, "ip rule add to 10.61.0.0/24 lookup 7950 priority 7950");
+    host.start(&[]);
+    host.is_one_of(1).await;
+
+    eventually("both rules are gone", async || {
+        let rules = sh(&host.namespace, "iptables-nft -S DOCKER-USER; ip rule show priority 7950");
+        (!rules.contains("weft") && !rules.contains("10.61.0.0/24")).then_some(())
+    })
+    .await;
+    arrives(&sender, &lan, &allowed).await;
+    never_arrives(&sender, &lan, &banned).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -110,7 +110,7 @@ impl Driver for OverlayDriver {
     ) -> Result<(), DriverError> {
         let far = far_end_from(sandbox_key, options)?;
         let handed = matches!(far, ContainerEnd::Handed(_));
-        let record = self.join_sandbox(nid, eid, sandbox_key.to_owned(), far).await?;
+        let record = self.join_endpoint(nid, eid, sandbox_key.to_owned(), far).await?;
         if handed {
             // The engine moves the interface into the container itself. Report only the interface's
             // current name and its name prefix in the container. The caller decides whether the
@@ -138,7 +138,7 @@ impl Driver for OverlayDriver {
         // Outbound NAT is set up when the network is created, so this call only has to publish the
         // endpoint's ports.
         let bindings = portmap::bindings_from(options)?;
-        self.publish(nid, eid, bindings).await
+        Ok(self.publish_ports(nid, eid, bindings).await?)
     }
 
     async fn revoke_external_connectivity(

@@ -221,6 +221,7 @@ impl OverlayTask {
         let mut refresh = Throttle::new(Instant::now());
         let mut maintained_at = Instant::now();
         let mut sync_state = self.sync_state;
+        let mut is_migrated = false;
         loop {
             let announce_at = self.announcements.due();
             let restored = self.restoring.is_none();
@@ -258,6 +259,11 @@ impl OverlayTask {
                     refresh.ran(start, Instant::now());
                 }
                 () = tokio::time::sleep_until(maintain_at.into()), if restored => {
+                    if !std::mem::replace(&mut is_migrated, true)
+                        && let Err(error) = self.executor.migrate().await
+                    {
+                        tracing::warn!(%error, "cannot remove an earlier release's kernel objects");
+                    }
                     self.close_detached().await;
                     self.executor.maintain(&self.planner, Instant::now()).await;
                     if self.executor.filters().engine_links_failed() {

@@ -32,8 +32,7 @@ impl Implementation {
     }
 }
 
-/// Finds the link of the device `name`. A link of `wireguard-go` has a longer name, because release
-/// 0.5.0 would mistake it for the kernel's device, and leave it running with outdated peers.
+/// Finds the link of the device `name`. A link of `wireguard-go` has a longer name.
 pub(super) async fn find(place: &mut Place, name: &str) -> Result<Option<Link>, NetlinkError> {
     match link::find(&mut place.connection, name).await? {
         None => link::find(&mut place.connection, Process::of(&place.namespace, name).name()).await,

@@ -18,7 +18,6 @@ pub(super) const TABLES: &[Resizable] =
 
 /// One end of a flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct FlowEnd {
     /// The address in the packets.
     pub address: IpAddr,
@@ -28,7 +27,6 @@ pub struct FlowEnd {
 
 /// The new flows from one client to one port of a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct FlowRecord {
     /// The network.
     pub network: NetworkId,
@@ -60,7 +58,6 @@ impl FlowRecord {
 
 /// What a network's policies have denied on this host.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Denials {
     /// Dropped packets.
     pub dropped: u64,

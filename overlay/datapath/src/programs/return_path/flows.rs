@@ -4,9 +4,7 @@ use crate::bpf::Maps;
 use crate::bpf::capacity::{Content, Resizable};
 use crate::bpf::map::{Address, MacAddress, Map, Port, c_struct};
 use crate::kernel::error::NetlinkError;
-use crate::programs::connection_table::{
-    BOTH_ACKS, BOTH_FINS, Connection, ConnectionTable, Entries, User,
-};
+use crate::programs::connection_table::{BOTH_FINS, Connection, ConnectionTable, Entries, User};
 
 c_struct! {
     pub(super) struct FlowKey {
@@ -31,28 +29,10 @@ pub(super) const TABLES: &[Resizable] = &[
 #[derive(Debug)]
 pub(super) struct Established {
     map: Map<FlowKey, Flow>,
-    /// `connections_v1`, until the first sweep.
-    inherited: Option<Map<FlowKey, Flow>>,
 }
 
 pub(super) fn open(maps: &mut Maps) -> Result<ConnectionTable<Established>, NetlinkError> {
-    let (map, inherited) = (maps.take("established_v1")?, Some(maps.take("connections_v1")?));
-    ConnectionTable::open(Established { map, inherited }, maps)
-}
-
-impl Established {
-    /// Release 0.3.0 kept open connections in `connections_v1`, where short flows now evict them.
-    /// Their state has at most the bit of one FIN.
-    fn adopt(&mut self, inherited: &Map<FlowKey, Flow>) -> Result<(), NetlinkError> {
-        for (key, flow) in inherited.entries() {
-            let is_open = flow.state & !u16::from(BOTH_FINS) == 0 && flow.state.count_ones() < 2;
-            if is_open && self.map.get(&key).is_none() {
-                self.map
-                    .insert(&key, &Flow { state: flow.state | u16::from(BOTH_ACKS), ..flow })?;
-            }
-        }
-        Ok(())
-    }
+    ConnectionTable::open(Established { map: maps.take("established_v1")? }, maps)
 }
 
 impl Entries for Established {
@@ -64,9 +44,6 @@ impl Entries for Established {
     }
 
     fn connections(&mut self) -> Vec<Connection<FlowKey>> {
-        if let Some(Err(error)) = self.inherited.take().map(|inherited| self.adopt(&inherited)) {
-            tracing::warn!(%error, "cannot protect the previous agent's idle connections");
-        }
         let connection = |(key, flow): (FlowKey, Flow)| Connection {
             key,
             user: User { network: 0, address: key.container.into() },

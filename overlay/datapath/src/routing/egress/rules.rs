@@ -99,7 +99,7 @@ fn rules(pool: IpNetwork) -> [Policy; 4] {
     [marked(pool, MARK_PRIORITY), own_routes_first(pool, OWN_ROUTES_PRIORITY), local, discard]
 }
 
-/// Whether this or an earlier release created the rule.
+/// Whether Weft created the rule.
 pub(super) fn is_ours(rule: &Policy) -> bool {
     let Lookup { table, priority, suppress, .. } = rule.lookup;
     match priority {
@@ -117,13 +117,11 @@ fn is_outdated(rule: &Policy, pool: IpNetwork) -> bool {
     applies && is_ours(rule) && !rules(pool).contains(rule) && !precedence::is_ours(rule)
 }
 
-/// Whether all routing rules that an address pool needs are `present`, and none that an earlier
-/// release created for the pool is left.
+/// Whether all routing rules that an address pool needs are `present`.
 pub(crate) fn is_complete(present: &SortedSet<Policy>, pool: IpNetwork) -> bool {
     let [marked, _, local, discard] = rules(pool);
     [marked, local, discard].iter().all(|rule| present.contains(rule))
         && present.iter().any(|rule| covers(rule.lookup.to, pool) && is_own_routes_first(rule))
-        && !present.iter().any(|rule| is_outdated(rule, pool))
 }
 
 /// Adds the missing rules of these pools.
@@ -135,14 +133,13 @@ pub(super) async fn add(host: &mut Connection, pools: &[IpNetwork]) -> Result<()
 }
 
 /// Removes the rules that earlier releases created for these pools.
-pub(super) async fn remove_outdated(
+pub(crate) async fn remove_outdated(
     host: &mut Connection,
     pools: &[IpNetwork],
 ) -> Result<(), NetlinkError> {
     // Two passes may be needed, because the kernel deletes the first rule that has at least the
-    // requested attributes. After a downgrade and upgrade, that can be the current rule instead of
-    // the outdated one. The first pass then adds the current rule again, behind the outdated rule,
-    // so the second pass deletes the right one.
+    // requested attributes. That can be the current rule. The first pass then adds the current rule
+    // again, behind the outdated rule, so the second pass deletes the right one.
     for _ in 0..2 {
         let mut outdated = rule::policies(host).await?;
         outdated.retain(|rule| pools.iter().any(|pool| is_outdated(rule, *pool)));
