@@ -1,8 +1,8 @@
 //! Container labels as digests. Labels can hold secrets, so their text never leaves the host.
 //!
-//! Further digests mark what grants nothing (ADR 72). No selector matches them, so earlier releases
-//! store and forward them unchanged. Anyone can choose a digest, so a label grants something only
-//! if its cryptographic hash matches too (ADR 95).
+//! Further digests mark what grants nothing (ADR 72), and no selector matches them. Anyone can
+//! choose a digest, so a label grants something only if its cryptographic hash matches too
+//! (ADR 95). Labels that an earlier release stored can lack their hashes and extensions.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -19,7 +19,7 @@ use crate::topology::Match;
 
 /// The length of one digest in the text form.
 const DIGITS: usize = 16;
-/// Precedes the hashes in the text form. Release 0.5.0 parses it and them as further digests.
+/// Precedes the hashes in the text form.
 const SEPARATOR: &str = "+000000000000000";
 /// The keys of the markers. A selector's key cannot contain a space.
 const HOST_NAME: &str = "host name";
@@ -34,7 +34,7 @@ pub struct Labels {
     /// replicated, so the hash function must never change. A trusted label also has an extension
     /// for `same`: 32 bits for its digest, then 32 further bits for key and value.
     digests: SortedSet<u64>,
-    /// The hashes of the trusted labels. `None` if release 0.5.0 or earlier published any label.
+    /// The hashes of the trusted labels. `None` if any label was stored without its hash.
     hashes: Option<LabelHashes>,
 }
 
@@ -42,15 +42,15 @@ pub struct Labels {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LabelValue {
     digest: u64,
-    /// `None` from release 0.4.0 or earlier.
+    /// `None` if the label was stored without its extension.
     extension: Option<u64>,
-    /// `None` from release 0.5.0 or earlier.
+    /// `None` if the label was stored without its hash.
     hash: Option<LabelHash>,
 }
 
 impl LabelValue {
-    /// Compares what is known of both values, so that a container on a node with an earlier release
-    /// still belongs to its project.
+    /// Compares what is known of both values, so that a container whose labels lack hashes still
+    /// belongs to its project.
     pub fn matches(&self, other: &Self) -> bool {
         self.digest == other.digest
             && match self.hash.zip(other.hash) {
@@ -59,12 +59,12 @@ impl LabelValue {
             }
     }
 
-    /// Returns the digest, which all releases compute. Different values can have the same digest.
+    /// Returns the digest. Different values can have the same digest.
     pub const fn digest(&self) -> u64 {
         self.digest
     }
 
-    /// Returns the cryptographic hash, unless an earlier release published the label.
+    /// Returns the cryptographic hash, unless the label was stored without it.
     pub fn hash(&self) -> Option<&[u8]> {
         self.hash.as_ref().map(|hash| &hash.0[..])
     }
@@ -111,7 +111,7 @@ impl Labels {
         Self { hashes: digests.is_empty().then(LabelHashes::default), digests }
     }
 
-    /// Returns the labels as release 0.5.0 reads them, and their hashes.
+    /// Separates the digests from the hashes, which replicated records store apart.
     pub fn without_hashes(self) -> (Self, Option<LabelHashes>) {
         let hashes = self.hashes.filter(|_| !self.digests.is_empty());
         (Self::unhashed(self.digests), hashes)
@@ -123,7 +123,7 @@ impl Labels {
         Self { hashes: hashes.or(self.hashes), ..self }
     }
 
-    /// Whether release 0.5.0 or earlier computed some of the digests.
+    /// Whether some of the labels were stored without their hashes.
     pub const fn lacks_hashes(&self) -> bool {
         self.hashes.is_none()
     }
@@ -137,7 +137,7 @@ impl Labels {
         (Self::unhashed(&self.digests - &extensions), Self::unhashed(extensions))
     }
 
-    /// Returns `None` for an image's label, and for a label from release 0.4.0 or earlier.
+    /// Returns `None` for an image's label, and for a label that was stored without extension.
     fn extension(&self, digest: u64) -> Option<u64> {
         let first = extension_key(digest);
         let mut found = self.digests.range(first..=first | u64::from(u32::MAX)).copied();
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn release_0_5_0_can_parse_the_text_form_and_finds_all_digests() {
+    fn the_text_form_is_a_list_of_numbers_with_all_digests() {
         let labels = Labels::of([("role", "db"), ("backup", "")]).unwrap();
         let parsed = parse_numbers(&labels.to_string()).unwrap();
         assert!(labels.digests.iter().all(|digest| parsed.contains(digest)));
@@ -396,7 +396,7 @@ mod tests {
     fn an_images_label_stays_untrusted_in_the_text_form_until_the_operator_sets_it() {
         let text = Labels::untrusted([("role", "db"), ("env", "prod")], Some("api")).to_string();
         let labels: Labels = text.parse().unwrap();
-        // Release 0.4.0 finds the label with `has`, so its deny rules still match.
+        // Deny rules still match the label.
         assert!(labels.has("role", "db") && !labels.has_trusted("role", "db"));
         let labels = labels.with(&Labels::of([("role", "db")]).unwrap()).unwrap();
         assert!(labels.has_trusted("role", "db") && !labels.has_trusted("env", "prod"));

@@ -97,7 +97,7 @@ fn same_separates_values_whose_digests_collide() {
     let mut members = Vec::from_iter(
         (2..).zip([&one, &one, &other]).map(|(at, it)| member(at, &["x"], &[("env", it.as_str())])),
     );
-    // Release 0.4.0 has published this container's label.
+    // This container's label was stored without its extension and its hash.
     members.push(member(5, &["old"], &[]));
     let text = format!("{:016x}", crate::labels::digest("env", &one));
     members[3].identity.as_mut().unwrap().labels = text.parse().unwrap();
@@ -141,7 +141,7 @@ fn a_selector_separates_values_whose_digests_collide() {
     assert_eq!(own, other);
     let of = |at, value| member(at, &["x"], &[("project", value)]);
     let mut members = vec![member(2, &["db"], &[]), of(3, COLLIDING[0]), of(4, COLLIDING[1])];
-    // Release 0.5.0 has published this container's label.
+    // This container's label was stored without its hash.
     members.push(of(5, COLLIDING[0]));
     let labels = &mut members[3].identity.as_mut().unwrap().labels;
     *labels = labels.clone().without_hashes().0;
