@@ -4,3 +4,4 @@
 mod chain;
 mod commands;
 mod failures;
+mod last_release;

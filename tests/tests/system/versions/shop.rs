@@ -1,9 +1,12 @@
 //! A network with a policy, an exposure and a published service, which 0.3.0 first stored.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use weft_tests::testbed::lookup::resolve;
 use weft_tests::testbed::policy::{Labelled, Sender, Sink, send};
 use weft_tests::testbed::reporter::{self, Reporter};
 use weft_tests::testbed::{Host, PATIENCE, Ran, Release, Testbed, knows, weft_binary};
@@ -11,6 +14,7 @@ use weft_tests::testbed::{Host, PATIENCE, Ran, Release, Testbed, knows, weft_bin
 const POLICY: &str = "name: guard\nnetwork: shop\ndeny: [{from: label:env=test, to: name:store}]";
 const VIRTUAL_IP: [u8; 4] = [10, 74, 0, 200];
 const PUBLISHED: u16 = 8080;
+const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 
 fn weft(host: &Host, command: &str) -> Ran {
     host.weft(&command.split(' ').collect::<Vec<_>>())
@@ -67,6 +71,33 @@ impl Shop {
         [(0, (VIRTUAL_IP, 80).into()), (self.outside, published(0)), (self.outside, published(1))]
     }
 
+    /// Opens new connections on all paths, and by the service's name, until the returned function
+    /// is called. That function fails if a request has failed.
+    fn keep_requesting(&self, testbed: &Testbed) -> impl FnOnce() + use<> {
+        let customer = self.customer.namespace().try_clone().expect("a descriptor");
+        let paths = self.paths(testbed).map(|(host, to)| {
+            (testbed.hosts[host].namespace.try_clone().expect("a descriptor"), to)
+        });
+        let (running, ended) = mpsc::channel::<()>();
+        let requests = thread::spawn(move || {
+            let mut rounds = 0;
+            while ended.recv_timeout(REQUEST_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                let address = resolve(&customer, "store").expect("the name resolves");
+                let by_name = (&customer, SocketAddr::new(address, 80));
+                for (from, to) in paths.iter().map(|(from, to)| (from, *to)).chain([by_name]) {
+                    let report = reporter::tcp(from, to, PATIENCE);
+                    assert!(report.is_ok(), "{to} in round {rounds}: {report:?}");
+                }
+                rounds += 1;
+            }
+            rounds
+        });
+        move || {
+            drop(running);
+            assert!(requests.join().expect("no request has failed") > 0);
+        }
+    }
+
     /// Checks with real traffic that the exposure, the published port and the policy are in effect.
     pub(super) async fn check(&mut self, testbed: &Testbed, round: &str) {
         for (host, to) in self.paths(testbed) {
@@ -84,7 +115,7 @@ impl Shop {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn policies_exposures_and_published_ports_hold_through_an_upgrade_and_a_rollback() {
+async fn no_request_fails_and_policies_hold_in_an_upgrade_and_a_rollback() {
     let (today, before) = (weft_binary(), Release::Last.binary());
     let mut testbed = Testbed::cluster_of_last_release(2).await;
     declare(&testbed).await;
@@ -96,6 +127,7 @@ async fn policies_exposures_and_published_ports_hold_through_an_upgrade_and_a_ro
         Sender::start(from.namespace(), shop.store.at(53), (prefix, Duration::from_millis(5)))
     };
     let (allowed, denied) = (start(&shop.customer, "allowed"), start(&shop.tester, "denied"));
+    let no_request_has_failed = shop.keep_requesting(&testbed);
     let mut connections = Vec::new();
     for (round, (host, program)) in
         [(1, &today), (0, &today), (1, &before), (0, &before)].into_iter().enumerate()
@@ -117,6 +149,7 @@ async fn policies_exposures_and_published_ports_hold_through_an_upgrade_and_a_ro
         testbed.hosts[host].enforce(&audit);
         connections.iter().for_each(|stream| reporter::assert_echoes(stream, 3000));
     }
+    no_request_has_failed();
     assert!(denied.end() > 0);
     shop.sink.receives("allowed", allowed.end()).await;
     assert_eq!(shop.sink.count("denied"), 0);

@@ -151,3 +151,33 @@ async fn rolling_upgrade_and_rollback_lose_no_packets() {
     }
     replace(&mut testbed, &before, "back", &ends).await;
 }
+
+/// The last release uses a feature only if every member announces it.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_release_keeps_its_features_beside_this_one() {
+    let mut testbed = Testbed::cluster_of_last_release(HOSTS).await;
+    testbed.replace_agent(0, &weft_binary()).await;
+    let old = &testbed.hosts[1];
+    let weft = |line: &str| old.weft(&Vec::from_iter(line.split(' '))).done();
+    weft("network create blue");
+    for host in &testbed.hosts {
+        knows(host, "blue").await;
+        assert_eq!(ask(host, &["network", "names", "blue"])["mode"], "project", "{}", host.name);
+    }
+    let _db = testbed.container(1, "db", "blue");
+    weft("service create db --network blue --single -p 9000-9099:9000-9099");
+    old.enforce("network: blue\nallow: [{from: name:web*, to: all, same: label:project}]");
+    old.apply_policy("network: later\nisolate: {ingress: all}", &["--before-network"]).done();
+    weft("network encrypt --all");
+    let needs_upgrade = |check: &&Value| {
+        let code = check["code"].as_str().unwrap_or_default();
+        ["unsupported", "needs_upgrade", "release_refused"].iter().any(|it| code.contains(it))
+    };
+    let report: Value =
+        serde_json::from_str(&old.weft(&["doctor", "--json"]).stdout).expect("JSON");
+    assert_eq!(report["checks"].as_array().expect("checks").iter().find(needs_upgrade), None);
+
+    // A cluster that encrypts by default admits only nodes that announce that feature.
+    testbed.replace_agent(0, &weft_binary()).await;
+    settled(&testbed).await;
+}
