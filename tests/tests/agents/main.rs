@@ -20,6 +20,7 @@ mod docker_conformance;
 mod docker_engine_calls;
 mod docker_redeployment;
 mod docker_swarm_calls;
+mod documented_json;
 mod encrypted;
 mod encrypted_cluster;
 mod endpoints;

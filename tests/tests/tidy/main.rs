@@ -2,6 +2,7 @@
 
 mod components;
 mod doctor_codes;
+mod documented;
 mod installation;
 mod layers;
 mod pages;

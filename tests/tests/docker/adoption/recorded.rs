@@ -98,6 +98,11 @@ async fn a_move_that_0_5_0_left_unfinished_resumes() {
     check_restore(Recording::unpack("19ba538e", NAME).path(), "shop --yes", "weft:latest").await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_move_that_0_6_0_left_unfinished_resumes() {
+    check_restore(Recording::unpack("2b9e6488", NAME).path(), "shop --yes", "weft:latest").await;
+}
+
 mod tier_long {
     use super::*;
 
@@ -129,6 +134,12 @@ mod tier_long {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_move_that_0_5_0_left_unfinished_is_undone() {
         let recording = Recording::unpack("19ba538e", NAME);
+        check_restore(recording.path(), "shop --yes --undo", "overlay").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_move_that_0_6_0_left_unfinished_is_undone() {
+        let recording = Recording::unpack("2b9e6488", NAME);
         check_restore(recording.path(), "shop --yes --undo", "overlay").await;
     }
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 /// The releases whose golden files are recorded.
-const COMMITS: [&str; 4] = ["ce63d3c", "3f4cf8f", "ee04e01", "19ba538e"];
+const COMMITS: [&str; 5] = ["ce63d3c", "3f4cf8f", "ee04e01", "19ba538e", "2b9e6488"];
 /// The golden files. Their paths are the same in all releases.
 const FILES: [&str; 4] = [
     "networkdb/tests/golden/datagram-1.hex",

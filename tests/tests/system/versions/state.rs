@@ -1,6 +1,9 @@
 //! Current agents load on-disk state that was recorded from earlier releases.
 
 mod archive;
+mod encrypted;
+mod mesh;
+mod names;
 mod nat;
 mod projects;
 mod records;
@@ -83,11 +86,16 @@ fn store_hosts(testbed: &mut Testbed, directory: &Path) {
 async fn restore_hosts(recording: &Path) -> Testbed {
     let mut testbed = Testbed::new(Underlay::V4).await;
     for _ in 0..HOSTS {
-        let index = testbed.add_host().await;
-        let host = &testbed.hosts[index];
+        testbed.add_host().await;
+    }
+    restore_data(&testbed, recording);
+    testbed
+}
+
+fn restore_data(testbed: &Testbed, recording: &Path) {
+    for host in &testbed.hosts {
         copy(&recording.join(&host.name), &host.data_dir());
     }
-    testbed
 }
 
 /// The network configuration and runtime arguments of the CNI container on the first host.
@@ -283,6 +291,11 @@ async fn state_of_0_4_0_is_restored_with_its_voters_invitations_and_waiting_poli
 #[tokio::test(flavor = "multi_thread")]
 async fn state_of_0_5_0_is_restored() {
     check_restore_with_records(Recording::unpack("19ba538e", "state").path()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn state_of_0_6_0_is_restored() {
+    check_restore_with_records(Recording::unpack("2b9e6488", "state").path()).await;
 }
 
 /// With `WEFT_RECORD` set, this test also saves its recording. See `tests/recorded/README.md`.

@@ -77,6 +77,11 @@ async fn the_archive_of_0_5_0_keeps_removals_from_returning() {
     check_restore(Recording::unpack("19ba538e", NAME).path()).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_archive_of_0_6_0_keeps_removals_from_returning() {
+    check_restore(Recording::unpack("2b9e6488", NAME).path()).await;
+}
+
 mod tier_long {
     use super::*;
 

@@ -68,6 +68,11 @@ async fn a_source_address_that_0_5_0_learned_is_accepted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_source_address_that_0_6_0_learned_is_accepted() {
+    check_restore(Recording::unpack("2b9e6488", NAME).path()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_source_address_that_rebooted_hosts_learned_is_accepted() {
     let recording = Recording::create();
     record(recording.path()).await;

@@ -67,6 +67,11 @@ async fn a_policy_of_0_5_0_keeps_projects_apart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_policy_of_0_6_0_keeps_projects_apart() {
+    check_restore(Recording::unpack("2b9e6488", NAME).path()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_policy_of_rebooted_hosts_keeps_projects_apart() {
     let recording = Recording::create();
     record(recording.path()).await;
