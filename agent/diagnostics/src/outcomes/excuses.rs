@@ -170,13 +170,15 @@ impl<'a> Evidence<'a> {
     fn has_alternative(&self, failing: &FailingConnection) -> bool {
         let FailingConnection { client, to, destination, outage, .. } = failing;
         let has_worked = self.history.get(client.key(), to).is_some();
-        let is_race = outage.counts.reason() == Some(FailureReason::Abandoned) && !has_worked;
+        let is_race = outage.counts.reason() == Some(FailureReason::Abandoned);
         self.history.of(client.key()).any(|(other, successes)| {
             let is_same_server = match destination.server() {
                 Some(server) => server.own_addresses().contains(&other.ip()),
-                // An outside server's addresses are unknown. Clients try IPv6 first.
+                // An outside server's addresses are unknown, so the other address may be any
+                // server's. That excuses only an address that never worked. Clients try IPv6 first.
                 None => {
                     destination.owner == Owner::Outside
+                        && !has_worked
                         && (is_race || to.is_ipv6() && other.is_ipv4())
                 }
             };

@@ -5,8 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use weft_agent_client::views::Condition;
-use weft_agent_client::views::{FailureReason, Finding, LookupCounts, SharedFinding};
+use weft_agent_client::views::{Condition, FailureReason, Finding, LookupCounts, SharedFinding};
 use weft_api::control::CheckStatus;
 use weft_datapath::programs::outcomes::Outcome::{self, *};
 
@@ -385,6 +384,14 @@ fn happy_eyeballs_scans_muted_destinations_and_health_checks_are_silent() {
     for client in [Client { mutes, ..web() }, Client { addresses, ..web() }] {
         assert_eq!(Replay { client, ..Replay::new() }.fault(20..100, REFUSES), None);
     }
+}
+
+#[test]
+fn other_ipv4_traffic_excuses_only_an_outside_ipv6_address_that_never_worked() {
+    let mut replay = Replay::outside("[fd00:1::9]:443");
+    replay.others = vec![("203.0.113.9:443".parse().unwrap(), WORKS)];
+    assert_eq!(replay.run(200, |_| TIMES_OUT), None);
+    assert!(detail(replay.fault(20..120, TIMES_OUT)).contains("fd00:1::9"));
 }
 
 #[test]
