@@ -32,36 +32,33 @@ use std::path::PathBuf;
 use clap::error::{ContextKind, ContextValue};
 use clap::{Args, FromArgMatches, Subcommand};
 use clap_complete::Shell;
-use weft_agent_client::client::Client;
+use weft_agent_client::client::{Client, DEFAULT_SOCKET};
 
-pub use agent::AgentArgs;
-pub(crate) use agent::AgentInvocation;
+pub(crate) use agent::AgentArgs;
 pub(crate) use bugreport::BugreportArgs;
-pub use cluster::{
+pub(crate) use cluster::{
     DoctorArgs, ForgetArgs, InitArgs, IpamArgs, IpamCommand, IpamLsArgs, JoinArgs, LeaveArgs,
     MembersArgs, StatusArgs, TokenArgs,
 };
-pub(crate) use cluster::{DoctorScope, ForgetFailed, InitEncryption, JoinMesh, MemberAddresses};
-pub use cni::CniInstallArgs;
-pub(crate) use cni::CniInvocation;
-pub use container::{PsArgs, ResolveArgs};
-pub(crate) use container::{PsStopped, ResolveClient};
-pub use endpoint::{
+pub(crate) use cni::{CniCommand, CniInstallArgs};
+pub(crate) use container::{PsArgs, ResolveArgs};
+pub(crate) use endpoint::{
     AddressArgs, AttachArgs, DetachArgs, EndpointArgs, EndpointCommand, EndpointCreateArgs,
     EndpointInspectArgs, EndpointJoinArgs, EndpointLeaveArgs, EndpointLsArgs, EndpointRmArgs,
     SandboxArgs,
 };
-pub use event::EventsArgs;
+pub(crate) use event::EventsArgs;
 pub(crate) use evict::EvictArgs;
 pub(crate) use expose::{ExposeArgs, UnexposeArgs};
 pub(crate) use invite::{InviteArgs, InviteCommand};
-pub use key::{KeyArgs, KeyCommand, KeyLsArgs, KeyRmArgs, KeyRotateArgs};
-pub use lab::{LabArgs, LabCommand, LabDownArgs, LabRunArgs, LabShape, LabUpArgs};
-pub(crate) use network::NetworkInvocation;
-pub use network::{NetworkCreateArgs, NetworkInspectArgs, NetworkLsArgs, NetworkRmArgs};
-pub(crate) use network::{NetworkEncryptArgs, NetworkNamesArgs};
-pub use ping::PingArgs;
-pub use pod::{
+pub(crate) use key::{KeyArgs, KeyCommand, KeyLsArgs, KeyRmArgs, KeyRotateArgs};
+pub(crate) use lab::{LabArgs, LabCommand, LabDownArgs, LabRunArgs, LabShape, LabUpArgs};
+pub(crate) use network::{
+    NetworkCommand, NetworkCreateArgs, NetworkEncryptArgs, NetworkInspectArgs, NetworkLsArgs,
+    NetworkNamesArgs, NetworkRmArgs,
+};
+pub(crate) use ping::PingArgs;
+pub(crate) use pod::{
     Capabilities, CniPairs, PodAddArgs, PodArgs, PodCacheArgs, PodCheckArgs, PodCommand,
     PodDelArgs, PodGcArgs, PodLsArgs, PodNetworkArgs, PodPluginArgs, PodStatusArgs, PodTargetArgs,
     PodValueArgs, SearchPath,
@@ -72,21 +69,18 @@ pub(crate) use policy::{
 };
 pub(crate) use quorum::QuorumCommand;
 pub(crate) use service::{
-    LocalScope, ServiceInspectArgs, ServiceInvocation, ServiceMoveArgs, ServiceOptions,
-    ServiceRemoval,
+    LocalScope, ServiceCommand, ServiceCreateArgs, ServiceInspectArgs, ServiceLsArgs,
+    ServiceMoveArgs, ServiceRemoval,
 };
-pub use service::{ServiceCreateArgs, ServiceLsArgs};
 pub(crate) use swarm::{SwarmAdoptArgs, SwarmCommand, SwarmNodeArgs, SwarmSetupArgs};
-pub use table::{
+pub(crate) use table::{
     TableArgs, TableCommand, TableDeleteArgs, TableGetArgs, TableLsArgs, TableWatchArgs,
     TableWriteArgs,
 };
-pub use trace::TraceArgs;
-pub(crate) use trace::TraceDetail;
-pub use traffic::TrafficArgs;
-pub use ui::UiArgs;
-pub use value::KeyValue;
-pub use weft_agent_client::client::DEFAULT_SOCKET;
+pub(crate) use trace::TraceArgs;
+pub(crate) use traffic::TrafficArgs;
+pub(crate) use ui::UiArgs;
+pub(crate) use value::KeyValue;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -121,38 +115,36 @@ this host's agent through its control socket.
 /// A parsed command line. Each variant's help is on its argument type.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Invocation {
-    #[command(mut_arg("advertise", agent::with_interface_names))]
-    Agent(AgentInvocation),
-    Init(Extended<InitArgs, InitEncryption>),
+    Agent(AgentArgs),
+    Init(InitArgs),
     Token(TokenArgs),
-    Join(Extended<JoinArgs, JoinMesh>),
+    Join(JoinArgs),
     Leave(LeaveArgs),
-    #[command(mut_arg("nodes", |nodes| nodes.required(false).required_unless_present("failed")))]
-    Forget(Extended<ForgetArgs, ForgetFailed>),
+    Forget(ForgetArgs),
     Key(KeyArgs),
-    Members(Extended<MembersArgs, MemberAddresses>),
+    Members(MembersArgs),
     Ping(PingArgs),
-    Trace(Extended<TraceArgs, TraceDetail>),
+    Trace(TraceArgs),
     Traffic(TrafficArgs),
     Status(StatusArgs),
-    Doctor(Extended<DoctorArgs, DoctorScope>),
+    Doctor(DoctorArgs),
     Events(EventsArgs),
     Ui(UiArgs),
     #[command(subcommand)]
-    Network(NetworkInvocation),
+    Network(NetworkCommand),
     Attach(AttachArgs),
     Detach(DetachArgs),
     Endpoint(EndpointArgs),
-    Ps(Extended<PsArgs, PsStopped>),
-    Resolve(Extended<ResolveArgs, ResolveClient>),
+    Ps(PsArgs),
+    Resolve(ResolveArgs),
     #[command(subcommand)]
-    Service(ServiceInvocation),
+    Service(ServiceCommand),
     Ipam(IpamArgs),
     Table(TableArgs),
     Lab(LabArgs),
     Pod(PodArgs),
     #[command(subcommand)]
-    Cni(CniInvocation),
+    Cni(CniCommand),
     Completions(CompletionsArgs),
     Man(ManArgs),
     Evict(EvictArgs),
@@ -182,22 +174,10 @@ impl Invocation {
             error
         })?;
         match matches.subcommand() {
-            Some(("agent", args)) => agent::parse(args).map(Self::Agent),
             Some(("events", args)) => event::parse(args).map(Self::Events),
             _ => Self::from_arg_matches(&matches),
         }
     }
-}
-
-// A command's released arguments, and the flags that it has gained since. This is not a doc
-// comment, because clap would use a doc comment as the command's help text.
-#[derive(Debug, Args)]
-#[group(skip)]
-pub(crate) struct Extended<A: Args, F: Args> {
-    #[command(flatten)]
-    pub(crate) args: A,
-    #[command(flatten)]
-    pub(crate) flags: F,
 }
 
 /// Returns the clap definition of the whole command line.
@@ -238,9 +218,9 @@ Examples:
   weft completions bash > /etc/bash_completion.d/weft
   weft completions zsh > \"${fpath[1]}/_weft\"
   weft completions fish > ~/.config/fish/completions/weft.fish")]
-pub struct CompletionsArgs {
+pub(crate) struct CompletionsArgs {
     /// Shell to generate the script for
-    pub shell: Shell,
+    pub(crate) shell: Shell,
 }
 
 /// Prints the version of this program.
@@ -254,19 +234,19 @@ pub(crate) struct VersionArgs {
 /// Writes a man page for each command.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft man /usr/local/share/man/man1 && man weft-attach")]
-pub struct ManArgs {
+pub(crate) struct ManArgs {
     /// Output directory; created if it does not exist
     #[arg(value_parser = value::path(), value_name = "DIR", value_hint = clap::ValueHint::DirPath)]
-    pub directory: PathBuf,
+    pub(crate) directory: PathBuf,
 }
 
 /// How to reach the agent.
 #[derive(Debug, Args)]
-pub struct Connection {
+pub(crate) struct Connection {
     /// Path of the agent's control socket
     #[arg(long, env = "WEFT_SOCKET", default_value = DEFAULT_SOCKET, value_name = "PATH")]
     #[arg(value_parser = value::path())]
-    pub socket: PathBuf,
+    pub(crate) socket: PathBuf,
 }
 
 impl Connection {
@@ -277,10 +257,10 @@ impl Connection {
 
 /// How to format the output.
 #[derive(Debug, Args)]
-pub struct Output {
+pub(crate) struct Output {
     /// Print the output as JSON
     #[arg(long)]
-    pub json: bool,
+    pub(crate) json: bool,
 }
 
 #[cfg(test)]

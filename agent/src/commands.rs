@@ -54,12 +54,13 @@ use std::process::ExitCode;
 
 use tokio::runtime::{Builder, Runtime};
 use tokio_util::sync::CancellationToken;
-use weft_agent_client::config::{Config, Limits};
+use weft_agent_client::client::release::{self, OtherRelease};
+use weft_agent_client::config::Config;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::progress::REQUEST_PROGRESS;
 use weft_agent_client::token::may_be_token;
 
-use crate::cli::{Extended, Invocation};
+use crate::cli::Invocation;
 
 pub use names::answer_shell;
 
@@ -74,17 +75,6 @@ const BLOCKING_THREADS_MAX: usize = 8;
 pub fn run<S>(arguments: impl IntoIterator<Item = OsString>, serve: S) -> ExitCode
 where
     S: AsyncFnOnce(Config, CancellationToken) -> Result<(), Failure>,
-{
-    run_with_limits(arguments, async |config, _, stop| serve(config, stop).await)
-}
-
-/// Like [`run`], but `serve` also receives the settings that [`Config`] lacks.
-pub(crate) fn run_with_limits<S>(
-    arguments: impl IntoIterator<Item = OsString>,
-    serve: S,
-) -> ExitCode
-where
-    S: AsyncFnOnce(Config, Limits, CancellationToken) -> Result<(), Failure>,
 {
     let arguments: Vec<OsString> = arguments.into_iter().collect();
     let invocation = match Invocation::parse(&arguments) {
@@ -103,6 +93,7 @@ where
             return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2));
         }
     };
+    release::on_other_release(warn_about_release);
     let done = runtime(&invocation).and_then(|runtime| {
         // These commands show their own steps.
         let is_shown = !matches!(invocation, Invocation::Lab(_) | Invocation::Swarm(_));
@@ -113,6 +104,11 @@ where
         done
     });
     done.map_or_else(|failure| output::report(&failure), |()| ExitCode::SUCCESS)
+}
+
+fn warn_about_release(agent: &OtherRelease) {
+    let agent = output::printable(&agent.to_string());
+    output::say(&format!("warning: {agent}\nhint: {}", OtherRelease::HINT));
 }
 
 fn runtime(invocation: &Invocation) -> Result<Runtime, Failure> {
@@ -130,33 +126,31 @@ fn runtime(invocation: &Invocation) -> Result<Runtime, Failure> {
 
 async fn dispatch<S>(invocation: Invocation, serve: S) -> Result<(), Failure>
 where
-    S: AsyncFnOnce(Config, Limits, CancellationToken) -> Result<(), Failure>,
+    S: AsyncFnOnce(Config, CancellationToken) -> Result<(), Failure>,
 {
     match invocation {
         Invocation::Agent(args) => agent::exec(&args, serve).await,
-        Invocation::Init(Extended { args, flags }) => init::exec(args, flags).await,
+        Invocation::Init(args) => init::exec(args).await,
         Invocation::Token(args) => token::exec(args).await,
-        Invocation::Join(Extended { args, flags }) => join::exec(args, flags).await,
+        Invocation::Join(args) => join::exec(args).await,
         Invocation::Leave(args) => leave::exec(args).await,
-        Invocation::Forget(Extended { args, flags }) if flags.failed => {
-            forget::failed(args, flags).await
-        }
-        Invocation::Forget(Extended { args, .. }) => forget::exec(args).await,
+        Invocation::Forget(args) if args.failed => forget::failed(args).await,
+        Invocation::Forget(args) => forget::exec(args).await,
         Invocation::Key(args) => key::exec(args.command).await,
-        Invocation::Members(Extended { args, flags }) => members::exec(args, flags).await,
+        Invocation::Members(args) => members::exec(args).await,
         Invocation::Ping(args) => ping::exec(args).await,
-        Invocation::Trace(Extended { args, flags }) => trace::exec(args, flags).await,
+        Invocation::Trace(args) => trace::exec(args).await,
         Invocation::Traffic(args) => traffic::exec(args).await,
         Invocation::Status(args) => status::exec(args).await,
-        Invocation::Doctor(Extended { args, flags }) => doctor::exec(args, flags).await,
+        Invocation::Doctor(args) => doctor::exec(args).await,
         Invocation::Events(args) => events::exec(args).await,
         Invocation::Ui(args) => ui::exec(args).await,
         Invocation::Network(command) => network::exec(command).await,
         Invocation::Attach(args) => attach::exec(args).await,
         Invocation::Detach(args) => detach::exec(args).await,
         Invocation::Endpoint(args) => endpoint::exec(args.command).await,
-        Invocation::Ps(Extended { args, flags }) => ps::exec(args, flags).await,
-        Invocation::Resolve(Extended { args, flags }) => resolve::exec(args, flags).await,
+        Invocation::Ps(args) => ps::exec(args).await,
+        Invocation::Resolve(args) => resolve::exec(args).await,
         Invocation::Service(command) => service::exec(command).await,
         Invocation::Ipam(args) => ipam::exec(args.command).await,
         Invocation::Table(args) => table::exec(args.command).await,

@@ -29,5 +29,5 @@ pub fn program() -> std::process::ExitCode {
     // ignored, because Docker then reports that it cannot connect to the plugin.
     let _socket = weft_agent_swarm::agent_plugin::listen(std::env::args_os().next().as_deref());
     commands::answer_shell();
-    commands::run_with_limits(std::env::args_os(), weft_agent_daemon::app::serve)
+    commands::run(std::env::args_os(), weft_agent_daemon::app::serve)
 }

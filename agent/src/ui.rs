@@ -15,15 +15,11 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio::time::timeout;
-use weft_agent_client::access::Access;
 use weft_agent_client::client::{Client, ClientError};
 use weft_agent_client::policy::{CheckRequest, Policies};
-use weft_agent_client::views::Views;
 use weft_agent_daemon::control::{Refusal, Reply};
 use weft_agent_diagnostics::doctor::causes::problems;
-use weft_api::control::{
-    ContainerQuery, ControlError, EventQuery, ListFilter, Secret, TraceRequest,
-};
+use weft_api::control::{AgentError, EventQuery, ListFilter, Secret, TraceRequest};
 
 /// The content security policy: the UI may only load its own files.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
@@ -100,27 +96,25 @@ pub fn routes(client: Client, token: &Secret) -> Router {
     let api = proxied! { client;
         get "/status" () => client.status();
         get "/members" () => client.members();
-        get "/paths" () => Views(client).paths();
+        get "/paths" () => client.paths();
         get "/networks" () => client.networks(&ListFilter::default());
-        get "/containers" () => client.containers(&ContainerQuery::default());
         get "/traffic" () => client.traffic();
-        get "/doctor" () => Views(client).local_doctor();
-        post "/trace" (Json(request): Json<TraceRequest>) => Views(client).trace_report(&request);
+        get "/doctor" () => client.local_doctor();
         get "/flows" () => Policies(client).flows(&Default::default());
-        get "/exposures" () => Access(client).exposures();
+        get "/exposures" () => client.exposures();
         get "/policies" () => Policies(client).list();
         get "/networks/{network}/policies/{name}" (Path((network, name)): Path<(String, String)>)
             => Policies(client).inspect(&network, &name);
         post "/networks/{network}/policy-check"
             (Path(network): Path<String>, Json(request): Json<CheckRequest>)
             => Policies(client).check(&network, &request);
-        get "/cluster/inventory" () => Views(client).inventory();
-        get "/cluster/containers" () => Views(client).containers(&Default::default());
-        get "/cluster/services" () => Views(client).services(&Default::default());
-        get "/cluster/expected-services" () => Views(client).expected_services();
-        get "/cluster/connections" () => Views(client).connections();
+        get "/cluster/inventory" () => client.inventory();
+        get "/cluster/containers" () => client.containers(&Default::default());
+        get "/cluster/services" () => client.services(&Default::default());
+        get "/cluster/expected-services" () => client.expected_services();
+        get "/cluster/connections" () => client.connections();
         get "/cluster/doctor" () => doctor(client);
-        post "/cluster/trace" (Json(request): Json<TraceRequest>) => Views(client).trace(&request);
+        post "/cluster/trace" (Json(request): Json<TraceRequest>) => client.trace(&request);
     };
     let api = api
         .route("/events/follow", get(events))
@@ -140,7 +134,7 @@ pub fn routes(client: Client, token: &Secret) -> Router {
 
 /// Returns the results of `weft doctor --cluster`, and the problems that the command prints.
 async fn doctor(client: &Client) -> Result<Value, ClientError> {
-    let checks = Views(client).doctor(&Default::default()).await?.checks;
+    let checks = client.doctor(&Default::default()).await?.checks;
     Ok(json!({ "problems": problems(&checks), "checks": checks }))
 }
 
@@ -160,7 +154,7 @@ async fn check_host(request: Request, next: Next) -> Response {
     if name.is_some_and(|name| ["127.0.0.1", "localhost"].contains(&name)) {
         return next.run(request).await;
     }
-    let error = ControlError::forbidden("the Host header must be 127.0.0.1 or localhost")
+    let error = AgentError::forbidden("the Host header must be 127.0.0.1 or localhost")
         .with_hint("open the address that `weft ui` has printed");
     Refusal::from(error).into_response()
 }
@@ -177,7 +171,7 @@ async fn with_token(State(page): Shared, request: Request, next: Next) -> Respon
             Err(_) => StatusCode::REQUEST_TIMEOUT.into_response(),
         };
     }
-    let error = ControlError::forbidden("this request needs the token that `weft ui` printed");
+    let error = AgentError::forbidden("this request needs the token that `weft ui` printed");
     Refusal::with_status(StatusCode::UNAUTHORIZED, error).into_response()
 }
 
@@ -190,15 +184,15 @@ fn refused(error: ClientError) -> Refusal {
     let error = match error {
         ClientError::Refused(error) => error,
         ClientError::Socket { .. } | ClientError::Broken { .. } => {
-            ControlError::unavailable(error.to_string())
+            AgentError::unavailable(error.to_string())
         }
     };
-    ControlError { hint, ..error }.into()
+    AgentError { hint, ..error }.into()
 }
 
 /// Streams one JSON line per event, until either side disconnects.
 async fn events(State(page): Shared, Query(query): Query<EventQuery>) -> Reply {
-    let events = Views(&page.client).follow_events(&query).await.map_err(refused)?;
+    let events = page.client.follow_events(&query).await.map_err(refused)?;
     let lines = stream::try_unfold(events, async |mut events| {
         let Some(event) = events.next().await? else { return Ok(None) };
         let mut line = serde_json::to_vec(&event).unwrap_or_default();

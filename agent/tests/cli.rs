@@ -111,6 +111,50 @@ fn commands_show_one_progress_message_while_the_agent_is_stalled() {
     }
 }
 
+/// Runs `weft ARGUMENTS` against a mock agent that gives every request the same response.
+fn against_agent(arguments: &[&str], version: Option<&str>, status: &str, body: &str) -> Output {
+    let directory = tempfile::tempdir().unwrap();
+    let socket = directory.path().join("weft.sock");
+    let listener = UnixListener::bind(&socket).unwrap();
+    let header = version.map(|version| format!("Weft-Version: {version}\r\n")).unwrap_or_default();
+    let length = body.len();
+    let response = format!("HTTP/1.1 {status}\r\n{header}Content-Length: {length}\r\n\r\n{body}");
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().map(Result::unwrap) {
+            BufReader::new(&stream).lines().find(|line| line.as_ref().unwrap().is_empty());
+            stream.write_all(response.as_bytes()).unwrap();
+        }
+    });
+    weft(&[arguments, &["--socket", socket.to_str().unwrap()]].concat(), "")
+}
+
+#[test]
+fn a_command_says_once_that_the_agent_runs_another_release() {
+    let own = env!("CARGO_PKG_VERSION");
+    // `weft members` sends two requests.
+    let members = |version| against_agent(&["members", "--json"], version, "200 OK", "[]");
+    for (version, shown) in [(None, "0.6.0 or earlier"), (Some("99.0.0"), "99.0.0")] {
+        let output = members(version);
+        let text = stderr(&output);
+        let warning = format!("warning: this command is Weft {own}, but the agent runs {shown},");
+        assert_eq!(text.matches(&warning).count(), 1, "{text}");
+        assert!(text.contains("`systemctl restart weft`") && text.contains("plugin"), "{text}");
+        assert_eq!((output.status.code(), output.stdout.trim_ascii()), (Some(0), &b"[]"[..]));
+    }
+    assert!(!stderr(&members(Some(own))).contains("warning"));
+}
+
+#[test]
+fn the_refusal_of_an_agent_of_another_release_follows_the_warning() {
+    let refusal = r#"{"error":"`/paths` is not a resource","kind":"not_found"}"#;
+    let output = against_agent(&["members"], None, "404 Not Found", refusal);
+    let text = stderr(&output);
+    assert_eq!(output.status.code(), Some(1), "{text}");
+    let (before, _) =
+        text.split_once("weft: `/paths` is not a resource").unwrap_or_else(|| panic!("{text}"));
+    assert!(before.contains("the agent runs 0.6.0 or earlier"), "{text}");
+}
+
 #[test]
 fn a_url_in_metrics_causes_a_warning_and_no_error() {
     for (value, warns) in [("http://127.0.0.1:9464", true), ("/run/m.sock", false)] {

@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use self::ranges::Encoded;
 pub use self::ranges::{PortRange, RANGE_PORTS_MAX};
-use crate::control::ControlError;
+use crate::control::AgentError;
 
 /// The maximum number of ports that one service publishes. A range of consecutive ports counts as
 /// one, up to a total of 1,024 ports.
@@ -146,28 +146,28 @@ impl Publication {
     ///
     /// # Errors
     /// An invalid-parameter error that names the cause.
-    pub fn check(&self) -> Result<(), ControlError> {
+    pub fn check(&self) -> Result<(), AgentError> {
         if !(1..=RANGE_PORTS_MAX).contains(&self.ports.len()) {
             let count = self.ports.len();
             let error = format!("a service can publish 1 to {RANGE_PORTS_MAX} ports, not {count}");
-            return Err(ControlError::invalid(error));
+            return Err(AgentError::invalid(error));
         }
         let ranges = PortRange::merge(&self.ports);
         if ranges.len() > PORTS_MAX {
             let count = ranges.len();
             let error =
                 format!("a service can publish 1 to {PORTS_MAX} ports or ranges, not {count}");
-            return Err(ControlError::invalid(error));
+            return Err(AgentError::invalid(error));
         }
         if self.from.len() > SOURCES_MAX {
             let count = self.from.len();
             let error = format!("at most {SOURCES_MAX} source prefixes are allowed, not {count}");
-            return Err(ControlError::invalid(error));
+            return Err(AgentError::invalid(error));
         }
         for (index, range) in ranges.iter().enumerate() {
             if let Some((other, port)) = ranges[..index].iter().find_map(|it| it.overlap(range)) {
                 let error = format!("`{other}` and `{port}` use the same host port");
-                return Err(ControlError::invalid(error));
+                return Err(AgentError::invalid(error));
             }
         }
         Ok(())

@@ -33,27 +33,27 @@ pub use cluster::{
     KeyQuery, KeyResource, KeyRole, LeaveRequest, MemberCounts, MemberResource, MemberState,
     RotateRequest, StatusResource, TokenResponse,
 };
-pub use container::{ContainerQuery, ContainerResource};
-pub use doctor::{Check, CheckStatus, DoctorReport};
+pub use container::ContainerQuery;
+pub use doctor::CheckStatus;
 pub use encryption::EncryptedTunnel;
 pub use endpoint::{
     AddedAddress, AttachRequest, DetachRequest, EndpointCreate, EndpointJoin, EndpointResource,
     EndpointState, Reach, SandboxId, SandboxResource, StaticRoute,
 };
-pub use error::{ControlError, ErrorKind};
-pub use event::{EventKind, EventQuery, EventResource};
+pub use error::{AgentError, Answer, ErrorCode, ErrorKind, Retry};
+pub use event::EventQuery;
 pub use network::{
     AttachedNode, ListFilter, NetworkCreate, NetworkCreateQuery, NetworkDetail, NetworkOverlap,
     NetworkPeer, NetworkResource, SubnetRequest,
 };
 pub use ping::{PingRequest, PingResource};
 pub use secret::Secret;
-pub use service::{ServiceCreate, ServiceQuery, ServiceResource};
+pub use service::{ServiceCreate, ServiceQuery};
 pub use table::{
     EntryCreate, EntryResource, EntryUpdate, ParseValueError, TableEvent, TableEventKind,
     TableResource, TableValue, WatchLine, WatchQuery,
 };
-pub use trace::{HopState, TraceEnd, TraceHop, TraceReport, TraceRequest};
+pub use trace::{HopState, TraceEnd, TraceRequest};
 pub use traffic::{TrafficFlow, TrafficReport};
 
 #[cfg(test)]

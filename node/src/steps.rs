@@ -21,7 +21,7 @@ use crate::effect::Effect;
 use crate::endpoints::{
     Answer, Call, CreateEndpoint, Done, End, Endpoint, EndpointCommand, Endpoints, JoinTarget,
     Leave, Lifecycle, Operation, OperationId, Outcome, PlacedBy, Refusal, Reply, SetupMode, Stage,
-    Step, Subject, Transition, User, Wait,
+    Step, Subject, Transition, Wait,
 };
 use crate::node::Node;
 
@@ -87,25 +87,6 @@ impl Node {
             None => {}
         }
         self.settle(now);
-    }
-
-    /// Returns the requests that fail if a driver operation fails.
-    pub fn calls_awaiting(&self, operation: OperationId) -> Vec<Call> {
-        let call_of = |id| self.endpoints.life(id)?.transition.as_ref()?.call;
-        match self.endpoints.operations.get(&operation) {
-            Some(Subject::Endpoint(id)) => Vec::from_iter(call_of(*id)),
-            Some(Subject::Network(network)) => {
-                let usage = self.endpoints.usages.get(network);
-                let users = usage.into_iter().flat_map(|usage| &usage.waiting);
-                let calls = users.filter_map(|user| match user {
-                    User::Endpoint(id) => call_of(*id),
-                    User::Engine(_, call) => *call,
-                    User::Host => None,
-                });
-                calls.collect()
-            }
-            None => Vec::new(),
-        }
     }
 
     /// Handles the disappearance of an endpoint's sandbox and interface. The endpoint remains, and
@@ -480,7 +461,7 @@ impl Node {
             }
             (Step::Unpublish, Ok(_)) => {}
             (Step::Allocate | Step::Make | Step::Join | Step::Publish, Ok(_)) => {
-                let odd = weft_api::control::ControlError::internal("unexpected driver response");
+                let odd = weft_api::control::AgentError::internal("unexpected driver response");
                 self.roll_back(id, Refusal::Driver(odd));
             }
         }

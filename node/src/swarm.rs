@@ -7,7 +7,7 @@
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
-use weft_api::control::ControlError;
+use weft_api::control::AgentError;
 use weft_api::{Definition, EndpointId, Stamp};
 use weft_networkdb::SWARM_NETWORK_OPTION;
 use weft_planner::{PEER_TABLE, PeerRecord};
@@ -40,12 +40,12 @@ pub fn has_swarm_ipam(definition: &Definition) -> bool {
 ///
 /// # Errors
 /// The Swarm allocates them.
-pub fn check_allocator(definition: &Definition) -> Result<(), ControlError> {
+pub fn check_allocator(definition: &Definition) -> Result<(), AgentError> {
     if has_swarm_ipam(definition) { Err(allocator_error(definition)) } else { Ok(()) }
 }
 
-fn allocator_error(definition: &Definition) -> ControlError {
-    ControlError::forbidden(format!(
+fn allocator_error(definition: &Definition) -> AgentError {
+    AgentError::forbidden(format!(
         "the Swarm allocates the addresses of network `{}`, so only the Swarm's containers can \
          use the network",
         definition.name

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use weft_api::control::{AttachmentKey, ControlError, NetworkCreate};
+use weft_api::control::{AgentError, AttachmentKey, NetworkCreate};
 use weft_api::{Boot, ClusterId, Definition, EndpointId, Mac, NodeId, Space, Write};
 use weft_ipam::{BlockPool, ClusterPools};
 use weft_names::Membership;
@@ -140,7 +140,7 @@ impl Host {
                     let name = name_of(&work);
                     self.operations.push(name);
                     let outcome = if self.refuses == Some(name) {
-                        Err(ControlError::forbidden("no room"))
+                        Err(AgentError::forbidden("no room"))
                     } else {
                         Ok(done(*work))
                     };

@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use weft_api::control::ServiceResource;
+use weft_agent_client::views::ServiceView;
 
 use crate::testbed::reporter::Reporter;
 use crate::testbed::{Cut, Runtime, Sandbox, Testbed, eventually, knows, pod};
@@ -106,9 +106,9 @@ impl Scenario {
         let (client, _) = testbed.attach(0, "blue", "client").await;
         let ports = format!("--port {PORT} -p {PUBLISHED}:{PORT} -p {PUBLISHED}:{PORT}/udp");
         let created = weft(format!("service create web --network blue --json {ports} {service}"));
-        let virtual_ips = created.json::<ServiceResource>().addresses;
+        let virtual_ips = created.json::<ServiceView>().addresses;
         eventually("all backends are healthy", async || {
-            let services = testbed.hosts[0].client.services(&Default::default()).await.ok()?;
+            let services = testbed.hosts[0].client.services(&Default::default()).await.ok()?.items;
             (services.first()?.containers.len() == OUTSIDE).then_some(())
         })
         .await;

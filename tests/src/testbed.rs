@@ -228,7 +228,7 @@ impl Testbed {
     pub async fn invitation(&self) -> JoinRequest {
         let first = &self.hosts[0];
         let token = first.client.token().await.expect("token").token;
-        JoinRequest { token, seeds: vec![SocketAddr::new(first.address(), GOSSIP_PORT)] }
+        JoinRequest::new(token, vec![SocketAddr::new(first.address(), GOSSIP_PORT)])
     }
 
     /// Waits until every running agent is ready and counts as many alive members as there are

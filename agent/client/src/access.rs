@@ -1,14 +1,12 @@
-//! Control API requests that expose networks to a host's programs, and that create services with
-//! fixed addresses or published ports.
-
-use std::net::IpAddr;
+//! Control API requests that expose networks to a host's programs, and that set how a service
+//! selects its backends.
 
 use hyper::Method;
 use serde::{Deserialize, Serialize};
-use weft_api::access::Publication;
-use weft_api::control::{NetworkCreate, NetworkResource, ServiceCreate, ServiceResource};
+use weft_api::control::{NetworkCreate, NetworkResource};
 
 use crate::client::{Called, Client, Target, segment};
+use crate::views::ServiceView;
 
 /// The body of `PUT /networks/{network}/exposure`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,19 +31,6 @@ pub struct ExposureResource {
     pub waiting: bool,
 }
 
-/// The body of `POST /services/configured`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServiceSpec {
-    /// The basic service fields, which agents of earlier releases also accept.
-    #[serde(flatten)]
-    pub service: ServiceCreate,
-    /// Fixed virtual IPs, at most one per address family.
-    #[serde(default)]
-    pub addresses: Vec<IpAddr>,
-    /// Replaces the service's published ports. `None` leaves them unchanged.
-    pub published: Option<Publication>,
-}
-
 /// The resource `/networks/{network}/services/{service}/locality`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Locality {
@@ -53,48 +38,39 @@ pub struct Locality {
     pub prefer_local: bool,
 }
 
-/// A wrapper of the client that makes the requests for exposed networks and services.
-#[derive(Debug, Clone, Copy)]
-pub struct Access<'a>(pub &'a Client);
-
-impl Access<'_> {
+impl Client {
     /// Lets the programs of the agent's host reach a network.
-    pub async fn expose(self, network: &str, request: ExposeRequest) -> Called<ExposureResource> {
-        self.0.send(Method::PUT, exposure(network), &request).await
+    pub async fn expose(&self, network: &str, request: ExposeRequest) -> Called<ExposureResource> {
+        self.send(Method::PUT, exposure(network), &request).await
     }
 
     /// Undoes [`Self::expose`]. Succeeds if the network is not exposed.
-    pub async fn unexpose(self, network: &str) -> Called<()> {
-        self.0.delete(exposure(network)).await
+    pub async fn unexpose(&self, network: &str) -> Called<()> {
+        self.delete(exposure(network)).await
     }
 
     /// Creates a network, unless one with the same name and settings exists.
-    pub async fn ensure_network(self, network: &NetworkCreate) -> Called<NetworkResource> {
-        self.0.send(Method::POST, Target::new("/attachments/network"), network).await
+    pub async fn ensure_network(&self, network: &NetworkCreate) -> Called<NetworkResource> {
+        self.send(Method::POST, Target::new("/attachments/network"), network).await
     }
 
     /// Lists the exposed networks of all nodes.
-    pub async fn exposures(self) -> Called<Vec<ExposureResource>> {
-        self.0.get(Target::new("/exposures")).await
-    }
-
-    /// Creates a service, or changes the published ports of an existing one.
-    pub async fn create_service(self, spec: &ServiceSpec) -> Called<ServiceResource> {
-        self.0.send(Method::POST, Target::new("/services/configured"), spec).await
+    pub async fn exposures(&self) -> Called<Vec<ExposureResource>> {
+        self.get(Target::new("/exposures")).await
     }
 
     /// Reads how a service's virtual IP selects backends.
-    pub async fn locality(self, service: &ServiceResource) -> Called<Locality> {
-        self.0.get(locality(service)).await
+    pub async fn locality(&self, service: &ServiceView) -> Called<Locality> {
+        self.get(locality(service)).await
     }
 
     /// Sets how a service's virtual IP selects backends, regardless of labels.
-    pub async fn set_locality(self, service: &ServiceResource, new: Locality) -> Called<Locality> {
-        self.0.send(Method::PUT, locality(service), &new).await
+    pub async fn set_locality(&self, service: &ServiceView, new: Locality) -> Called<Locality> {
+        self.send(Method::PUT, locality(service), &new).await
     }
 }
 
-fn locality(ServiceResource { network_id, name, .. }: &ServiceResource) -> Target {
+fn locality(ServiceView { network_id, name, .. }: &ServiceView) -> Target {
     Target::new(format!("/networks/{network_id}/services/{}/locality", segment(name)))
 }
 

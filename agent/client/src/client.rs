@@ -1,9 +1,10 @@
 //! The client of the agent's control socket, used by the command line and by `weft lab`.
 //!
-//! Each operation has a typed method, and each call opens its own connection. Networks and
-//! endpoints are identified by full id, unique id prefix, or name.
+//! Each operation has a typed method, here or beside the types of its request. Each call opens its
+//! own connection. Networks and endpoints are identified by full id, unique id prefix, or name.
 
 mod error;
+pub mod release;
 mod transport;
 mod watch;
 
@@ -12,14 +13,15 @@ use std::path::{Path, PathBuf};
 use hyper::Method;
 use weft_api::control::{
     AttachRequest, AttachmentAdd, AttachmentGc, AttachmentRef, AttachmentResource,
-    AttachmentStatus, AttachmentsGone, ClusterResource, ContainerQuery, ContainerResource,
-    DetachRequest, DoctorReport, EndpointCreate, EndpointJoin, EndpointResource, EntryCreate,
-    EntryResource, EntryUpdate, EventQuery, EventResource, ForgetRequest, InitRequest, IpamPool,
-    JoinRequest, KeyQuery, KeyResource, LeaveRequest, ListFilter, MemberResource,
-    NamedAttachmentAdd, NetworkCreate, NetworkOverlap, NetworkResource, PingRequest, PingResource,
-    RotateRequest, SandboxId, ServiceCreate, ServiceQuery, ServiceResource, StatusResource,
-    TableResource, TokenResponse, TraceReport, TraceRequest, TrafficReport, WatchQuery,
+    AttachmentStatus, AttachmentsGone, ClusterResource, DetachRequest, EndpointCreate,
+    EndpointJoin, EndpointResource, EntryCreate, EntryResource, EntryUpdate, ForgetRequest,
+    InitRequest, IpamPool, JoinRequest, KeyQuery, KeyResource, LeaveRequest, ListFilter,
+    MemberResource, NamedAttachmentAdd, NetworkCreate, NetworkOverlap, NetworkResource,
+    PingRequest, PingResource, RotateRequest, SandboxId, ServiceCreate, StatusResource,
+    TableResource, TokenResponse, TrafficReport, WatchQuery,
 };
+
+use crate::views::ServiceView;
 
 pub use transport::{ExchangeError, exchange, segment};
 pub(crate) use transport::{Target, connect};
@@ -123,19 +125,9 @@ impl Client {
         self.send(Method::POST, target, request).await
     }
 
-    /// Traces a packet's path.
-    pub async fn trace(&self, request: &TraceRequest) -> Called<TraceReport> {
-        self.send(Method::POST, Target::new("/trace"), request).await
-    }
-
     /// Returns the status of the agent's node.
     pub async fn status(&self) -> Called<StatusResource> {
         self.get(Target::new("/status")).await
-    }
-
-    /// Runs the agent's doctor checks.
-    pub async fn doctor(&self) -> Called<DoctorReport> {
-        self.get(Target::new("/doctor")).await
     }
 
     /// Measures the traffic between hosts for one second.
@@ -192,19 +184,8 @@ impl Client {
         .await
     }
 
-    /// Lists the containers of networks, on all hosts.
-    pub async fn containers(&self, query: &ContainerQuery) -> Called<Vec<ContainerResource>> {
-        let target = Target::new("/containers").optional("network", &query.network);
-        self.get(target.optional("name", &query.name)).await
-    }
-
-    /// Lists the services of one network, or of all.
-    pub async fn services(&self, query: &ServiceQuery) -> Called<Vec<ServiceResource>> {
-        self.get(Target::new("/services").optional("network", &query.network)).await
-    }
-
-    /// Creates a service.
-    pub async fn create_service(&self, request: &ServiceCreate) -> Called<ServiceResource> {
+    /// Creates a service, or changes the published ports of an existing one.
+    pub async fn create_service(&self, request: &ServiceCreate) -> Called<ServiceView> {
         self.send(Method::POST, Target::new("/services"), request).await
     }
 
@@ -368,27 +349,11 @@ impl Client {
         self.delete(entry_target(network, table, key)).await
     }
 
-    /// Returns the events of all hosts.
-    pub async fn events(&self, query: &EventQuery) -> Called<Vec<EventResource>> {
-        self.get(events_target("/events", query)).await
-    }
-
-    /// Streams the events of all hosts: first the past events that match `query`, then new ones.
-    pub async fn follow_events(&self, query: &EventQuery) -> Called<WatchStream<EventResource>> {
-        self.open_watch(events_target("/events/follow", query)).await
-    }
-
     /// Streams a network's tables: first the current entries, then each change.
     pub async fn watch(&self, network: &str, query: &WatchQuery) -> Called<WatchStream> {
         let target = Target::new(format!("/networks/{}/watch", segment(network)));
         self.open_watch(target.optional("table", &query.table)).await
     }
-}
-
-pub(crate) fn events_target(path: &str, query: &EventQuery) -> Target {
-    let target = Target::new(path).query("since_ms", &query.since_ms.to_string());
-    let until = query.until_ms.map(|until| until.to_string());
-    target.optional("until_ms", &until).optional("network", &query.network)
 }
 
 fn endpoint_target(network: &str, endpoint: &str, rest: &str) -> Target {

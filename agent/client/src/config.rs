@@ -29,8 +29,7 @@ pub use advertise::{AdvertiseError, choose_advertise, choose_on_interface, is_re
 pub use effective::{Setting, explain};
 pub use error::ConfigError;
 pub use host::{Host, SystemHost};
-pub use layer::Layer;
-pub use layer::{FullLayer, Limits};
+pub use layer::{HostAddress, Layer};
 pub use metrics::{MetricsAt, NeitherError};
 pub use pools::Pools;
 pub use sources::{Source, Sources};
@@ -131,6 +130,40 @@ pub struct Config {
     pub rest: Duration,
     /// This host's DNS settings.
     pub names: Names,
+    /// The configured sizes of the eBPF maps.
+    pub limits: MapLimits,
+    /// Whether image labels and host names count like the operator's labels and names. The default
+    /// depends on the node's stored state.
+    pub trust_image_labels: Option<bool>,
+    /// How long this node may be unreachable before the cluster removes it, in seconds.
+    pub forget_after_seconds: Option<u32>,
+    /// Accept VXLAN packets for Weft's networks only from members.
+    pub vxlan_members_only: bool,
+    /// Do not warn about unencrypted networks on public addresses.
+    pub accept_plaintext: bool,
+    /// The minimum time between a health check's connections to an invisible listener.
+    pub health_connect_interval: Duration,
+    /// Count the outcomes of containers' connections and DNS queries.
+    pub observe_connections: bool,
+    /// Do not report the firewall rules that block doctor's probes.
+    pub accept_firewall_blocks: bool,
+    /// Join as a mesh node, or become one.
+    pub mesh: bool,
+    /// Further addresses and DNS names at which mesh nodes reach this host.
+    pub endpoints: Vec<String>,
+    /// Forward packets between mesh pairs that have no direct path.
+    pub relay: bool,
+}
+
+/// The configured sizes of the eBPF maps. The defaults depend on the host's memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct MapLimits {
+    /// Open TCP connections in each connection table.
+    pub max_connections: Option<u32>,
+    /// Other flows in each program.
+    pub max_flows: Option<u32>,
+    /// Backends of all services.
+    pub max_backends: Option<u32>,
 }
 
 /// This host's DNS settings.
@@ -162,6 +195,8 @@ impl Config {
     fn resolve(layer: Layer, host: &dyn Host) -> Result<Self, ConfigError> {
         let start_up = start_up(&layer)?;
         let pools = Pools::checked(&layer)?;
+        let [port, vxlan_port, wireguard_port] = checked_ports(&layer)?;
+        let addresses = checked_addresses(&layer, host);
         let current = host.current_dir();
         let absolute = |path: PathBuf| current.join(path);
         let docker = layer.docker_socket.map(|path| Docker {
@@ -177,32 +212,7 @@ impl Config {
             MetricsAt::Socket(path) => MetricsAt::Socket(absolute(path)),
             MetricsAt::Address(_) => at,
         });
-        let metrics_socket = match &metrics {
-            Some(MetricsAt::Socket(path)) => Some(path),
-            Some(MetricsAt::Address(_)) | None => None,
-        };
-        for path in
-            docker.iter().map(|docker| &docker.socket).chain([&socket]).chain(metrics_socket)
-        {
-            if path.as_os_str().len() > SOCKET_PATH_MAX {
-                let path = path.clone();
-                return Err(ConfigError::SocketPath { path, max: SOCKET_PATH_MAX });
-            }
-        }
-        let port = checked_port("port", layer.port, DEFAULT_PORT)?;
-        let vxlan_port = checked_port("vxlan_port", layer.vxlan_port, 4789)?;
-        // The default WireGuard port skips the gossip and VXLAN ports. A configuration that uses
-        // 51820 for one of those therefore stays valid.
-        let free = (WIREGUARD_PORT..).find(|free| ![port, vxlan_port].contains(free));
-        let default = free.unwrap_or(WIREGUARD_PORT);
-        let wireguard_port = checked_port("wireguard_port", layer.wireguard_port, default)?;
-        let ports =
-            [("port", port), ("vxlan_port", vxlan_port), ("wireguard_port", wireguard_port)];
-        for (one, other) in [(0, 1), (0, 2), (1, 2)] {
-            if ports[one].1 == ports[other].1 {
-                return Err(ConfigError::SamePorts(ports[one].0, ports[other].0, ports[one].1));
-            }
-        }
+        check_socket_paths(docker.as_ref(), &socket, metrics.as_ref())?;
         let name = match layer.name {
             Some(name) => checked_name(name)?,
             None => checked_name(host.name()?)?,
@@ -215,14 +225,8 @@ impl Config {
                 Directories { sockets, files: directories.collect() }
             }
         };
-        let advertise = match layer.advertise {
-            Some(address) => checked_advertise(address)?,
-            None => host.default_address()?,
-        };
-        let local_address = checked_advertise(layer.local_address.unwrap_or(advertise))?;
-        if local_address.is_ipv4() != advertise.is_ipv4() {
-            return Err(ConfigError::Families { advertise, local: local_address });
-        }
+        // Invalid settings are reported first, because the agent waits for a missing address.
+        let (advertise, local_address) = addresses?;
         Ok(Self {
             data_dir: absolute(layer.data_dir.unwrap_or_else(|| "/var/lib/weft".into())),
             run_dir,
@@ -247,6 +251,23 @@ impl Config {
                 listen: layer.names_listen,
                 servers: layer.name_servers.unwrap_or_default(),
             },
+            limits: MapLimits {
+                max_connections: layer.max_connections,
+                max_flows: layer.max_flows,
+                max_backends: layer.max_backends,
+            },
+            trust_image_labels: layer.trust_image_labels,
+            forget_after_seconds: layer.forget_after_seconds,
+            vxlan_members_only: layer.vxlan_members_only.unwrap_or(true),
+            accept_plaintext: layer.accept_plaintext.unwrap_or(false),
+            health_connect_interval: Duration::from_millis(
+                layer.health_connect_interval_ms.unwrap_or(500).into(),
+            ),
+            observe_connections: layer.observe_connections.unwrap_or(true),
+            accept_firewall_blocks: layer.accept_firewall_blocks.unwrap_or(false),
+            mesh: layer.mesh.unwrap_or(false),
+            endpoints: layer.endpoints.unwrap_or_default(),
+            relay: layer.relay.unwrap_or(true),
         })
     }
 
@@ -280,6 +301,61 @@ fn start_up(layer: &Layer) -> Result<StartUp, ConfigError> {
             Ok(StartUp::Join { seeds, token_file })
         }
     }
+}
+
+fn check_socket_paths(
+    docker: Option<&Docker>,
+    control: &Path,
+    metrics: Option<&MetricsAt>,
+) -> Result<(), ConfigError> {
+    let metrics_socket = match metrics {
+        Some(MetricsAt::Socket(path)) => Some(path.as_path()),
+        Some(MetricsAt::Address(_)) | None => None,
+    };
+    for path in
+        docker.iter().map(|docker| docker.socket.as_path()).chain([control]).chain(metrics_socket)
+    {
+        if path.as_os_str().len() > SOCKET_PATH_MAX {
+            let path = path.to_owned();
+            return Err(ConfigError::SocketPath { path, max: SOCKET_PATH_MAX });
+        }
+    }
+    Ok(())
+}
+
+/// Returns the ports of gossip, VXLAN and WireGuard.
+fn checked_ports(layer: &Layer) -> Result<[u16; 3], ConfigError> {
+    let port = checked_port("port", layer.port, DEFAULT_PORT)?;
+    let vxlan_port = checked_port("vxlan_port", layer.vxlan_port, 4789)?;
+    // The default WireGuard port skips the gossip and VXLAN ports. A configuration that uses
+    // 51820 for one of those therefore stays valid.
+    let free = (WIREGUARD_PORT..).find(|free| ![port, vxlan_port].contains(free));
+    let default = free.unwrap_or(WIREGUARD_PORT);
+    let wireguard_port = checked_port("wireguard_port", layer.wireguard_port, default)?;
+    let ports = [("port", port), ("vxlan_port", vxlan_port), ("wireguard_port", wireguard_port)];
+    for (one, other) in [(0, 1), (0, 2), (1, 2)] {
+        if ports[one].1 == ports[other].1 {
+            return Err(ConfigError::SamePorts(ports[one].0, ports[other].0, ports[one].1));
+        }
+    }
+    Ok([port, vxlan_port, wireguard_port])
+}
+
+/// Returns the advertised address and the local address.
+fn checked_addresses(layer: &Layer, host: &dyn Host) -> Result<(IpAddr, IpAddr), ConfigError> {
+    let resolve = |setting: &Option<HostAddress>| {
+        setting.as_ref().map(|setting| setting.resolve(host)).transpose()
+    };
+    let (advertise, local) = (resolve(&layer.advertise)?, resolve(&layer.local_address)?);
+    let advertise = match advertise {
+        Some(address) => checked_advertise(address)?,
+        None => host.default_address()?,
+    };
+    let local = checked_advertise(local.unwrap_or(advertise))?;
+    if local.is_ipv4() != advertise.is_ipv4() {
+        return Err(ConfigError::Families { advertise, local });
+    }
+    Ok((advertise, local))
 }
 
 fn checked_port(key: &'static str, port: Option<u16>, default: u16) -> Result<u16, ConfigError> {

@@ -76,7 +76,7 @@ impl DockerNetwork {
     }
 }
 
-/// Returns whether the agent serves a Docker Engine. An agent before 0.5.0 counts as serving none.
+/// Returns whether the agent serves a Docker Engine. An unreachable agent serves none.
 pub async fn serves_docker(client: &Client) -> bool {
     client.get(Target::new("/status/docker")).await.unwrap_or(false)
 }

@@ -6,7 +6,6 @@ use std::net::IpAddr;
 use hyper::Method;
 use serde::{Deserialize, Serialize};
 use weft_api::ClusterId;
-use weft_api::control::{ClusterResource, InitRequest};
 
 use crate::client::{Called, Client, Target};
 
@@ -138,26 +137,15 @@ impl EncryptionStatus {
     }
 }
 
-/// A wrapper of the client that makes the requests about encryption.
-#[derive(Debug, Clone, Copy)]
-pub struct Encryption<'a>(pub &'a Client);
-
-impl Encryption<'_> {
-    /// Creates a cluster, with `is_encrypted` as the default of its networks. An encrypted cluster
-    /// has its own route, because an older agent would ignore a query parameter.
-    pub async fn init(self, request: &InitRequest, is_encrypted: bool) -> Called<ClusterResource> {
-        let path = if is_encrypted { "/cluster/init-encrypted" } else { "/cluster/init" };
-        self.0.send(Method::POST, Target::new(path), request).await
-    }
-
+impl Client {
     /// Encrypts running networks, and returns once no member can send or accept their plaintext.
-    pub async fn encrypt(self, request: &EncryptRequest) -> Called<Encrypted> {
-        self.0.send(Method::POST, Target::new("/cluster/encryption"), request).await
+    pub async fn encrypt(&self, request: &EncryptRequest) -> Called<Encrypted> {
+        self.send(Method::POST, Target::new("/cluster/encryption"), request).await
     }
 
     /// Returns the status as the agent sees it.
-    pub async fn status(self) -> Called<EncryptionStatus> {
-        self.0.get(Target::new("/cluster/encryption")).await
+    pub async fn encryption_status(&self) -> Called<EncryptionStatus> {
+        self.get(Target::new("/cluster/encryption")).await
     }
 }
 

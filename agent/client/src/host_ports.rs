@@ -5,11 +5,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 use weft_api::EndpointId;
-use weft_api::control::ErrorKind;
 use weft_collections::SortedMap;
 use weft_policy::Port;
 
-use crate::client::{Called, Client, ClientError, Target};
+use crate::client::{Called, Client, Target};
 
 /// A host port that is forwarded to a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,13 +78,9 @@ impl fmt::Display for HostPort {
     }
 }
 
-/// Lists the ports that the agent publishes for Docker's containers. An agent before 0.6.0 lists
-/// none.
-pub async fn list(client: &Client) -> Called<HostPorts> {
-    match client.get(Target::new("/status/ports")).await {
-        Err(ClientError::Refused(error)) if error.kind == ErrorKind::NotFound => {
-            Ok(HostPorts::new())
-        }
-        listed => listed,
+impl Client {
+    /// Lists the ports that the agent publishes for Docker's containers.
+    pub async fn host_ports(&self) -> Called<HostPorts> {
+        self.get(Target::new("/status/ports")).await
     }
 }

@@ -64,23 +64,19 @@ pub struct InviteResponse {
     pub invitation: InvitationResource,
 }
 
-/// A wrapper of the client that makes the requests for invitations.
-#[derive(Debug, Clone, Copy)]
-pub struct Invitations<'a>(pub &'a Client);
-
-impl Invitations<'_> {
+impl Client {
     /// Creates an invitation.
-    pub async fn create(self, request: InviteRequest) -> Called<InviteResponse> {
-        self.0.send(Method::POST, Target::new(PATH), &request).await
+    pub async fn invite(&self, request: InviteRequest) -> Called<InviteResponse> {
+        self.send(Method::POST, Target::new(PATH), &request).await
     }
 
     /// Lists the node's invitations, oldest first.
-    pub async fn list(self) -> Called<Vec<InvitationResource>> {
-        self.0.get(Target::new(PATH)).await
+    pub async fn invitations(&self) -> Called<Vec<InvitationResource>> {
+        self.get(Target::new(PATH)).await
     }
 
     /// Revokes the invitation that has this id or id prefix.
-    pub async fn revoke(self, id: &str) -> Called<()> {
-        self.0.delete(Target::new(format!("{PATH}/{}", segment(id)))).await
+    pub async fn revoke_invitation(&self, id: &str) -> Called<()> {
+        self.delete(Target::new(format!("{PATH}/{}", segment(id)))).await
     }
 }

@@ -1,7 +1,5 @@
 //! Support for configuring, finding and calling an agent: the control socket's client, the
 //! configuration, join tokens, and the files that an agent writes beside its socket.
-//!
-//! This crate is internal. `weft-agent` re-exports the items that are released.
 
 pub mod access;
 pub mod atomic_file;
@@ -12,7 +10,6 @@ pub mod docker_names;
 pub mod docker_networks;
 pub mod encryption;
 pub mod engine;
-pub mod error;
 pub mod exit_reason;
 pub mod failed_nodes;
 pub mod failure;
@@ -37,5 +34,3 @@ pub mod spool;
 pub mod text;
 pub mod token;
 pub mod views;
-
-pub use error::Answer;

@@ -1,48 +1,11 @@
-//! Mesh nodes (ADR 101): the request that joins as one, and the setting `endpoints`.
+//! Mesh nodes (ADR 101): the setting `endpoints`, and the networks that they can use.
 
 use std::net::IpAddr;
 
-use hyper::Method;
-use serde::{Deserialize, Serialize};
-use weft_api::control::{ClusterResource, ErrorKind, JoinRequest};
 use weft_api::mesh::{CONFIGURED_ENDPOINTS_MAX, HOST_BYTES_MAX, is_mesh_address};
 
-use crate::client::{Called, Client, ClientError, Target};
 use crate::seed::Seed;
 use crate::text::split_port;
-
-/// `POST /cluster/join-mesh`: a join with the fields that [`JoinRequest`] cannot gain.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct MeshJoinRequest {
-    /// The token and the addresses.
-    pub join: JoinRequest,
-    /// Join as a mesh node, without testing direct connections first.
-    pub mesh: bool,
-    /// The DNS names among the addresses. A mesh node follows them when they change.
-    pub names: Vec<String>,
-}
-
-/// The calls for mesh nodes.
-#[derive(Debug, Clone, Copy)]
-pub struct Mesh<'a>(pub &'a Client);
-
-impl Mesh<'_> {
-    /// Joins a cluster. An older agent has only the released route, which is enough without `mesh`.
-    pub async fn join(self, request: &MeshJoinRequest) -> Called<ClusterResource> {
-        if !request.mesh && request.names.is_empty() {
-            return self.0.join(&request.join).await;
-        }
-        match self.0.send(Method::POST, Target::new("/cluster/join-mesh"), request).await {
-            Err(ClientError::Refused(error))
-                if !request.mesh && error.kind == ErrorKind::NotFound =>
-            {
-                self.0.join(&request.join).await
-            }
-            result => result,
-        }
-    }
-}
 
 /// Explains why a mesh node cannot use a network.
 pub fn unencrypted_network(name: &str) -> String {

@@ -34,25 +34,21 @@ pub struct LookupQuery {
     pub project: Option<Project>,
 }
 
-/// A wrapper of the client that makes the requests about names.
-#[derive(Debug, Clone, Copy)]
-pub struct Names<'a>(pub &'a Client);
-
-impl Names<'_> {
+impl Client {
     /// Reads a network's mode.
-    pub async fn mode(self, network: &str) -> Called<NetworkNames> {
-        self.0.get(names(network)).await
+    pub async fn name_mode(&self, network: &str) -> Called<NetworkNames> {
+        self.get(names(network)).await
     }
 
     /// Switches a network's mode.
-    pub async fn set_mode(self, network: &str, mode: NameMode) -> Called<NetworkNames> {
-        self.0.send(Method::PUT, names(network), &NameModeRequest { mode }).await
+    pub async fn set_name_mode(&self, network: &str, mode: NameMode) -> Called<NetworkNames> {
+        self.send(Method::PUT, names(network), &NameModeRequest { mode }).await
     }
 
     /// Lists the containers that a name leads to, each with the rule that has selected it.
-    pub async fn lookup(self, name: &str, query: &LookupQuery) -> Called<Listing<ContainerView>> {
+    pub async fn lookup(&self, name: &str, query: &LookupQuery) -> Called<Listing<ContainerView>> {
         let target = Target::new(format!("/cluster/names/{}", segment(name)));
-        self.0.get(target.optional("project", &query.project.clone().map(String::from))).await
+        self.get(target.optional("project", &query.project.clone().map(String::from))).await
     }
 }
 

@@ -11,9 +11,8 @@ use weft_api::control::{NetworkCreate, SubnetRequest};
 use weft_collections::SortedSet;
 use weft_names::NameMode;
 
-use crate::Answer;
-use crate::error::AgentError;
 use crate::text::nearest;
+use weft_api::control::{AgentError, Answer};
 
 /// VNI of each subnet, comma-separated: the IPv4 subnets first, then the IPv6 ones.
 pub const VXLAN_IDS: &str = "com.docker.network.driver.overlay.vxlanid_list";

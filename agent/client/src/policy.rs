@@ -217,7 +217,7 @@ impl Policies<'_> {
         let path = format!("/networks/{}/policies/{}/removal", segment(network), segment(name));
         match self.0.get(Target::new(path)).await {
             // If the policy exists, the route does not.
-            Err(ClientError::Refused(error)) if error.kind == ErrorKind::NotFound => {
+            Err(ClientError::Refused(error)) if error.kind() == ErrorKind::NotFound => {
                 self.inspect(network, name).await.map(|_| None)
             }
             result => result.map(Some),

@@ -8,7 +8,6 @@ use weft_api::control::{AttachmentAdd, NamedAttachmentAdd};
 /// The body of `POST /attachments/published`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct PublishedAttachmentAdd {
     /// The attachment to create.
     pub attachment: AttachmentAdd,
@@ -33,7 +32,6 @@ impl PublishedAttachmentAdd {
 /// Consecutive host ports that are forwarded to consecutive ports of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct PortMapping {
     /// The IP protocol number.
     pub protocol: u8,

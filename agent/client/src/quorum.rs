@@ -26,7 +26,7 @@ pub enum AutomaticRemoval {
     Disabled,
     /// Half of the voters or more are unreachable.
     NoMajority,
-    /// A member last ran release 0.3.0 or earlier.
+    /// A member last ran an unsupported release.
     OlderRelease,
     /// There are fewer than three voters.
     TooFewVoters,
@@ -43,7 +43,7 @@ pub struct QuorumNode {
     pub state: MemberState,
     /// Whether the node is a voter.
     pub voter: bool,
-    /// Whether the node last ran release 0.3.0 or earlier, and is therefore refused.
+    /// Whether the node last ran an unsupported release, and is therefore refused.
     pub older_release: bool,
     /// The node's setting, if it is disposable.
     pub forget_after_seconds: Option<u32>,
@@ -79,7 +79,7 @@ impl QuorumStatus {
             AutomaticRemoval::Active => "",
             AutomaticRemoval::NoMajority => "; without a majority, no node can be removed",
             AutomaticRemoval::OlderRelease => {
-                "; automatic removal is suspended while a node runs 0.3.0 or earlier"
+                "; automatic removal is suspended while a node runs an unsupported release"
             }
             AutomaticRemoval::TooFewVoters => "; automatic removal needs three",
         };
@@ -94,18 +94,14 @@ impl QuorumStatus {
     }
 }
 
-/// A wrapper of the client that makes the requests for the quorum.
-#[derive(Debug, Clone, Copy)]
-pub struct Quorum<'a>(pub &'a Client);
-
-impl Quorum<'_> {
+impl Client {
     /// Returns the quorum as the agent sees it.
-    pub async fn status(self) -> Called<QuorumStatus> {
-        self.0.get(Target::new(PATH)).await
+    pub async fn quorum_status(&self) -> Called<QuorumStatus> {
+        self.get(Target::new(PATH)).await
     }
 
     /// Enables the quorum. Succeeds if it is enabled already.
-    pub async fn enable(self) -> Called<QuorumStatus> {
-        self.0.send(Method::POST, Target::new(PATH), &()).await
+    pub async fn enable_quorum(&self) -> Called<QuorumStatus> {
+        self.send(Method::POST, Target::new(PATH), &()).await
     }
 }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::Deserialize;
 
-use crate::error::AgentError;
+use weft_api::control::AgentError;
 
 /// Defines a newtype for one kind of reference, so that it cannot be confused with other strings.
 macro_rules! reference {

@@ -2,9 +2,7 @@
 
 use hyper::Method;
 use serde::{Deserialize, Serialize};
-use weft_api::control::ServiceResource;
 
-use crate::access::ServiceSpec;
 use crate::client::{Called, Client, Target};
 
 /// The host that a single service belongs to.
@@ -68,18 +66,9 @@ pub struct Moved {
     pub to: Owner,
 }
 
-/// A wrapper of the client that makes the requests about single services.
-#[derive(Debug, Clone, Copy)]
-pub struct Singles<'a>(pub &'a Client);
-
-impl Singles<'_> {
-    /// Creates a service, and declares it single.
-    pub async fn create(self, spec: &ServiceSpec) -> Called<ServiceResource> {
-        self.0.send(Method::POST, Target::new("/services/single"), spec).await
-    }
-
+impl Client {
     /// Gives a single service to another host.
-    pub async fn move_service(self, request: &MoveRequest) -> Called<Vec<Moved>> {
-        self.0.send(Method::POST, Target::new("/services/move"), request).await
+    pub async fn move_service(&self, request: &MoveRequest) -> Called<Vec<Moved>> {
+        self.send(Method::POST, Target::new("/services/move"), request).await
     }
 }

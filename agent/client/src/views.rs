@@ -1,8 +1,7 @@
 //! Requests for cluster-wide data, which any agent collects from its peers.
 //!
 //! These are the API routes below `/cluster`, which `weft ps`, `service ls`, `doctor`, `trace`,
-//! `events` and the web UI use. Each response has the JSON fields of the corresponding older route,
-//! and additional fields.
+//! `events` and the web UI use.
 
 mod code;
 mod connection;
@@ -19,11 +18,11 @@ use std::collections::BTreeSet;
 use hyper::Method;
 use serde::{Deserialize, Serialize};
 use weft_api::EndpointId;
-use weft_api::control::{ContainerQuery, ErrorKind, EventQuery, ServiceQuery, TraceRequest};
+use weft_api::control::{ContainerQuery, EventQuery, ServiceQuery, TraceRequest};
 use weft_collections::SortedMap;
 use weft_policy::{Binding, Selector};
 
-use crate::client::{Called, Client, ClientError, Target, WatchStream, events_target, segment};
+use crate::client::{Called, Client, Target, WatchStream, segment};
 use crate::engine::tasks::TaskContainer;
 use crate::failed_nodes::FailedNodes;
 
@@ -43,110 +42,95 @@ pub use trace::{
     TraceFinding, TraceStatus,
 };
 
-/// A wrapper of the client that requests cluster-wide data from one agent.
-#[derive(Debug, Clone, Copy)]
-pub struct Views<'a>(pub &'a Client);
-
-impl Views<'_> {
+impl Client {
     /// Lists the containers of all networks, or of one.
-    pub async fn containers(self, query: &ContainerQuery) -> Called<Listing<ContainerView>> {
+    pub async fn containers(&self, query: &ContainerQuery) -> Called<Listing<ContainerView>> {
         let target = Target::new("/cluster/containers").optional("network", &query.network);
-        self.0.get(target.optional("name", &query.name)).await
+        self.get(target.optional("name", &query.name)).await
     }
 
     /// Lists the services of all networks, or of one.
-    pub async fn services(self, query: &ServiceQuery) -> Called<Listing<ServiceView>> {
+    pub async fn services(&self, query: &ServiceQuery) -> Called<Listing<ServiceView>> {
         let target = Target::new("/cluster/services").optional("network", &query.network);
-        self.0.get(target).await
+        self.get(target).await
     }
 
     /// Lists the services with one name, ignoring case.
-    pub async fn service(self, name: &str, query: &ServiceQuery) -> Called<Listing<ServiceView>> {
+    pub async fn service(&self, name: &str, query: &ServiceQuery) -> Called<Listing<ServiceView>> {
         let target = Target::new(format!("/cluster/services/{}", segment(name)));
-        match self.0.get(target.optional("network", &query.network)).await {
-            // An agent of release 0.4.0 lacks the route. If the network does not exist, the second
-            // request fails in the same way.
-            Err(ClientError::Refused(error)) if error.kind == ErrorKind::NotFound => {
-                let mut listing = self.services(query).await?;
-                listing.items.retain(|one| one.service.name.eq_ignore_ascii_case(name));
-                Ok(listing)
-            }
-            response => response,
-        }
+        self.get(target.optional("network", &query.network)).await
     }
 
     /// Lists the other nodes' stopped standalone containers in a Docker network, with their nodes.
-    pub async fn stopped_containers(self, network: &str) -> Called<Vec<(String, String)>> {
-        self.0.get(Target::new(format!("/cluster/stopped-containers/{}", segment(network)))).await
+    pub async fn stopped_containers(&self, network: &str) -> Called<Vec<(String, String)>> {
+        self.get(Target::new(format!("/cluster/stopped-containers/{}", segment(network)))).await
     }
 
     /// Lists the containers of the Swarm's running tasks on the nodes that respond.
-    pub async fn task_containers(self) -> Called<Vec<TaskContainer>> {
-        self.0.get(Target::new("/cluster/task-containers")).await
+    pub async fn task_containers(&self) -> Called<Vec<TaskContainer>> {
+        self.get(Target::new("/cluster/task-containers")).await
     }
 
     /// Collects the containers' Compose projects and published ports from their nodes.
-    pub async fn inventory(self) -> Called<Inventory> {
-        self.0.get(Target::new("/cluster/inventory")).await
+    pub async fn inventory(&self) -> Called<Inventory> {
+        self.get(Target::new("/cluster/inventory")).await
     }
 
     /// Lists the services that still exist in Docker while they have no running container.
-    pub async fn expected_services(self) -> Called<ExpectedServices> {
-        self.0.get(Target::new("/cluster/expected-services")).await
+    pub async fn expected_services(&self) -> Called<ExpectedServices> {
+        self.get(Target::new("/cluster/expected-services")).await
     }
 
     /// Lists the recent connections of all nodes' containers.
-    pub async fn connections(self) -> Called<Connections> {
-        self.0.get(Target::new("/cluster/connections")).await
+    pub async fn connections(&self) -> Called<Connections> {
+        self.get(Target::new("/cluster/connections")).await
     }
 
     /// Runs the doctor's checks on the agent's own node.
-    pub async fn local_doctor(self) -> Called<NodeReport> {
-        self.0.get(Target::new("/doctor")).await
+    pub async fn local_doctor(&self) -> Called<NodeReport> {
+        self.get(Target::new("/doctor")).await
     }
 
     /// Runs the doctor's checks on one node, or on all.
-    pub async fn doctor(self, query: &DoctorQuery) -> Called<Findings> {
-        self.0.get(Target::new("/cluster/doctor").optional("node", &query.node)).await
+    pub async fn doctor(&self, query: &DoctorQuery) -> Called<Findings> {
+        self.get(Target::new("/cluster/doctor").optional("node", &query.node)).await
     }
 
     /// Lists the failed nodes and the capacity that they hold.
-    pub async fn failed_nodes(self) -> Called<FailedNodes> {
-        self.0.get(Target::new("/cluster/failed")).await
+    pub async fn failed_nodes(&self) -> Called<FailedNodes> {
+        self.get(Target::new("/cluster/failed")).await
     }
 
     /// Lists this node's paths to the peers with which it forms a mesh pair.
-    pub async fn paths(self) -> Called<Vec<PathView>> {
-        match self.0.get(Target::new("/paths")).await {
-            // An agent of release 0.5.0 lacks the route, and has no mesh nodes.
-            Err(ClientError::Refused(error))
-                if matches!(error.kind, ErrorKind::NotFound | ErrorKind::NotImplemented) =>
-            {
-                Ok(Vec::new())
-            }
-            response => response,
-        }
+    pub async fn paths(&self) -> Called<Vec<PathView>> {
+        self.get(Target::new("/paths")).await
     }
 
     /// Returns the memory and the limits of this node's eBPF maps.
-    pub async fn ebpf_maps(self) -> Called<EbpfMaps> {
-        self.0.get(Target::new("/status/ebpf")).await
+    pub async fn ebpf_maps(&self) -> Called<EbpfMaps> {
+        self.get(Target::new("/status/ebpf")).await
     }
 
     /// Traces a path or a connection.
-    pub async fn trace(self, request: &TraceRequest) -> Called<Trace> {
-        self.0.send(Method::POST, Target::new("/cluster/trace"), request).await
+    pub async fn trace(&self, request: &TraceRequest) -> Called<Trace> {
+        self.send(Method::POST, Target::new("/cluster/trace"), request).await
     }
 
     /// Lists the events of all nodes.
-    pub async fn events(self, query: &EventQuery) -> Called<Vec<Event>> {
-        self.0.get(events_target("/cluster/events", query)).await
+    pub async fn events(&self, query: &EventQuery) -> Called<Vec<Event>> {
+        self.get(events_target("/cluster/events", query)).await
     }
 
     /// Streams the past events that match `query`, then new ones.
-    pub async fn follow_events(self, query: &EventQuery) -> Called<WatchStream<Event>> {
-        self.0.open_watch(events_target("/cluster/events/follow", query)).await
+    pub async fn follow_events(&self, query: &EventQuery) -> Called<WatchStream<Event>> {
+        self.open_watch(events_target("/cluster/events/follow", query)).await
     }
+}
+
+fn events_target(path: &str, query: &EventQuery) -> Target {
+    let target = Target::new(path).query("since_ms", &query.since_ms.to_string());
+    let until = query.until_ms.map(|until| until.to_string());
+    target.optional("until_ms", &until).optional("network", &query.network)
 }
 
 /// A node that took no part in a request.
@@ -221,7 +205,6 @@ pub struct UnknownNetwork {
     pub network: String,
     /// Why the containers could not be listed, as a sentence for the user.
     pub reason: String,
-    /// The names of the nodes that did not list them. Empty from release 0.5.0.
-    #[serde(default)]
+    /// The names of the nodes that did not list them.
     pub nodes: Vec<String>,
 }

@@ -1,8 +1,7 @@
 //! Converts agent errors to CNI error objects.
 
 use cni::types::{Code, PluginError};
-use weft_agent_client::error::AgentError;
-use weft_api::control::ErrorKind;
+use weft_api::control::{AgentError, ErrorKind};
 
 use super::socket::CallError;
 

@@ -17,12 +17,11 @@ use std::process::ExitCode;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use weft_agent_client::error::{AgentError, ErrorCode};
 use weft_agent_client::ports::{PortMapping, PublishedAttachmentAdd};
 use weft_agent_client::runtimes::{PODMAN_PREFIX, has_owned_tables};
 use weft_api::control::{
-    AttachmentAdd, AttachmentAddresses, AttachmentKey, AttachmentRef, EndpointResource,
-    NamedAttachmentAdd,
+    AgentError, AttachmentAdd, AttachmentAddresses, AttachmentKey, AttachmentRef, EndpointResource,
+    ErrorCode, NamedAttachmentAdd,
 };
 use weft_api::id::Mac;
 

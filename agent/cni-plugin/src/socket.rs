@@ -10,12 +10,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use socket2::{Domain, SockAddr, Socket, Type};
 use weft_agent_client::client::{attachment_target, segment};
-use weft_agent_client::error::AgentError;
 use weft_agent_client::ports::PublishedAttachmentAdd;
 use weft_agent_client::runtime_info::{EXPECTED_FOR, is_expected};
 use weft_api::control::{
-    AttachmentGc, AttachmentRef, AttachmentResource, AttachmentStatus, AttachmentsGone, ErrorKind,
-    NamedAttachmentAdd, NetworkCreate, NetworkResource,
+    AgentError, AttachmentGc, AttachmentRef, AttachmentResource, AttachmentStatus, AttachmentsGone,
+    ErrorKind, NamedAttachmentAdd, NetworkCreate, NetworkResource,
 };
 
 /// Maximum size of the status line and headers, in bytes.

@@ -20,7 +20,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
-use weft_agent_client::config::{Config, Limits, MetricsAt, StartUp};
+use weft_agent_client::config::{Config, MetricsAt, StartUp};
 use weft_agent_client::docker_names::relay_socket;
 use weft_agent_client::exit_reason::ExitReason;
 use weft_agent_client::failure::Failure;
@@ -77,13 +77,9 @@ const RECONCILE_EVERY: Duration = Duration::from_secs(5);
 /// Runs the agent until `stop` is cancelled. See [`App::run`].
 ///
 /// An `async fn` would be compiled in the calling crate, together with everything that it awaits.
-pub fn serve(
-    config: Config,
-    limits: Limits,
-    stop: CancellationToken,
-) -> BoxFuture<'static, Result<(), Failure>> {
+pub fn serve(config: Config, stop: CancellationToken) -> BoxFuture<'static, Result<(), Failure>> {
     Box::pin(async move {
-        let app = App::bind_with_limits(config, limits).await?;
+        let app = App::bind(config).await?;
         app.run(stop).await.map_err(state_guard::failure)
     })
 }
@@ -110,8 +106,6 @@ pub struct App {
     readiness: Readiness,
     guard: VxlanGuard,
     health: HealthChecker,
-    /// The setting `observe_connections`.
-    observes: bool,
 }
 
 impl App {
@@ -120,11 +114,6 @@ impl App {
     /// # Errors
     /// A start-up step failed. The error includes a hint, and no socket stays bound.
     pub async fn bind(config: Config) -> Result<Self, Failure> {
-        Self::bind_with_limits(config, Limits::default()).await
-    }
-
-    /// Like [`Self::bind`], with the settings that [`Config`] lacks.
-    async fn bind_with_limits(config: Config, limits: Limits) -> Result<Self, Failure> {
         if !nix::unistd::geteuid().is_root() {
             return Err(Failure::failed("the agent needs root to create namespaces and devices")
                 .with_hint("run it with sudo or as a system service"));
@@ -170,7 +159,7 @@ impl App {
         if let Some(refusal) = refusal {
             return Err(refusal);
         }
-        let start = mesh::start_address(&store, &settings, limits.mesh.unwrap_or(false))
+        let start = mesh::start_address(&store, &settings, config.mesh)
             .map_err(|error| state_guard::load_failure(error, &config.data_dir))?;
         settings.advertise = start.advertise;
         let (udp, listener) = startup::bind_gossip(&config).await?;
@@ -182,7 +171,7 @@ impl App {
             Core::open(settings, store, udp, secrets.clone(), taken, now)
                 .map_err(|error| state_guard::load_failure(error, &config.data_dir))?;
         core.send_from(config.local_address);
-        mesh::configure(&mut core, mesh::Options::new(&config, &limits, incoming.clone()), start);
+        mesh::configure(&mut core, mesh::Options::new(&config, incoming.clone()), start);
         let catalog = core.open_catalog(&config.run_dir, now);
         let planner = Planner::new(Host {
             node: core.identity().map(|identity| identity.node).unwrap_or_default(),
@@ -199,7 +188,7 @@ impl App {
             .with_hint("run `weft doctor` to check for missing kernel features")
         })?;
         executor.set_engine_socket(config.docker.as_ref().map(|docker| docker.engine.clone()));
-        executor.filters_mut().set_capacities(capacities::select(&limits, &config.data_dir));
+        executor.filters_mut().set_capacities(capacities::select(&config.limits, &config.data_dir));
         let shortcut = config
             .shortcut
             .then_some(LocalVtep { address: config.local_address, port: config.vxlan_port });
@@ -211,7 +200,7 @@ impl App {
         let (journal, journal_writer) = Journal::new(&config.data_dir, &config.name);
         let mut overlay = overlay.with_journal(journal.clone());
         let declared = quorum::Declared {
-            forget_after_seconds: limits.forget_after_seconds,
+            forget_after_seconds: config.forget_after_seconds,
             has_engine: config.docker.is_some(),
             vxlan_port: config.vxlan_port,
             wireguard_port: config.wireguard_port,
@@ -226,7 +215,7 @@ impl App {
         let guard = VxlanGuard {
             core: handle.clone(),
             overlay: driver.clone(),
-            is_members_only: limits.vxlan_members_only.unwrap_or(true),
+            is_members_only: config.vxlan_members_only,
         };
         let mut controller = Controller::new(
             crate::runtime::settings::Settings {
@@ -254,18 +243,17 @@ impl App {
         if let Some(MetricsAt::Address(at)) = &config.metrics {
             controller.own_ports.metrics = Some(*at);
         }
-        let accept_plaintext = limits.accept_plaintext.unwrap_or(false);
-        controller.cluster.accept_plaintext.store(accept_plaintext, Ordering::Relaxed);
-        controller.accept_firewall_blocks = limits.accept_firewall_blocks.unwrap_or(false);
+        controller.cluster.accept_plaintext.store(config.accept_plaintext, Ordering::Relaxed);
+        controller.accept_firewall_blocks = config.accept_firewall_blocks;
         controller.enforcer.inherit(&catalog).await;
-        let trust = image_trust::select(limits.trust_image_labels, &config.data_dir);
+        let trust = image_trust::select(config.trust_image_labels, &config.data_dir);
         let docker = config
             .docker
             .as_ref()
             .zip(plugin_server)
             .map(|(docker, server)| (server, controller.new_plugin(docker, trust)));
         let health = cloned!(controller => HealthChecker {
-            core, engine, services; connect_interval: limits.health_connect_interval()
+            core, engine, services; connect_interval: config.health_connect_interval
         });
         Ok(Self {
             config,
@@ -287,7 +275,6 @@ impl App {
             readiness,
             guard,
             health,
-            observes: limits.observe_connections.unwrap_or(true),
         })
     }
 
@@ -314,7 +301,7 @@ impl App {
         background.essential("operations", |_| operations.clone().run(self.operations));
         gossip::start(&api, (self.listener, self.secrets, self.incoming), background);
         let (started, starting) = watch::channel(false);
-        let control = Arc::new(api.clone());
+        let control = api.routes();
         tasks.servers.essential("control API", |stop| self.server.run(control, starting, stop));
         // No VXLAN device may receive packets before its port is guarded.
         self.guard.update().await;
@@ -325,7 +312,12 @@ impl App {
             anyhow::bail!("cannot restore endpoints: {error}");
         }
         tasks.background.supervise("VXLAN guard", &self.guard, |this, _| this.maintain());
-        start_diagnostics(&api, self.catalog.clone(), self.observes, &mut tasks.background);
+        start_diagnostics(
+            &api,
+            self.catalog.clone(),
+            config.observe_connections,
+            &mut tasks.background,
+        );
         start_access(&api.access, self.catalog.clone(), &mut tasks.background).await;
         start_maintenance(&controller, self.catalog.clone(), &mut tasks.background).await;
         started.send_replace(true);
@@ -334,7 +326,12 @@ impl App {
         if let Some(metrics) = self.metrics {
             tasks.servers.essential("metrics", |stop| metrics.run(api.metrics.clone(), stop));
         }
-        start_discovery(&controller, self.catalog, self.observes, &mut tasks.background);
+        start_discovery(
+            &controller,
+            self.catalog,
+            config.observe_connections,
+            &mut tasks.background,
+        );
         tasks.background.supervise("health checks", &Arc::new(self.health), |this, _| this.run());
         let engine = self.docker.as_ref().map(|(_, plugin)| plugin.engine.clone());
         let parts = (controller.attachments.clone(), engine, controller.access_changes.clone());
@@ -384,7 +381,7 @@ async fn restore(controller: &Controller) -> crate::control::Answer<()> {
             Ok(())
         }
         // Without a cluster there is nothing to restore.
-        Err(error) if error.kind == ErrorKind::Unavailable => Ok(()),
+        Err(error) if error.kind() == ErrorKind::Unavailable => Ok(()),
         Err(error) => Err(error.into()),
     }
 }

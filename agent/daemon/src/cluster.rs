@@ -7,13 +7,12 @@ use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
 use weft_agent_client::encryption::is_encrypted_cluster;
-use weft_agent_client::error::AgentError;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::quorum::QuorumStatus;
 use weft_agent_client::token::{Credential, Token};
 use weft_api::control::{
-    ClusterResource, ClusterState, InitRequest, IpamPool, IpamShare, JoinRequest, LeaveRequest,
-    MemberCounts, MemberResource, MemberState, Secret, StatusResource, TokenResponse,
+    AgentError, ClusterResource, ClusterState, InitRequest, IpamPool, IpamShare, JoinRequest,
+    LeaveRequest, MemberCounts, MemberResource, MemberState, Secret, StatusResource, TokenResponse,
 };
 use weft_api::mesh::is_mesh_address;
 use weft_api::{ClusterId, EndpointId};
@@ -77,11 +76,8 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    pub(crate) async fn init(
-        &self,
-        request: InitRequest,
-        is_encrypted: bool,
-    ) -> Answer<ClusterResource> {
+    pub(crate) async fn init(&self, request: InitRequest) -> Answer<ClusterResource> {
+        let is_encrypted = request.encrypted;
         let pools = merge_pools(&self.settings.pools, &request)?;
         if is_encrypted {
             self.require_wireguard("create an encrypted cluster").await?;
@@ -97,14 +93,8 @@ impl Cluster {
     }
 
     pub(crate) async fn join(&self, request: JoinRequest) -> Answer<ClusterResource> {
-        self.join_with(request, JoinOptions::default()).await
-    }
-
-    pub(crate) async fn join_with(
-        &self,
-        JoinRequest { token, mut seeds }: JoinRequest,
-        mut options: JoinOptions,
-    ) -> Answer<ClusterResource> {
+        let JoinRequest { token, mut seeds, names, mesh: is_requested } = request;
+        let mut options = JoinOptions { is_requested, names };
         let credential: Credential = token.reveal().parse().map_err(invalid_credential)?;
         if is_encrypted_cluster(credential.cluster()) {
             self.require_wireguard("join an encrypted cluster").await?;

@@ -154,7 +154,7 @@ pub struct Core {
     tickets: SortedMap<u64, oneshot::Sender<Result<weft_ipam::Granted, weft_ipam::Error>>>,
     proposals: SortedMap<ProposalId, oneshot::Sender<Decision>>,
     /// Callers that wait for the node's reply to an endpoint request.
-    answers: SortedMap<Call, calls::Caller>,
+    answers: SortedMap<Call, oneshot::Sender<weft_node::endpoints::Answer>>,
     operations: OperationQueue,
     /// Identifies the node's current cluster membership. Incremented when a membership ends, so
     /// that late results of that membership's driver operations are ignored.

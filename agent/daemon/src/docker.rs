@@ -47,10 +47,10 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 use weft_agent_client::config;
 use weft_agent_client::docker_names::{SWARM_PLUGIN, is_swarm_network};
-use weft_agent_client::error::AgentError;
 use weft_agent_docker::engine::ImageTrust;
 use weft_agent_docker::orphans::Orphans;
 use weft_agent_docker::provisioning::Drivers;
+use weft_api::control::AgentError;
 use weft_api::driver::Scope;
 
 use crate::control::Answer;
@@ -286,7 +286,7 @@ impl Plugin {
     ///
     /// # Errors
     /// A record cannot be decoded, or the agent is stopping.
-    pub async fn restore(&self) -> crate::control::ApiResult<()> {
+    pub async fn restore(&self) -> crate::control::Answer<()> {
         let records = self.core.records(records::PREFIX).await?;
         let restored = self.state.records().restore(&records);
         restored.and_then(|()| self.state.granted().restore(&records)).map_err(|error| {

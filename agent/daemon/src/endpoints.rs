@@ -6,11 +6,10 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
-use weft_agent_client::error::AgentError;
 use weft_agent_client::network_options::has_resolver;
 use weft_api::control::{
-    AttachRequest, DetachRequest, EndpointCreate, EndpointJoin, EndpointResource, ListFilter,
-    SandboxId,
+    AgentError, AttachRequest, DetachRequest, EndpointCreate, EndpointJoin, EndpointResource,
+    ListFilter, SandboxId,
 };
 use weft_api::{Definition, EndpointId, Mac};
 use weft_collections::SharedSort;

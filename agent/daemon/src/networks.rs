@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weft_agent_client::docker_networks::{DOCKER_OPTION, is_provisioned};
-use weft_agent_client::error::{AgentError, ErrorCode};
 use weft_agent_client::network_options::{self, bridge, validate_subnet};
 use weft_agent_diagnostics::doctor::overlap;
 use weft_agent_docker::provisioning::with_docker_flag;
 use weft_api::control::{
-    AttachedNode, ListFilter, NetworkCreate, NetworkDetail, NetworkPeer, NetworkResource,
+    AgentError, AttachedNode, ErrorCode, ListFilter, NetworkCreate, NetworkDetail, NetworkPeer,
+    NetworkResource,
 };
 use weft_api::driver::Scope;
 use weft_api::{Definition, NetworkId, Vni};

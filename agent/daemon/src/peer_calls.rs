@@ -12,12 +12,12 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
-use weft_agent_client::error::AgentError;
 use weft_agent_client::policy::MissingNode;
 use weft_agent_diagnostics::peer_messages::{
     CHUNKS_MAX, Call, PeerMessage, Reassembler, WINDOW, chunks,
 };
 use weft_api::NodeId;
+use weft_api::control::AgentError;
 use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::MemberState;
 

@@ -16,13 +16,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use tokio::sync::{Mutex, watch};
-use weft_agent_client::error::AgentError;
 use weft_agent_client::policy::{
     Applied, ApplyRequest, CheckRequest, CheckResult, FlowQuery, Flows, LearnRequest, Learned,
     PolicySummary, RecordingGap,
 };
 use weft_agent_client::text::nearest;
 use weft_agent_diagnostics::peer_messages::SurveyDepth;
+use weft_api::control::AgentError;
 use weft_api::{Definition, NetworkId};
 use weft_collections::{SharedSort, SortedSet};
 use weft_node::Node;

@@ -32,7 +32,6 @@ pub mod swarm;
 pub mod tasks;
 pub mod tunnels;
 
-pub use backends::service_health;
 pub use endpoints::{
     added_addresses, endpoints, lookups, pools, services, stuck_resolver, unserved,
 };

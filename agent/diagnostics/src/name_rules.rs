@@ -19,10 +19,10 @@ pub fn restrict(
     client: Option<&Project>,
 ) -> Option<String> {
     for view in containers.iter_mut().filter(|it| it.faults.state == BackendState::Standby) {
-        view.container.names.clear();
+        view.names.clear();
     }
     let mut holders = SortedMap::<(NetworkId, &str), Vec<usize>>::new();
-    for (index, ContainerView { container: one, .. }) in containers.iter().enumerate() {
+    for (index, one) in containers.iter().enumerate() {
         let network = InNetwork { network: one.network_id, name: one.network.clone() };
         let has = |it: &&str| one.names.iter().any(|own| own.eq_ignore_ascii_case(it));
         if let Some(meant) = network.candidates(name).find(has) {
@@ -45,11 +45,8 @@ pub fn restrict(
             Ok(Choice::own(own))
         } else {
             let holders = indexes.iter().map(|index| {
-                let ContainerView { container, membership, .. } = &containers[*index];
-                (
-                    membership.project.as_ref(),
-                    NameKind::of(meant, &container.names, Some(membership)),
-                )
+                let ContainerView { names, membership, .. } = &containers[*index];
+                (membership.project.as_ref(), NameKind::of(meant, names, Some(membership)))
             });
             let reserving = catalog.project_names().filter_map(|(project, names)| {
                 Some((Some(project), names.kind_in(network, bare)?))
@@ -64,10 +61,10 @@ pub fn restrict(
             if admits(view.membership.project.as_ref()) {
                 view.rule = Some(rule);
             } else {
-                view.container.names.retain(|own| !own.eq_ignore_ascii_case(meant));
+                view.names.retain(|own| !own.eq_ignore_ascii_case(meant));
             }
         }
-        for view in services.iter_mut().filter(|it| it.service.network_id == network) {
+        for view in services.iter_mut().filter(|it| it.network_id == network) {
             rename(view, meant, admits(view.project.as_ref()));
         }
         described = described.or_else(|| is_notable.then(|| rule.to_string()));
@@ -81,7 +78,7 @@ fn rename(view: &mut ServiceView, meant: &str, is_admitted: bool) {
     let unique = view.project.as_ref().map(|project| project.qualify(&short));
     if short == meant || unique.as_deref() == Some(meant) {
         let other = if short == meant { unique.unwrap_or_default() } else { short.clone() };
-        view.service.name = if is_admitted { meant.to_owned() } else { other };
+        view.name = if is_admitted { meant.to_owned() } else { other };
         view.short_name = Some(short);
     }
 }

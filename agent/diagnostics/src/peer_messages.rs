@@ -299,9 +299,6 @@ pub struct Survey {
     pub members: Vec<Member>,
     /// Why the node cannot enforce policies.
     pub unavailable: Option<String>,
-    /// Always empty. Release 0.5.0 cannot decode a survey without this field.
-    #[serde(skip_deserializing)]
-    pub bypasses: [(); 0],
     /// The containers' open TCP connections.
     pub connections: Vec<Connections>,
     /// The interfaces and ports through which the containers can be reached.

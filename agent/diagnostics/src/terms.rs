@@ -1,5 +1,5 @@
-//! The manual's terms for the checks, hops and counters that were released under other names. Text
-//! output uses these terms, and JSON keeps the released IDs.
+//! The manual's terms for the checks, hops and counters whose IDs use other words. Text
+//! output uses these terms, and JSON keeps the IDs.
 
 /// Returns the name to print for the ID of a doctor check or of a trace's hop.
 pub fn display_name(id: &str) -> &str {

@@ -105,7 +105,7 @@ pub fn subject_of(end: &TraceEnd) -> Subject {
 /// Describes a fault for a verdict. An unknown cause is not attributed to a component or a host.
 fn attributed(fault: &TraceFinding) -> String {
     let TraceFinding { host, hop, detail, code, .. } = fault;
-    if code.is_some_and(TraceCode::has_unknown_cause) {
+    if code.has_unknown_cause() {
         return detail.clone();
     }
     format!("{detail} (`{}` on `{host}`)", crate::terms::display_name(hop.id()))
@@ -158,8 +158,8 @@ impl<'a> Hops<'a> {
             state,
             detail,
             hint,
-            code: Some(code),
-            subject: Some(self.subject.clone()),
+            code,
+            subject: self.subject.clone(),
             explained_by: Vec::new(),
         }
     }

@@ -14,8 +14,8 @@ mod syntax;
 
 use std::time::{Duration, Instant};
 
-use weft_agent_client::error::AgentError;
 use weft_api::EndpointId;
+use weft_api::control::AgentError;
 use weft_collections::SortedMap;
 use weft_names::Project;
 use weft_node::Node;
@@ -152,8 +152,7 @@ impl Labels {
                 error.message
             ))
             .with_hint(format!("{advice}; to try again, restart or redeploy the container"));
-            if goal.deployment.as_ref().is_none_or(|it| it.refuse(node, error.into(), now).is_ok())
-            {
+            if goal.deployment.as_ref().is_none_or(|it| it.refuse(node, error, now).is_ok()) {
                 *refusals = 0;
             }
         }

@@ -70,7 +70,7 @@ impl Lab {
         step.tick();
         let token = first.client.token().await?.token;
         let seeds = vec![SocketAddr::new(first.plan.address.ip(), GOSSIP_PORT)];
-        let request = JoinRequest { token, seeds };
+        let request = JoinRequest::new(token, seeds);
         let (step_ref, request) = (&step, &request);
         let joins = others.iter().map(|host| async move {
             let joined = host.client.join(request).await;

@@ -1,14 +1,12 @@
 //! `weft agent`.
 
-use std::net::IpAddr;
 use std::path::PathBuf;
 
-use clap::{Arg, ArgMatches, Args, FromArgMatches, ValueEnum};
-use weft_agent_client::config::{FullLayer, Layer, LogFormat, MetricsAt};
-use weft_agent_client::text::names_interface;
+use clap::{Args, ValueEnum};
+use weft_agent_client::config::{HostAddress, Layer, LogFormat, MetricsAt};
 use weft_api::driver::Scope;
 
-use crate::cli::value::{address, path};
+use crate::cli::value::path;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -28,84 +26,74 @@ file. `weft agent --check` lists all keys.";
 /// container traffic continues. To remove the node from the cluster, run `weft leave`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub struct AgentArgs {
+pub(crate) struct AgentArgs {
     /// Configuration file [default: /etc/weft/weft.toml, if it exists]
     #[arg(long, env = "WEFT_CONFIG", value_parser = path(), value_name = "FILE")]
-    pub config: Option<PathBuf>,
+    pub(crate) config: Option<PathBuf>,
     /// Directory for persistent state [default: /var/lib/weft]
     #[arg(long, value_name = "DIR")]
-    pub data_dir: Option<PathBuf>,
+    pub(crate) data_dir: Option<PathBuf>,
     /// Runtime directory, for the control socket and pinned network namespaces [default: /run/weft]
     #[arg(long, value_name = "DIR")]
-    pub run_dir: Option<PathBuf>,
+    pub(crate) run_dir: Option<PathBuf>,
     /// Path of the control socket [default: weft.sock in the runtime directory]
     #[arg(long, value_name = "PATH")]
-    pub socket: Option<PathBuf>,
+    pub(crate) socket: Option<PathBuf>,
     /// Display name of the node [default: the hostname]
     #[arg(long)]
-    pub name: Option<String>,
-    /// IP address at which peers reach this node [default: the default route's interface address]
-    #[arg(long, value_parser = address, value_name = "ADDR")]
-    pub advertise: Option<IpAddr>,
+    pub(crate) name: Option<String>,
+    /// IP address or interface at which peers reach this node [default: the default route's
+    /// interface]
+    #[arg(long, value_name = "ADDR|INTERFACE")]
+    pub(crate) advertise: Option<HostAddress>,
     /// UDP and TCP port for gossip [default: 7950]
     #[arg(long)]
-    pub port: Option<u16>,
+    pub(crate) port: Option<u16>,
     /// UDP port for VXLAN [default: 4789]
     #[arg(long, value_name = "PORT")]
-    pub vxlan_port: Option<u16>,
+    pub(crate) vxlan_port: Option<u16>,
     /// UDP port for WireGuard, which encrypted networks use [default: 51820]
     #[arg(long, value_name = "PORT")]
-    pub wireguard_port: Option<u16>,
+    pub(crate) wireguard_port: Option<u16>,
     /// Enable the eBPF fast path, which bypasses the bridge and the VXLAN device where possible
     /// [default: true]
     #[arg(long = "fast-path", visible_alias = "shortcut", value_name = "BOOL")]
-    pub shortcut: Option<bool>,
+    pub(crate) shortcut: Option<bool>,
     /// Serve the Docker plugin API on this socket, such as /run/docker/plugins/weft.sock
     #[arg(long, value_name = "PATH")]
-    pub docker_socket: Option<PathBuf>,
+    pub(crate) docker_socket: Option<PathBuf>,
     /// Scope of Docker networks: `local`, or `global` for the plugin in a Swarm [default: local]
     #[arg(long, value_name = "SCOPE")]
-    pub docker_scope: Option<Scope>,
+    pub(crate) docker_scope: Option<Scope>,
     /// Serve Prometheus metrics on this address or Unix socket [default: disabled]
     #[arg(long, value_name = "ADDR:PORT|PATH")]
-    pub metrics: Option<MetricsAt>,
+    pub(crate) metrics: Option<MetricsAt>,
     /// Log format [default: text]
     #[arg(long, value_enum, ignore_case = true, value_name = "FORMAT")]
-    pub log_format: Option<LogFormatArg>,
+    pub(crate) log_format: Option<LogFormatArg>,
     /// Log level, or a list of levels per module [default: info]
     #[arg(long, value_name = "FILTER")]
-    pub log: Option<String>,
+    pub(crate) log: Option<String>,
     /// Create a cluster at startup, unless the node is already in one
     #[arg(long, conflicts_with = "join")]
-    pub init: bool,
+    pub(crate) init: bool,
     /// Join a cluster through this node at startup, unless already in a cluster; can be repeated
     #[arg(long, value_name = "ADDR[:PORT]")]
-    pub join: Vec<String>,
+    pub(crate) join: Vec<String>,
     /// File that contains an invitation or the join token
     #[arg(long, value_name = "FILE")]
-    pub token_file: Option<PathBuf>,
+    pub(crate) token_file: Option<PathBuf>,
     /// Check and print the effective configuration without starting the agent
     #[arg(long)]
-    pub check: bool,
+    pub(crate) check: bool,
     /// Print the output of `--check` as JSON
     #[arg(long, requires = "check")]
-    pub json: bool,
-}
-
-// The released arguments, and a value of `--advertise` that they cannot hold. Clap would use a doc
-// comment as the command's help.
-#[derive(Debug, Args)]
-#[group(skip)]
-pub(crate) struct AgentInvocation {
-    #[command(flatten)]
-    pub(crate) args: AgentArgs,
-    #[arg(skip)]
-    interface: Option<String>,
+    pub(crate) json: bool,
 }
 
 /// The log format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum LogFormatArg {
+pub(crate) enum LogFormatArg {
     /// Human-readable text
     Text,
     /// One JSON object per line
@@ -114,13 +102,13 @@ pub enum LogFormatArg {
 
 impl AgentArgs {
     /// Returns the configuration layer that the flags set.
-    pub fn layer(&self) -> Layer {
+    pub(crate) fn layer(&self) -> Layer {
         Layer {
             data_dir: self.data_dir.clone(),
             run_dir: self.run_dir.clone(),
             socket: self.socket.clone(),
             name: self.name.clone(),
-            advertise: self.advertise,
+            advertise: self.advertise.clone(),
             port: self.port,
             vxlan_port: self.vxlan_port,
             wireguard_port: self.wireguard_port,
@@ -139,36 +127,4 @@ impl AgentArgs {
             ..Layer::default()
         }
     }
-}
-
-impl AgentInvocation {
-    /// Returns the settings that the flags set.
-    pub(crate) fn flags(&self) -> FullLayer {
-        FullLayer::new(self.args.layer(), self.interface.clone())
-    }
-}
-
-/// Lets `--advertise` accept an interface's name. Its value becomes text, which [`parse`] converts.
-pub(super) fn with_interface_names(advertise: Arg) -> Arg {
-    fn checked(text: &str) -> Result<String, String> {
-        if !names_interface(text) {
-            address(text)?;
-        }
-        Ok(text.to_owned())
-    }
-
-    advertise.value_parser(checked).value_name("ADDR|INTERFACE").help(
-        "IP address or interface at which peers reach this node [default: the default route's \
-         interface]",
-    )
-}
-
-/// Parses the arguments of `weft agent`. The interface is resolved later, because it may get its
-/// address only after the agent has started.
-pub(super) fn parse(matches: &ArgMatches) -> Result<AgentInvocation, clap::Error> {
-    let mut matches = matches.clone();
-    let advertise = matches.remove_one::<String>("advertise");
-    let mut args = AgentArgs::from_arg_matches_mut(&mut matches)?;
-    args.advertise = advertise.as_deref().and_then(|text| address(text).ok());
-    Ok(AgentInvocation { args, interface: advertise.filter(|text| names_interface(text)) })
 }

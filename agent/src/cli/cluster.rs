@@ -22,37 +22,30 @@ Examples:
   weft init --encrypted                   # for hosts with public addresses
   weft init --default4 172.20.0.0/14 --default4-prefix 24
   weft init --default6 fd12:3456:789a::/48")]
-pub struct InitArgs {
-    /// How to reach the agent.
+pub(crate) struct InitArgs {
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to format the output.
+    pub(crate) connection: Connection,
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
     /// Default pool for IPv4 subnets [default: 10.64.0.0/12]
     #[arg(long, value_parser = cidr, value_name = "CIDR")]
-    pub default4: Option<IpNetwork>,
+    pub(crate) default4: Option<IpNetwork>,
     /// Prefix length of each subnet from the IPv4 pool [default: 20]
     #[arg(long, value_name = "BITS")]
-    pub default4_prefix: Option<u8>,
+    pub(crate) default4_prefix: Option<u8>,
     /// Default pool for IPv6 subnets [default: a random /48 of fd00::/8]
     #[arg(long, value_parser = cidr, value_name = "CIDR")]
-    pub default6: Option<IpNetwork>,
+    pub(crate) default6: Option<IpNetwork>,
     /// Prefix length of each subnet from the IPv6 pool [default: 64]
     #[arg(long, value_name = "BITS")]
-    pub default6_prefix: Option<u8>,
+    pub(crate) default6_prefix: Option<u8>,
     /// First VXLAN network identifier of the cluster's range [default: 8388608]
     #[arg(long, value_name = "VNI")]
-    pub vni_first: Option<u32>,
+    pub(crate) vni_first: Option<u32>,
     /// Last VXLAN network identifier of the cluster's range [default: 16777215]
     #[arg(long, value_name = "VNI")]
-    pub vni_last: Option<u32>,
-}
-
-// A doc comment would replace the help text of `weft init`.
-#[derive(Debug, Args)]
-pub(crate) struct InitEncryption {
-    /// Encrypt new networks by default, on all nodes; each node needs WireGuard and Weft 0.5.0
+    pub(crate) vni_last: Option<u32>,
+    /// Encrypt new networks by default, on all nodes; each node needs WireGuard
     #[arg(long)]
     pub(crate) encrypted: bool,
 }
@@ -67,16 +60,14 @@ pub(crate) struct InitEncryption {
 Examples:
   weft token -o token
   weft token | ssh node-b weft join 192.0.2.1")]
-pub struct TokenArgs {
-    /// How to reach the agent.
+pub(crate) struct TokenArgs {
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to format the output.
+    pub(crate) connection: Connection,
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
     /// Write the token to this file (mode 0600), or to standard output with `-`
     #[arg(short = 'o', long = "output", value_name = "FILE", conflicts_with = "json")]
-    pub file: Option<PathBuf>,
+    pub(crate) file: Option<PathBuf>,
 }
 
 /// Joins a cluster with an invitation or the join token.
@@ -96,24 +87,17 @@ Examples:
   weft join --token-file invitation
   weft join 192.0.2.1:7950 [2001:db8::2]:7950 < token
   WEFT_TOKEN_FILE=/run/secrets/weft weft join node-a")]
-pub struct JoinArgs {
-    /// How to reach the agent.
+pub(crate) struct JoinArgs {
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to format the output.
+    pub(crate) connection: Connection,
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
     /// File that contains the invitation or join token; if omitted or `-`, read standard input
     #[arg(long, env = "WEFT_TOKEN_FILE", value_parser = path(), value_name = "FILE")]
-    pub token_file: Option<PathBuf>,
+    pub(crate) token_file: Option<PathBuf>,
     /// IP addresses or hostnames of nodes in the cluster; optional with an invitation
     #[arg(value_name = "ADDR[:PORT]")]
-    pub seeds: Vec<Seed>,
-}
-
-// A doc comment would replace the help text of `weft join`.
-#[derive(Debug, Args)]
-pub(crate) struct JoinMesh {
+    pub(crate) seeds: Vec<Seed>,
     /// Join as a mesh node, which needs no open port, and uses only encrypted networks
     #[arg(long)]
     pub(crate) mesh: bool,
@@ -129,13 +113,12 @@ pub(crate) struct JoinMesh {
 Examples:
   weft leave
   weft leave --force          # removes this node's endpoints first")]
-pub struct LeaveArgs {
-    /// How to reach the agent.
+pub(crate) struct LeaveArgs {
     #[command(flatten)]
-    pub connection: Connection,
+    pub(crate) connection: Connection,
     /// Remove this node's endpoints first, and leave even if no peer responds
     #[arg(long)]
-    pub force: bool,
+    pub(crate) force: bool,
 }
 
 /// Removes nodes that are permanently down.
@@ -158,24 +141,17 @@ Examples:
   weft forget --failed
   weft forget node-c node-d --force       # even without a majority
   weft forget 3f9a1c --json")]
-pub struct ForgetArgs {
-    /// How to reach the agent.
+pub(crate) struct ForgetArgs {
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to format the output.
+    pub(crate) connection: Connection,
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
     /// Do not wait for unreachable nodes, and do not require a majority
     #[arg(long)]
-    pub force: bool,
+    pub(crate) force: bool,
     /// Nodes to forget: names, IDs or ID prefixes
-    #[arg(required = true, value_name = "NODE")]
-    pub nodes: Vec<String>,
-}
-
-// The flags of `weft forget --failed`. A doc comment would replace the command's help text.
-#[derive(Debug, Args)]
-pub(crate) struct ForgetFailed {
+    #[arg(required_unless_present = "failed", value_name = "NODE")]
+    pub(crate) nodes: Vec<String>,
     /// Forget all failed nodes, and list the addresses, subnets and VNIs that they hold
     #[arg(long, conflicts_with = "nodes")]
     pub(crate) failed: bool,
@@ -193,21 +169,14 @@ Examples:
   weft members
   weft members --all                      # include nodes that left or were forgotten
   weft members --json | jq -r '.[] | select(.state == \"failed\").name'")]
-pub struct MembersArgs {
-    /// How to reach the agent.
+pub(crate) struct MembersArgs {
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to format the output.
+    pub(crate) connection: Connection,
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
     /// Include nodes that left or were removed with `weft forget`; `--json` always includes them
     #[arg(long)]
-    pub all: bool,
-}
-
-// A doc comment would replace the help text of `weft members`.
-#[derive(Debug, Args)]
-pub(crate) struct MemberAddresses {
+    pub(crate) all: bool,
     /// Print only the members' IP addresses, one per line, for firewall rules
     #[arg(long, conflicts_with_all = ["all", "json"])]
     pub(crate) addresses: bool,
@@ -221,13 +190,11 @@ pub(crate) struct MemberAddresses {
 Examples:
   weft status
   weft status --json | jq .state          # none, joining, syncing, ready or leaving")]
-pub struct StatusArgs {
-    /// How to reach the agent.
+pub(crate) struct StatusArgs {
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to format the output.
+    pub(crate) connection: Connection,
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
 }
 
 /// Runs health checks and suggests a fix for each problem.
@@ -241,19 +208,11 @@ Examples:
   weft doctor --cluster
   weft doctor h2 --verbose
   weft doctor --json | jq '.checks[] | select(.status != \"ok\")'")]
-pub struct DoctorArgs {
-    /// How to reach the agent.
+pub(crate) struct DoctorArgs {
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to format the output.
+    pub(crate) connection: Connection,
     #[command(flatten)]
-    pub output: Output,
-}
-
-// Selects the nodes that `weft doctor` checks, and the results that it shows. A doc comment would
-// replace the command's help text.
-#[derive(Debug, Args)]
-pub(crate) struct DoctorScope {
+    pub(crate) output: Output,
     /// Check this node instead of the local one: its name, address, ID or ID prefix
     #[arg(value_parser = super::value::name)]
     pub(crate) node: Option<String>,
@@ -268,16 +227,14 @@ pub(crate) struct DoctorScope {
 /// Shows the address pools and each node's share of them.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft ipam ls")]
-pub struct IpamArgs {
-    /// The subcommand.
+pub(crate) struct IpamArgs {
     #[command(subcommand)]
-    pub command: IpamCommand,
+    pub(crate) command: IpamCommand,
 }
 
 /// The commands of `weft ipam`.
-#[expect(missing_docs, reason = "each variant's help is on its argument type")]
 #[derive(Debug, Subcommand)]
-pub enum IpamCommand {
+pub(crate) enum IpamCommand {
     Ls(IpamLsArgs),
 }
 
@@ -291,11 +248,9 @@ pub enum IpamCommand {
 Examples:
   weft ipam ls
   weft ipam ls --json | jq '.[] | {pool, free}'")]
-pub struct IpamLsArgs {
-    /// How to reach the agent.
+pub(crate) struct IpamLsArgs {
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to format the output.
+    pub(crate) connection: Connection,
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
 }

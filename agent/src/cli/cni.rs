@@ -5,24 +5,10 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 
 use crate::cli::value::cni_name;
-use crate::cli::{Connection, Extended, Output};
+use crate::cli::{Connection, Output};
 
 /// The default of Nomad's `cni_config_dir`.
 const NOMAD_CONF_DIR: &str = "/opt/cni/config";
-
-// The flags of `weft cni install` that select a runtime. This is not a doc comment, because clap
-// would use a doc comment as the command's help text.
-#[derive(Debug, Args)]
-pub(crate) struct RuntimeFlags {
-    #[arg(long, help = format!("Configure DNS and published ports for Nomad, in {NOMAD_CONF_DIR}"))]
-    pub(crate) nomad: bool,
-    /// Make the network this node's pod network: create it, and expose it to the host
-    #[arg(long, requires = "subnet", conflicts_with = "nomad")]
-    pub(crate) kubernetes: bool,
-    /// The cluster's pod range, as in kube-proxy's --cluster-cidr; one per address family
-    #[arg(long, value_name = "CIDR", requires = "kubernetes", value_delimiter = ',')]
-    pub(crate) subnet: Vec<ipnetwork::IpNetwork>,
-}
 
 /// Sets up Weft for CNI runtimes, such as containerd and Nomad.
 ///
@@ -30,9 +16,8 @@ pub(crate) struct RuntimeFlags {
 /// `weft-cni` plugin is the `weft` binary under another name.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Examples:\n  weft cni install")]
-pub(crate) enum CniInvocation {
-    #[command(mut_arg("conf_dir", |arg| arg.default_value_if("nomad", "true", NOMAD_CONF_DIR)))]
-    Install(Extended<CniInstallArgs, RuntimeFlags>),
+pub(crate) enum CniCommand {
+    Install(CniInstallArgs),
 }
 
 /// Installs the `weft-cni` plugin and a network configuration.
@@ -53,27 +38,35 @@ Examples:
   weft cni install --kubernetes --subnet 10.244.0.0/16
   weft cni install --network pods --conf-dir /etc/cni/net.d
   weft cni install --bin-dir /opt/cni/bin --force --json")]
-pub struct CniInstallArgs {
+pub(crate) struct CniInstallArgs {
     /// The agent that the plugin connects to.
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to format the output.
+    pub(crate) connection: Connection,
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
     /// Plugin directory; can be repeated [default: /opt/cni/bin, and /usr/lib/cni if it exists]
     #[arg(long, value_name = "DIR", value_hint = clap::ValueHint::DirPath)]
-    pub bin_dir: Vec<PathBuf>,
+    pub(crate) bin_dir: Vec<PathBuf>,
     /// Directory for the network configuration
     #[arg(long, default_value = "/etc/cni/net.d", value_name = "DIR")]
+    #[arg(default_value_if("nomad", "true", NOMAD_CONF_DIR))]
     #[arg(value_hint = clap::ValueHint::DirPath)]
-    pub conf_dir: PathBuf,
+    pub(crate) conf_dir: PathBuf,
     /// Network to attach containers to; created when the first container is attached
     #[arg(long, default_value = "weft", value_parser = cni_name, value_name = "NAME")]
-    pub network: String,
+    pub(crate) network: String,
     /// Encrypt the network's traffic between hosts
     #[arg(long)]
-    pub encrypted: bool,
+    pub(crate) encrypted: bool,
     /// Overwrite an existing configuration, and files that do not belong to Weft
     #[arg(long)]
-    pub force: bool,
+    pub(crate) force: bool,
+    #[arg(long, help = format!("Configure DNS and published ports for Nomad, in {NOMAD_CONF_DIR}"))]
+    pub(crate) nomad: bool,
+    /// Make the network this node's pod network: create it, and expose it to the host
+    #[arg(long, requires = "subnet", conflicts_with = "nomad")]
+    pub(crate) kubernetes: bool,
+    /// The cluster's pod range, as in kube-proxy's --cluster-cidr; one per address family
+    #[arg(long, value_name = "CIDR", requires = "kubernetes", value_delimiter = ',')]
+    pub(crate) subnet: Vec<ipnetwork::IpNetwork>,
 }

@@ -12,21 +12,14 @@ use crate::cli::{Connection, Output};
 /// command says that its containers are unknown.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft ps\n  weft ps --all\n  weft ps blue --json")]
-pub struct PsArgs {
-    /// How to reach the agent.
+pub(crate) struct PsArgs {
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to format the output.
+    pub(crate) connection: Connection,
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
     /// List only the containers of this network
     #[arg(value_parser = name)]
-    pub network: Option<String>,
-}
-
-// An additional flag of `weft ps`. Clap would use a doc comment as the command's help.
-#[derive(Debug, Args)]
-pub(crate) struct PsStopped {
+    pub(crate) network: Option<String>,
     /// Also list the stopped Docker containers of the reachable hosts, except Swarm tasks
     #[arg(long, short)]
     pub(crate) all: bool,
@@ -42,21 +35,14 @@ Examples:
   weft resolve web
   weft resolve db --project blog
   weft resolve web.blue --json")]
-pub struct ResolveArgs {
-    /// How to reach the agent.
+pub(crate) struct ResolveArgs {
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to format the output.
+    pub(crate) connection: Connection,
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
     /// Name to resolve; a trailing :PORT is ignored
     #[arg(value_parser = host)]
-    pub name: String,
-}
-
-// An additional flag of `weft resolve`. Clap would use a doc comment as the command's help.
-#[derive(Debug, Args)]
-pub(crate) struct ResolveClient {
+    pub(crate) name: String,
     /// Resolve the name as a container of this Compose project or stack does
     #[arg(long)]
     pub(crate) project: Option<Project>,

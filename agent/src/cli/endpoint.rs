@@ -22,53 +22,51 @@ Examples:
   weft attach blue --pid 4711 --name web --ip 10.64.0.7
   weft attach blue --netns /run/netns/web --ifname eth1 --mac 02:42:0a:80:00:07
   ENDPOINT=$(weft attach blue --netns /run/netns/web); weft detach \"$ENDPOINT\"")]
-pub struct AttachArgs {
-    /// How to reach the agent.
+pub(crate) struct AttachArgs {
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to format the output.
+    pub(crate) connection: Connection,
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
     /// Network name, ID or ID prefix
     #[arg(value_parser = name)]
-    pub network: String,
+    pub(crate) network: String,
     /// The network namespace to join.
     #[command(flatten)]
-    pub sandbox: SandboxArgs,
+    pub(crate) sandbox: SandboxArgs,
     /// The endpoint's settings.
     #[command(flatten)]
-    pub address: AddressArgs,
+    pub(crate) address: AddressArgs,
 }
 
 /// A network namespace, and the name of the interface in it.
 #[derive(Debug, Args)]
-pub struct SandboxArgs {
+pub(crate) struct SandboxArgs {
     /// Network namespace: a path, or a name from `ip netns`
     #[arg(long, value_name = "NETNS", required_unless_present = "pid", conflicts_with = "pid")]
-    pub netns: Option<PathBuf>,
+    pub(crate) netns: Option<PathBuf>,
     /// Use the network namespace of this process
     #[arg(long, value_name = "PID", value_parser = clap::value_parser!(u32).range(1..))]
-    pub pid: Option<u32>,
+    pub(crate) pid: Option<u32>,
     /// Interface name in the namespace [default: eth0, or the next free name]
     #[arg(long, value_parser = ifname)]
-    pub ifname: Option<String>,
+    pub(crate) ifname: Option<String>,
 }
 
 /// An endpoint's addresses, name and driver options.
 #[derive(Debug, Args)]
-pub struct AddressArgs {
+pub(crate) struct AddressArgs {
     /// Fixed IP address, at most one per IP family; the command fails if it is not available
     #[arg(long = "ip", value_parser = address, value_name = "ADDR")]
-    pub addresses: Vec<IpAddr>,
+    pub(crate) addresses: Vec<IpAddr>,
     /// MAC address [default: derived from the IP address]
     #[arg(long)]
-    pub mac: Option<Mac>,
+    pub(crate) mac: Option<Mac>,
     /// Endpoint name, which must be unique in its network
     #[arg(long, value_parser = name)]
-    pub name: Option<String>,
+    pub(crate) name: Option<String>,
     /// Network driver option; can be repeated
     #[arg(short = 'o', long = "opt", value_parser = key_value, value_name = "KEY=VALUE")]
-    pub options: Vec<KeyValue>,
+    pub(crate) options: Vec<KeyValue>,
 }
 
 /// Detaches endpoints from their network.
@@ -79,13 +77,12 @@ pub struct AddressArgs {
 Examples:
   weft detach web
   weft detach blue/web 3f9c")]
-pub struct DetachArgs {
-    /// How to reach the agent.
+pub(crate) struct DetachArgs {
     #[command(flatten)]
-    pub connection: Connection,
+    pub(crate) connection: Connection,
     /// Endpoints to detach: name, ID, ID prefix or NETWORK/NAME
     #[arg(required = true, value_parser = name, value_name = "ENDPOINT")]
-    pub endpoints: Vec<String>,
+    pub(crate) endpoints: Vec<String>,
 }
 
 /// Manages endpoints step by step.
@@ -103,16 +100,14 @@ Examples:
   weft endpoint join web --netns /run/netns/web
   weft endpoint leave web
   weft endpoint rm web")]
-pub struct EndpointArgs {
-    /// The subcommand.
+pub(crate) struct EndpointArgs {
     #[command(subcommand)]
-    pub command: EndpointCommand,
+    pub(crate) command: EndpointCommand,
 }
 
 /// The commands of `weft endpoint`.
-#[expect(missing_docs, reason = "each variant's help is on its argument type")]
 #[derive(Debug, Subcommand)]
-pub enum EndpointCommand {
+pub(crate) enum EndpointCommand {
     Ls(EndpointLsArgs),
     Inspect(EndpointInspectArgs),
     Create(EndpointCreateArgs),
@@ -127,16 +122,14 @@ pub enum EndpointCommand {
 Examples:
   weft endpoint ls
   weft endpoint ls blue --json")]
-pub struct EndpointLsArgs {
-    /// How to reach the agent.
+pub(crate) struct EndpointLsArgs {
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to format the output.
+    pub(crate) connection: Connection,
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
     /// List only the endpoints of this network
     #[arg(value_parser = name)]
-    pub network: Option<String>,
+    pub(crate) network: Option<String>,
 }
 
 /// Shows one of this node's endpoints.
@@ -144,16 +137,14 @@ pub struct EndpointLsArgs {
 #[command(
     after_help = "Examples:\n  weft endpoint inspect web\n  weft endpoint inspect blue/web --json"
 )]
-pub struct EndpointInspectArgs {
-    /// How to reach the agent.
+pub(crate) struct EndpointInspectArgs {
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to format the output.
+    pub(crate) connection: Connection,
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
     /// Endpoint name, ID, ID prefix or NETWORK/NAME
     #[arg(value_parser = name)]
-    pub endpoint: String,
+    pub(crate) endpoint: String,
 }
 
 /// Creates an endpoint and allocates its addresses.
@@ -164,19 +155,17 @@ pub struct EndpointInspectArgs {
 Examples:
   weft endpoint create blue
   weft endpoint create blue --name web --ip 10.64.0.7")]
-pub struct EndpointCreateArgs {
-    /// How to reach the agent.
+pub(crate) struct EndpointCreateArgs {
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to format the output.
+    pub(crate) connection: Connection,
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
     /// Network name, ID or ID prefix
     #[arg(value_parser = name)]
-    pub network: String,
+    pub(crate) network: String,
     /// The endpoint's settings.
     #[command(flatten)]
-    pub address: AddressArgs,
+    pub(crate) address: AddressArgs,
 }
 
 /// Adds an endpoint to a network namespace.
@@ -185,19 +174,17 @@ pub struct EndpointCreateArgs {
 Examples:
   weft endpoint join web --netns /run/netns/web
   weft endpoint join web --pid 4711 --ifname eth1")]
-pub struct EndpointJoinArgs {
-    /// How to reach the agent.
+pub(crate) struct EndpointJoinArgs {
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to format the output.
+    pub(crate) connection: Connection,
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
     /// Endpoint name, ID, ID prefix or NETWORK/NAME
     #[arg(value_parser = name)]
-    pub endpoint: String,
+    pub(crate) endpoint: String,
     /// The network namespace to join.
     #[command(flatten)]
-    pub sandbox: SandboxArgs,
+    pub(crate) sandbox: SandboxArgs,
 }
 
 /// Removes an endpoint from its namespace, but keeps its addresses.
@@ -205,13 +192,12 @@ pub struct EndpointJoinArgs {
 /// The endpoint has the same addresses when it next joins a namespace.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft endpoint leave web")]
-pub struct EndpointLeaveArgs {
-    /// How to reach the agent.
+pub(crate) struct EndpointLeaveArgs {
     #[command(flatten)]
-    pub connection: Connection,
+    pub(crate) connection: Connection,
     /// Endpoint name, ID, ID prefix or NETWORK/NAME
     #[arg(value_parser = name)]
-    pub endpoint: String,
+    pub(crate) endpoint: String,
 }
 
 /// Deletes an endpoint and releases its addresses.
@@ -219,11 +205,10 @@ pub struct EndpointLeaveArgs {
 /// The command fails if the endpoint is still in a namespace. Run `weft endpoint leave` first.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft endpoint rm web")]
-pub struct EndpointRmArgs {
-    /// How to reach the agent.
+pub(crate) struct EndpointRmArgs {
     #[command(flatten)]
-    pub connection: Connection,
+    pub(crate) connection: Connection,
     /// Endpoint name, ID, ID prefix or NETWORK/NAME
     #[arg(value_parser = name)]
-    pub endpoint: String,
+    pub(crate) endpoint: String,
 }

@@ -12,25 +12,23 @@ Examples:
   weft events                                 # the last hour
   weft events --since 03:00 --until 03:30     # why was db unreachable at 3:12?
   weft events --follow")]
-pub struct EventsArgs {
-    /// How to reach the agent.
+pub(crate) struct EventsArgs {
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to format the output.
+    pub(crate) connection: Connection,
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
     /// Keep printing new events as they occur
     #[arg(long, short)]
-    pub follow: bool,
+    pub(crate) follow: bool,
     /// Show events since this long ago or this time: `90m`, `9:00`, `2026-12-23 03:00`, RFC 3339
     #[arg(long, default_value = "1h", value_name = "TIME", value_parser = moment)]
-    pub since: u64,
+    pub(crate) since: u64,
     /// Show events until this time, in the same formats as `--since`
     #[arg(long, value_name = "TIME", value_parser = moment, conflicts_with = "follow")]
-    pub until: Option<u64>,
+    pub(crate) until: Option<u64>,
     /// Show only this network's events; repair and conflict events are always shown
     #[arg(long, value_parser = name)]
-    pub network: Option<String>,
+    pub(crate) network: Option<String>,
 }
 
 /// Parses the arguments of `weft events`. If `--until` is a time of day that would lie before

@@ -13,16 +13,14 @@ use crate::cli::{Connection, Output};
 Examples:
   weft key ls
   weft key rotate")]
-pub struct KeyArgs {
-    /// The subcommand.
+pub(crate) struct KeyArgs {
     #[command(subcommand)]
-    pub command: KeyCommand,
+    pub(crate) command: KeyCommand,
 }
 
 /// The commands of `weft key`.
-#[expect(missing_docs, reason = "each variant's help is on its argument type")]
 #[derive(Debug, Subcommand)]
-pub enum KeyCommand {
+pub(crate) enum KeyCommand {
     Ls(KeyLsArgs),
     Rotate(KeyRotateArgs),
     Rm(KeyRmArgs),
@@ -41,13 +39,11 @@ pub enum KeyCommand {
 Examples:
   weft key ls
   weft key ls --json | jq -r '.[] | select(.role == \"accepted\").id'")]
-pub struct KeyLsArgs {
-    /// How to reach the agent.
+pub(crate) struct KeyLsArgs {
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to format the output.
+    pub(crate) connection: Connection,
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
 }
 
 /// Switches all nodes to a new key without losing messages.
@@ -60,16 +56,14 @@ pub struct KeyLsArgs {
 Examples:
   weft key rotate
   weft key rotate --force      # unreachable nodes may have to rejoin with a new token")]
-pub struct KeyRotateArgs {
-    /// How to reach the agent.
+pub(crate) struct KeyRotateArgs {
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to format the output.
+    pub(crate) connection: Connection,
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
     /// Skip unreachable nodes
     #[arg(long)]
-    pub force: bool,
+    pub(crate) force: bool,
 }
 
 /// Removes an old key and invalidates the tokens that contain it.
@@ -81,14 +75,13 @@ pub struct KeyRotateArgs {
 Examples:
   weft key rm 5f0c91d2
   weft key rm 5f0c91d2 --force")]
-pub struct KeyRmArgs {
-    /// How to reach the agent.
+pub(crate) struct KeyRmArgs {
     #[command(flatten)]
-    pub connection: Connection,
+    pub(crate) connection: Connection,
     /// Remove the key even if some nodes may not have a newer key
     #[arg(long)]
-    pub force: bool,
+    pub(crate) force: bool,
     /// Fingerprint of the key, or a prefix of the fingerprint
     #[arg(value_name = "KEY")]
-    pub key: String,
+    pub(crate) key: String,
 }

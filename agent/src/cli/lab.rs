@@ -15,16 +15,14 @@ Examples:
   weft lab run                                   # create, measure and remove a cluster
   weft lab run --nodes 4 --networks 3 --ipv6 --json
   weft lab up; weft lab down                     # explore the cluster in between")]
-pub struct LabArgs {
-    /// The subcommand.
+pub(crate) struct LabArgs {
     #[command(subcommand)]
-    pub command: LabCommand,
+    pub(crate) command: LabCommand,
 }
 
 /// The commands of `weft lab`.
-#[expect(missing_docs, reason = "each variant's help is on its argument type")]
 #[derive(Debug, Subcommand)]
-pub enum LabCommand {
+pub(crate) enum LabCommand {
     Run(LabRunArgs),
     Up(LabUpArgs),
     Down(LabDownArgs),
@@ -32,25 +30,25 @@ pub enum LabCommand {
 
 /// The size and options of a test cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
-pub struct LabShape {
+pub(crate) struct LabShape {
     /// Number of hosts
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(2..=64))]
-    pub nodes: u32,
+    pub(crate) nodes: u32,
     /// Number of overlay networks
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=32))]
-    pub networks: u32,
+    pub(crate) networks: u32,
     /// Number of endpoints per host in each network
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=32))]
-    pub endpoints: u32,
+    pub(crate) endpoints: u32,
     /// Add IPv6 to the networks
     #[arg(long)]
-    pub ipv6: bool,
+    pub(crate) ipv6: bool,
     /// Connect the hosts to each other over IPv6
     #[arg(long)]
-    pub underlay_ipv6: bool,
+    pub(crate) underlay_ipv6: bool,
     /// Binary to run as the agents [default: this binary]
     #[arg(long, value_name = "PROGRAM", value_hint = clap::ValueHint::ExecutablePath)]
-    pub weft_bin: Option<PathBuf>,
+    pub(crate) weft_bin: Option<PathBuf>,
 }
 
 /// Creates a test cluster, measures it, prints the results and removes it.
@@ -65,38 +63,38 @@ Examples:
   weft lab run
   weft lab run --nodes 4 --networks 3 --endpoints 2 --ipv6
   weft lab run --json | jq .first_ping_ms")]
-pub struct LabRunArgs {
+pub(crate) struct LabRunArgs {
     /// The test cluster's size and options.
     #[command(flatten)]
-    pub shape: LabShape,
+    pub(crate) shape: LabShape,
     /// Name of the test cluster; concurrent runs need different names
     #[arg(long, value_name = "NAME", default_value_t = name_of_this_run())]
     #[arg(hide_default_value = true)]
-    pub name: String,
+    pub(crate) name: String,
     /// Print the results as one JSON object
     #[arg(long)]
-    pub json: bool,
+    pub(crate) json: bool,
 }
 
 /// Creates a test cluster, leaves it running and shows how to explore it.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft lab up --nodes 2\n  weft lab down")]
-pub struct LabUpArgs {
+pub(crate) struct LabUpArgs {
     /// The test cluster's size and options.
     #[command(flatten)]
-    pub shape: LabShape,
+    pub(crate) shape: LabShape,
     /// Name of the test cluster, for `weft lab down`
     #[arg(long, value_name = "NAME", default_value = DEFAULT_NAME)]
-    pub name: String,
+    pub(crate) name: String,
 }
 
 /// Removes a test cluster that `weft lab up` created.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft lab down")]
-pub struct LabDownArgs {
+pub(crate) struct LabDownArgs {
     /// Name of the test cluster to remove
     #[arg(long, value_name = "NAME", default_value = DEFAULT_NAME)]
-    pub name: String,
+    pub(crate) name: String,
 }
 
 /// Includes the process ID, so that concurrent runs get different names.

@@ -7,7 +7,7 @@ use ipnetwork::IpNetwork;
 use weft_names::NameMode;
 
 use crate::cli::value::{KeyValue, address, cidr, key_value, name};
-use crate::cli::{Connection, Extended, Output};
+use crate::cli::{Connection, Output};
 
 /// Creates, lists, inspects, encrypts and removes networks.
 ///
@@ -20,8 +20,8 @@ Examples:
   weft network ls
   weft network inspect blue --verbose
   weft network rm blue")]
-pub(crate) enum NetworkInvocation {
-    Create(Extended<NetworkCreateArgs, NetworkCreateFlags>),
+pub(crate) enum NetworkCommand {
+    Create(NetworkCreateArgs),
     Ls(NetworkLsArgs),
     Inspect(NetworkInspectArgs),
     Names(NetworkNamesArgs),
@@ -42,65 +42,58 @@ Examples:
   weft network create green --ipv6 --internal
   weft network create red --subnet 10.9.0.0/16 --gateway 10.9.0.1 --ip-range 10.9.128.0/17
   weft network create both --subnet 10.8.0.0/24 --subnet fd00:8::/64 --mtu 1400")]
-pub struct NetworkCreateArgs {
-    /// How to reach the agent.
+pub(crate) struct NetworkCreateArgs {
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to format the output.
+    pub(crate) connection: Connection,
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
     /// Network name, which must be unique in the cluster
     #[arg(value_parser = name)]
-    pub name: String,
+    pub(crate) name: String,
     /// Subnet; can be repeated [default: a subnet from the cluster's default pool]
     #[arg(long, value_parser = cidr, value_name = "CIDR")]
-    pub subnet: Vec<IpNetwork>,
+    pub(crate) subnet: Vec<IpNetwork>,
     /// Gateway address for the subnet that contains it [default: the subnet's first address]
     #[arg(long, value_parser = address, value_name = "ADDR")]
-    pub gateway: Vec<IpAddr>,
+    pub(crate) gateway: Vec<IpAddr>,
     /// Range within a subnet from which addresses are allocated automatically
     #[arg(long, value_parser = cidr, value_name = "CIDR")]
-    pub ip_range: Vec<IpNetwork>,
+    pub(crate) ip_range: Vec<IpNetwork>,
     /// Add an IPv6 subnet from the cluster's default pool
     #[arg(long)]
-    pub ipv6: bool,
+    pub(crate) ipv6: bool,
     /// MTU of the endpoints [default: each host's uplink MTU minus the encapsulation overhead]
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(68..=65535))]
-    pub mtu: Option<u32>,
+    pub(crate) mtu: Option<u32>,
     /// Disable egress, so that endpoints can only reach each other
     #[arg(long)]
-    pub internal: bool,
+    pub(crate) internal: bool,
     /// Encrypt traffic between hosts with WireGuard; `--encrypted=false` overrides the default
     /// of the cluster and of the agent
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    pub encrypted: Option<bool>,
+    pub(crate) encrypted: Option<bool>,
     /// Deliver broadcast and multicast traffic to endpoints on all hosts
     #[arg(long)]
-    pub multicast: bool,
+    pub(crate) multicast: bool,
     /// Let containers claim unallocated addresses as floating addresses, as keepalived does
     #[arg(long)]
-    pub floating: bool,
+    pub(crate) floating: bool,
     /// Allow a subnet that overlaps a node's own network. That host keeps its routes, and cannot
     /// reach endpoints in the overlapping range
     #[arg(long)]
-    pub force: bool,
+    pub(crate) force: bool,
     /// Network driver option; can be repeated
     #[arg(short = 'o', long = "opt", value_parser = key_value, value_name = "KEY=VALUE")]
-    pub options: Vec<KeyValue>,
+    pub(crate) options: Vec<KeyValue>,
     /// Network driver: the built-in driver, or the name of a Docker plugin
     #[arg(long, default_value = "overlay")]
-    pub driver: String,
+    pub(crate) driver: String,
     /// IP address management (IPAM) driver: the built-in driver, or the name of a Docker plugin
     #[arg(long, default_value = "weft", value_name = "DRIVER")]
-    pub ipam_driver: String,
+    pub(crate) ipam_driver: String,
     /// IPAM driver option; can be repeated
     #[arg(long = "ipam-opt", value_parser = key_value, value_name = "KEY=VALUE")]
-    pub ipam_options: Vec<KeyValue>,
-}
-
-// The additional flags of `weft network create`. Clap would use a doc comment as the help.
-#[derive(Debug, Args)]
-pub(crate) struct NetworkCreateFlags {
+    pub(crate) ipam_options: Vec<KeyValue>,
     /// Also create the network in the Docker Engine of every host, now and later. On a Swarm
     /// manager, create one attachable Swarm network instead. Outside a Swarm, you can add this flag
     /// to an existing network
@@ -155,7 +148,7 @@ pub(crate) struct NetworkEncryptArgs {
     /// Network name, ID or ID prefix
     #[arg(value_parser = name)]
     pub(crate) network: Option<String>,
-    /// Encrypt every network, make encryption the cluster's default, and refuse nodes of Weft 0.5.0
+    /// Encrypt every network, and make encryption the cluster's default
     #[arg(long)]
     pub(crate) all: bool,
 }
@@ -166,16 +159,14 @@ pub(crate) struct NetworkEncryptArgs {
 Examples:
   weft network ls
   weft network ls --name blue --json | jq -r '.[].id'")]
-pub struct NetworkLsArgs {
-    /// How to reach the agent.
+pub(crate) struct NetworkLsArgs {
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to format the output.
+    pub(crate) connection: Connection,
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
     /// List only the network with this name
     #[arg(long)]
-    pub name: Option<String>,
+    pub(crate) name: Option<String>,
 }
 
 /// Shows a network's subnets and options, and its endpoints on this node.
@@ -184,19 +175,17 @@ pub struct NetworkLsArgs {
 Examples:
   weft network inspect blue
   weft network inspect blue --verbose     # include the nodes and endpoints of all hosts")]
-pub struct NetworkInspectArgs {
-    /// How to reach the agent.
+pub(crate) struct NetworkInspectArgs {
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to format the output.
+    pub(crate) connection: Connection,
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
     /// Network name, ID or ID prefix
     #[arg(value_parser = name)]
-    pub network: String,
+    pub(crate) network: String,
     /// Also show the network's nodes and the endpoints on all hosts
     #[arg(long)]
-    pub verbose: bool,
+    pub(crate) verbose: bool,
 }
 
 /// Removes networks from the whole cluster, with their policies.
@@ -206,14 +195,13 @@ pub struct NetworkInspectArgs {
 /// with `--docker` is also removed from Docker.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft network rm blue\n  weft network rm blue green")]
-pub struct NetworkRmArgs {
-    /// How to reach the agent.
+pub(crate) struct NetworkRmArgs {
     #[command(flatten)]
-    pub connection: Connection,
+    pub(crate) connection: Connection,
     /// Also remove a network that this host's Docker Engine has lost track of
     #[arg(long)]
-    pub force: bool,
+    pub(crate) force: bool,
     /// Networks to remove: names, IDs or ID prefixes
     #[arg(required = true, value_parser = name, value_name = "NETWORK")]
-    pub networks: Vec<String>,
+    pub(crate) networks: Vec<String>,
 }

@@ -17,22 +17,20 @@ Examples:
   weft ping node-b
   weft ping node-b --size 1400 --count 10
   weft ping node-b --json | jq .avg_us")]
-pub struct PingArgs {
-    /// How to reach the agent.
+pub(crate) struct PingArgs {
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to format the output.
+    pub(crate) connection: Connection,
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
     /// Number of packets to send
     #[arg(long, short, default_value_t = 4, value_name = "N",
           value_parser = clap::value_parser!(u32).range(1..))]
-    pub count: u32,
+    pub(crate) count: u32,
     /// Packet size as a container sends it, including the IP header [default: the largest possible]
     #[arg(long, short, value_name = "BYTES",
           value_parser = clap::value_parser!(u32).range(64..=65_000))]
-    pub size: Option<u32>,
+    pub(crate) size: Option<u32>,
     /// Node to ping: name, address, ID or ID prefix; a trailing :PORT is ignored
     #[arg(value_name = "NODE")]
-    pub node: String,
+    pub(crate) node: String,
 }

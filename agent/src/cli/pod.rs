@@ -25,16 +25,14 @@ Examples:
   weft pod check pods --netns web
   weft pod del pods --netns web
   weft pod gc pods --dry-run")]
-pub struct PodArgs {
-    /// The subcommand.
+pub(crate) struct PodArgs {
     #[command(subcommand)]
-    pub command: PodCommand,
+    pub(crate) command: PodCommand,
 }
 
 /// The commands of `weft pod`.
-#[expect(missing_docs, reason = "each variant's help is on its argument type")]
 #[derive(Debug, Subcommand)]
-pub enum PodCommand {
+pub(crate) enum PodCommand {
     Add(PodAddArgs),
     Del(PodDelArgs),
     Check(PodCheckArgs),
@@ -45,66 +43,66 @@ pub enum PodCommand {
 
 /// The CNI network.
 #[derive(Debug, Args)]
-pub struct PodNetworkArgs {
+pub(crate) struct PodNetworkArgs {
     /// Network name, as given in its CNI configuration
     #[arg(value_parser = name, required_unless_present = "conf", conflicts_with = "conf")]
-    pub network: Option<String>,
+    pub(crate) network: Option<String>,
     /// Read the network from this file: a configuration list or a single plugin's configuration
     #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
-    pub conf: Option<PathBuf>,
+    pub(crate) conf: Option<PathBuf>,
     /// Directory to search for the network's configuration
     #[arg(long, env = "NETCONFPATH", default_value = "/etc/cni/net.d", value_name = "DIR")]
     #[arg(value_hint = clap::ValueHint::DirPath)]
-    pub conf_dir: PathBuf,
+    pub(crate) conf_dir: PathBuf,
 }
 
 /// The plugin search path.
 #[derive(Debug, Args)]
-pub struct PodPluginArgs {
+pub(crate) struct PodPluginArgs {
     /// Plugin directory; can be repeated or a colon-separated list, and the first match is used
     #[arg(long, env = "CNI_PATH", default_value = "/opt/cni/bin:/usr/lib/cni", value_name = "DIR")]
     #[arg(value_parser = search_path)]
-    pub bin_dir: Vec<SearchPath>,
+    pub(crate) bin_dir: Vec<SearchPath>,
 }
 
 /// The location of the CNI cache.
 #[derive(Debug, Args)]
-pub struct PodCacheArgs {
+pub(crate) struct PodCacheArgs {
     /// Directory of the CNI cache, which records attachments and is shared with other runtimes
     #[arg(long, default_value = cni::libcni::CACHE_DIR, value_name = "DIR")]
     #[arg(value_hint = clap::ValueHint::DirPath)]
-    pub cache_dir: PathBuf,
+    pub(crate) cache_dir: PathBuf,
 }
 
 /// The namespace, container ID and interface that identify an attachment.
 #[derive(Debug, Args)]
-pub struct PodTargetArgs {
+pub(crate) struct PodTargetArgs {
     /// Network namespace: a path, or a name in /run/netns
     #[arg(long, value_name = "PATH|NAME", conflicts_with = "pid")]
     #[arg(required_unless_present_any = ["pid", "container_id"])]
-    pub netns: Option<PathBuf>,
+    pub(crate) netns: Option<PathBuf>,
     /// Use the network namespace of this process
     #[arg(long, value_name = "PID", value_parser = clap::value_parser!(u32).range(1..))]
-    pub pid: Option<u32>,
+    pub(crate) pid: Option<u32>,
     /// Container ID. As in cnitool, the default is `cnitool-` followed by the first ten bytes of
     /// the SHA-512 hash of the namespace's path, in hexadecimal
     #[arg(long, value_name = "ID", value_parser = container_id)]
-    pub container_id: Option<String>,
+    pub(crate) container_id: Option<String>,
     /// Interface name in the namespace
     #[arg(long, env = "CNI_IFNAME", default_value = "eth0", value_parser = ifname)]
-    pub ifname: String,
+    pub(crate) ifname: String,
 }
 
 /// The arguments that plugins receive in addition to their configuration.
 #[derive(Debug, Args)]
-pub struct PodValueArgs {
+pub(crate) struct PodValueArgs {
     /// Argument for all plugins; can be repeated or a semicolon-separated list
     #[arg(long, env = "CNI_ARGS", value_name = "KEY=VALUE", value_parser = cni_pairs)]
-    pub args: Vec<CniPairs>,
+    pub(crate) args: Vec<CniPairs>,
     /// CNI capability argument, passed to the plugins that declare this capability; can be
     /// repeated. The environment variable takes one JSON object with all values
     #[arg(long, env = "CAP_ARGS", value_name = "NAME=JSON", value_parser = capabilities)]
-    pub cap: Vec<Capabilities>,
+    pub(crate) cap: Vec<Capabilities>,
 }
 
 /// Attaches a namespace to a network (CNI ADD).
@@ -120,25 +118,25 @@ Examples:
   weft pod add --conf ./pods.conflist --bin-dir ./plugins --netns /run/netns/web --json
   weft pod add pods --netns web \\
       --cap 'portMappings=[{\"hostPort\":8080,\"containerPort\":80,\"protocol\":\"tcp\"}]'")]
-pub struct PodAddArgs {
+pub(crate) struct PodAddArgs {
     /// The CNI network.
     #[command(flatten)]
-    pub network: PodNetworkArgs,
+    pub(crate) network: PodNetworkArgs,
     /// The attachment.
     #[command(flatten)]
-    pub target: PodTargetArgs,
+    pub(crate) target: PodTargetArgs,
     /// The arguments for the plugins.
     #[command(flatten)]
-    pub values: PodValueArgs,
+    pub(crate) values: PodValueArgs,
     /// The plugin search path.
     #[command(flatten)]
-    pub plugins: PodPluginArgs,
+    pub(crate) plugins: PodPluginArgs,
     /// The location of the CNI cache.
     #[command(flatten)]
-    pub cache: PodCacheArgs,
+    pub(crate) cache: PodCacheArgs,
     /// Print the last plugin's result as JSON
     #[arg(long)]
-    pub json: bool,
+    pub(crate) json: bool,
 }
 
 /// Detaches a namespace from a network (CNI DEL).
@@ -153,22 +151,22 @@ Examples:
   weft pod del pods --netns web
   weft pod del pods --container-id web --ifname eth1
   weft pod del --conf ./pods.conflist --netns web     # use this file instead of the cache")]
-pub struct PodDelArgs {
+pub(crate) struct PodDelArgs {
     /// The CNI network.
     #[command(flatten)]
-    pub network: PodNetworkArgs,
+    pub(crate) network: PodNetworkArgs,
     /// The attachment.
     #[command(flatten)]
-    pub target: PodTargetArgs,
+    pub(crate) target: PodTargetArgs,
     /// The arguments for the plugins.
     #[command(flatten)]
-    pub values: PodValueArgs,
+    pub(crate) values: PodValueArgs,
     /// The plugin search path.
     #[command(flatten)]
-    pub plugins: PodPluginArgs,
+    pub(crate) plugins: PodPluginArgs,
     /// The location of the CNI cache.
     #[command(flatten)]
-    pub cache: PodCacheArgs,
+    pub(crate) cache: PodCacheArgs,
 }
 
 /// Has the plugins verify that an attachment is intact (CNI CHECK).
@@ -180,25 +178,24 @@ pub struct PodDelArgs {
 Examples:
   weft pod check pods --netns web
   weft pod check pods --netns web --json | jq .error.msg")]
-pub struct PodCheckArgs {
-    /// How to format the output.
+pub(crate) struct PodCheckArgs {
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
     /// The CNI network.
     #[command(flatten)]
-    pub network: PodNetworkArgs,
+    pub(crate) network: PodNetworkArgs,
     /// The attachment.
     #[command(flatten)]
-    pub target: PodTargetArgs,
+    pub(crate) target: PodTargetArgs,
     /// The arguments for the plugins.
     #[command(flatten)]
-    pub values: PodValueArgs,
+    pub(crate) values: PodValueArgs,
     /// The plugin search path.
     #[command(flatten)]
-    pub plugins: PodPluginArgs,
+    pub(crate) plugins: PodPluginArgs,
     /// The location of the CNI cache.
     #[command(flatten)]
-    pub cache: PodCacheArgs,
+    pub(crate) cache: PodCacheArgs,
 }
 
 /// Checks whether a network's plugins are ready to attach namespaces (CNI STATUS).
@@ -210,16 +207,15 @@ pub struct PodCheckArgs {
 Examples:
   weft pod status pods
   weft pod status pods --json | jq .error.code     # 50: not ready; 51: pods are also cut off")]
-pub struct PodStatusArgs {
-    /// How to format the output.
+pub(crate) struct PodStatusArgs {
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
     /// The CNI network.
     #[command(flatten)]
-    pub network: PodNetworkArgs,
+    pub(crate) network: PodNetworkArgs,
     /// The plugin search path.
     #[command(flatten)]
-    pub plugins: PodPluginArgs,
+    pub(crate) plugins: PodPluginArgs,
 }
 
 /// Removes the attachments of namespaces that no longer exist (CNI DEL, then GC).
@@ -232,22 +228,21 @@ pub struct PodStatusArgs {
 Examples:
   weft pod gc pods --dry-run
   weft pod gc pods --json | jq -r '.removed[].container_id'")]
-pub struct PodGcArgs {
-    /// How to format the output.
+pub(crate) struct PodGcArgs {
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
     /// The CNI network.
     #[command(flatten)]
-    pub network: PodNetworkArgs,
+    pub(crate) network: PodNetworkArgs,
     /// List what would be removed, without removing it
     #[arg(long)]
-    pub dry_run: bool,
+    pub(crate) dry_run: bool,
     /// The plugin search path.
     #[command(flatten)]
-    pub plugins: PodPluginArgs,
+    pub(crate) plugins: PodPluginArgs,
     /// The location of the CNI cache.
     #[command(flatten)]
-    pub cache: PodCacheArgs,
+    pub(crate) cache: PodCacheArgs,
 }
 
 /// Lists the attachments in the CNI cache, from all runtimes.
@@ -258,36 +253,35 @@ pub struct PodGcArgs {
 Examples:
   weft pod ls
   weft pod ls pods --json | jq -r '.[] | select(.namespace == \"gone\") | .container_id'")]
-pub struct PodLsArgs {
-    /// How to format the output.
+pub(crate) struct PodLsArgs {
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
     /// List only the attachments to this network
     #[arg(value_parser = name)]
-    pub network: Option<String>,
+    pub(crate) network: Option<String>,
     /// List only the attachments of this container
     #[arg(long, value_name = "ID", value_parser = container_id)]
-    pub container_id: Option<String>,
+    pub(crate) container_id: Option<String>,
     /// Directory of network configurations, used to detect missing configurations
     #[arg(long, env = "NETCONFPATH", default_value = "/etc/cni/net.d", value_name = "DIR")]
     #[arg(value_hint = clap::ValueHint::DirPath)]
-    pub conf_dir: PathBuf,
+    pub(crate) conf_dir: PathBuf,
     /// The location of the CNI cache.
     #[command(flatten)]
-    pub cache: PodCacheArgs,
+    pub(crate) cache: PodCacheArgs,
 }
 
 /// Directories to search for plugins.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SearchPath(pub Vec<PathBuf>);
+pub(crate) struct SearchPath(pub Vec<PathBuf>);
 
 /// Arguments for all plugins, in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CniPairs(pub Vec<(String, String)>);
+pub(crate) struct CniPairs(pub Vec<(String, String)>);
 
 /// Capability arguments, keyed by capability name.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Capabilities(pub BTreeMap<String, Value>);
+pub(crate) struct Capabilities(pub BTreeMap<String, Value>);
 
 /// Parses a colon-separated list of directories. An empty variable gives an empty list.
 #[expect(clippy::unnecessary_wraps, reason = "clap requires this signature")]

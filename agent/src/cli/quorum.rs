@@ -17,9 +17,8 @@ pub(crate) enum QuorumCommand {
     Status(QuorumArgs),
     /// Enables the quorum in a cluster that an earlier release created.
     ///
-    /// All nodes must be reachable and run 0.4.0 or later. The cluster then automatically removes
-    /// dead nodes that are disposable or that their Swarm has removed. You cannot disable the
-    /// quorum.
+    /// All nodes must be reachable. The cluster then automatically removes dead nodes that are
+    /// disposable or that their Swarm has removed. You cannot disable the quorum.
     #[command(after_help = "Examples:\n  weft quorum enable")]
     Enable(QuorumArgs),
 }

@@ -7,7 +7,7 @@ use ipnetwork::IpNetwork;
 use weft_api::access::PortRange;
 
 use crate::cli::value::name;
-use crate::cli::{Connection, Extended, Output};
+use crate::cli::{Connection, Output};
 
 /// Manages load-balanced services.
 ///
@@ -22,8 +22,8 @@ Examples:
   weft service inspect web
   weft service move db --to h2
   weft service rm web")]
-pub(crate) enum ServiceInvocation {
-    Create(Extended<ServiceCreateArgs, ServiceOptions>),
+pub(crate) enum ServiceCommand {
+    Create(ServiceCreateArgs),
     Ls(ServiceLsArgs),
     Rm(ServiceRemoval),
     Inspect(ServiceInspectArgs),
@@ -44,28 +44,20 @@ Examples:
   weft service create web --network blue --port 80 --publish 8080:80
   weft service create db --network blue --port 5432 --single
   weft service create syslog --network blue          # UDP: no health check")]
-pub struct ServiceCreateArgs {
-    /// How to reach the agent.
+pub(crate) struct ServiceCreateArgs {
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to format the output.
+    pub(crate) connection: Connection,
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
     /// Name that the backends share: a container name, an alias or a Compose service name
     #[arg(value_parser = name)]
-    pub name: String,
+    pub(crate) name: String,
     /// Network of the service
     #[arg(long, value_parser = name)]
-    pub network: String,
+    pub(crate) network: String,
     /// TCP port for health checks; without it, all containers with the name receive connections
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
-    pub port: Option<u16>,
-}
-
-// Additional flags of `weft service create`. This is not a doc comment, because clap would use a
-// doc comment as the command's help text.
-#[derive(Debug, Args)]
-pub(crate) struct ServiceOptions {
+    pub(crate) port: Option<u16>,
     /// Fixed virtual IP address; can be given once for IPv4 and once for IPv6
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) ip: Vec<IpAddr>,
@@ -103,16 +95,14 @@ pub(crate) enum LocalScope {
 /// Lists services, including Swarm services.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft service ls\n  weft service ls blue --json")]
-pub struct ServiceLsArgs {
-    /// How to reach the agent.
+pub(crate) struct ServiceLsArgs {
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to format the output.
+    pub(crate) connection: Connection,
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
     /// List only the services of this network
     #[arg(value_parser = name)]
-    pub network: Option<String>,
+    pub(crate) network: Option<String>,
 }
 
 /// Shows a service and its healthy backends.

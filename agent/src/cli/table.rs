@@ -18,16 +18,14 @@ Examples:
   weft table watch blue
   weft table create blue names www 10.64.0.7
   weft table get blue names www")]
-pub struct TableArgs {
-    /// The subcommand.
+pub(crate) struct TableArgs {
     #[command(subcommand)]
-    pub command: TableCommand,
+    pub(crate) command: TableCommand,
 }
 
 /// The commands of `weft table`.
-#[expect(missing_docs, reason = "each variant's help is on its argument type")]
 #[derive(Debug, Subcommand)]
-pub enum TableCommand {
+pub(crate) enum TableCommand {
     Ls(TableLsArgs),
     Watch(TableWatchArgs),
     /// Adds an entry to a table
@@ -49,19 +47,17 @@ pub enum TableCommand {
 #[command(
     after_help = "Examples:\n  weft table ls blue\n  weft table ls blue overlay_peer_table --json"
 )]
-pub struct TableLsArgs {
-    /// How to reach the agent.
+pub(crate) struct TableLsArgs {
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to format the output.
+    pub(crate) connection: Connection,
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
     /// Network name, ID or ID prefix
     #[arg(value_parser = name)]
-    pub network: String,
+    pub(crate) network: String,
     /// Table name
     #[arg(value_parser = name)]
-    pub table: Option<String>,
+    pub(crate) table: Option<String>,
 }
 
 /// Prints the current entries, then each change, until interrupted.
@@ -72,19 +68,17 @@ pub struct TableLsArgs {
 Examples:
   weft table watch blue
   weft table watch blue overlay_peer_table --json | jq -c '{event, key}'")]
-pub struct TableWatchArgs {
-    /// How to reach the agent.
+pub(crate) struct TableWatchArgs {
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to format the output.
+    pub(crate) connection: Connection,
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
     /// Network name, ID or ID prefix
     #[arg(value_parser = name)]
-    pub network: String,
+    pub(crate) network: String,
     /// Watch only this table
     #[arg(value_parser = name)]
-    pub table: Option<String>,
+    pub(crate) table: Option<String>,
 }
 
 /// Writes an entry: `create` adds a new entry, and `update` replaces an existing one.
@@ -93,40 +87,38 @@ pub struct TableWatchArgs {
 Examples:
   weft table create blue names www 10.64.0.7
   weft table update blue names www - < value          # - reads standard input")]
-pub struct TableWriteArgs {
-    /// How to reach the agent.
+pub(crate) struct TableWriteArgs {
     #[command(flatten)]
-    pub connection: Connection,
+    pub(crate) connection: Connection,
     /// Network name, ID or ID prefix
     #[arg(value_parser = name)]
-    pub network: String,
+    pub(crate) network: String,
     /// Table name
     #[arg(value_parser = name)]
-    pub table: String,
+    pub(crate) table: String,
     /// Key of the entry
     #[arg(value_parser = name)]
-    pub key: String,
+    pub(crate) key: String,
     /// Value of the entry, or `-` to read it from standard input
     #[arg(allow_hyphen_values = true)]
-    pub value: String,
+    pub(crate) value: String,
 }
 
 /// Deletes an entry that this node owns.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft table delete blue names www")]
-pub struct TableDeleteArgs {
-    /// How to reach the agent.
+pub(crate) struct TableDeleteArgs {
     #[command(flatten)]
-    pub connection: Connection,
+    pub(crate) connection: Connection,
     /// Network name, ID or ID prefix
     #[arg(value_parser = name)]
-    pub network: String,
+    pub(crate) network: String,
     /// Table name
     #[arg(value_parser = name)]
-    pub table: String,
+    pub(crate) table: String,
     /// Key of the entry
     #[arg(value_parser = name)]
-    pub key: String,
+    pub(crate) key: String,
 }
 
 /// Prints the value of an entry, byte for byte.
@@ -135,20 +127,18 @@ pub struct TableDeleteArgs {
 Examples:
   weft table get blue names www
   weft table get blue names www --json | jq -r .owner")]
-pub struct TableGetArgs {
-    /// How to reach the agent.
+pub(crate) struct TableGetArgs {
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to format the output.
+    pub(crate) connection: Connection,
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
     /// Network name, ID or ID prefix
     #[arg(value_parser = name)]
-    pub network: String,
+    pub(crate) network: String,
     /// Table name
     #[arg(value_parser = name)]
-    pub table: String,
+    pub(crate) table: String,
     /// Key of the entry
     #[arg(value_parser = name)]
-    pub key: String,
+    pub(crate) key: String,
 }

@@ -198,27 +198,26 @@ fn pasted_values_are_accepted() {
 
     let create = |subnet| parsed(&["weft", "network", "create", "blue", "--subnet", subnet]);
     let Ok(Invocation::Network(network)) = create(" 10.9.1.0/24") else { panic!("refused") };
-    let NetworkInvocation::Create(network) = network else { panic!("not create") };
-    assert_eq!(network.args.subnet, ["10.9.1.0/24".parse().unwrap()]);
+    let NetworkCommand::Create(network) = network else { panic!("not create") };
+    assert_eq!(network.subnet, ["10.9.1.0/24".parse().unwrap()]);
     let error = create("::ffff:10.9.6.0/120").unwrap_err().to_string();
     assert!(error.contains("`10.9.6.0/24`"), "{error}");
 
     let members = parsed(&["weft", "members", "--socket", "\"/run/a.sock\""]);
     let Ok(Invocation::Members(members)) = members else { panic!("{members:?}") };
-    assert_eq!(members.args.connection.socket, std::path::Path::new("/run/a.sock"));
+    assert_eq!(members.connection.socket, std::path::Path::new("/run/a.sock"));
 }
 
 #[test]
 fn advertise_takes_an_address_or_an_interface() {
-    use weft_agent_client::config::{FullLayer, Layer};
+    use weft_agent_client::config::HostAddress;
     let flags = |value| {
         let agent = parsed(&["weft", "agent", "--advertise", value]);
         let Ok(Invocation::Agent(agent)) = agent else { panic!("{agent:?}") };
-        agent.flags()
+        agent.layer().advertise
     };
-    assert_eq!(flags("eth0"), FullLayer::new(Layer::default(), Some("eth0".to_owned())));
-    let address = Layer { advertise: Some([192, 0, 2, 1].into()), ..Layer::default() };
-    assert_eq!(flags("192.0.2.1/24"), FullLayer::new(address, None));
+    assert_eq!(flags("eth0"), Some(HostAddress::Interface("eth0".to_owned())));
+    assert_eq!(flags("192.0.2.1/24"), Some(HostAddress::Ip([192, 0, 2, 1].into())));
 }
 
 #[test]

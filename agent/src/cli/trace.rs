@@ -21,24 +21,17 @@ Examples:
   weft trace web example.org:443
   weft trace 10.64.0.2 10.64.16.3      # pings only
   weft trace web db:5432 --json | jq .fault")]
-pub struct TraceArgs {
-    /// How to reach the agent.
+pub(crate) struct TraceArgs {
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to format the output.
+    pub(crate) connection: Connection,
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
     /// Source: a container's name, address or endpoint ID, a service, a node or an outside address
     #[arg(value_name = "FROM", value_parser = NonEmptyStringValueParser::new())]
-    pub from: String,
+    pub(crate) from: String,
     /// Destination: a container, service, node or outside host, then optionally :PORT or :PORT/udp
     #[arg(value_name = "TO", value_parser = NonEmptyStringValueParser::new())]
-    pub to: String,
-}
-
-// A doc comment would replace the help text of `weft trace`.
-#[derive(Debug, Args)]
-pub(crate) struct TraceDetail {
+    pub(crate) to: String,
     /// Also show every hop, and the result at each address
     #[arg(short, long)]
     pub(crate) verbose: bool,

@@ -10,11 +10,9 @@ use crate::cli::{Connection, Output};
 /// their counts are listed.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  weft traffic\n  watch weft traffic")]
-pub struct TrafficArgs {
-    /// How to reach the agent.
+pub(crate) struct TrafficArgs {
     #[command(flatten)]
-    pub connection: Connection,
-    /// How to format the output.
+    pub(crate) connection: Connection,
     #[command(flatten)]
-    pub output: Output,
+    pub(crate) output: Output,
 }

@@ -12,11 +12,10 @@ use crate::cli::Connection;
 Examples:
   weft ui
   ssh -L 8080:127.0.0.1:8080 HOST sudo weft ui --port 8080     # from another machine")]
-pub struct UiArgs {
-    /// How to reach the agent.
+pub(crate) struct UiArgs {
     #[command(flatten)]
-    pub connection: Connection,
+    pub(crate) connection: Connection,
     /// Port to listen on at 127.0.0.1 [default: any free port]
     #[arg(long, default_value_t = 0, hide_default_value = true)]
-    pub port: u16,
+    pub(crate) port: u16,
 }

@@ -11,11 +11,11 @@ use weft_agent_client::views::Destination;
 
 /// An option in the form `KEY=VALUE`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KeyValue {
+pub(crate) struct KeyValue {
     /// The text before the first `=`.
-    pub key: String,
+    pub(crate) key: String,
     /// The text after the first `=`.
-    pub value: String,
+    pub(crate) value: String,
 }
 
 /// Parses `KEY=VALUE`.
@@ -91,7 +91,7 @@ pub(crate) fn name(text: &str) -> Result<String, String> {
 
 /// Accepts `NAME` or `NAME:PORT`, as `weft trace` does, and returns the name.
 pub(crate) fn host(text: &str) -> Result<String, String> {
-    Destination::parse(text).map(|it| it.host).map_err(|error| error.error)
+    Destination::parse(text).map(|it| it.host).map_err(|error| error.message)
 }
 
 /// Validates a Linux interface name.

@@ -21,14 +21,14 @@ use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use tokio::net::UdpSocket;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
-use weft_agent_client::config::{Config, Layer, Limits, Sources, SystemHost};
+use weft_agent_client::config::{Config, Layer, Sources, SystemHost};
 use weft_agent_client::exit_reason::ExitReason;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::logging;
 use weft_agent_daemon::host::startup;
 use weft_agent_daemon::runtime::panics;
 
-use crate::cli::AgentInvocation;
+use crate::cli::AgentArgs;
 
 /// Minimum time between two checks of the host's address. A new address is used only after two
 /// checks in a row have found it.
@@ -44,13 +44,12 @@ const RETURNED_ADDRESS: &str = "_WEFT_RETURNED_ADDRESS";
 /// Reads the configuration, starts logging, waits for the host, and serves until SIGTERM or SIGINT.
 /// If the agent fails, stores the exit reason for `weft doctor`. With `--check`, only checks the
 /// configuration.
-pub(crate) async fn exec<S>(invocation: &AgentInvocation, serve: S) -> Result<(), Failure>
+pub(crate) async fn exec<S>(args: &AgentArgs, serve: S) -> Result<(), Failure>
 where
-    S: AsyncFnOnce(Config, Limits, CancellationToken) -> Result<(), Failure>,
+    S: AsyncFnOnce(Config, CancellationToken) -> Result<(), Failure>,
 {
-    let args = &invocation.args;
     let env = |key: &str| std::env::var_os(key);
-    let read_sources = || Sources::read_full(args.config.as_deref(), invocation.flags(), env);
+    let read_sources = || Sources::read(args.config.as_deref(), args.layer(), env);
     let sources = read_sources()?;
     if args.check {
         return check::exec(args, sources);
@@ -70,7 +69,7 @@ where
         let socket = socket.clone();
         move |reason| ExitReason::record(&socket, reason)
     });
-    startup::remember_command_line(args.config.clone(), invocation.flags());
+    startup::remember_command_line(args.config.clone(), args.layer());
     let restarted = std::env::var(RETURNED_ADDRESS).ok();
     let preferred = restarted.as_ref().and_then(|text| text.parse().ok());
     let waited = startup::wait(&sources, preferred, &stop).await;
@@ -83,7 +82,7 @@ where
     let replaced = replaced.filter(|_| restarted.is_none());
     let (old, stop_serving) = (config.local_address, stop.child_token());
     let reload = || read_sources().ok()?.config(&SystemHost).ok();
-    let mut serving = std::pin::pin!(serve(config, sources.limits(), stop_serving.clone()));
+    let mut serving = std::pin::pin!(serve(config, stop_serving.clone()));
     let next_address = async {
         tokio::select! {
             new = changed(old, reload) => new,

@@ -18,7 +18,6 @@ use weft_agent_client::client::{Client, ClientError};
 use weft_agent_client::failure::Failure;
 use weft_agent_client::progress::with_progress;
 use weft_agent_client::runtime_info::RuntimeInfo;
-use weft_agent_client::views::Views;
 use weft_api::control::EventQuery;
 
 use crate::cli::BugreportArgs;
@@ -84,7 +83,6 @@ pub(crate) async fn exec(args: BugreportArgs) -> Result<(), Failure> {
 }
 
 fn parts<'a>(client: &'a Client, config: &'a Path) -> Vec<Part<'a>> {
-    let views = Views(client);
     let since_ms = output::now_s().saturating_sub(EVENTS_FOR_S) * 1000;
     let events = EventQuery { since_ms, until_ms: None, network: None };
     let mut all = vec![
@@ -93,11 +91,11 @@ fn parts<'a>(client: &'a Client, config: &'a Path) -> Vec<Part<'a>> {
         json("members.json", client.members()),
         json("networks.json", async { client.networks(&Default::default()).await }),
         json("pools.json", client.ipam()),
-        json("containers.json", async move { views.containers(&Default::default()).await }),
-        json("services.json", async move { views.services(&Default::default()).await }),
+        json("containers.json", async move { client.containers(&Default::default()).await }),
+        json("services.json", async move { client.services(&Default::default()).await }),
         json("doctor.json", doctor::local(client)),
-        json("doctor-cluster.json", async move { views.doctor(&Default::default()).await }),
-        json("events.json", async move { views.events(&events).await }),
+        json("doctor-cluster.json", async move { client.doctor(&Default::default()).await }),
+        json("events.json", async move { client.events(&events).await }),
     ];
     let read_config = async move {
         let text = std::fs::read_to_string(config).map_err(|error| error.to_string())?;

@@ -3,22 +3,22 @@
 mod install;
 
 use ipnetwork::IpNetwork;
-use weft_agent_client::access::{Access, ExposeRequest};
+use weft_agent_client::access::ExposeRequest;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::network_options::RESOLVER;
 use weft_agent_client::progress::with_progress;
 use weft_api::control::{NetworkCreate, SubnetRequest};
 
-use crate::cli::{CniInstallArgs, CniInvocation, Extended};
+use crate::cli::{CniCommand, CniInstallArgs};
 use install::Runtime;
 
 /// Installs the plugin.
-pub(crate) async fn exec(command: CniInvocation) -> Result<(), Failure> {
-    let CniInvocation::Install(Extended { args, flags }) = command;
-    if flags.kubernetes {
-        return install_for_kubernetes(&args, &flags.subnet).await;
+pub(crate) async fn exec(command: CniCommand) -> Result<(), Failure> {
+    let CniCommand::Install(args) = command;
+    if args.kubernetes {
+        return install_for_kubernetes(&args, &args.subnet).await;
     }
-    install::exec(&args, if flags.nomad { Runtime::Nomad } else { Runtime::Any })
+    install::exec(&args, if args.nomad { Runtime::Nomad } else { Runtime::Any })
 }
 
 /// Creates the pod network, makes it reachable from the host, and then installs the CNI plugin. The
@@ -36,8 +36,8 @@ async fn install_for_kubernetes(
     network.options.extend(args.encrypted.then(|| ("encrypted".to_owned(), "true".to_owned())));
     let client = args.connection.client();
     let set_up = async {
-        Access(&client).ensure_network(&network).await?;
-        Access(&client).expose(&args.network, ExposeRequest { kubernetes: true }).await
+        client.ensure_network(&network).await?;
+        client.expose(&args.network, ExposeRequest { kubernetes: true }).await
     };
     with_progress("setting up the pod network", set_up).await?;
     install::exec(args, Runtime::Kubernetes(subnets))

@@ -11,9 +11,7 @@ use weft_agent_client::exit_reason::ExitReason;
 use weft_agent_client::failed_nodes::abridged_to;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::progress::with_progress;
-use weft_agent_client::views::{
-    Code, Condition, DoctorQuery, Finding, NodeReport, SharedFinding, Views,
-};
+use weft_agent_client::views::{Code, Condition, DoctorQuery, Finding, NodeReport, SharedFinding};
 use weft_agent_daemon::diagnostics::kernel;
 use weft_agent_diagnostics::doctor;
 use weft_agent_diagnostics::doctor::causes::{Problem, problems};
@@ -21,7 +19,7 @@ use weft_agent_diagnostics::terms::display_name;
 use weft_api::control::CheckStatus;
 use weft_collections::SortedSet;
 
-use crate::cli::{DoctorArgs, DoctorScope};
+use crate::cli::DoctorArgs;
 use crate::commands::output::{self, printable};
 use crate::commands::paint;
 
@@ -31,11 +29,11 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const NODES_SHOWN_MAX: usize = 4;
 
 /// Runs the `weft doctor` checks, and returns an error if any check fails.
-pub(crate) async fn exec(args: DoctorArgs, scope: DoctorScope) -> Result<(), Failure> {
+pub(crate) async fn exec(args: DoctorArgs) -> Result<(), Failure> {
     let client = args.connection.client();
-    let findings = if scope.cluster || scope.node.is_some() {
-        let query = DoctorQuery { node: scope.node };
-        let findings = with_progress("running checks", Views(&client).doctor(&query)).await?;
+    let findings = if args.cluster || args.node.is_some() {
+        let query = DoctorQuery { node: args.node };
+        let findings = with_progress("running checks", client.doctor(&query)).await?;
         if args.output.json {
             output::json(&findings)?;
         }
@@ -53,12 +51,12 @@ pub(crate) async fn exec(args: DoctorArgs, scope: DoctorScope) -> Result<(), Fai
     };
     let mut rows = problems(&findings);
     let mut summary = summary(&findings, rows.len());
-    if scope.verbose {
+    if args.verbose {
         rows = findings.iter().cloned().map(Problem::from).collect();
     } else if !rows.is_empty() && !args.output.json {
         summary.push_str("; `--verbose` shows every check");
     }
-    if scope.cluster {
+    if args.cluster {
         rows.iter_mut().for_each(|row| prefix_nodes(&mut row.cause));
     }
     if !args.output.json {
@@ -86,7 +84,7 @@ fn summary(findings: &[SharedFinding], problems: usize) -> String {
 /// Runs this host's checks. If the agent does not respond, reports that first and runs the checks
 /// that need no agent in this process.
 pub(super) async fn local(client: &Client) -> Result<NodeReport, ClientError> {
-    match tokio::time::timeout(TIMEOUT, Views(client).local_doctor()).await {
+    match tokio::time::timeout(TIMEOUT, client.local_doctor()).await {
         Ok(Err(error @ ClientError::Socket { .. })) => {
             let mut report = without_agent(absent(client, &error)).await;
             // An agent may be running, and the user's own privileges say nothing about it.

@@ -1,7 +1,7 @@
 //! `weft network encrypt`.
 
 use weft_agent_client::docker_names::SWARM_PLUGIN;
-use weft_agent_client::encryption::{EncryptRequest, Encryption};
+use weft_agent_client::encryption::EncryptRequest;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::progress::with_progress;
 
@@ -13,7 +13,7 @@ pub(super) async fn exec(args: NetworkEncryptArgs) -> Result<(), Failure> {
     let request = args.network.map_or(EncryptRequest::All, EncryptRequest::Network);
     let client = args.connection.client();
     let waiting = "waiting for all members to check and switch their tunnels";
-    let done = with_progress(waiting, Encryption(&client).encrypt(&request)).await?;
+    let done = with_progress(waiting, client.encrypt(&request)).await?;
     for name in &done.skipped {
         output::say(&format!("warning: `{name}` has a third-party driver, and was not encrypted"));
     }

@@ -42,7 +42,7 @@ async fn list(args: EndpointLsArgs) -> Result<(), Failure> {
 async fn inspect(args: EndpointInspectArgs) -> Result<(), Failure> {
     let client = args.connection.client();
     let endpoint = client.endpoint(None, &args.endpoint).await?;
-    let ports = host_ports::list(&client).await?.remove(&endpoint.id).unwrap_or_default();
+    let ports = client.host_ports().await?.remove(&endpoint.id).unwrap_or_default();
     if args.output.json {
         return output::json(&WithPorts { item: endpoint, ports });
     }

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::progress::with_progress;
-use weft_agent_client::views::{Event, Views};
+use weft_agent_client::views::Event;
 use weft_api::control::EventQuery;
 
 use crate::cli::EventsArgs;
@@ -42,7 +42,7 @@ pub(crate) async fn exec(args: EventsArgs) -> Result<(), Failure> {
         }
     }
     if !args.follow {
-        let events = with_progress("querying all hosts", Views(&client).events(&query)).await?;
+        let events = with_progress("querying all hosts", client.events(&query)).await?;
         return output::list(
             &args.output,
             &events,
@@ -50,7 +50,7 @@ pub(crate) async fn exec(args: EventsArgs) -> Result<(), Failure> {
             row,
         );
     }
-    let mut events = Views(&client).follow_events(&query).await?;
+    let mut events = client.follow_events(&query).await?;
     while let Some(event) = events.next().await? {
         output::stream_item(&args.output, &printable(&row(&event).join("  ")), &event)?;
     }

@@ -18,8 +18,7 @@ pub(crate) async fn exec(args: EvictArgs) -> Result<(), Failure> {
         let result = match node.state {
             MemberState::Left | MemberState::Forgotten => "evicted",
             MemberState::Alive | MemberState::Suspect | MemberState::Failed => {
-                "locked out: run `weft join` on that node with a new invitation; if it runs Weft \
-                 0.4.0 or earlier, upgrade it first"
+                "locked out: run `weft join` on that node with a new invitation"
             }
         };
         output::say(&format!(

@@ -1,6 +1,6 @@
 //! `weft expose` and `weft unexpose`.
 
-use weft_agent_client::access::{Access, ExposeRequest, ExposureResource};
+use weft_agent_client::access::{ExposeRequest, ExposureResource};
 use weft_agent_client::failure::Failure;
 use weft_agent_client::progress::with_progress;
 
@@ -12,10 +12,10 @@ use crate::commands::output;
 pub(crate) async fn exec(args: ExposeArgs) -> Result<(), Failure> {
     let client = args.connection.client();
     let Some(network) = args.network else {
-        let all = Access(&client).exposures().await?;
+        let all = client.exposures().await?;
         return output::list(&args.output, &all, &["NETWORK", "NODE", "KUBERNETES", "STATE"], row);
     };
-    let exposing = Access(&client).expose(&network, ExposeRequest::default());
+    let exposing = client.expose(&network, ExposeRequest::default());
     let exposure = with_progress("checking all nodes", exposing).await?;
     if args.output.json {
         return output::json(&exposure);
@@ -37,7 +37,7 @@ fn row(exposure: &ExposureResource) -> Vec<String> {
 
 /// Makes an exposed network unreachable from this host's programs again.
 pub(crate) async fn undo(args: UnexposeArgs) -> Result<(), Failure> {
-    Access(&args.connection.client()).unexpose(&args.network).await?;
+    args.connection.client().unexpose(&args.network).await?;
     output::say(&format!("`{}` is no longer exposed to this host", args.network));
     Ok(())
 }

@@ -6,10 +6,9 @@ use weft_agent_client::client::{Called, Client, ClientError};
 use weft_agent_client::failed_nodes::{BATCH, FailedNode};
 use weft_agent_client::failure::Failure;
 use weft_agent_client::progress::with_progress;
-use weft_agent_client::views::Views;
 use weft_api::control::{ErrorKind, ForgetRequest, MemberResource};
 
-use crate::cli::{ForgetArgs, ForgetFailed};
+use crate::cli::ForgetArgs;
 use crate::commands::output;
 
 const KEY_NOTE: &str =
@@ -31,14 +30,14 @@ pub(crate) async fn exec(args: ForgetArgs) -> Result<(), Failure> {
 }
 
 /// Lists and removes all failed nodes. It names them by id, so a node that fails later stays.
-pub(crate) async fn failed(args: ForgetArgs, flags: ForgetFailed) -> Result<(), Failure> {
+pub(crate) async fn failed(args: ForgetArgs) -> Result<(), Failure> {
     let client = args.connection.client();
-    let failed = Views(&client).failed_nodes().await?;
+    let failed = client.failed_nodes().await?;
     let count = failed.nodes.len();
     if count > 0 && !args.output.json {
         output::table(&["NAME", "ID", "ADDRESS", "HOLDS"], failed.nodes.iter().map(row))?;
     }
-    if !flags.dry_run {
+    if !args.dry_run {
         if failed.needs_force && !args.force {
             let error = format!(
                 "cannot forget {count} node(s) without --force: too few of the nodes that must \
@@ -57,7 +56,7 @@ pub(crate) async fn failed(args: ForgetArgs, flags: ForgetFailed) -> Result<(), 
     }
     if count == 0 {
         output::say("no node has failed");
-    } else if flags.dry_run {
+    } else if args.dry_run {
         output::say(&format!("hint: {}", failed.remedy()));
     } else {
         output::say(&format!("forgot {count} node(s) and recovered {}", failed.total));
@@ -71,7 +70,7 @@ pub(crate) async fn failed(args: ForgetArgs, flags: ForgetFailed) -> Result<(), 
 async fn retrying(client: &Client, request: &ForgetRequest) -> Called<Vec<MemberResource>> {
     for _ in 0..RETRIES {
         match client.forget(request).await {
-            Err(ClientError::Refused(error)) if error.kind == ErrorKind::Conflict => {
+            Err(ClientError::Refused(error)) if error.kind() == ErrorKind::Conflict => {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
             result => return result,

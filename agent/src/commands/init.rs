@@ -1,15 +1,14 @@
 //! `weft init`.
 
 use weft_agent_client::docker_networks::serves_docker;
-use weft_agent_client::encryption::Encryption;
 use weft_agent_client::failure::Failure;
 use weft_api::control::InitRequest;
 
-use crate::cli::{InitArgs, InitEncryption};
+use crate::cli::InitArgs;
 use crate::commands::{advertised, output, plaintext};
 
 /// Creates a cluster, and prints its id and instructions for joining.
-pub(crate) async fn exec(args: InitArgs, flags: InitEncryption) -> Result<(), Failure> {
+pub(crate) async fn exec(args: InitArgs) -> Result<(), Failure> {
     let request = InitRequest {
         default4: args.default4,
         default4_prefix: args.default4_prefix,
@@ -17,9 +16,10 @@ pub(crate) async fn exec(args: InitArgs, flags: InitEncryption) -> Result<(), Fa
         default6_prefix: args.default6_prefix,
         vni_first: args.vni_first,
         vni_last: args.vni_last,
+        encrypted: args.encrypted,
     };
     let client = args.connection.client();
-    let cluster = Encryption(&client).init(&request, flags.encrypted).await?;
+    let cluster = client.init(&request).await?;
     plaintext::warn_after_init(&client).await;
     if args.output.json {
         return output::json(&cluster);

@@ -4,9 +4,7 @@ use std::io::{self, IsTerminal};
 
 use serde_json::json;
 use weft_agent_client::failure::Failure;
-use weft_agent_client::invitations::{
-    InvitationResource, InvitationState, Invitations, InviteRequest,
-};
+use weft_agent_client::invitations::{InvitationResource, InvitationState, InviteRequest};
 use weft_agent_client::token::write_token;
 
 use crate::cli::{InviteArgs, InviteCommand};
@@ -18,12 +16,12 @@ pub(crate) async fn exec(args: InviteArgs) -> Result<(), Failure> {
     match &args.command {
         None => create(&args).await,
         Some(InviteCommand::Ls(args)) => {
-            let mut all = Invitations(&args.connection.client()).list().await?;
+            let mut all = args.connection.client().invitations().await?;
             all.retain(|invitation| args.all || invitation.state == InvitationState::Active);
             output::list(&args.output, &all, &["ID", "STATE", "USED", "EXPIRES IN"], row)
         }
         Some(InviteCommand::Rm(args)) => {
-            Invitations(&args.connection.client()).revoke(&args.id).await?;
+            args.connection.client().revoke_invitation(&args.id).await?;
             if args.output.json {
                 return output::json(&json!({"revoked": args.id}));
             }
@@ -36,7 +34,7 @@ pub(crate) async fn exec(args: InviteArgs) -> Result<(), Failure> {
 async fn create(args: &InviteArgs) -> Result<(), Failure> {
     let client = args.connection.client();
     let request = InviteRequest { ttl_seconds: args.ttl, uses: args.uses };
-    let created = Invitations(&client).create(request).await?;
+    let created = client.invite(request).await?;
     if args.output.json {
         return output::json(&created);
     }
@@ -44,7 +42,7 @@ async fn create(args: &InviteArgs) -> Result<(), Failure> {
     let file = args.file.as_ref().filter(|file| file.as_os_str() != "-");
     if let Err(failure) = file.map_or_else(|| output::line(text), |file| write_token(file, text)) {
         // If the revocation also fails, the invitation still expires.
-        drop(Invitations(&client).revoke(id).await);
+        drop(client.revoke_invitation(id).await);
         return Err(failure);
     }
     let next = match file {

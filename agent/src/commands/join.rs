@@ -4,9 +4,7 @@ use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use weft_agent_client::client::Client;
-use weft_agent_client::encryption::Encryption;
 use weft_agent_client::failure::Failure;
-use weft_agent_client::mesh::{Mesh, MeshJoinRequest};
 use weft_agent_client::progress::with_progress;
 use weft_agent_client::seed::Seed;
 use weft_agent_client::token::{TokenSource, read_credential};
@@ -16,7 +14,7 @@ use weft_api::control::{
 };
 use weft_api::mesh::is_mesh_address;
 
-use crate::cli::{JoinArgs, JoinMesh};
+use crate::cli::JoinArgs;
 use crate::commands::{advertised, output, plaintext};
 
 const RESTART_POLL: Duration = Duration::from_millis(50);
@@ -24,7 +22,7 @@ const USAGE: &str = "pass the output of `weft invite` to `weft join`, or the out
                      `weft token` to `weft join ADDR`";
 
 /// Joins a cluster.
-pub(crate) async fn exec(args: JoinArgs, flags: JoinMesh) -> Result<(), Failure> {
+pub(crate) async fn exec(args: JoinArgs) -> Result<(), Failure> {
     let source = TokenSource::given(args.token_file);
     if source == TokenSource::Stdin && io::stdin().is_terminal() {
         output::say("paste the invitation or token, then press Enter and Ctrl-D:");
@@ -45,12 +43,12 @@ pub(crate) async fn exec(args: JoinArgs, flags: JoinMesh) -> Result<(), Failure>
     for seed in &args.seeds {
         seeds.extend(with_progress(&format!("resolving {seed}"), seed.resolve()).await?);
     }
-    let request = JoinRequest { token: Secret::new(token.to_text()), seeds };
     let client = args.connection.client();
     let was_member = client.status().await.is_ok_and(|it| it.cluster == Some(token.cluster()));
     let names = args.seeds.iter().filter_map(Seed::name).map(str::to_owned).collect();
-    let request = MeshJoinRequest { join: request, mesh: flags.mesh, names };
-    let cluster = with_progress("joining the cluster", Mesh(&client).join(&request)).await?;
+    let request =
+        JoinRequest { token: Secret::new(token.to_text()), seeds, names, mesh: args.mesh };
+    let cluster = with_progress("joining the cluster", client.join(&request)).await?;
     // A node that was locked out restarts its agent. The marker expires, which bounds the wait.
     while runtime_info::is_expected(client.socket()) {
         tokio::time::sleep(RESTART_POLL).await;
@@ -81,7 +79,7 @@ pub(crate) async fn exec(args: JoinArgs, flags: JoinMesh) -> Result<(), Failure>
 /// Warns if a needed VXLAN tunnel does not work. Joining tests only the gossip port.
 pub(super) async fn check_tunnel(client: &Client) {
     let members = client.members().await.unwrap_or_default();
-    if Encryption(client).status().await.is_ok_and(|status| !status.expects_plaintext()) {
+    if client.encryption_status().await.is_ok_and(|status| !status.expects_plaintext()) {
         // A firewall that lists the members would lock out a mesh node whose address changes.
         if members.iter().any(|member| is_mesh_address(member.address.ip())) {
             return;

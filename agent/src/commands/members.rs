@@ -4,11 +4,11 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 use weft_agent_client::failure::Failure;
-use weft_agent_client::views::{PathView, Views};
+use weft_agent_client::views::PathView;
 use weft_api::control::MemberResource;
 use weft_api::mesh::is_mesh_address;
 
-use crate::cli::{MemberAddresses, MembersArgs};
+use crate::cli::MembersArgs;
 use crate::commands::output::{self, or_dash, printable};
 use crate::commands::tunnel;
 
@@ -21,16 +21,16 @@ struct MemberWithPath<'a> {
 }
 
 /// Lists the nodes. The table omits departed nodes unless `--all` is set; JSON includes them.
-pub(crate) async fn exec(args: MembersArgs, flags: MemberAddresses) -> Result<(), Failure> {
+pub(crate) async fn exec(args: MembersArgs) -> Result<(), Failure> {
     let client = args.connection.client();
-    let (members, paths) = (client.members().await?, Views(&client).paths().await?);
+    let (members, paths) = (client.members().await?, client.paths().await?);
     let path_to = |member: &MemberResource| paths.iter().find(|path| path.node == member.id);
     if args.output.json {
         let all = members.iter().map(|member| MemberWithPath { member, path: path_to(member) });
         return output::json(&all.collect::<Vec<_>>());
     }
     let shown = members.iter().filter(|member| args.all || !member.state.is_gone());
-    if flags.addresses {
+    if args.addresses {
         return shown.filter_map(source).try_for_each(|address| output::line(&address.to_string()));
     }
     let mut header = vec!["NAME", "ID", "ADDRESS", "STATE", "STARTS"];

@@ -5,23 +5,21 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 use serde::Serialize;
-use weft_agent_client::access::Access;
 use weft_agent_client::client::{Client, Detail, HeldByEngine};
 use weft_agent_client::docker_names::is_engine_local;
 use weft_agent_client::docker_networks::{
     DOCKER_OPTION, DockerNetwork, EngineState, GATEWAY_OPTION, NodeEngine, is_provisioned,
     serves_docker,
 };
-use weft_agent_client::error::AgentError;
 use weft_agent_client::failed_nodes::abridged;
 use weft_agent_client::failure::Failure;
-use weft_agent_client::names::Names;
 use weft_agent_client::network_options;
 use weft_agent_client::policy::Policies;
 use weft_agent_client::progress::with_progress;
 use weft_api::Definition;
 use weft_api::control::{
-    ListFilter, NetworkCreate, NetworkDetail, NetworkOverlap, NetworkResource, SubnetRequest,
+    AgentError, ListFilter, NetworkCreate, NetworkDetail, NetworkOverlap, NetworkResource,
+    SubnetRequest,
 };
 use weft_datapath::routing::egress::stands_for_default;
 use weft_names::NameMode;
@@ -29,27 +27,27 @@ use weft_names::NameMode;
 use super::output::{self, list_or_dash, or_dash};
 use super::{encrypt, endpoint, plaintext, tunnel};
 use crate::cli::{
-    Extended, KeyValue, NetworkCreateArgs, NetworkInspectArgs, NetworkInvocation, NetworkLsArgs,
+    KeyValue, NetworkCommand, NetworkCreateArgs, NetworkInspectArgs, NetworkLsArgs,
     NetworkNamesArgs, NetworkRmArgs,
 };
 
 /// Creates, lists, inspects and removes networks.
-pub(crate) async fn exec(command: NetworkInvocation) -> Result<(), Failure> {
+pub(crate) async fn exec(command: NetworkCommand) -> Result<(), Failure> {
     match command {
-        NetworkInvocation::Create(Extended { mut args, flags }) => {
-            if flags.docker {
+        NetworkCommand::Create(mut args) => {
+            if args.docker {
                 args.options
                     .push(KeyValue { key: DOCKER_OPTION.to_owned(), value: "true".to_owned() });
             }
             let key = NameMode::OPTION.to_owned();
-            args.options.extend(flags.names.map(|mode| KeyValue { key, value: mode.to_string() }));
+            args.options.extend(args.names.map(|mode| KeyValue { key, value: mode.to_string() }));
             create(args).await
         }
-        NetworkInvocation::Ls(args) => list(args).await,
-        NetworkInvocation::Inspect(args) => inspect(args).await,
-        NetworkInvocation::Names(args) => names(args).await,
-        NetworkInvocation::Encrypt(args) => encrypt::exec(args).await,
-        NetworkInvocation::Rm(args) => remove(args).await,
+        NetworkCommand::Ls(args) => list(args).await,
+        NetworkCommand::Inspect(args) => inspect(args).await,
+        NetworkCommand::Names(args) => names(args).await,
+        NetworkCommand::Encrypt(args) => encrypt::exec(args).await,
+        NetworkCommand::Rm(args) => remove(args).await,
     }
 }
 
@@ -210,9 +208,9 @@ async fn inspect(args: NetworkInspectArgs) -> Result<(), Failure> {
 
 async fn names(args: NetworkNamesArgs) -> Result<(), Failure> {
     let client = args.connection.client();
-    let before = Names(&client).mode(&args.network).await?;
+    let before = client.name_mode(&args.network).await?;
     let names = match args.mode {
-        Some(mode) => Names(&client).set_mode(&args.network, mode).await?,
+        Some(mode) => client.set_name_mode(&args.network, mode).await?,
         None => before.clone(),
     };
     if names.mode != before.mode && !names.shared.is_empty() {
@@ -242,10 +240,10 @@ async fn remove(args: NetworkRmArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Describes a network's policies and exposures. An older agent may be unable to list them.
+/// Describes a network's policies and exposures. Omits those that the agent fails to list.
 async fn declared_for(client: &Client, name: &str) -> Vec<String> {
     let policies = Policies(client).list().await.unwrap_or_default().into_iter();
-    let exposures = Access(client).exposures().await.unwrap_or_default().into_iter();
+    let exposures = client.exposures().await.unwrap_or_default().into_iter();
     let policies =
         policies.filter(|one| one.network == name).map(|one| format!("policy `{}`", one.name));
     let exposures = exposures.filter(|one| one.network == name);

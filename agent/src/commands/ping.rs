@@ -51,7 +51,7 @@ impl Summary {
 /// Sends pings one at a time. If no ping gets a reply, asks the agent to diagnose the cause.
 pub(crate) async fn exec(args: PingArgs) -> Result<(), Failure> {
     let Destination { host, port } =
-        Destination::parse(&args.node).map_err(|error| Failure::usage(error.error))?;
+        Destination::parse(&args.node).map_err(|error| Failure::usage(error.message))?;
     if port.is_some() {
         output::say("the port is ignored; `weft trace FROM NODE:PORT` tests a port");
     }

@@ -1,7 +1,7 @@
 //! The warning that an unencrypted network would use public addresses.
 
 use weft_agent_client::client::Client;
-use weft_agent_client::encryption::{ACCEPT_HINT, EncryptRequest, Encryption};
+use weft_agent_client::encryption::{ACCEPT_HINT, EncryptRequest};
 use weft_agent_client::failed_nodes::abridged;
 
 use crate::commands::output;
@@ -15,7 +15,7 @@ pub(super) async fn warn_after_init(client: &Client) {
 
 /// Warns on a node of an existing cluster.
 pub(super) async fn warn_after_join(client: &Client) {
-    let traffic = match Encryption(client).status().await {
+    let traffic = match client.encryption_status().await {
         Ok(status) if status.by_default => {
             format!("the traffic of {}", abridged(&status.unencrypted_networks))
         }
@@ -31,8 +31,8 @@ pub(super) async fn warn_of_network(client: &Client, name: &str) {
 }
 
 async fn warn(client: &Client, traffic: &str, remedy: &EncryptRequest) {
-    // The command has already succeeded, and an older agent lacks the route.
-    if let Ok(status) = Encryption(client).status().await
+    // The command has already succeeded, so a failure to read the status is ignored.
+    if let Ok(status) = client.encryption_status().await
         && status.expects_plaintext()
         && let Some(risk) = status.risk(traffic)
     {

@@ -6,12 +6,12 @@ use weft_agent_client::failure::Failure;
 use weft_agent_client::host_ports::{self, WithPorts};
 use weft_agent_client::progress::with_progress;
 use weft_agent_client::text::listed;
-use weft_agent_client::views::{ContainerView, Views};
+use weft_agent_client::views::ContainerView;
 use weft_api::NodeId;
-use weft_api::control::{ContainerQuery, ContainerResource};
+use weft_api::control::ContainerQuery;
 use weft_collections::SortedMap;
 
-use crate::cli::{PsArgs, PsStopped};
+use crate::cli::PsArgs;
 use crate::commands::{listing, output};
 
 /// An item of the listing.
@@ -34,34 +34,34 @@ struct Stopped {
 }
 
 /// Lists the containers of all hosts.
-pub(crate) async fn exec(args: PsArgs, flags: PsStopped) -> Result<(), Failure> {
+pub(crate) async fn exec(args: PsArgs) -> Result<(), Failure> {
     let query = ContainerQuery { network: args.network, name: None };
     let client = args.connection.client();
-    let listing = listing::gather(Views(&client).containers(&query)).await?;
+    let listing = listing::gather(client.containers(&query)).await?;
     if query.network.is_some() && !listing.unknown.is_empty() {
         return Err(Failure::failed("no node of the network responds")
             .with_hint("`weft members` shows which nodes are reachable"));
     }
     let containers = listing.items;
     let now_s = output::now_s();
-    let hosts = host_labels(containers.iter().map(|one| &one.container));
-    let mut ports = host_ports::list(&client).await?;
+    let hosts = host_labels(containers.iter());
+    let mut ports = client.host_ports().await?;
     let containers = Vec::from_iter(containers.into_iter().map(|view| WithPorts {
-        ports: ports.remove(&view.container.endpoint).unwrap_or_default(),
+        ports: ports.remove(&view.endpoint).unwrap_or_default(),
         item: view,
     }));
     let has_ports = containers.iter().any(|one| !one.ports.is_empty());
     let mut header = vec!["NAME", "NETWORK", "HOST", "ADDRESS", "SINCE", "ALSO"];
     header.extend(has_ports.then_some("LOCAL PORTS"));
     let mut all = Vec::from_iter(containers.into_iter().map(|one| Listed::Running(Box::new(one))));
-    if flags.all {
+    if args.all {
         let stopped = stopped(&client, query.network.as_deref()).await?;
         all.extend(stopped.into_iter().map(Listed::Stopped));
     }
     output::list(&args.output, &all, &header, |listed| match listed {
         Listed::Running(running) => {
-            let ContainerView { container, reachable, .. } = &running.item;
-            let mark = if *reachable { "" } else { " (unreachable)" };
+            let container = &running.item;
+            let mark = if container.reachable { "" } else { " (unreachable)" };
             let mut cells = row(container, &format!("{}{mark}", hosts[&container.node]), now_s);
             cells.extend(has_ports.then(|| output::list_or_dash(&running.ports)));
             cells
@@ -76,8 +76,7 @@ pub(crate) async fn exec(args: PsArgs, flags: PsStopped) -> Result<(), Failure> 
 
 /// Lists the stopped containers of one network or of all, and warns of nodes that do not respond.
 async fn stopped(client: &Client, network: Option<&str>) -> Result<Vec<Stopped>, Failure> {
-    let mut expected =
-        with_progress("querying other hosts", Views(client).expected_services()).await?;
+    let mut expected = with_progress("querying other hosts", client.expected_services()).await?;
     for node in &expected.missing {
         output::warn(format!("the stopped containers of `{node}` are unknown"));
     }
@@ -95,7 +94,7 @@ async fn stopped(client: &Client, network: Option<&str>) -> Result<Vec<Stopped>,
 
 /// Returns each node's name, followed by its short id if another listed node has the same name.
 fn host_labels<'a>(
-    containers: impl IntoIterator<Item = &'a ContainerResource>,
+    containers: impl IntoIterator<Item = &'a ContainerView>,
 ) -> SortedMap<NodeId, String> {
     let names: SortedMap<_, _> = containers.into_iter().map(|c| (c.node, &c.host)).collect();
     let mut uses = SortedMap::<_, usize>::new();
@@ -109,7 +108,7 @@ fn host_labels<'a>(
     names.into_iter().map(|(node, name)| (node, label(node, name))).collect()
 }
 
-fn row(container: &ContainerResource, host: &str, now_s: u64) -> Vec<String> {
+fn row(container: &ContainerView, host: &str, now_s: u64) -> Vec<String> {
     let since = container.since_s.map(|since_s| age(now_s.saturating_sub(since_s)));
     vec![
         container.name.clone(),
@@ -135,19 +134,22 @@ mod tests {
 
     #[test]
     fn nodes_that_share_a_name_are_shown_with_their_ids() {
-        let containers =
-            [(1, "a"), (1, "a"), (2, "b"), (3, "b")].map(|(id, host)| ContainerResource {
-                name: String::new(),
-                names: Vec::new(),
-                network: String::new(),
-                network_id: weft_api::NetworkId::from_bytes([0; 16]),
-                endpoint: weft_api::EndpointId::from_bytes([0; 16]),
-                host: host.to_owned(),
-                node: NodeId::from_bytes([id; 16]),
-                addresses: Vec::new(),
-                since_s: None,
-                serves: Vec::new(),
-            });
+        let containers = [(1, "a"), (1, "a"), (2, "b"), (3, "b")].map(|(id, host)| ContainerView {
+            name: String::new(),
+            names: Vec::new(),
+            network: String::new(),
+            network_id: weft_api::NetworkId::from_bytes([0; 16]),
+            endpoint: weft_api::EndpointId::from_bytes([0; 16]),
+            host: host.to_owned(),
+            node: NodeId::from_bytes([id; 16]),
+            addresses: Vec::new(),
+            since_s: None,
+            serves: Vec::new(),
+            reachable: true,
+            membership: Default::default(),
+            rule: None,
+            faults: Default::default(),
+        });
         let labels: Vec<_> = host_labels(&containers).into_values().collect();
         assert_eq!(labels[0], "a");
         assert!(labels[1].starts_with("b (0202") && labels[2].starts_with("b (0303"), "{labels:?}");

@@ -2,7 +2,7 @@
 
 use weft_agent_client::failure::Failure;
 use weft_agent_client::progress::with_progress;
-use weft_agent_client::quorum::{PAUSED, Quorum, QuorumNode};
+use weft_agent_client::quorum::{PAUSED, QuorumNode};
 
 use crate::cli::QuorumCommand;
 use crate::commands::output::{self, or_dash};
@@ -13,7 +13,7 @@ const HEADER: [&str; 6] = ["NAME", "ID", "STATE", "VOTER", "FORGET AFTER", "SWAR
 pub(crate) async fn exec(command: QuorumCommand) -> Result<(), Failure> {
     match command {
         QuorumCommand::Status(args) => {
-            let status = Quorum(&args.connection.client()).status().await?;
+            let status = args.connection.client().quorum_status().await?;
             if args.output.json {
                 return output::json(&status);
             }
@@ -25,7 +25,7 @@ pub(crate) async fn exec(command: QuorumCommand) -> Result<(), Failure> {
         }
         QuorumCommand::Enable(args) => {
             let client = args.connection.client();
-            let enabling = Quorum(&client).enable();
+            let enabling = client.enable_quorum();
             let status = with_progress("waiting for the other members", enabling).await?;
             if args.output.json {
                 return output::json(&status);

@@ -4,21 +4,21 @@ use std::time::Duration;
 
 use serde::Serialize;
 use tokio::time::Instant;
-use weft_agent_client::access::{Access, Locality, ServiceSpec};
+use weft_agent_client::access::Locality;
 use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::progress::with_progress;
-use weft_agent_client::single::{MoveRequest, Moved, OwnerState, Singles};
+use weft_agent_client::single::{MoveRequest, Moved, OwnerState};
 use weft_agent_client::text::listed;
-use weft_agent_client::views::{ServiceView, Views};
+use weft_agent_client::views::{ContainerView, ServiceView};
 use weft_api::access::{PortRange, Publication};
-use weft_api::control::{ContainerResource, ServiceCreate, ServiceQuery, ServiceResource};
+use weft_api::control::{ServiceCreate, ServiceQuery};
 use weft_api::ranking::BackendState;
 use weft_collections::{SortedMap, SortedSet};
 
 use crate::cli::{
-    Extended, LocalScope, ServiceCreateArgs, ServiceInspectArgs, ServiceInvocation, ServiceLsArgs,
-    ServiceMoveArgs, ServiceOptions, ServiceRemoval,
+    LocalScope, ServiceCommand, ServiceCreateArgs, ServiceInspectArgs, ServiceLsArgs,
+    ServiceMoveArgs, ServiceRemoval,
 };
 use crate::commands::listing;
 use crate::commands::output::{self, list_or_dash, or_dash};
@@ -37,73 +37,65 @@ struct Inspection<'a> {
 }
 
 /// Creates, lists, inspects, moves and removes services.
-pub(crate) async fn exec(command: ServiceInvocation) -> Result<(), Failure> {
+pub(crate) async fn exec(command: ServiceCommand) -> Result<(), Failure> {
     match command {
-        ServiceInvocation::Create(Extended { args, flags }) => create(args, flags).await,
-        ServiceInvocation::Ls(args) => list(args).await,
-        ServiceInvocation::Rm(args) => remove(args).await,
-        ServiceInvocation::Inspect(args) => inspect(args).await,
-        ServiceInvocation::Move(args) => move_service(args).await,
+        ServiceCommand::Create(args) => create(args).await,
+        ServiceCommand::Ls(args) => list(args).await,
+        ServiceCommand::Rm(args) => remove(args).await,
+        ServiceCommand::Inspect(args) => inspect(args).await,
+        ServiceCommand::Move(args) => move_service(args).await,
     }
 }
 
-async fn create(args: ServiceCreateArgs, options: ServiceOptions) -> Result<(), Failure> {
-    let service = ServiceCreate { name: args.name, network: args.network, port: args.port };
+async fn create(args: ServiceCreateArgs) -> Result<(), Failure> {
     let client = args.connection.client();
     let mut publication = Publication::default();
-    (publication.ports, publication.from) = (PortRange::expand(&options.publish), options.from);
+    (publication.ports, publication.from) = (PortRange::expand(&args.publish), args.from);
     let implied = if publication.ports.is_empty() { LocalScope::Vip } else { LocalScope::Ports };
-    let scope = options.prefer_local.map(|scope| scope.unwrap_or(implied));
-    publication.sticky = options.sticky;
+    let scope = args.prefer_local.map(|scope| scope.unwrap_or(implied));
+    publication.sticky = args.sticky;
     publication.prefer_local = matches!(scope, Some(LocalScope::Ports | LocalScope::All));
     let published = Some(publication).filter(|publication| !publication.ports.is_empty());
-    // Use the basic API route unless a fixed address or published port is requested, because older
-    // agents lack the route that supports those options.
-    let made = if options.single {
-        let spec = ServiceSpec { service, addresses: options.ip, published };
-        with_progress("checking all nodes", Singles(&client).create(&spec)).await?
-    } else if published.is_none() && options.ip.is_empty() {
-        client.create_service(&service).await?
-    } else {
-        let spec = ServiceSpec { service, addresses: options.ip, published };
-        with_progress("checking all nodes", Access(&client).create_service(&spec)).await?
+    let request = ServiceCreate {
+        name: args.name,
+        network: args.network,
+        port: args.port,
+        addresses: args.ip,
+        published,
+        single: args.single,
     };
+    let made = with_progress("creating the service", client.create_service(&request)).await?;
     // Without a value, `--prefer-local` for published ports leaves the virtual IP unchanged.
-    if scope == Some(LocalScope::Vip) || options.prefer_local.flatten().is_some() {
+    if scope == Some(LocalScope::Vip) || args.prefer_local.flatten().is_some() {
         let prefer_local = matches!(scope, Some(LocalScope::Vip | LocalScope::All));
-        Access(&client).set_locality(&made, Locality { prefer_local }).await?;
+        client.set_locality(&made, Locality { prefer_local }).await?;
     }
     let view = wait_for_backends(&client, made).await?;
-    let service = &view.service;
     if !view.is_served() && view.unhealthy.is_some() {
-        let at = service.port.map(|port| format!(" and accepts connections on port {port}"));
+        let at = view.port.map(|port| format!(" and accepts connections on port {port}"));
         let at = at.unwrap_or_default();
-        output::say(&format!("no container is named `{}`{at} yet", service.name));
+        output::say(&format!("no container is named `{}`{at} yet", view.name));
     }
     if args.output.json {
-        return output::json(service);
+        return output::json(&view);
     }
-    service.addresses.iter().try_for_each(|address| output::line(&address.to_string()))
+    view.addresses.iter().try_for_each(|address| output::line(&address.to_string()))
 }
 
 /// Waits briefly for a healthy backend, so that the service's address works once it is printed.
-async fn wait_for_backends(
-    client: &Client,
-    service: ServiceResource,
-) -> Result<ServiceView, Failure> {
+async fn wait_for_backends(client: &Client, mut view: ServiceView) -> Result<ServiceView, Failure> {
     let (begun, query) =
-        (Instant::now(), ServiceQuery { network: Some(service.network_id.to_string()) });
-    let mut view = ServiceView::new(service);
+        (Instant::now(), ServiceQuery { network: Some(view.network_id.to_string()) });
     while !view.is_served() && begun.elapsed() < BACKENDS_TIMEOUT {
         tokio::time::sleep(POLL_INTERVAL).await;
-        view = Views(client).service(&view.service.name, &query).await?.items.pop().unwrap_or(view);
+        view = client.service(&view.name, &query).await?.items.pop().unwrap_or(view);
     }
     Ok(view)
 }
 
 async fn list(args: ServiceLsArgs) -> Result<(), Failure> {
     let (client, query) = (args.connection.client(), ServiceQuery { network: args.network });
-    let services = listing::gather(Views(&client).services(&query)).await?.items;
+    let services = listing::gather(client.services(&query)).await?.items;
     let header = ["NAME", "NETWORK", "ADDRESS", "PORT", "CONTAINERS", "HOSTS", "DOWN", "PUBLISHED"];
     output::list(&args.output, &services, &header, row)?;
     if !args.output.json {
@@ -119,13 +111,12 @@ fn explain_health_check(view: &ServiceView) {
 }
 
 fn row(view: &ServiceView) -> Vec<String> {
-    let service = &view.service;
-    let hosts: SortedSet<&str> = service.containers.iter().map(|one| one.host.as_str()).collect();
+    let hosts: SortedSet<&str> = view.containers.iter().map(|one| one.host.as_str()).collect();
     vec![
-        service.name.clone(),
-        service.network.clone(),
-        listed(&service.addresses),
-        or_dash(service.port.map(|port| port.to_string())),
+        view.name.clone(),
+        view.network.clone(),
+        listed(&view.addresses),
+        or_dash(view.port.map(|port| port.to_string())),
         view.health(),
         list_or_dash(hosts),
         list_or_dash(view.down()),
@@ -139,47 +130,43 @@ fn row(view: &ServiceView) -> Vec<String> {
 async fn inspect(args: ServiceInspectArgs) -> Result<(), Failure> {
     let client = args.connection.client();
     let query = ServiceQuery { network: args.network.clone() };
-    let found = listing::gather(Views(&client).service(&args.name, &query)).await?.items;
+    let found = listing::gather(client.service(&args.name, &query)).await?.items;
     let view = match &found[..] {
         [view] => view,
-        [first, others @ ..]
-            if others.iter().all(|it| it.service.network == first.service.network) =>
-        {
-            let is_exact = |it: &&ServiceView| it.service.name.eq_ignore_ascii_case(&args.name);
+        [first, others @ ..] if others.iter().all(|it| it.network == first.network) => {
+            let is_exact = |it: &&ServiceView| it.name.eq_ignore_ascii_case(&args.name);
             found.iter().find(is_exact).ok_or_else(|| {
                 Failure::failed(format!("several projects have a service `{}`", args.name))
-                    .with_hint(format!("add the project's name, as in `{}`", first.service.name))
+                    .with_hint(format!("add the project's name, as in `{}`", first.name))
             })?
         }
         [] => return Err(missing(&args.name, args.network.as_deref())),
         several => return Err(ambiguous(&args.name, several)),
     };
-    let service = &view.service;
-    // An older agent lacks the route, and ignores the setting.
-    let Locality { prefer_local } = Access(&client).locality(service).await.unwrap_or_default();
+    let Locality { prefer_local } = client.locality(view).await?;
     if args.output.json {
         return output::json(&Inspection { view, prefer_local });
     }
     let preference = if prefer_local { "; prefers local backends" } else { "" };
     let mut fields = vec![
-        ("name", service.name.clone()),
-        ("network", service.network.clone()),
-        ("address", listed(&service.addresses) + preference),
-        ("health check", or_dash(service.port.map(|port| format!("TCP port {port}")))),
+        ("name", view.name.clone()),
+        ("network", view.network.clone()),
+        ("address", listed(&view.addresses) + preference),
+        ("health check", or_dash(view.port.map(|port| format!("TCP port {port}")))),
         ("backends", view.health()),
         ("published", or_dash(view.published.as_ref().map(describe))),
     ];
     fields.extend(view.single.as_ref().map(|owner| ("single on", owner.describe())));
     output::fields(&fields)?;
     let ranks: SortedMap<_, _> = view.backends.iter().map(|one| (one.endpoint, one)).collect();
-    let row = |(one, state): (&ContainerResource, BackendState)| {
+    let row = |(one, state): (&ContainerView, BackendState)| {
         let rank = ranks.get(&one.endpoint).and_then(|backend| {
             Some(format!("{}{}", backend.rank?, if backend.selected { ", in use" } else { "" }))
         });
         let (name, host) = (one.name.clone(), one.host.clone());
         vec![name, host, listed(&one.addresses), state.to_string(), or_dash(rank)]
     };
-    let healthy = service.containers.iter().map(|one| (one, BackendState::Healthy));
+    let healthy = view.containers.iter().map(|one| (one, BackendState::Healthy));
     let rows: Vec<_> = view.unhealthy_states().into_iter().chain(healthy).map(row).collect();
     if rows.is_empty() {
         return Ok(());
@@ -197,7 +184,7 @@ fn missing(name: &str, network: Option<&str>) -> Failure {
 }
 
 fn ambiguous(name: &str, found: &[ServiceView]) -> Failure {
-    let networks = Vec::from_iter(found.iter().map(|one| one.service.network.as_str()));
+    let networks = Vec::from_iter(found.iter().map(|one| one.network.as_str()));
     Failure::failed(format!("service `{name}` exists in networks `{}`", networks.join("`, `")))
         .with_hint("select one with --network")
 }
@@ -215,7 +202,7 @@ fn describe(published: &Publication) -> String {
 
 async fn move_service(args: ServiceMoveArgs) -> Result<(), Failure> {
     let request = MoveRequest { name: args.name, network: args.network, to: args.to };
-    let moves = Singles(&args.connection.client()).move_service(&request).await?;
+    let moves = args.connection.client().move_service(&request).await?;
     for Moved { name, network, from, to } in &moves {
         let verb = if from.is_some() { "now belongs" } else { "still belongs" };
         output::say(&format!("`{name}` in `{network}` {verb} to {}", to.describe()));
@@ -252,7 +239,7 @@ async fn remove_project(
     project: &str,
     network: Option<String>,
 ) -> Result<(), Failure> {
-    let mut listing = listing::gather(Views(client).services(&ServiceQuery { network })).await?;
+    let mut listing = listing::gather(client.services(&ServiceQuery { network })).await?;
     if !listing.unknown.is_empty() {
         return Err(Failure::failed(format!("cannot find all services of project `{project}`"))
             .with_hint("select a network with --network"));
@@ -268,22 +255,22 @@ async fn remove_project(
         ));
     }
     for view in &listing.items {
-        let (service, name) = (&view.service, format!("{project}/{}", view.short_name()));
-        client.delete_service(&service.network_id.to_string(), &name).await?;
-        output::say(&format!("removed `{name}` from `{}`", service.network));
+        let name = format!("{project}/{}", view.short_name());
+        client.delete_service(&view.network_id.to_string(), &name).await?;
+        output::say(&format!("removed `{name}` from `{}`", view.network));
     }
     Ok(())
 }
 
 /// Returns the ID of the one network that has a service with this name.
 async fn only_network(client: &Client, name: &str) -> Result<String, Failure> {
-    let listing = listing::gather(Views(client).service(name, &ServiceQuery::default())).await?;
+    let listing = listing::gather(client.service(name, &ServiceQuery::default())).await?;
     if !listing.unknown.is_empty() {
         return Err(Failure::failed(format!("cannot find all services with the name `{name}`"))
             .with_hint("select the network with --network"));
     }
-    let network = listing.items.first().ok_or_else(|| missing(name, None))?.service.network_id;
-    if listing.items.iter().any(|one| one.service.network_id != network) {
+    let network = listing.items.first().ok_or_else(|| missing(name, None))?.network_id;
+    if listing.items.iter().any(|one| one.network_id != network) {
         return Err(ambiguous(name, &listing.items));
     }
     Ok(network.to_string())

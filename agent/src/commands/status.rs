@@ -1,11 +1,11 @@
 //! `weft status`.
 
 use serde::Serialize;
-use weft_agent_client::encryption::{Encryption, EncryptionStatus, WireguardKind};
+use weft_agent_client::encryption::{EncryptionStatus, WireguardKind};
 use weft_agent_client::failed_nodes::FailedNodes;
 use weft_agent_client::failure::Failure;
-use weft_agent_client::quorum::{PAUSED, Quorum, QuorumStatus};
-use weft_agent_client::views::{EbpfMaps, Views};
+use weft_agent_client::quorum::{PAUSED, QuorumStatus};
+use weft_agent_client::views::EbpfMaps;
 use weft_agent_diagnostics::terms::counter_name;
 use weft_api::control::{ClusterState, StatusResource};
 
@@ -30,13 +30,13 @@ struct Report {
 pub(crate) async fn exec(args: StatusArgs) -> Result<(), Failure> {
     let client = args.connection.client();
     let status = client.status().await?;
-    // An agent of an earlier release lacks the route.
+    // A node outside a cluster lacks some of these parts.
     let failed_nodes =
-        if status.members.failed > 0 { Views(&client).failed_nodes().await.ok() } else { None };
-    let ebpf_maps = Views(&client).ebpf_maps().await.ok();
-    let quorum = Quorum(&client).status().await.ok();
+        if status.members.failed > 0 { client.failed_nodes().await.ok() } else { None };
+    let ebpf_maps = client.ebpf_maps().await.ok();
+    let quorum = client.quorum_status().await.ok();
     let quorum = quorum.map(|quorum| QuorumStatus { nodes: Vec::new(), ..quorum });
-    let encryption = Encryption(&client).status().await.ok();
+    let encryption = client.encryption_status().await.ok();
     if args.output.json {
         return output::json(&Report { status, ebpf_maps, failed_nodes, quorum, encryption });
     }

@@ -9,12 +9,12 @@ use weft_agent_client::client::{Client, ClientError};
 use weft_agent_client::failure::Failure;
 use weft_agent_client::progress::with_progress;
 use weft_agent_client::runtime_info::RuntimeInfo;
-use weft_agent_client::views::{Backend, Destination, Trace, TraceFinding, TraceStatus, Views};
+use weft_agent_client::views::{Backend, Destination, Trace, TraceFinding, TraceStatus};
 use weft_agent_daemon::diagnostics::OfflineTracer;
 use weft_agent_diagnostics::terms::display_name;
-use weft_api::control::{ControlError, HopState, TraceRequest};
+use weft_api::control::{AgentError, HopState, TraceRequest};
 
-use crate::cli::{TraceArgs, TraceDetail};
+use crate::cli::TraceArgs;
 use crate::commands::output::{self, printable};
 use crate::commands::paint;
 
@@ -29,14 +29,14 @@ const NO_AGENT_HINT: &str = "\
 
 /// Runs `weft trace` and prints the result. If the trace finds a fault, the command fails with a
 /// hint.
-pub(crate) async fn exec(args: TraceArgs, flags: TraceDetail) -> Result<(), Failure> {
+pub(crate) async fn exec(args: TraceArgs) -> Result<(), Failure> {
     let client = args.connection.client();
-    let request = TraceRequest { from: args.from, to: args.to };
+    let request = TraceRequest { from: args.from.clone(), to: args.to.clone() };
     let trace = with_progress("tracing packets", request_trace(&client, &request)).await?;
     if args.output.json {
         output::json(&trace)?;
     } else {
-        print(&trace, &flags)?;
+        print(&trace, &args)?;
     }
     let Some(fault) = &trace.report.fault else {
         if let Some(hint) = open_question(&trace).filter(|_| !args.output.json) {
@@ -44,7 +44,7 @@ pub(crate) async fn exec(args: TraceArgs, flags: TraceDetail) -> Result<(), Fail
         }
         return Ok(());
     };
-    let failure = Failure::failed(match (args.output.json, flags.verbose) {
+    let failure = Failure::failed(match (args.output.json, args.verbose) {
         (true, _) => printable(&trace.report.verdict),
         (false, true) => "found a fault".to_owned(),
         (false, false) => "found a fault; `--verbose` shows every hop".to_owned(),
@@ -64,7 +64,7 @@ fn open_question(trace: &Trace) -> Option<&str> {
 
 /// Prints the verdict, which names the failing hop. `--verbose` adds the result at each address if
 /// there are several, and all hops.
-fn print(trace: &Trace, flags: &TraceDetail) -> Result<(), Failure> {
+fn print(trace: &Trace, args: &TraceArgs) -> Result<(), Failure> {
     let status = paint::state(match trace.status {
         TraceStatus::Ok => "OK",
         TraceStatus::Unknown => "UNKNOWN",
@@ -72,7 +72,7 @@ fn print(trace: &Trace, flags: &TraceDetail) -> Result<(), Failure> {
         TraceStatus::Failed => "FAILED",
     });
     output::painted(&format!("{status}: {}\n", printable(&trace.report.verdict)))?;
-    if !flags.verbose {
+    if !args.verbose {
         return Ok(());
     }
     output::line("")?;
@@ -87,7 +87,7 @@ fn print(trace: &Trace, flags: &TraceDetail) -> Result<(), Failure> {
 /// Requests the trace from the agent. If the agent is unavailable, runs the trace in this process,
 /// using the agent's state file.
 async fn request_trace(client: &Client, request: &TraceRequest) -> Result<Trace, Failure> {
-    let asked = timeout(TRACE_TIMEOUT, Views(client).trace(request));
+    let asked = timeout(TRACE_TIMEOUT, client.trace(request));
     // A stalled agent still accepts connections, so detect a stall with a status request. If that
     // request times out, also run the trace in this process. If the agent is only slow, its own
     // trace may still finish first.
@@ -130,7 +130,7 @@ async fn alone(client: &Client) -> anyhow::Result<OfflineTracer> {
 async fn trace_offline(
     tracer: &OfflineTracer,
     request: &TraceRequest,
-) -> Result<Trace, ControlError> {
+) -> Result<Trace, AgentError> {
     let Destination { host, port } = Destination::parse(&request.to)?;
     let mut report = tracer.trace(&TraceRequest { from: request.from.clone(), to: host }).await?;
     if port.is_some() {

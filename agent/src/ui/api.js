@@ -57,9 +57,6 @@
 /** The token was rejected. */
 export class Unauthorized extends Error {}
 
-/** The agent lacks the route or the object. */
-class NotFound extends Error {}
-
 /** @param {unknown} error */
 export const messageOf = (error) => (error instanceof Error ? error.message : String(error));
 
@@ -74,7 +71,7 @@ export async function request(path, body) {
   if (response.status === 401) throw new Unauthorized("the token was rejected");
   if (response.ok) return response;
   const { error, hint } = await response.json().catch(() => ({ error: response.statusText }));
-  throw new (response.status === 404 ? NotFound : Error)(hint ? `${error}: ${hint}` : error);
+  throw new Error(hint ? `${error}: ${hint}` : error);
 }
 
 /** @param {string} path */
@@ -106,13 +103,7 @@ export async function getCluster() {
 
 /** @returns {Promise<ObservedConnections>} */
 export async function getConnections() {
-  try {
-    return { ...(await get("cluster/connections")), at_ms: Date.now() };
-  } catch (error) {
-    if (!(error instanceof NotFound)) throw error;
-    // An agent of release 0.5.0 lacks the route.
-    return { items: [], missing: [{ node: (await get("status")).name }], at_ms: Date.now() };
-  }
+  return { ...(await get("cluster/connections")), at_ms: Date.now() };
 }
 
 /** @returns {Promise<Policy[]>} */

@@ -31,28 +31,11 @@ const TUNNEL_FAULTS = [
 ];
 
 /**
- * Returns a finding's code and subject. Release 0.5.0 sends neither, so its fixed texts supply
- * those without which the page would hide an outage, or draw a failing tunnel as healthy.
- * @type {(finding: Finding) => Pick<Finding, "code" | "subject">}
- */
-function valuesOf(finding) {
-  if (finding.code) return finding;
-  const { check, detail } = finding;
-  const service = /^service `(.+?)` in `(.+?)` has no healthy backend/.exec(detail);
-  if (check === "services" && service) {
-    return { code: "service_down", subject: { name: service[1], network: service[2] } };
-  }
-  const peer = /^(?:encrypted )?tunnel (.+)$/.exec(check)?.[1];
-  return peer ? { code: "tunnel_no_reply", subject: { name: peer } } : {};
-}
-
-/**
- * Returns the services that the findings report as down. An agent of release 0.5.0 lists its
- * outages only in this way.
+ * Returns the services that the findings report as down.
  * @type {(findings: Finding[]) => Outage[]}
  */
 export const reportedOutages = (findings) =>
-  findings.map(valuesOf).flatMap(({ code, subject: { name = "", network = "" } = {} }) => {
+  findings.flatMap(({ code, subject: { name = "", network = "" } = {} }) => {
     return code === "service_down" ? [{ name, network, cause: "backends", exited: [] }] : [];
   });
 
@@ -61,7 +44,7 @@ export const reportedOutages = (findings) =>
  * @param {Finding} finding
  */
 export function tunnelPeer(finding) {
-  const { code = "", subject } = valuesOf(finding);
+  const { code = "", subject } = finding;
   return TUNNEL_FAULTS.includes(code) ? subject?.name : undefined;
 }
 

@@ -81,7 +81,7 @@ function logIn(token) {
 function normaliseUrl() {
   const [token, from, to] = ["token", "from", "to"].map(parameter);
   const url = Object.hasOwn(VIEWS, currentView()) ? urlWith({ token: "" }) : urlOf("map");
-  // Release 0.3.0 linked to a trace without naming a view.
+  // A link with both ends opens the trace, even if it names no view.
   history.replaceState(null, "", from && to ? urlOf("trace", { from, to }) : url);
   if (token) logIn(token);
 }

@@ -56,7 +56,7 @@ const TERMS = new Map([
 ]);
 
 /**
- * Returns the manual's term for the released ID of a check or a hop.
+ * Returns the manual's term for the ID of a check or a hop.
  * @param {string} id
  */
 export const term = (id) => TERMS.get(id) ?? id;

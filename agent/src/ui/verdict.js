@@ -35,8 +35,7 @@ const yamlWord = (word) => (/^\w[\w.:/=-]*\w$/.test(word) ? word : JSON.stringif
  */
 function allowRule({ source, destination, port }, predictions) {
   const refused = predictions.filter((one) => one.verdict !== "allowed");
-  // An agent of release 0.5.0 sends no code, so the effect of an allow rule is unknown.
-  if (!refused.length || refused.some((one) => !one.code)) return [];
+  if (!refused.length) return [];
   if (refused.some((one) => one.code === "deny_rule"))
     return [faint("p", "To allow this connection, change the deny rule.")];
   const [from, to, ports] = [source, destination, shortPort(port)].map(yamlWord);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 use weft_agent_client::client::segment;
-use weft_agent_client::config::{Layer, Limits};
+use weft_agent_client::config::Layer;
 use weft_agent_client::engine::swarm::{items, text};
 use weft_agent_client::failure::Failure;
 
@@ -37,8 +37,7 @@ const SECOND_NS: u64 = 1_000_000_000;
 pub(crate) fn settings() -> Vec<(String, String)> {
     let is_key = |name: &str| {
         let key = name.strip_prefix("WEFT_").unwrap_or_default().to_lowercase();
-        [Layer::KEYS, Limits::KEYS, &["fast_path"]].concat().contains(&key.as_str())
-            && key != "socket"
+        [Layer::KEYS, &["fast_path"]].concat().contains(&key.as_str()) && key != "socket"
     };
     let text = |text: OsString| text.to_string_lossy().into_owned();
     let variables = std::env::vars_os().map(|(name, value)| (text(name), text(value)));

@@ -47,7 +47,6 @@ pub async fn run(node: &mut LocalNode, config: &Path) -> Result<(), Failure> {
         ));
     }
     setup::configure(node, config, settings)?;
-    defaults::update_limits(config, |name| variable(&full, name))?;
     let file = Some(config).filter(|file| file.exists());
     let target = Config::load(file, Layer::default(), |_| None, &SystemHost)?.data_dir;
     let source = node.host.docker_root_dir.join("plugins").join(&full.id).join("propagated-mount");

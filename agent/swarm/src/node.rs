@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use weft_agent_client::client::Client;
-use weft_agent_client::encryption::Encryption;
 use weft_agent_client::engine::Engine;
 use weft_agent_client::engine::swarm::EngineHost;
 use weft_agent_client::failure::Failure;
@@ -95,7 +94,7 @@ impl LocalNode {
                 .with_hint("join its cluster with `weft swarm setup --token-file FILE`"));
         }
         self.step("creating the cluster");
-        Encryption(&self.agent).init(&InitRequest::default(), is_encrypted).await?;
+        self.agent.init(&InitRequest { encrypted: is_encrypted, ..InitRequest::default() }).await?;
         Ok(())
     }
 
@@ -108,7 +107,7 @@ impl LocalNode {
                 .with_hint("use the output of `weft invite`, which contains a member's address"));
         }
         let seeds = managers.into_iter().map(|address| SocketAddr::new(address, port)).collect();
-        self.agent.join(&JoinRequest { token: Secret::new(token.to_text()), seeds }).await?;
+        self.agent.join(&JoinRequest::new(Secret::new(token.to_text()), seeds)).await?;
         Ok(())
     }
 }

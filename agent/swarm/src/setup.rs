@@ -4,7 +4,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
-use weft_agent_client::config::{Host, Layer, SystemHost, defaults};
+use weft_agent_client::config::{Host, HostAddress, Layer, SystemHost, defaults};
 use weft_agent_client::docker_names::{PLUGIN_SOCKET, relay_socket};
 use weft_agent_client::encryption::is_encrypted_cluster;
 use weft_agent_client::failure::Failure;
@@ -46,8 +46,8 @@ pub async fn run(node: &mut LocalNode, config: &Path, entry: Entry) -> Result<()
         }
         // Advertise the node's Swarm address, because the other nodes are known to reach it.
         let address = node.host.swarm.address().filter(|own| *own != status.advertise.ip());
-        if let Some(address) = address.filter(|own| !SystemHost::lacks_address(*own))
-            && configure(node, config, Layer { advertise: Some(address), ..Layer::default() })?
+        let advertise = address.filter(|own| !SystemHost::lacks_address(*own)).map(HostAddress::Ip);
+        if advertise.is_some() && configure(node, config, Layer { advertise, ..Layer::default() })?
         {
             status = unit::restart(node).await?;
         }
@@ -99,7 +99,7 @@ pub(crate) async fn start_agent(node: &mut LocalNode, config: &Path) -> Outcome<
         // The agent is not running, and cannot choose its own address on this host, for example
         // because there are several candidates. Give it the node's Swarm address.
         None if SystemHost.default_address().is_err() => {
-            settings.advertise = node.host.swarm.address()
+            settings.advertise = node.host.swarm.address().map(HostAddress::Ip)
         }
         Some(_) | None => {}
     }

@@ -33,6 +33,9 @@ pub struct InitRequest {
     /// The last VNI that the cluster may assign to networks, inclusive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vni_last: Option<u32>,
+    /// Makes encryption the default of the cluster's networks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub encrypted: bool,
 }
 
 /// `POST /cluster/join`.
@@ -43,6 +46,19 @@ pub struct JoinRequest {
     pub token: Secret,
     /// Addresses of members to contact; at least one. Any of them can admit the node.
     pub seeds: Vec<SocketAddr>,
+    /// The DNS names that resolved to `seeds`. A mesh node follows them when they change.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub names: Vec<String>,
+    /// Joins as a mesh node, without testing direct connections first.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub mesh: bool,
+}
+
+impl JoinRequest {
+    /// Creates a request that tries direct connections first.
+    pub const fn new(token: Secret, seeds: Vec<SocketAddr>) -> Self {
+        Self { token, seeds, names: Vec::new(), mesh: false }
+    }
 }
 
 /// `POST /cluster/leave`: transfers the address ranges that this node owns to live members, then

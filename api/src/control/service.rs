@@ -4,11 +4,10 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::control::ContainerResource;
-use crate::id::NetworkId;
+use crate::access::Publication;
 
 /// `POST /services`: creates a service, or returns an identical existing one.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ServiceCreate {
     /// The DNS name that the backend containers share in the network.
@@ -19,31 +18,22 @@ pub struct ServiceCreate {
     /// receive connections.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
+    /// Fixed virtual IPs, at most one per address family.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<IpAddr>,
+    /// Replaces the service's published ports. `None` leaves them unchanged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub published: Option<Publication>,
+    /// Keeps the service on the first host that runs it (ADR 94).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub single: bool,
 }
 
-/// Query of `GET /services`.
+/// Query of `GET /cluster/services`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ServiceQuery {
     /// Filters by network. The default is all networks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
-}
-
-/// A load-balanced service, created either through Weft or by Docker Swarm.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServiceResource {
-    /// The service's name.
-    pub name: String,
-    /// Name of its network.
-    pub network: String,
-    /// Id of its network.
-    pub network_id: NetworkId,
-    /// The service's virtual IP addresses, IPv4 first.
-    pub addresses: Vec<IpAddr>,
-    /// TCP port for health checks.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub port: Option<u16>,
-    /// The backends that receive connections. Known only if this node is attached to the network.
-    pub containers: Vec<ContainerResource>,
 }

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use serde::{Deserialize, Serialize};
 
-use crate::control::ControlError;
+use crate::control::AgentError;
 use crate::id::{NetworkId, NodeId};
 
 /// An entry's value in JSON: text if the bytes are valid UTF-8, otherwise hexadecimal.
@@ -145,5 +145,5 @@ pub enum WatchLine<T = TableEvent> {
     /// A change.
     Event(T),
     /// The error that ends the stream.
-    Error(ControlError),
+    Error(AgentError),
 }

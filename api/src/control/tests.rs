@@ -20,10 +20,10 @@ fn invalid_hex_is_rejected() {
 
 #[test]
 fn secret_is_serialised_but_redacted_in_debug() {
-    let request = JoinRequest {
-        token: Secret::new("weft1-abc".to_owned()),
-        seeds: vec!["192.0.2.1:7950".parse().unwrap()],
-    };
+    let request = JoinRequest::new(
+        Secret::new("weft1-abc".to_owned()),
+        vec!["192.0.2.1:7950".parse().unwrap()],
+    );
     assert!(!format!("{request:?}").contains("abc"));
     assert!(serde_json::to_string(&request).unwrap().contains("weft1-abc"));
 }
@@ -60,16 +60,7 @@ fn filter_requires_both_name_and_prefix() {
 
 #[test]
 fn watch_line_distinguishes_events_from_errors() {
-    let error = WatchLine::Error(ControlError::unavailable("the watcher fell behind"));
+    let error = WatchLine::Error(AgentError::unavailable("the watcher fell behind"));
     let json = serde_json::to_string(&error).unwrap();
     assert_eq!(serde_json::from_str::<WatchLine>(&json).unwrap(), error);
-}
-
-#[test]
-fn the_worst_check_is_the_reports_status() {
-    let mut report = DoctorReport::default();
-    assert_eq!(report.worst(), CheckStatus::Ok);
-    report.checks.push(Check::warn("mtu", "1400", "raise it"));
-    report.checks.push(Check::ok("clock", "monotonic"));
-    assert_eq!(report.worst(), CheckStatus::Warn);
 }

@@ -1,4 +1,4 @@
-//! `/trace`: the path of a packet from one container to another, hop by hop.
+//! `/cluster/trace`: the path of a packet from one container to another, hop by hop.
 
 use std::net::IpAddr;
 
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::EndpointId;
 
-/// `POST /trace`.
+/// `POST /cluster/trace`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TraceRequest {
@@ -44,41 +44,4 @@ pub enum HopState {
     Fault,
     /// The hop could not be checked.
     Unknown,
-}
-
-/// One hop on the path.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TraceHop {
-    /// Name of the hop's host.
-    pub host: String,
-    /// The checked component, such as `interface` or `tunnel`.
-    pub hop: String,
-    /// The outcome of the check.
-    pub state: HopState,
-    /// A description of the finding.
-    pub detail: String,
-    /// The suggested fix.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub hint: Option<String>,
-}
-
-/// The result of a trace.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TraceReport {
-    /// The source.
-    pub from: TraceEnd,
-    /// The destination.
-    pub to: TraceEnd,
-    /// The checked hops, in the order that a packet and then its reply traverse them.
-    pub hops: Vec<TraceHop>,
-    /// Whether the probe packets got a reply; `None` if no probe could be sent.
-    pub passes: Option<bool>,
-    /// Round-trip time in microseconds.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub round_trip_us: Option<u64>,
-    /// The hop to investigate first; `None` if no problem was found.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub fault: Option<TraceHop>,
-    /// A one-sentence summary.
-    pub verdict: String,
 }

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 use weft_api::access::{PortMapping, PortRange};
-use weft_api::control::ControlError;
+use weft_api::control::AgentError;
 use weft_api::{EndpointId, NetworkId};
 use weft_networkdb::RecordError;
 
@@ -25,7 +25,7 @@ pub(super) const CLOSED: u8 = b'c';
 struct Refusal {
     /// The highest rank of the declarations that were refused.
     rank: u64,
-    error: ControlError,
+    error: AgentError,
     /// Tells apart two Compose services whose keys are equal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     origin: Option<Vec<u8>>,
@@ -66,7 +66,7 @@ impl Deployment {
     }
 
     /// Returns why a node has refused the ports of this deployment.
-    pub fn refusal(&self, node: &Node) -> Option<ControlError> {
+    pub fn refusal(&self, node: &Node) -> Option<AgentError> {
         let refusal: Refusal = read(node, (self.network, REFUSAL, self.key.as_bytes()))?;
         let origins = self.origin.as_ref().zip(refusal.origin.as_ref());
         let is_own = origins.is_none_or(|(own, refused)| own == refused);
@@ -80,7 +80,7 @@ impl Deployment {
     pub fn refuse(
         &self,
         node: &mut Node,
-        error: ControlError,
+        error: AgentError,
         now: Instant,
     ) -> Result<(), RecordError> {
         let declarers = declarations::of_network(node, self.network);

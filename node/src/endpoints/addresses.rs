@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
-use weft_api::control::ControlError;
+use weft_api::control::AgentError;
 use weft_api::{Definition, Subnet};
 use weft_collections::SharedSort;
 
@@ -61,7 +61,7 @@ impl AddressPlan {
         addresses: &[IpAddr],
         ranges: &[IpNetwork],
         unasked: FamilyPolicy,
-    ) -> Result<Self, ControlError> {
+    ) -> Result<Self, AgentError> {
         let mut wanted = Self {
             segments: segments(definition),
             v4: None,
@@ -74,7 +74,7 @@ impl AddressPlan {
         for address in addresses {
             let slot = if address.is_ipv4() { &mut wanted.v4 } else { &mut wanted.v6 };
             if slot.replace(*address).is_some() {
-                return Err(ControlError::invalid(
+                return Err(AgentError::invalid(
                     "an endpoint can have only one address of each family",
                 )
                 .with_hint("give at most one for IPv4 and one for IPv6"));
@@ -84,18 +84,18 @@ impl AddressPlan {
             })?;
         }
         if definition.ipam != IPAM && (!ranges.is_empty() || unasked == FamilyPolicy::LeftOut) {
-            return Err(ControlError::invalid(format!(
+            return Err(AgentError::invalid(format!(
                 "network `{}` gets its addresses only from IPAM driver `{}`",
                 definition.name, definition.ipam
             ))
             .with_hint("let that driver choose the addresses and ranges"));
         }
         if addresses.is_empty() && unasked == FamilyPolicy::LeftOut {
-            return Err(ControlError::invalid("no address was specified"));
+            return Err(AgentError::invalid("no address was specified"));
         }
         for range in ranges {
             if wanted.ranges.iter().any(|other| other.is_ipv4() == range.is_ipv4()) {
-                return Err(ControlError::invalid(
+                return Err(AgentError::invalid(
                     "an endpoint can have only one range of each family",
                 )
                 .with_hint("give at most one for IPv4 and one for IPv6"));
@@ -115,13 +115,13 @@ impl AddressPlan {
         definition: &Definition,
         what: &str,
         fits: impl Fn(&Subnet) -> bool,
-    ) -> Result<(), ControlError> {
+    ) -> Result<(), AgentError> {
         self.segments.retain(|segment| segment.iter().any(&fits));
         if !self.segments.is_empty() {
             return Ok(());
         }
         let pools: Vec<_> = definition.subnets.iter().map(|s| s.pool.to_string()).collect();
-        Err(ControlError::invalid(format!(
+        Err(AgentError::invalid(format!(
             "{what} is not in any subnet of network `{}` that the endpoint can use",
             definition.name
         ))

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use ipnetwork::IpNetwork;
 use serde_json::Value;
-use weft_api::control::{ControlError, SandboxId};
+use weft_api::control::{AgentError, SandboxId};
 use weft_api::{Definition, EndpointId, Mac, NetworkId, NodeId};
 use weft_ipam::{Block, BlockWant};
 use weft_networkdb::{ProposalError, TableError};
@@ -194,7 +194,7 @@ pub enum Refusal {
     /// A write to the cluster's tables was refused.
     Table(TableError),
     /// The driver refused the operation or failed.
-    Driver(ControlError),
+    Driver(AgentError),
 }
 
 /// The result of a successful call.

@@ -2,7 +2,7 @@
 
 use ipnetwork::IpNetwork;
 use serde_json::Value;
-use weft_api::control::ControlError;
+use weft_api::control::AgentError;
 use weft_api::driver::TableEntry;
 use weft_api::{Definition, EndpointId, Mac, NetworkId};
 
@@ -116,4 +116,4 @@ pub enum Done {
 }
 
 /// The result of a driver operation. A failed operation leaves nothing behind.
-pub type Outcome = Result<Done, ControlError>;
+pub type Outcome = Result<Done, AgentError>;

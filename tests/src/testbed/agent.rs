@@ -10,8 +10,9 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 use tokio::time::{Instant, sleep};
 use weft_agent_client::client::Client;
+use weft_agent_client::views::{Finding, NodeReport};
 use weft_api::control::{
-    AttachRequest, Check, CheckStatus, ClusterState, DetachRequest, DoctorReport, EndpointResource,
+    AttachRequest, CheckStatus, ClusterState, DetachRequest, EndpointResource,
 };
 use weft_datapath::kernel::namespace::{Namespace, run_in};
 
@@ -358,7 +359,7 @@ impl Host {
     ///
     /// # Panics
     /// The output cannot be parsed.
-    pub fn doctor(&self) -> DoctorReport {
+    pub fn doctor(&self) -> NodeReport {
         let ran = self.weft(&["doctor", "--json"]);
         serde_json::from_str(&ran.stdout).unwrap_or_else(|error| panic!("{error}: {ran:?}"))
     }
@@ -372,7 +373,7 @@ impl Host {
         let deadline = Instant::now() + PATIENCE;
         loop {
             let report = self.doctor();
-            let finds = |found: &Check| {
+            let finds = |found: &Finding| {
                 found.status != CheckStatus::Ok
                     && found.check == check
                     && found.detail.contains(words)
@@ -392,7 +393,8 @@ impl Host {
     pub async fn finds_well(&self, check: &str) {
         eventually(&format!("`weft doctor` on {} passes `{check}`", self.name), async || {
             sleep(DOCTOR_INTERVAL).await;
-            let is_wrong = |found: &Check| found.check == check && found.status != CheckStatus::Ok;
+            let is_wrong =
+                |found: &Finding| found.check == check && found.status != CheckStatus::Ok;
             (!self.doctor().checks.iter().any(is_wrong)).then_some(())
         })
         .await;

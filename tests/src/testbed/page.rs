@@ -45,7 +45,7 @@ impl Page {
     /// Sends an authorised request that announces a body, but not the body. Returns the response.
     pub fn post_without_body(&self) -> String {
         self.send(&format!(
-            "POST /api/trace HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {}\r\n\
+            "POST /api/cluster/trace HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {}\r\n\
              Content-Type: application/json\r\nContent-Length: 9\r\nConnection: close\r\n\r\n",
             self.token
         ))

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use weft_agent_client::quorum::Quorum;
 use weft_api::NodeId;
 
 use super::{Host, Testbed, eventually};
@@ -20,7 +19,7 @@ impl Testbed {
     pub async fn has_voters(&self, count: usize) {
         for host in self.hosts.iter().filter(|host| host.runs()) {
             eventually(&format!("{} reaches all of {count} voters", host.name), async || {
-                let status = Quorum(&host.client).status().await.ok()?;
+                let status = host.client.quorum_status().await.ok()?;
                 (status.voters == count && status.reachable_voters == count).then_some(())
             })
             .await;

@@ -1,24 +1,9 @@
 //! `weft trace` on a test host.
 
-use serde::Deserialize;
-use weft_agent_client::views::{self, Backend, Port, TraceCode, TraceStatus};
-use weft_api::control::TraceReport;
+pub use weft_agent_client::views::Trace;
+use weft_agent_client::views::{TraceCode, TraceStatus};
 
 use super::Host;
-
-/// The JSON of `weft trace`, with the report in its released shape.
-#[derive(Debug, Clone, Deserialize)]
-pub struct Trace {
-    /// The hops, the fault and the verdict.
-    #[serde(flatten)]
-    pub report: TraceReport,
-    /// The overall result.
-    pub status: TraceStatus,
-    /// The tested port.
-    pub port: Option<Port>,
-    /// The result at each address.
-    pub backends: Vec<Backend>,
-}
 
 impl Host {
     /// Runs a trace, and checks that its exit code matches its result, and that no hint leads back
@@ -33,10 +18,9 @@ impl Host {
         let ran = self.weft(&["trace", from, to, "--json"]);
         let trace: Trace = serde_json::from_str(&ran.stdout).map_err(|_| ran.stderr.clone())?;
         assert_eq!(ran.code, i32::from(trace.report.fault.is_some()), "{ran:?}");
-        let coded: views::Trace = serde_json::from_str(&ran.stdout).expect("a trace");
-        // Release 0.5.0 sends no codes. Without an agent, doctor never suggests a trace.
-        let hops = coded.report.hops.iter().filter(|hop| hop.code.is_some());
-        if hops.clone().all(|hop| hop.code != Some(TraceCode::AgentStopped)) {
+        // Without an agent, doctor never suggests a trace.
+        let hops = trace.report.hops.iter();
+        if hops.clone().all(|hop| hop.code != TraceCode::AgentStopped) {
             let again = format!("`weft trace {from} {to}`");
             for hint in hops.filter_map(|hop| hop.hint.as_deref()) {
                 let circles = ["weft doctor", "weft service ls", "weft service inspect", &again];
@@ -59,10 +43,10 @@ impl Host {
         words: &[&str],
     ) {
         let ran = self.weft(&["trace", ends[0], ends[1], "--json"]);
-        let trace: views::Trace = serde_json::from_str(&ran.stdout).expect(&ran.stderr);
+        let trace: Trace = serde_json::from_str(&ran.stdout).expect(&ran.stderr);
         let fault = trace.report.fault.as_ref().unwrap_or_else(|| panic!("{trace:#?}"));
         let text = format!("{} {:?}", trace.report.verdict, fault.hint);
-        assert_eq!((trace.status, fault.code), (expected.0, Some(expected.1)), "{text}");
+        assert_eq!((trace.status, fault.code), expected, "{text}");
         assert!(words.iter().all(|it| text.contains(it)) && !text.contains("doctor"), "{text}");
     }
 

@@ -12,8 +12,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use weft_agent_client::client::{Called, Client, ClientError};
 use weft_api::control::{
-    AttachmentAdd, AttachmentAddresses, AttachmentGc, AttachmentKey, AttachmentRef,
-    AttachmentResource, ControlError, ErrorKind, IpamPool, ListFilter, NetworkCreate,
+    AgentError, AttachmentAdd, AttachmentAddresses, AttachmentGc, AttachmentKey, AttachmentRef,
+    AttachmentResource, ErrorKind, IpamPool, ListFilter, NetworkCreate,
 };
 use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::link;
@@ -70,7 +70,7 @@ async fn gone(host: &Host, container: &str) {
     deleted.unwrap_or_else(|error| panic!("{container} on {}: {error}", host.name));
 }
 
-fn refusal<T: std::fmt::Debug>(called: Called<T>) -> ControlError {
+fn refusal<T: std::fmt::Debug>(called: Called<T>) -> AgentError {
     match called {
         Err(ClientError::Refused(error)) => error,
         other => panic!("{other:?}"),
@@ -126,7 +126,7 @@ async fn containers_of_two_hosts_reach_each_other_and_del_leaves_nothing() {
         .await;
     }
     let absent = one.client.attachment(&of_blue("near")).await;
-    assert_eq!(refusal(absent).kind, ErrorKind::NotFound);
+    assert_eq!(refusal(absent).kind(), ErrorKind::NotFound);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -141,7 +141,7 @@ async fn del_of_a_missing_attachment_is_idempotent() {
     let status = host.client.attachment_status(None).await.expect("a status");
     assert!(!status.ready && status.reason.contains("not in a cluster"), "{status:?}");
     let refused = refusal(host.client.add_attachment(&add("web", &sandbox)).await);
-    assert_eq!(refused.kind, ErrorKind::Unavailable);
+    assert_eq!(refused.kind(), ErrorKind::Unavailable);
     host.client.init(&Default::default()).await.expect("init");
     testbed.settled().await;
     gone(host, "web").await;
@@ -165,11 +165,11 @@ async fn an_attachment_is_recreated_only_when_its_namespace_or_interface_is_gone
     let (first, second) = (testbed.sandbox("first"), testbed.sandbox("second"));
     let before = added(host, &add("web", &first)).await;
     let repeated = refusal(host.client.add_attachment(&add("web", &first)).await);
-    assert_eq!(repeated.kind, ErrorKind::Conflict);
-    assert!(repeated.error.contains("already"), "{repeated}");
+    assert_eq!(repeated.kind(), ErrorKind::Conflict);
+    assert!(repeated.message.contains("already"), "{repeated}");
     let nowhere = AttachmentAdd { netns: "/nowhere".to_owned(), ..add("web", &first) };
     let refused = refusal(host.client.add_attachment(&nowhere).await);
-    assert_eq!(refused.kind, ErrorKind::InvalidParameter);
+    assert_eq!(refused.kind(), ErrorKind::InvalidParameter);
     let same = host.client.attachment(&of_blue("web")).await.expect("untouched");
     assert_eq!((same.endpoint.id, same.faults.len()), (before.endpoint.id, 0));
 
@@ -248,7 +248,7 @@ async fn an_attachment_is_found_after_its_configuration_changes_network() {
     let moved =
         AttachmentAdd { network: with_subnets("green", &["10.65.0.0/24"]), ..add("web", &sandbox) };
     let refused = refusal(host.client.add_attachment(&moved).await);
-    assert_eq!(refused.kind, ErrorKind::Conflict, "it is attached already, elsewhere");
+    assert_eq!(refused.kind(), ErrorKind::Conflict, "it is attached already, elsewhere");
     host.client.delete_attachment(&changed).await.expect("gone");
     assert_eq!(sandbox.links().await.len(), 1, "only lo is left");
     added(host, &moved).await;
@@ -267,7 +267,9 @@ async fn gc_deletes_only_attachments_that_the_runtime_does_not_list() {
     added(host, &elsewhere).await;
     added(other, &add("d", &boxes[3])).await;
     host.attach("blue", "person", &boxes[4]).await;
-    let unknown = AttachmentGc { network: "green".to_owned(), ..gc("", &[]) };
+    // The request is larger than the limit of other requests.
+    let valid = vec![key(&"c".repeat(200)); 20_000];
+    let unknown = AttachmentGc { network: "green".to_owned(), valid, ..gc("", &[]) };
     assert_eq!(host.client.collect_attachments(&unknown).await.expect("gc").removed, []);
 
     // GC finds attachments by their CNI configuration, even if that configuration has been changed
@@ -298,12 +300,12 @@ async fn requested_addresses_are_assigned_or_the_attachment_is_refused() {
     {
         for client in [&host.client, &other.client] {
             let refused = refusal(client.add_attachment(&taken).await);
-            assert!(refused.error.contains("10.64.0.77"), "{refused}");
+            assert!(refused.message.contains("10.64.0.77"), "{refused}");
         }
     }
     let outside =
         refusal(host.client.add_attachment(&given("10.65.0.7/24", add("b", &boxes[1]))).await);
-    assert_eq!(outside.kind, ErrorKind::InvalidParameter);
+    assert_eq!(outside.kind(), ErrorKind::InvalidParameter);
     assert_eq!(boxes[1].links().await.len(), 1, "nothing half-made");
     let theirs = added(other, &given("10.64.0.99/25", add("b", &boxes[1]))).await;
     assert_eq!(theirs.endpoint.address, "10.64.0.99/24".parse().ok(), "with the subnet's prefix");
@@ -326,7 +328,7 @@ async fn requested_addresses_are_assigned_or_the_attachment_is_refused() {
     let differs =
         AttachmentAdd { key: AttachmentKey { ifname: "eth1".to_owned(), ..key("x") }, ..differs };
     let refused = refusal(host.client.add_attachment(&differs).await);
-    assert_eq!(refused.kind, ErrorKind::Conflict, "{refused}");
+    assert_eq!(refused.kind(), ErrorKind::Conflict, "{refused}");
     assert!(network.is_ok_and(|network| network.mtu.is_none()));
 }
 
@@ -338,7 +340,7 @@ async fn a_container_can_reuse_the_address_of_a_stale_attachment() {
     let fixed = |container: &str, sandbox: &Sandbox| wanting("10.64.0.77", add(container, sandbox));
     added(host, &fixed("before", &before)).await;
     let refused = refusal(host.client.add_attachment(&fixed("after", &after)).await);
-    assert_eq!(refused.kind, ErrorKind::Forbidden, "{refused}");
+    assert_eq!(refused.kind(), ErrorKind::Forbidden, "{refused}");
     before.vanish();
     eventually("the next one has it", async || {
         host.client.add_attachment(&fixed("after", &after)).await.ok()
@@ -388,7 +390,7 @@ async fn attachments_outlive_the_agent_and_those_of_gone_containers_can_be_delet
     let lost = host.client.attachment(&of_blue("goes")).await.expect("goes");
     assert_eq!(lost.faults, ["its namespace no longer exists"]);
     let repeated = refusal(host.client.add_attachment(&add("stays", &stays)).await);
-    assert_eq!(repeated.kind, ErrorKind::Conflict);
+    assert_eq!(repeated.kind(), ErrorKind::Conflict);
     stream.lost_nothing().await;
     gone(host, "goes").await;
     gone(host, "stays").await;

@@ -5,6 +5,16 @@ use weft_api::control::NetworkCreate;
 use weft_tests::testbed::{Testbed, addresses, eventually, knows};
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_failed_forced_removal_does_not_mention_docker_on_a_host_without_it() {
+    let testbed = Testbed::cluster(1).await;
+    testbed.hosts[0].weft(&["network", "create", "blue"]).line();
+    let _attached = testbed.attach(0, "blue", "web").await;
+    let forced = testbed.hosts[0].weft(&["network", "rm", "--force", "blue"]);
+    forced.refuses(&["1 endpoint"]);
+    assert!(!forced.stderr.contains("has been detached"), "{forced:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn deleting_the_last_network_leaves_nothing_on_any_host() {
     let testbed = Testbed::cluster(2).await;
     let networks = [

@@ -130,7 +130,7 @@ async fn a_token_with_the_right_cluster_id_and_a_wrong_key_is_rejected() {
     token.key[0] ^= 1;
     let forged = JoinRequest {
         token: weft_api::control::Secret::new(token.to_text()),
-        seeds: invitation.seeds.clone(),
+        ..invitation.clone()
     };
     let client = &testbed.hosts[host].client;
     let refused = tokio::time::timeout(Duration::from_secs(30), client.join(&forged)).await;

@@ -1,7 +1,7 @@
 //! What a node reports about the rest of the cluster.
 
 use serde_json::Value;
-use weft_agent_client::views::{ContainerView, Event, Findings, Severity, Topic, Views};
+use weft_agent_client::views::{ContainerView, Event, Findings, Severity, Topic};
 use weft_api::control::{CheckStatus, NetworkCreate};
 use weft_tests::testbed::{Host, PATIENCE, Server, Testbed, eventually, knows, with_subnets};
 
@@ -55,7 +55,7 @@ async fn a_node_without_containers_gives_the_same_answers() {
     testbed.hosts[1].kill();
     prints(&testbed.hosts[2], &["ps"], "h2 (unreachable)").await;
     let all: Vec<ContainerView> = testbed.hosts[2].weft(&["ps", "--json"]).json();
-    assert!(all.iter().all(|one| one.reachable == (one.container.host == "h1")), "{all:?}");
+    assert!(all.iter().all(|one| one.reachable == (one.host == "h1")), "{all:?}");
     testbed.hosts[0].kill();
     prints(&testbed.hosts[2], &["ps"], "the containers of `blue` are unknown").await;
     let listed = testbed.hosts[2].weft(&["service", "ls"]).stdout;
@@ -170,7 +170,7 @@ mod tier_long {
     async fn a_follower_sees_a_gap_for_a_failed_node_and_until_may_be_ahead() {
         let mut testbed = Testbed::cluster(2).await;
         let client = testbed.hosts[0].client.clone();
-        let mut events = Views(&client).follow_events(&Default::default()).await.unwrap();
+        let mut events = client.follow_events(&Default::default()).await.unwrap();
         testbed.hosts[1].kill();
         let gap = async { while events.next().await.unwrap().unwrap().kind != Topic::Gap {} };
         tokio::time::timeout(PATIENCE, gap).await.expect("a gap event");

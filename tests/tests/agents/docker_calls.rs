@@ -5,10 +5,9 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use weft_agent_client::client::Client;
+use weft_agent_client::views::Finding;
 use weft_agent_daemon::control::HeldByEngine;
-use weft_api::control::{
-    Check, CheckStatus, ClusterState, EndpointCreate, NetworkCreate, SubnetRequest,
-};
+use weft_api::control::{CheckStatus, ClusterState, EndpointCreate, NetworkCreate, SubnetRequest};
 use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::{link, route};
 use weft_planner::op::Route;
@@ -228,8 +227,8 @@ async fn a_network_that_its_engine_forgot_is_removed_by_force() {
 }
 
 /// The `weft doctor` check with this name.
-async fn finding(client: &Client, check: &str) -> Option<Check> {
-    let report = client.doctor().await.ok()?;
+async fn finding(client: &Client, check: &str) -> Option<Finding> {
+    let report = client.local_doctor().await.ok()?;
     report.checks.into_iter().find(|one| one.check == check)
 }
 

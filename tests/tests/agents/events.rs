@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use weft_api::control::{EventKind, EventQuery, EventResource};
+use weft_agent_client::views::{Event, Severity, Topic};
+use weft_api::control::EventQuery;
 use weft_tests::testbed::{Testbed, eventually};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -27,9 +28,7 @@ async fn events_record_detaches_and_failures_and_survive_a_restart() {
     testbed.hosts[1].kill();
     eventually("the node's failure is recorded", async || {
         let events = testbed.hosts[0].client.events(&EventQuery::default()).await.ok()?;
-        let is_end = |event: &&EventResource| {
-            event.kind == EventKind::Member && event.text == "is unreachable"
-        };
+        let is_end = |event: &&Event| event.kind == Topic::Member && event.text == "is unreachable";
         events.iter().find(is_end).map(|event| event.subject.clone())
     })
     .await;
@@ -78,13 +77,14 @@ mod tier_long {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_long_journal_of_another_host_is_returned_completely() {
         let testbed = Testbed::cluster(2).await;
-        let event = |number: u64| EventResource {
+        let event = |number: u64| Event {
             at_ms: 1_000 + number / 7,
             host: "h2".to_owned(),
-            kind: EventKind::Endpoint,
+            kind: Topic::Endpoint,
             network: Some("blue".to_owned()),
             subject: format!("job-{number:04}"),
             text: "left".to_owned(),
+            severity: Severity::Info,
         };
         let night: Vec<_> = (0..1_000).map(event).collect();
         let lines = night.iter().map(|event| serde_json::to_string(event).expect("JSON") + "\n");
@@ -103,7 +103,7 @@ mod tier_long {
         for _ in 0..8 {
             kinds.extend(following.next().await.expect("an event").map(|event| event.kind));
         }
-        assert!(kinds.contains(&EventKind::Gap), "{kinds:?}");
+        assert!(kinds.contains(&Topic::Gap), "{kinds:?}");
         testbed.hosts[0].weft(&["events", "--until", "2h"]).fails(2, "before `--since`");
     }
 }

@@ -208,7 +208,8 @@ mod tier_long {
                 servers.push((server, sandbox));
             }
             let create = ["service", "create", "web", "--network", "blue", "--json"];
-            let service: weft_api::control::ServiceResource = testbed.hosts[0].weft(&create).json();
+            let service: weft_agent_client::views::ServiceView =
+                testbed.hosts[0].weft(&create).json();
             let to = SocketAddr::new(service.addresses[0], PORT);
             let reaches_victim = || {
                 let server = |_| reporter::tcp(client.namespace(), to, ATTEMPT).map(|it| it.server);

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use weft_api::control::ServiceResource;
+use weft_agent_client::views::ServiceView;
 use weft_datapath::kernel::namespace::{Namespace, run_in};
 use weft_tests::testbed::policy::{Labelled, Sender, Sink, send};
 use weft_tests::testbed::reporter::{self, Reporter};
@@ -81,7 +81,7 @@ impl Fixture {
             ["web", "db", "intruder"].map(|it| testbed.container(0, it, "blue"));
         let backend = testbed.container(1, "api", "blue");
         let servers = [&web, &backend].map(|it| Reporter::start(it.namespace(), "server", 80));
-        let api: ServiceResource = weft(host, "service create api --network blue --json").json();
+        let api: ServiceView = weft(host, "service create api --network blue --json").json();
         weft(host, "service create web --network blue -p 8080:80").done();
         host.enforce(POLICY);
         let (api, sink) = ((api.addresses[0], 80).into(), Sink::on(db.namespace(), PORT));

@@ -55,7 +55,11 @@ impl Fixture {
 
     /// Returns whether the container is a backend over IPv4, and over IPv6.
     async fn health(&self) -> [bool; 2] {
-        let services = self.testbed.hosts[0].client.services(&Default::default()).await;
+        let services = self.testbed.hosts[0]
+            .client
+            .services(&Default::default())
+            .await
+            .map(|listing| listing.items);
         let service = services.expect("services").remove(0);
         let served = || service.containers.iter().flat_map(|one| &one.serves);
         [served().any(IpAddr::is_ipv4), served().any(IpAddr::is_ipv6)]

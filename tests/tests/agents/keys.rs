@@ -4,10 +4,10 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 use weft_agent_client::token::Token;
+use weft_agent_client::views::NodeReport;
 use weft_api::ClusterId;
 use weft_api::control::{
-    ClusterState, DoctorReport, JoinRequest, KeyResource, KeyRole, NetworkCreate, Secret,
-    StatusResource,
+    ClusterState, JoinRequest, KeyResource, KeyRole, NetworkCreate, Secret, StatusResource,
 };
 use weft_tests::testbed::{Host, Testbed, addresses, eventually};
 
@@ -109,7 +109,7 @@ async fn key_rotation_loses_no_traffic_and_a_removed_key_cannot_join() {
             .await;
     }
     let last = Token { cluster: old_cluster(&old), key: secrets[3] };
-    let last = JoinRequest { token: Secret::new(last.to_text()), seeds: old.seeds.clone() };
+    let last = JoinRequest::new(Secret::new(last.to_text()), old.seeds.clone());
     let joiner = testbed.add_host().await;
     testbed.hosts[joiner].start(&[]);
     testbed.hosts[joiner].answers().await;
@@ -197,7 +197,7 @@ mod tier_long {
         testbed.hosts[2].answers().await;
         let back = &testbed.hosts[2];
         eventually("doctor reports the cause and the fix", async || {
-            let report: DoctorReport =
+            let report: NodeReport =
                 serde_json::from_str(&back.weft(&["doctor", "--json"]).stdout).ok()?;
             let explains = |text: &str| {
                 text.contains("none of this node's keys") && text.contains("weft join")

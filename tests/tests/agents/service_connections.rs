@@ -58,7 +58,7 @@ impl Fixture {
         sysctl::write_all(client.namespace(), &settings).expect("settings");
         let listener = listen(&server);
         host.weft(&["service", "create", "web", "--network", "blue", "--port", "80"]).done();
-        let services = host.client.services(&Default::default()).await.expect("services");
+        let services = host.client.services(&Default::default()).await.expect("services").items;
         let addresses = services[0].addresses.clone();
         assert_eq!(addresses.len(), 2, "one address per family");
         Self { client, server, listener, addresses, testbed }

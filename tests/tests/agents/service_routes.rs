@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use serde_json::json;
-use weft_api::control::ServiceResource;
+use weft_agent_client::views::ServiceView;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_tests::failover::{OUTSIDE, PORT, PUBLISHED, attach};
 use weft_tests::testbed::reporter::Reporter;
@@ -76,7 +76,7 @@ impl Fixture {
             weft("expose blue").done();
             create += &format!(" -p {PUBLISHED}:{PORT} -p {PUBLISHED}:{PORT}/udp {options}");
         }
-        let virtual_ips = weft(&create).json::<ServiceResource>().addresses;
+        let virtual_ips = weft(&create).json::<ServiceView>().addresses;
         let mut routes = Vec::new();
         let mut add = |client, from: &Namespace, addresses: &[IpAddr], port| {
             routes.extend(addresses.iter().map(|&ip| Route {

@@ -6,10 +6,10 @@ use std::process::Command;
 use std::time::Instant;
 
 use ipnetwork::IpNetwork;
+use weft_agent_client::views::PathReport;
 use weft_api::Definition;
 use weft_api::control::{
     AttachmentAdd, AttachmentAddresses, AttachmentKey, Bandwidth, HopState, NetworkCreate,
-    TraceReport,
 };
 use weft_datapath::kernel::namespace::{Namespace, run_in};
 use weft_planner::names;
@@ -27,7 +27,7 @@ fn dual_stack(name: &str) -> NetworkCreate {
     NetworkCreate { ipv6: true, ..NetworkCreate::named(name) }
 }
 
-fn trace(host: &Host, from: &str, to: &str) -> (i32, TraceReport) {
+fn trace(host: &Host, from: &str, to: &str) -> (i32, PathReport) {
     let ran = host.weft_there(&["trace", from, to, "--json"]);
     let report = serde_json::from_str(&ran.stdout);
     (ran.code, report.unwrap_or_else(|error| panic!("{error}: {ran:?}")))
@@ -38,7 +38,7 @@ async fn assert_no_faults(testbed: &Testbed, pairs: &[(&str, &str)]) {
     for host in testbed.hosts.iter().filter(|host| host.runs()) {
         for (from, to) in pairs {
             eventually(&format!("{} knows {from} and {to}", host.name), async || {
-                let known = host.client.containers(&Default::default()).await.ok()?;
+                let known = host.client.containers(&Default::default()).await.ok()?.items;
                 let is_known = |name| known.iter().any(|one| one.name == name);
                 (is_known(*from) && is_known(*to)).then_some(())
             })
@@ -128,8 +128,8 @@ impl Fixture {
                 plant();
                 let (code, report) = trace(&self.testbed.hosts[asked], from, to);
                 let fault = report.fault.as_ref();
-                let is_named =
-                    fault.is_some_and(|fault| hosts.contains(&&*fault.host) && fault.hop == hop);
+                let is_named = fault
+                    .is_some_and(|fault| hosts.contains(&&*fault.host) && fault.hop.id() == hop);
                 assert!(!is_named || code == 1, "{report:#?}");
                 said.push(report.verdict);
                 is_named
@@ -230,10 +230,10 @@ async fn egress_is_traced_and_a_blocking_firewall_is_reported() {
     nft("add rule inet wall on drop");
     let (code, report) = trace(&testbed.hosts[0], "near", &outside[0]);
     let fault = report.fault.as_ref().expect("a firewall");
-    assert_eq!((code, &*fault.hop), (1, "firewall"), "{report:#?}");
+    assert_eq!((code, fault.hop.id()), (1, "firewall"), "{report:#?}");
     nft("delete table inet wall");
     let (_, report) = trace(&testbed.hosts[0], "near", "198.18.7.250");
-    assert_eq!(report.fault.expect("nobody is there").hop, "outside");
+    assert_eq!(report.fault.expect("nobody is there").hop.id(), "outside");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -255,7 +255,7 @@ async fn invalid_targets_and_separate_networks_are_reported() {
     }
     assert!(host.weft(&["doctor"]).stdout.contains(unserved));
     let (code, report) = trace(host, "web", "db");
-    assert_eq!((code, &*report.fault.expect("two networks").hop), (1, "network"));
+    assert_eq!((code, report.fault.expect("two networks").hop.id()), (1, "network"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -278,7 +278,7 @@ async fn an_internal_network_is_reported_as_blocking_egress() {
     host.client.create_network(&internal).await.expect("inner");
     let (_web, _) = testbed.attach(0, "inner", "web").await;
     let (_, report) = trace(host, "web", &host.address().to_string());
-    assert_eq!(report.fault.expect("no egress").hop, "way out");
+    assert_eq!(report.fault.expect("no egress").hop.id(), "way out");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -290,11 +290,11 @@ async fn dns_failures_and_deleted_containers_are_reported() {
     for host in &fixture.testbed.hosts {
         let (_, report) = trace(host, "near", "far");
         let fault = report.fault.as_ref().expect("no lookup");
-        assert_eq!((&*fault.host, &*fault.hop, report.passes), ("h1", "name", Some(true)));
+        assert_eq!((&*fault.host, fault.hop.id(), report.passes), ("h1", "name", Some(true)));
     }
     fixture.far.vanish();
     let (_, report) = trace(&fixture.testbed.hosts[1], "far", "near");
-    assert_eq!(report.fault.expect("no namespace").hop, "container");
+    assert_eq!(report.fault.expect("no namespace").hop.id(), "container");
 }
 
 mod tier_long {
@@ -359,7 +359,7 @@ mod tier_long {
         fixture.testbed.hosts[1].kill();
         let (code, report) = trace(&fixture.testbed.hosts[0], "near", "far");
         let fault = report.fault.as_ref().expect("an unreachable agent");
-        assert_eq!((code, &*fault.host, &*fault.hop), (1, "h2", "agent"), "{report:#?}");
+        assert_eq!((code, &*fault.host, fault.hop.id()), (1, "h2", "agent"), "{report:#?}");
         assert_eq!(report.passes, Some(true), "{report:#?}");
         // If a host's agent is down, the trace cannot identify a fault on that host, but names the
         // host.
@@ -389,7 +389,7 @@ mod tier_long {
         for host in &fixture.testbed.hosts {
             let (_, report) = trace(host, "far", "near");
             let fault = report.fault.as_ref().expect("a stalled agent");
-            assert_eq!((&*fault.host, &*fault.hop, report.passes), ("h2", "agent", Some(true)));
+            assert_eq!((&*fault.host, fault.hop.id(), report.passes), ("h2", "agent", Some(true)));
         }
         fixture.testbed.hosts[1].thaw();
     }
@@ -401,7 +401,8 @@ mod tier_long {
         assert_no_faults(&fixture.testbed, &[("far", "near")]).await;
         fixture.testbed.hosts[0].weft(&["service", "create", "beside", "--network", "blue"]).line();
         eventually("the service is known", async || {
-            let all = fixture.testbed.hosts[1].client.containers(&Default::default()).await.ok()?;
+            let all =
+                fixture.testbed.hosts[1].client.containers(&Default::default()).await.ok()?.items;
             all.iter().any(|one| !one.serves.is_empty()).then_some(())
         })
         .await;
@@ -415,7 +416,7 @@ mod tier_long {
             let (code, report) = trace(host, from, to);
             let faulty =
                 report.hops.iter().filter(|hop| hop.host == "h2" && hop.state != HopState::Ok);
-            assert!(faulty.map(|hop| &hop.hop).eq(["agent"]), "{report:#?}");
+            assert!(faulty.map(|hop| hop.hop.id()).eq(["agent"]), "{report:#?}");
             assert_eq!((code, report.passes), (1, Some(true)), "{report:#?}");
         }
         for name in ["near", "beside"] {
@@ -427,7 +428,7 @@ mod tier_long {
         let reports = |hop: &str| {
             let (_, report) = trace(host, "far", "near");
             let fault = report.fault.as_ref().expect("a fault");
-            assert_eq!((&*fault.host, &*fault.hop), ("h2", hop), "{report:#?}");
+            assert_eq!((&*fault.host, fault.hop.id()), ("h2", hop), "{report:#?}");
         };
         testbed.cut(&[Cut::Port(4789)]);
         reports("packets");
@@ -464,7 +465,7 @@ mod tier_long {
         for host in &fixture.testbed.hosts {
             let (_, report) = trace(host, "near", "far");
             let fault = report.fault.as_ref().expect("a firewall");
-            let found = (&*fault.host, &*fault.hop, report.passes);
+            let found = (&*fault.host, fault.hop.id(), report.passes);
             assert_eq!(found, ("h2", "firewall", Some(false)), "{report:#?}");
             assert_eq!(trace(host, "far", "near").1.fault, None);
         }

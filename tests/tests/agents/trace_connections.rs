@@ -35,7 +35,7 @@ fn nft(testbed: &Testbed, sandbox: &Sandbox, rules: &str) {
 #[track_caller]
 fn assert_fault(trace: &Trace, outcome: Outcome, (host, hop): (&str, &str), words: &str) {
     let fault = trace.report.fault.as_ref().unwrap_or_else(|| panic!("{trace:#?}"));
-    let found = (trace.status, trace.backends[0].outcome, &*fault.host, &*fault.hop);
+    let found = (trace.status, trace.backends[0].outcome, &*fault.host, fault.hop.id());
     assert_eq!(found, (TraceStatus::Failed, outcome, host, hop), "{trace:#?}");
     assert!(fault.detail.contains(words), "{trace:#?}");
 }
@@ -50,7 +50,7 @@ async fn a_traces_dns_queries_are_judged_but_leave_no_flows() {
     for (mode, hop) in [("audit", "name"), ("enforce", "policy")] {
         host.enforce(&format!("network: blue\nmode: {mode}\nisolate: {{egress: all}}"));
         let trace = host.trace("app", "example.test:80");
-        assert_eq!(trace.report.hops[0].hop, hop, "{trace:#?}");
+        assert_eq!(trace.report.hops[0].hop.id(), hop, "{trace:#?}");
     }
     assert_eq!(resolve(other.namespace(), "example.test"), None);
     let listed = async || Some(host.weft(&["flows"]).stdout).filter(|all| all.contains("other"));
@@ -148,7 +148,7 @@ mod tier_ci {
         };
         blackhole("add");
         let fault = testbed.hosts[0].trace("app", "db:5432").report.fault.unwrap();
-        assert_eq!((&*fault.host, &*fault.hop), ("h1", "route"));
+        assert_eq!((&*fault.host, fault.hop.id()), ("h1", "route"));
         blackhole("delete");
 
         let _other = Server::tcp(db.namespace(), "[::]:9999");
@@ -200,7 +200,7 @@ mod tier_long {
         for destination in ["db", "db:7/udp"] {
             let trace = host.trace("app", destination);
             let fault = trace.report.fault.as_ref().expect("a fault");
-            assert_eq!((&*fault.host, &*fault.hop), ("h2", "qdisc"), "{trace:#?}");
+            assert_eq!((&*fault.host, fault.hop.id()), ("h2", "qdisc"), "{trace:#?}");
         }
     }
 
@@ -216,7 +216,7 @@ mod tier_long {
             for destination in ["db", "db:80"] {
                 let trace = host.trace("app", destination);
                 let fault = trace.report.fault.as_ref().expect("a fault");
-                assert_eq!((&*fault.host, &*fault.hop), ("h1", "ipsec"), "{trace:#?}");
+                assert_eq!((&*fault.host, fault.hop.id()), ("h1", "ipsec"), "{trace:#?}");
             }
             host.run("ip", &["xfrm", "policy", "flush"]);
             reporter::reaches(app.namespace(), to).await;
@@ -288,13 +288,13 @@ mod tier_long {
             let chain = format!("chain c {{ type filter hook output priority 0; {rule}; }}");
             testbed.hosts[1].run("nft", &[&format!("table ip wall {{ {chain}; }}")]);
             let fault = testbed.hosts[2].trace("app", "db:5432").report.fault.unwrap();
-            assert_eq!((&*fault.host, &*fault.hop), ("h2", "underlay"), "{fault:?}");
+            assert_eq!((&*fault.host, fault.hop.id()), ("h2", "underlay"), "{fault:?}");
             testbed.hosts[1].run("nft", &["delete table ip wall"]);
             testbed.cut(&[Cut::Port(4789)]);
             let trace = trace();
             let fault = trace.report.fault.as_ref().unwrap();
             assert_eq!(
-                (trace.status, &*fault.hop),
+                (trace.status, fault.hop.id()),
                 (TraceStatus::Failed, "underlay"),
                 "{trace:#?}"
             );
@@ -368,7 +368,7 @@ mod tier_long {
         host.weft(&["trace", "app", "db:http"]).refuses(&["a port is 1 to 65535"]);
 
         host.weft(&["service", "create", "cache", "--network=blue"]).done();
-        assert_eq!(host.trace("app", "cache:80").report.fault.unwrap().hop, "service");
+        assert_eq!(host.trace("app", "cache:80").report.fault.unwrap().hop.id(), "service");
 
         host.client.create_network(&NetworkCreate::named("red")).await.unwrap();
         let (other, _) = testbed.attach(1, "red", "other").await;
@@ -376,7 +376,7 @@ mod tier_long {
         eventually("the networks are reported as isolated", async || {
             let trace = host.trace("app", "other:80");
             assert_eq!(trace.status, TraceStatus::Failed, "{trace:#?}");
-            (trace.report.fault?.hop == "network").then_some(())
+            (trace.report.fault?.hop.id() == "network").then_some(())
         })
         .await;
     }
@@ -396,7 +396,7 @@ mod tier_long {
         sh(&db, "tc qdisc add dev eth0 clsact");
         sh(&db, "tc filter add dev eth0 ingress protocol ip bpf da bytecode '1,6 0 0 2'");
         assert_fault(&trace(":80"), Outcome::Dropped, ("h2", "connection"), "the cause is unknown");
-        assert_eq!(trace("").report.fault.unwrap().hop, "packets");
+        assert_eq!(trace("").report.fault.unwrap().hop.id(), "packets");
         sh(&db, "tc qdisc del dev eth0 clsact");
 
         // Without offloading, a UDP checksum is complete before this rule overwrites it.

@@ -41,7 +41,7 @@ async fn managed_plugin_connects_containers_of_standalone_engines() {
     far.sandbox().reaches(&fresh.addresses(NETWORK)).await;
     ping.lost_nothing().await;
     finds().await;
-    let report = docker.testbed.hosts[0].client.doctor().await.expect("a report");
+    let report = docker.testbed.hosts[0].client.local_doctor().await.expect("a report");
     let docker_checks: Vec<_> =
         report.checks.iter().filter(|check| check.check.starts_with("docker")).collect();
     assert!(docker_checks.len() >= 2, "{report:?}");

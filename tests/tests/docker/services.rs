@@ -142,7 +142,11 @@ mod tier_long {
         });
         let guest = docker.engines[0].run(&["--network", NETWORK]);
         let address = eventually("the service exists", async || {
-            let services = docker.testbed.hosts[0].client.services(&Default::default()).await;
+            let services = docker.testbed.hosts[0]
+                .client
+                .services(&Default::default())
+                .await
+                .map(|listing| listing.items);
             services.ok()?.first()?.addresses.first().copied()
         })
         .await;
@@ -193,7 +197,7 @@ mod tier_long {
         docker.engines[0].docker(&["service", "scale", "--detach=false", "web=5"]).done();
         eventually("each service has one VIP, served by its own tasks", async || {
             let services =
-                docker.testbed.hosts[0].client.services(&Default::default()).await.ok()?;
+                docker.testbed.hosts[0].client.services(&Default::default()).await.ok()?.items;
             let sizes = services.iter().map(|one| (one.addresses.len(), one.containers.len()));
             sizes.eq([(1, 1), (1, 5)]).then_some(())
         })

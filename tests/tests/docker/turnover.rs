@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weft_agent_client::quorum::{Quorum, QuorumNode};
+use weft_agent_client::quorum::QuorumNode;
 use weft_api::NodeId;
 use weft_api::control::MemberState;
 use weft_tests::testbed::{
@@ -31,7 +31,7 @@ async fn task(docker: &Docker, host: usize) -> Container {
 }
 
 async fn listed(docker: &Docker, observer: usize, id: NodeId) -> Option<QuorumNode> {
-    let status = Quorum(&docker.testbed.hosts[observer].client).status().await.ok()?;
+    let status = docker.testbed.hosts[observer].client.quorum_status().await.ok()?;
     status.nodes.into_iter().find(|node| node.id == id)
 }
 

@@ -160,13 +160,8 @@ fn the_reference_lists_every_configuration_key_and_no_other() {
     let page = read("docs/reference/configuration.md");
     let listed: BTreeSet<&str> =
         cells(&page, "Configuration").into_iter().flat_map(quoted).collect();
-    let limits = weft_agent_client::config::Limits::KEYS;
-    let keys: BTreeSet<&str> = weft_agent_client::config::Layer::KEYS
-        .iter()
-        .chain(limits)
-        .copied()
-        .chain(["fast_path"])
-        .collect();
+    let keys: BTreeSet<&str> =
+        weft_agent_client::config::Layer::KEYS.iter().copied().chain(["fast_path"]).collect();
     assert_eq!(listed, keys);
 }
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use weft_api::control::{ControlError, ErrorKind};
+use weft_api::control::{AgentError, ErrorKind};
 
 use crate::runtime_info::WaitNotice;
 
@@ -20,7 +20,7 @@ pub enum ClientError {
     },
     /// The agent returned an error.
     #[error("{0}")]
-    Refused(ControlError),
+    Refused(AgentError),
     /// The response was truncated or malformed. The operation may have been carried out.
     #[error("cannot read the agent's response on `{}`: {reason}", .path.display())]
     Broken {
@@ -37,13 +37,11 @@ impl ClientError {
         match self {
             Self::Socket { path, source } => Some(explain(path, source).1),
             Self::Refused(error) => {
-                Some(error.hint.clone().unwrap_or_else(|| hint_for(error.kind).to_owned()))
+                Some(error.hint.clone().unwrap_or_else(|| hint_for(error.kind()).to_owned()))
             }
-            Self::Broken { .. } => Some(
-                "the agent may have just stopped, or may be a different version; run `weft \
-                 status`"
-                    .to_owned(),
-            ),
+            Self::Broken { .. } => {
+                Some("the agent may have just stopped; run `weft status`".to_owned())
+            }
         }
     }
 }

@@ -14,9 +14,9 @@ use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
-use weft_api::control::{ControlError, ListFilter};
+use weft_api::control::{AgentError, ListFilter};
 
-use crate::client::{Called, Client, ClientError, WatchStream};
+use crate::client::{Called, Client, ClientError, WatchStream, release};
 use crate::progress::{REQUEST_PROGRESS, with_progress};
 
 /// Maximum size of a response. A table of 100,000 entries fits.
@@ -175,12 +175,13 @@ impl Client {
             }
             ExchangeError::Broken(error) => self.broken(error),
         })?;
+        release::check(response.headers());
         let status = response.status();
         if status.is_success() {
             return Ok(response);
         }
         let body = self.collect(response.into_body()).await?;
-        Err(match serde_json::from_slice::<ControlError>(&body) {
+        Err(match serde_json::from_slice::<AgentError>(&body) {
             Ok(error) => ClientError::Refused(error),
             Err(_) => self.broken(format!("status {status} without a reason")),
         })

@@ -4,7 +4,9 @@ use serde::Serialize;
 use serde_json::Value;
 use weft_api::driver::Scope;
 
-use crate::config::{Config, Docker, Host, Layer, Limits, LogFormat, Source, Sources, StartUp};
+use crate::config::{
+    Config, Docker, Host, HostAddress, Layer, LogFormat, Source, Sources, StartUp,
+};
 use crate::failure::Failure;
 
 /// One key of the effective configuration.
@@ -30,64 +32,14 @@ pub fn explain(sources: &Sources, host: &dyn Host) -> Result<(Config, Vec<Settin
         .map_err(|error| Failure::failed(format!("cannot encode the settings as JSON: {error}")))?;
     let settings = meanings(&config)
         .into_iter()
-        .map(|(key, meaning)| (key, values[key].clone(), meaning))
-        .chain(limit_settings(&sources.limits()))
-        .map(|(key, value, meaning)| Setting { key, value, source: sources.of(key), meaning })
+        .map(|(key, meaning)| Setting {
+            key,
+            value: values[key].clone(),
+            source: sources.of(key),
+            meaning,
+        })
         .collect();
     Ok((config, settings))
-}
-
-/// Returns the key, value and meaning of each setting in [`Limits`].
-fn limit_settings(limits: &Limits) -> [(&'static str, Value, String); 13] {
-    let size = |key: &'static str, value: Option<u32>, meaning: &str| {
-        let default = if value.is_none() { "; `weft status` shows the default" } else { "" };
-        (key, Value::from(value), format!("{meaning}{default}"))
-    };
-    let images = match limits.trust_image_labels {
-        Some(true) => "an image's labels can open ports and match allow rules",
-        Some(false) => "image labels and host names grant nothing",
-        None => "false, unless this host was upgraded from release 0.4.0 or earlier",
-    };
-    let removal = match limits.forget_after_seconds {
-        Some(_) => "the cluster removes this node once it has been unreachable for this long",
-        None => "this node is not disposable",
-    };
-    let members_only = limits.vxlan_members_only.unwrap_or(true);
-    let senders = if members_only { "only from members" } else { "from all but removed hosts" };
-    let accepts_plaintext = limits.accept_plaintext.unwrap_or(false);
-    let effect = if accepts_plaintext { "no" } else { "a" };
-    let plaintext = format!("unencrypted networks on public addresses cause {effect} warning");
-    let interval_ms = limits.health_connect_interval().as_millis() as u64;
-    let health = "health checks connect this often to a port without a visible listener";
-    let observes = limits.observe_connections.unwrap_or(true);
-    let verb = if observes { "reports" } else { "does not report" };
-    let outcomes = format!("`weft doctor` {verb} failing connections and lookups");
-    let accepts_blocks = limits.accept_firewall_blocks.unwrap_or(false);
-    let verb = if accepts_blocks { "accepts" } else { "fails for" };
-    let blocks = format!("`weft doctor` {verb} firewall rules that block its probes");
-    let (is_mesh, relays) = (limits.mesh.unwrap_or(false), limits.relay.unwrap_or(true));
-    let when = if is_mesh { "at its next start or join" } else { "if its join requires that" };
-    let endpoints = limits.endpoints.clone().unwrap_or_default();
-    let verb = if relays { "relays" } else { "does not relay" };
-    [
-        size("max_connections", limits.max_connections, "open TCP connections in each eBPF table"),
-        size("max_flows", limits.max_flows, "other flows in each eBPF table"),
-        size("max_backends", limits.max_backends, "backends of all services"),
-        ("trust_image_labels", limits.trust_image_labels.into(), images.into()),
-        ("forget_after_seconds", limits.forget_after_seconds.into(), removal.into()),
-        (
-            "vxlan_members_only",
-            members_only.into(),
-            format!("VXLAN packets are accepted {senders}"),
-        ),
-        ("accept_plaintext", accepts_plaintext.into(), plaintext),
-        ("health_connect_interval_ms", interval_ms.into(), health.into()),
-        ("observe_connections", observes.into(), outcomes),
-        ("accept_firewall_blocks", accepts_blocks.into(), blocks),
-        ("mesh", is_mesh.into(), format!("this node becomes a mesh node {when}")),
-        ("endpoints", endpoints.into(), "mesh nodes also reach this host there".into()),
-        ("relay", relays.into(), format!("with a public address, this node {verb} for mesh nodes")),
-    ]
 }
 
 /// Converts the validated configuration back to a `Layer` of settings. Keys without a default keep
@@ -105,8 +57,8 @@ fn effective_layer(config: &Config, given: Layer) -> Layer {
         run_dir: Some(config.run_dir.clone()),
         socket: Some(config.socket.clone()),
         name: Some(config.name.clone()),
-        advertise: Some(config.advertise),
-        local_address: Some(config.local_address),
+        advertise: Some(HostAddress::Ip(config.advertise)),
+        local_address: Some(HostAddress::Ip(config.local_address)),
         port: Some(config.port),
         vxlan_port: Some(config.vxlan_port),
         wireguard_port: Some(config.wireguard_port),
@@ -134,6 +86,14 @@ fn effective_layer(config: &Config, given: Layer) -> Layer {
         vni_first: Some(pools.vni_first.get()),
         vni_last: Some(pools.vni_last.get()),
         rest_seconds: Some(config.rest.as_secs()),
+        vxlan_members_only: Some(config.vxlan_members_only),
+        accept_plaintext: Some(config.accept_plaintext),
+        health_connect_interval_ms: config.health_connect_interval.as_millis().try_into().ok(),
+        observe_connections: Some(config.observe_connections),
+        accept_firewall_blocks: Some(config.accept_firewall_blocks),
+        mesh: Some(config.mesh),
+        endpoints: Some(config.endpoints.clone()),
+        relay: Some(config.relay),
         ..given
     }
 }
@@ -144,6 +104,7 @@ fn meanings(config: &Config) -> Vec<(&'static str, String)> {
     all.extend(startup_meanings(config));
     all.extend(docker_meanings(config.docker.as_ref()));
     all.extend(dns_and_pool_meanings(config));
+    all.extend(data_path_meanings(config));
     all
 }
 
@@ -295,5 +256,50 @@ fn dns_and_pool_meanings(config: &Config) -> Vec<(&'static str, String)> {
             "rest_seconds",
             format!("a released address can be reused after {} s", config.rest.as_secs()),
         ),
+    ]
+}
+
+fn data_path_meanings(config: &Config) -> Vec<(&'static str, String)> {
+    let size = |value: Option<u32>, meaning: &str| {
+        let default = if value.is_none() { "; `weft status` shows the default" } else { "" };
+        format!("{meaning}{default}")
+    };
+    let images = match config.trust_image_labels {
+        Some(true) => "an image's labels can open ports and match allow rules",
+        Some(false) => "image labels and host names grant nothing",
+        None => "false, unless this host was upgraded from release 0.4.0 or earlier",
+    };
+    let removal = match config.forget_after_seconds {
+        Some(_) => "the cluster removes this node once it has been unreachable for this long",
+        None => "this node is not disposable",
+    };
+    let senders =
+        if config.vxlan_members_only { "only from members" } else { "from all but removed hosts" };
+    let effect = if config.accept_plaintext { "no" } else { "a" };
+    let plaintext = format!("unencrypted networks on public addresses cause {effect} warning");
+    let health = "health checks connect this often to a port without a visible listener";
+    let reports = if config.observe_connections { "reports" } else { "does not report" };
+    let verb = if config.accept_firewall_blocks { "accepts" } else { "fails for" };
+    let blocks = format!("`weft doctor` {verb} firewall rules that block its probes");
+    let when = if config.mesh { "at its next start or join" } else { "if its join requires that" };
+    let relays = if config.relay { "relays" } else { "does not relay" };
+    let limits = config.limits;
+    vec![
+        (
+            "max_connections",
+            size(limits.max_connections, "open TCP connections in each eBPF table"),
+        ),
+        ("max_flows", size(limits.max_flows, "other flows in each eBPF table")),
+        ("max_backends", size(limits.max_backends, "backends of all services")),
+        ("trust_image_labels", images.into()),
+        ("forget_after_seconds", removal.into()),
+        ("vxlan_members_only", format!("VXLAN packets are accepted {senders}")),
+        ("accept_plaintext", plaintext),
+        ("health_connect_interval_ms", health.into()),
+        ("observe_connections", format!("`weft doctor` {reports} failing connections and lookups")),
+        ("accept_firewall_blocks", blocks),
+        ("mesh", format!("this node becomes a mesh node {when}")),
+        ("endpoints", "mesh nodes also reach this host there".into()),
+        ("relay", format!("with a public address, this node {relays} for mesh nodes")),
     ]
 }

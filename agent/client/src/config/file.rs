@@ -1,14 +1,29 @@
 //! Parses the configuration file. Each key may appear once, and sections are not allowed.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use toml::de::{DeTable, DeValue};
 use weft_collections::{SharedSort, SortedMap};
 
 use super::layer;
 use super::raw_value::RawValue;
-use crate::config::{ConfigError, FullLayer};
+use crate::config::{ConfigError, Layer};
 use crate::text::nearest;
+
+/// The contents of a configuration file.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Parsed {
+    pub(super) layer: Layer,
+    /// The file and line that set `name`. An invalid name is an error only if nothing overrides it.
+    pub(super) name_line: Option<(PathBuf, usize)>,
+}
+
+impl Parsed {
+    /// See [`Layer::over`].
+    pub(super) fn over(self, lower: Self) -> Self {
+        Self { layer: self.layer.over(lower.layer), name_line: self.name_line.or(lower.name_line) }
+    }
+}
 
 /// A file's path and text, for errors with line numbers.
 struct SourceFile<'a> {
@@ -27,13 +42,13 @@ impl SourceFile<'_> {
 }
 
 /// Parses a configuration file. Keys are case-insensitive and may use hyphens, as flags do.
-pub(super) fn read(path: &Path, text: &str) -> Result<FullLayer, ConfigError> {
+pub(super) fn read(path: &Path, text: &str) -> Result<Parsed, ConfigError> {
     let place = SourceFile { path, text };
     let table = DeTable::parse(text).map_err(|error| {
         let at = error.span().map_or(0, |span| span.start);
         place.refused(at, syntax(text, at, error.message()))
     })?;
-    let mut layer = FullLayer::default();
+    let mut parsed = Parsed::default();
     let mut seen = SortedMap::new();
     let mut entries: Vec<_> = table.get_ref().iter().collect();
     entries.shared_sort_by_key(|(key, _)| key.span().start);
@@ -49,13 +64,13 @@ pub(super) fn read(path: &Path, text: &str) -> Result<FullLayer, ConfigError> {
             return Err(place.refused(at, format!("`{name}` is set twice{alias}")));
         }
         if known == "name" {
-            layer.name_line = Some((path.to_owned(), place.line(at)));
+            parsed.name_line = Some((path.to_owned(), place.line(at)));
         }
-        layer.set(known, &given(value.get_ref())).map_err(|(value, expected)| {
+        parsed.layer.set(known, &given(value.get_ref())).map_err(|(value, expected)| {
             place.refused(at, format!("`{name}` is `{value}`, and should be {expected}"))
         })?;
     }
-    Ok(layer)
+    Ok(parsed)
 }
 
 fn given(value: &DeValue<'_>) -> RawValue {

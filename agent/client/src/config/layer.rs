@@ -3,33 +3,31 @@
 use std::ffi::OsString;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::str::FromStr;
 
 use ipnetwork::{Ipv4Network, Ipv6Network};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use weft_api::driver::Scope;
-use weft_collections::SortedMap;
 
 use super::file;
 use super::raw_value::{
-    RawValue, address, addresses, between, duration_between, endpoints, format, list,
+    RawValue, addresses, between, duration_between, endpoints, format, host_address, list,
     listen_address, network, parse, path, paths, scope, seconds, switch,
 };
-use crate::config::{ConfigError, LogFormat, MetricsAt};
-use crate::text::{bare, names_interface, nearest};
+use crate::config::{ConfigError, Host, LogFormat, MetricsAt};
+use crate::text::{address, bare, names_interface, nearest};
 
-/// Generates a struct with the settings from one source, and the code that merges and parses it,
-/// from one list of configuration keys, so that they stay consistent.
+/// Generates [`Layer`], and the code that merges and parses it, from one list of configuration
+/// keys, so that they stay consistent.
 macro_rules! layer {
     (
         $(#[$about:meta])* $name:ident;
         $($(#[$doc:meta])* $key:ident: $type:ty = $read:expr, $expected:literal;)*
     ) => {
         $(#[$about])*
-        #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-        #[serde(deny_unknown_fields)]
+        #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
         pub struct $name {
-            $($(#[$doc])* #[serde(default)] pub $key: Option<$type>,)*
+            $($(#[$doc])* pub $key: Option<$type>,)*
         }
 
         impl $name {
@@ -75,46 +73,6 @@ macro_rules! layer {
 }
 
 layer! {
-    /// The settings that [`Layer`] lacks. That type is released, and cannot gain fields.
-    Limits;
-    /// Open TCP connections in each connection table.
-    max_connections: u32 = between::<12_288, 786_432>, "a number from 12288 to 786432";
-    /// Other flows in each program.
-    max_flows: u32 = between::<2048, 524_288>, "a number from 2048 to 524288";
-    /// Backends of all services.
-    max_backends: u32 = between::<4096, 1_048_576>, "a number from 4096 to 1048576";
-    /// Whether image labels and host names count like the operator's labels and names.
-    trust_image_labels: bool = switch, "true or false";
-    /// How long this node may be unreachable before the cluster removes it, in seconds.
-    forget_after_seconds: u32 = duration_between::<1000, 10, { u32::MAX }>,
-        "a number of seconds from 10 to 4294967295, or a duration such as 15m";
-    /// Accept VXLAN packets for Weft's networks only from members.
-    vxlan_members_only: bool = switch, "true or false";
-    /// Do not warn about unencrypted networks on public addresses.
-    accept_plaintext: bool = switch, "true or false";
-    /// The minimum time between a health check's connections to an invisible listener.
-    health_connect_interval_ms: u32 = duration_between::<1, 500, 3_600_000>,
-        "a number of milliseconds from 500 to 3600000, or a duration such as 5s";
-    /// Count the outcomes of containers' connections and DNS queries.
-    observe_connections: bool = switch, "true or false";
-    /// Do not report the firewall rules that block doctor's probes.
-    accept_firewall_blocks: bool = switch, "true or false";
-    /// Join as a mesh node, or become one.
-    mesh: bool = switch, "true or false";
-    /// Further addresses and DNS names at which mesh nodes reach this host.
-    endpoints: Vec<String> = endpoints, "addresses or names separated by commas";
-    /// Forward packets between mesh pairs that have no direct path.
-    relay: bool = switch, "true or false";
-}
-
-impl Limits {
-    /// Returns `health_connect_interval_ms`, or its default.
-    pub fn health_connect_interval(&self) -> Duration {
-        Duration::from_millis(self.health_connect_interval_ms.unwrap_or(500).into())
-    }
-}
-
-layer! {
     /// One source of settings. The keys are those of `weft.toml`. A key's environment variable
     /// is `WEFT_` followed by the key in upper case.
     Layer;
@@ -127,9 +85,9 @@ layer! {
     /// The node's name.
     name: String = parse, "a name";
     /// The underlay address at which peers reach this node.
-    advertise: IpAddr = address, "an IP address or an interface name";
+    advertise: HostAddress = host_address, "an IP address or an interface name";
     /// This host's own address, if NAT translates the advertised address.
-    local_address: IpAddr = address, "an IP address or an interface name";
+    local_address: HostAddress = host_address, "an IP address or an interface name";
     /// Gossip port.
     port: u16 = parse, "a port";
     /// VXLAN port.
@@ -185,55 +143,72 @@ layer! {
     vni_last: u32 = parse, "a VNI";
     /// How long a released IP address waits before it is allocated again, in seconds.
     rest_seconds: u64 = seconds, "a number of seconds, or a duration such as 5m";
+    /// Open TCP connections in each connection table.
+    max_connections: u32 = between::<12_288, 786_432>, "a number from 12288 to 786432";
+    /// Other flows in each program.
+    max_flows: u32 = between::<2048, 524_288>, "a number from 2048 to 524288";
+    /// Backends of all services.
+    max_backends: u32 = between::<4096, 1_048_576>, "a number from 4096 to 1048576";
+    /// Whether image labels and host names count like the operator's labels and names.
+    trust_image_labels: bool = switch, "true or false";
+    /// How long this node may be unreachable before the cluster removes it, in seconds.
+    forget_after_seconds: u32 = duration_between::<1000, 10, { u32::MAX }>,
+        "a number of seconds from 10 to 4294967295, or a duration such as 15m";
+    /// Accept VXLAN packets for Weft's networks only from members.
+    vxlan_members_only: bool = switch, "true or false";
+    /// Do not warn about unencrypted networks on public addresses.
+    accept_plaintext: bool = switch, "true or false";
+    /// The minimum time between a health check's connections to an invisible listener.
+    health_connect_interval_ms: u32 = duration_between::<1, 500, 3_600_000>,
+        "a number of milliseconds from 500 to 3600000, or a duration such as 5s";
+    /// Count the outcomes of containers' connections and DNS queries.
+    observe_connections: bool = switch, "true or false";
+    /// Do not report the firewall rules that block doctor's probes.
+    accept_firewall_blocks: bool = switch, "true or false";
+    /// Join as a mesh node, or become one.
+    mesh: bool = switch, "true or false";
+    /// Further addresses and DNS names at which mesh nodes reach this host.
+    endpoints: Vec<String> = endpoints, "addresses or names separated by commas";
+    /// Forward packets between mesh pairs that have no direct path.
+    relay: bool = switch, "true or false";
 }
 
-/// All settings from one source, including those that a [`Layer`] cannot hold.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct FullLayer {
-    pub(super) layer: Layer,
-    pub(super) limits: Limits,
-    /// The keys that have an interface's name in place of an address. `layer` lacks them.
-    pub(super) interfaces: SortedMap<&'static str, String>,
-    /// The file and line that set `name`. An invalid name is an error only if nothing overrides it.
-    pub(super) name_line: Option<(PathBuf, usize)>,
+/// A setting that selects one of this host's addresses.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(untagged)]
+pub enum HostAddress {
+    /// The address itself.
+    Ip(IpAddr),
+    /// An interface's name. It is resolved late, because the interface may get its address only
+    /// after the agent has started.
+    Interface(String),
 }
 
-impl FullLayer {
-    /// Combines settings with the interface that `advertise` names, if any.
-    pub fn new(layer: Layer, advertise: Option<String>) -> Self {
-        let interfaces = advertise.into_iter().map(|name| ("advertise", name)).collect();
-        Self { layer, interfaces, ..Self::default() }
-    }
-
-    pub(super) fn has(&self, key: &str) -> bool {
-        self.layer.has(key) || self.limits.has(key) || self.interfaces.contains_key(key)
-    }
-
-    /// Like [`Layer::set`], for any key.
-    pub(super) fn set(
-        &mut self,
-        key: &'static str,
-        given: &RawValue,
-    ) -> Result<(), (String, String)> {
-        if matches!(key, "advertise" | "local_address")
-            && let Some(name) = given.single().filter(|text| names_interface(text))
-        {
-            self.interfaces.insert(key, name.to_owned());
-            return Ok(());
+impl HostAddress {
+    /// Returns the address, unless the setting names an interface.
+    pub const fn ip(&self) -> Option<IpAddr> {
+        match self {
+            Self::Ip(address) => Some(*address),
+            Self::Interface(_) => None,
         }
-        self.layer.set(key, given).and(self.limits.set(key, given))
     }
 
-    /// Like [`Layer::over`]. An interface overrides an address, and an address an interface.
-    pub(super) fn over(self, lower: Self) -> Self {
-        let mut interfaces = lower.interfaces;
-        interfaces.retain(|key, _| !self.has(key));
-        interfaces.extend(self.interfaces);
-        let mut layer = self.layer.over(lower.layer);
-        layer.advertise.take_if(|_| interfaces.contains_key("advertise"));
-        layer.local_address.take_if(|_| interfaces.contains_key("local_address"));
-        let name_line = self.name_line.or(lower.name_line);
-        Self { layer, limits: self.limits.over(lower.limits), interfaces, name_line }
+    pub(super) fn resolve(&self, host: &dyn Host) -> Result<IpAddr, ConfigError> {
+        match self {
+            Self::Ip(address) => Ok(*address),
+            Self::Interface(name) => host.interface_address(name),
+        }
+    }
+}
+
+impl FromStr for HostAddress {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if names_interface(text) {
+            return Ok(Self::Interface(text.to_owned()));
+        }
+        address(text).map(Self::Ip)
     }
 }
 
@@ -242,12 +217,11 @@ const ALIASES: [(&str, &str); 1] = [("fast_path", "shortcut")];
 
 /// Lists every accepted key name, including aliases, each with the configuration key that it sets.
 pub(super) fn names() -> impl Iterator<Item = (&'static str, &'static str)> + Clone {
-    Layer::KEYS.iter().chain(Limits::KEYS).map(|key| (*key, *key)).chain(ALIASES)
+    Layer::KEYS.iter().map(|key| (*key, *key)).chain(ALIASES)
 }
 
 impl Layer {
-    /// Reads the text of a configuration file. An interface name in place of an address is
-    /// omitted: only [`Config::load`](super::Config::load) resolves it.
+    /// Reads the text of a configuration file.
     ///
     /// # Errors
     /// [`ConfigError::File`] with the line of the first unknown key, wrong type or wrong syntax.
@@ -256,13 +230,30 @@ impl Layer {
     }
 
     /// Reads the environment. An empty variable counts as unset. Surrounding quotes are stripped,
-    /// because some parsers of environment files leave them in place. Interface names are omitted,
-    /// as in [`Self::from_toml`].
+    /// because some parsers of environment files leave them in place.
     ///
     /// # Errors
     /// [`ConfigError::Env`] for the first invalid variable.
     pub fn from_env(env: impl Fn(&str) -> Option<OsString>) -> Result<Self, ConfigError> {
-        Ok(read_env(env)?.layer)
+        let mut layer = Self::default();
+        for (name, key) in names() {
+            let variable = format!("WEFT_{}", name.to_uppercase());
+            let Some(value) = env(&variable) else { continue };
+            let Some(text) = value.to_str() else {
+                let value = value.to_string_lossy().into_owned();
+                return Err(ConfigError::Env { variable, value, expected: "in UTF-8".to_owned() });
+            };
+            let text = bare(text);
+            if !text.is_empty() {
+                if layer.has(key) {
+                    let expected = format!("unset, because WEFT_{} is set", key.to_uppercase());
+                    return Err(ConfigError::Env { variable, value: text.to_owned(), expected });
+                }
+                let set = layer.set(key, &RawValue::Text(text.to_owned()));
+                set.map_err(|(value, expected)| ConfigError::Env { variable, value, expected })?;
+            }
+        }
+        Ok(layer)
     }
 
     /// Finds environment variables that look like misspelled Weft settings, and returns each with
@@ -282,26 +273,4 @@ impl Layer {
             })
             .collect()
     }
-}
-
-pub(super) fn read_env(env: impl Fn(&str) -> Option<OsString>) -> Result<FullLayer, ConfigError> {
-    let mut layer = FullLayer::default();
-    for (name, key) in names() {
-        let variable = format!("WEFT_{}", name.to_uppercase());
-        let Some(value) = env(&variable) else { continue };
-        let Some(text) = value.to_str() else {
-            let value = value.to_string_lossy().into_owned();
-            return Err(ConfigError::Env { variable, value, expected: "in UTF-8".to_owned() });
-        };
-        let text = bare(text);
-        if !text.is_empty() {
-            if layer.has(key) {
-                let expected = format!("unset, because WEFT_{} is set", key.to_uppercase());
-                return Err(ConfigError::Env { variable, value: text.to_owned(), expected });
-            }
-            let set = layer.set(key, &RawValue::Text(text.to_owned()));
-            set.map_err(|(value, expected)| ConfigError::Env { variable, value, expected })?;
-        }
-    }
-    Ok(layer)
 }

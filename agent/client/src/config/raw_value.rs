@@ -9,6 +9,7 @@ use std::str::FromStr;
 use ipnetwork::IpNetwork;
 use weft_api::driver::Scope;
 
+use super::HostAddress;
 use crate::config::LogFormat;
 use crate::text;
 
@@ -88,8 +89,8 @@ pub(super) fn path(given: &RawValue) -> Result<PathBuf, InvalidReason> {
 }
 
 /// Parses an address of this node.
-pub(super) fn address(given: &RawValue) -> Result<IpAddr, InvalidReason> {
-    text::address(given.single().ok_or(None)?).map_err(Some)
+pub(super) fn host_address(given: &RawValue) -> Result<HostAddress, InvalidReason> {
+    given.single().ok_or(None)?.parse().map_err(Some)
 }
 
 /// Parses a network of one IP family.

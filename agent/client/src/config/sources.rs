@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
-use super::{DEFAULT_FILE, defaults, file, layer};
-use crate::config::{Config, ConfigError, FullLayer, Host, Layer, Limits};
+use super::{DEFAULT_FILE, defaults, file};
+use crate::config::file::Parsed;
+use crate::config::{Config, ConfigError, Host, Layer};
 use crate::text::{self, ReadError};
 
 /// Where a setting's value comes from. The variants are ordered from highest to lowest precedence.
@@ -41,9 +42,9 @@ impl Source {
 pub struct Sources {
     /// The file that was read. `None` if no file was specified and the default file does not exist.
     pub file: Option<PathBuf>,
-    pub(super) flags: FullLayer,
-    pub(super) from_env: FullLayer,
-    pub(super) from_file: FullLayer,
+    pub(super) flags: Layer,
+    pub(super) from_env: Layer,
+    pub(super) from_file: Parsed,
 }
 
 impl Sources {
@@ -56,34 +57,20 @@ impl Sources {
         flags: Layer,
         env: impl Fn(&str) -> Option<OsString>,
     ) -> Result<Self, ConfigError> {
-        Self::read_full(file, FullLayer::new(flags, None), env)
-    }
-
-    /// Like [`Self::read`], for flags that may name an interface.
-    pub fn read_full(
-        file: Option<&Path>,
-        flags: FullLayer,
-        env: impl Fn(&str) -> Option<OsString>,
-    ) -> Result<Self, ConfigError> {
         let (file, from_file) = match file {
             Some(path) => (Some(path), read_file(path)?),
             None => match read_optional(Path::new(DEFAULT_FILE))? {
                 Some(layer) => (Some(Path::new(DEFAULT_FILE)), layer),
-                None => (None, FullLayer::default()),
+                None => (None, Parsed::default()),
             },
         };
         let defaults = read_optional(&defaults::path(file.unwrap_or(Path::new(DEFAULT_FILE))))?;
         Ok(Self {
             file: file.map(Path::to_owned),
             flags,
-            from_env: layer::read_env(env)?,
+            from_env: Layer::from_env(env)?,
             from_file: from_file.over(defaults.unwrap_or_default()),
         })
-    }
-
-    /// Returns the settings that [`Config`] lacks.
-    pub fn limits(&self) -> Limits {
-        self.all().limits
     }
 
     /// Fills in defaults from the host, and validates the result.
@@ -91,27 +78,22 @@ impl Sources {
     /// # Errors
     /// [`ConfigError`], which names the invalid key.
     pub fn config(&self, host: &dyn Host) -> Result<Config, ConfigError> {
-        let FullLayer { mut layer, interfaces, name_line, .. } = self.all();
-        let address = |key: &str| interfaces.get(key).map(|name| host.interface_address(name));
-        layer.advertise = address("advertise").transpose()?.or(layer.advertise);
-        layer.local_address = address("local_address").transpose()?.or(layer.local_address);
-        Config::resolve(layer, host).map_err(|error| match name_line {
-            Some((path, line))
-                if matches!(error, ConfigError::Name { .. }) && self.of("name") == Source::File =>
-            {
-                ConfigError::File { path, line, reason: error.to_string() }
+        Config::resolve(self.merged(), host).map_err(|error| {
+            match self.from_file.name_line.clone() {
+                Some((path, line))
+                    if matches!(error, ConfigError::Name { .. })
+                        && self.of("name") == Source::File =>
+                {
+                    ConfigError::File { path, line, reason: error.to_string() }
+                }
+                _ => error,
             }
-            _ => error,
         })
     }
 
-    /// Merges the sources by precedence. A key that names an interface is unset.
+    /// Merges the sources by precedence.
     pub fn merged(&self) -> Layer {
-        self.all().layer
-    }
-
-    fn all(&self) -> FullLayer {
-        self.flags.clone().over(self.from_env.clone()).over(self.from_file.clone())
+        self.flags.clone().over(self.from_env.clone()).over(self.from_file.layer.clone())
     }
 
     /// Returns the source of a key's effective value.
@@ -119,7 +101,7 @@ impl Sources {
         let layers = [
             (Source::Flag, self.flags.has(key)),
             (Source::Environment, self.from_env.has(key)),
-            (Source::File, self.from_file.has(key)),
+            (Source::File, self.from_file.layer.has(key)),
         ];
         let found = layers.into_iter().find(|(_, has_key)| *has_key);
         found.map_or(Source::Default, |(source, _)| source)
@@ -127,7 +109,7 @@ impl Sources {
 }
 
 /// Reads a file that may not exist.
-pub(super) fn read_optional(path: &Path) -> Result<Option<FullLayer>, ConfigError> {
+pub(super) fn read_optional(path: &Path) -> Result<Option<Parsed>, ConfigError> {
     match read_file(path) {
         Err(ConfigError::Read { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
             Ok(None)
@@ -136,7 +118,7 @@ pub(super) fn read_optional(path: &Path) -> Result<Option<FullLayer>, ConfigErro
     }
 }
 
-fn read_file(path: &Path) -> Result<FullLayer, ConfigError> {
+fn read_file(path: &Path) -> Result<Parsed, ConfigError> {
     let read = text::read(path).map_err(|error| match error {
         ReadError::Io(source) => ConfigError::Read { path: path.to_owned(), source },
         ReadError::Encoding(error) => {

@@ -61,7 +61,7 @@ fn example_uncommented() -> String {
 fn the_example_documents_every_key_and_no_other() {
     let table: toml::Table = example_uncommented().parse().unwrap();
     let documented: SortedSet<&str> = table.keys().map(String::as_str).collect();
-    let known: SortedSet<&str> = Layer::KEYS.iter().chain(Limits::KEYS).copied().collect();
+    let known: SortedSet<&str> = Layer::KEYS.iter().copied().collect();
     assert_eq!(documented, known);
     assert!(parse(EXAMPLE).is_ok_and(|layer| layer == Layer::default()));
     parse(&example_uncommented()).unwrap();
@@ -85,6 +85,12 @@ fn the_example_shows_the_defaults() {
     layer.default6 = None;
     layer.name = None;
     layer.advertise = None;
+    layer.max_connections = None;
+    layer.max_flows = None;
+    layer.max_backends = None;
+    layer.trust_image_labels = None;
+    layer.forget_after_seconds = None;
+    layer.endpoints = None;
     assert_eq!(Config::resolve(layer, &FixedHost).unwrap(), defaults);
 }
 
@@ -122,18 +128,17 @@ fn flags_override_environment_and_environment_overrides_file() {
 
 #[test]
 fn explain_lists_every_key_in_order_with_its_source() {
-    let full = |layer| FullLayer::new(layer, None);
     let from_file = parse("port = 1\nvxlan_port = 2\njoin = \"a\"\ntoken_file = \"t\"").unwrap();
     let sources = Sources {
-        flags: full(Layer { name: Some("flag".to_owned()), ..Layer::default() }),
-        from_env: full(env(&[("WEFT_NAME", "env"), ("WEFT_PORT", "3")]).unwrap()),
-        from_file: full(from_file),
+        flags: Layer { name: Some("flag".to_owned()), ..Layer::default() },
+        from_env: env(&[("WEFT_NAME", "env"), ("WEFT_PORT", "3")]).unwrap(),
+        from_file: file::Parsed { layer: from_file, name_line: None },
         ..Sources::default()
     };
     let (config, settings) = explain(&sources, &FixedHost).unwrap();
     assert_eq!(config, sources.config(&FixedHost).unwrap());
     let keys: Vec<&str> = settings.iter().map(|setting| setting.key).collect();
-    assert_eq!(keys, [Layer::KEYS, Limits::KEYS].concat());
+    assert_eq!(keys, Layer::KEYS);
     assert!(settings.iter().all(|setting| !setting.meaning.is_empty()));
     let lookup = |key: &str| {
         let setting = settings.iter().find(|setting| setting.key == key).unwrap();
@@ -150,7 +155,7 @@ fn explain_lists_every_key_in_order_with_its_source() {
 fn an_interface_name_stands_for_its_address_and_has_the_same_precedence() {
     let load = |text: &str, variable: &str| {
         let from_file = file::read(Path::new("weft.toml"), text)?;
-        let from_env = layer::read_env(|name| (name == "WEFT_ADVERTISE").then(|| variable.into()))?;
+        let from_env = Layer::from_env(|name| (name == "WEFT_ADVERTISE").then(|| variable.into()))?;
         let config = Sources { from_env, from_file, ..Sources::default() }.config(&FixedHost)?;
         Ok::<_, ConfigError>(format!("{} {}", config.advertise, config.local_address))
     };
@@ -173,7 +178,7 @@ fn an_invalid_name_is_reported_with_its_line_unless_it_is_overridden() {
     let mut sources = Sources { from_file, ..Sources::default() };
     let error = sources.config(&FixedHost).unwrap_err().to_string();
     assert!(error.contains("line 2 of the configuration file `weft.toml`"), "{error}");
-    sources.flags.layer.name = Some("valid".to_owned());
+    sources.flags.name = Some("valid".to_owned());
     assert_eq!(sources.config(&FixedHost).unwrap().name, "valid");
 }
 
@@ -212,6 +217,19 @@ fn every_key_can_be_given_by_the_environment() {
         ("WEFT_VNI_FIRST", "5"),
         ("WEFT_VNI_LAST", "6"),
         ("WEFT_REST_SECONDS", "7"),
+        ("WEFT_MAX_CONNECTIONS", "20000"),
+        ("WEFT_MAX_FLOWS", "4096"),
+        ("WEFT_MAX_BACKENDS", "8192"),
+        ("WEFT_TRUST_IMAGE_LABELS", "true"),
+        ("WEFT_FORGET_AFTER_SECONDS", "15m"),
+        ("WEFT_VXLAN_MEMBERS_ONLY", "false"),
+        ("WEFT_ACCEPT_PLAINTEXT", "true"),
+        ("WEFT_HEALTH_CONNECT_INTERVAL_MS", "5s"),
+        ("WEFT_OBSERVE_CONNECTIONS", "false"),
+        ("WEFT_ACCEPT_FIREWALL_BLOCKS", "true"),
+        ("WEFT_MESH", "true"),
+        ("WEFT_ENDPOINTS", "home.example:4000"),
+        ("WEFT_RELAY", "false"),
     ])
     .unwrap();
     let table = toml::Table::try_from(&layer).unwrap();

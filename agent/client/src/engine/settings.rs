@@ -10,8 +10,7 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::Answer;
-use crate::error::AgentError;
+use weft_api::control::{AgentError, Answer};
 
 /// The bridge option with the host address of the ports that name none.
 pub const HOST_BINDING: &str = "com.docker.network.bridge.host_binding_ipv4";

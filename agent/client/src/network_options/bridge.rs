@@ -4,8 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use crate::Answer;
-use crate::error::AgentError;
+use weft_api::control::{AgentError, Answer};
 
 use super::{LABELS, is_false, is_true};
 

@@ -18,7 +18,6 @@ use crate::failure::Failure;
 use crate::seed::Seed;
 
 const PREFIX: &str = "weft2-";
-/// Release 0.5.0 reports this prefix as a later version.
 const PREFIX_WITH_ENDPOINTS: &str = "weft3-";
 pub(super) const PREFIXES: [&str; 2] = [PREFIX, PREFIX_WITH_ENDPOINTS];
 

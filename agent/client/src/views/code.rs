@@ -189,7 +189,7 @@ codes! {
     PeerReplaced(name): Node, "peer" + name, explained by FAILED_PEER;
     /// The agent at a failed peer's address is in another cluster.
     PeerInOtherCluster(name): Node, "peer" + name, explained by FAILED_PEER;
-    /// A peer last ran a release that this node refuses, such as 0.3.0 or earlier.
+    /// A peer last ran a release that this node refuses.
     PeerReleaseUnsupported(name): Node, "peer" + name, explained by FAILED_PEER;
     /// A live peer does not reply on the gossip port.
     PeerGossipBlocked(name): Node, "peer" + name, explained by FAILED_PEER;

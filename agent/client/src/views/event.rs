@@ -2,7 +2,7 @@
 //! to peers.
 
 use serde::{Deserialize, Serialize};
-use weft_api::control::{EventKind, EventQuery, EventResource};
+use weft_api::control::EventQuery;
 
 /// How urgent an event is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -27,17 +27,23 @@ impl Severity {
     }
 }
 
-/// The category of an event. [`EventKind`] documents the categories that release 0.2.0 also has.
-#[expect(missing_docs, reason = "documented on the released type")]
+/// The category of an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Topic {
+    /// A host's Weft agent.
     Agent,
+    /// A member, as observed by another member.
     Member,
+    /// A network.
     Network,
+    /// An endpoint, and thus its container.
     Endpoint,
+    /// The agent restored kernel network state that another program had changed.
     Repair,
+    /// Several endpoints use the same IP or MAC address.
     Conflict,
+    /// The list is incomplete: events that `host` recorded up to `at_ms` are missing.
     Gap,
     /// The tunnel to a peer.
     Tunnel,
@@ -51,37 +57,33 @@ pub enum Topic {
     Connection,
     /// A fault of a host that closes its published ports or its egress.
     Host,
+    /// A category that a later release has added.
     #[serde(other)]
     Other,
 }
 
-/// The event categories that release 0.2.0 also has, each paired with its `EventKind`.
-const RELEASED: [(Topic, EventKind); 7] = [
-    (Topic::Agent, EventKind::Agent),
-    (Topic::Member, EventKind::Member),
-    (Topic::Network, EventKind::Network),
-    (Topic::Endpoint, EventKind::Endpoint),
-    (Topic::Repair, EventKind::Repair),
-    (Topic::Conflict, EventKind::Conflict),
-    (Topic::Gap, EventKind::Gap),
-];
-
-/// An event on one host. [`EventResource`] documents the fields that release 0.2.0 also has.
-#[expect(missing_docs, reason = "documented on the released type")]
+/// An event on one host.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(from = "Stored")]
 pub struct Event {
+    /// The time by the clock of the recording host, in milliseconds since the Unix epoch.
     pub at_ms: u64,
+    /// The name of the member that recorded the event.
     pub host: String,
+    /// The category.
     pub kind: Topic,
+    /// The name of the affected network, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
+    /// The name of the affected object.
     pub subject: String,
+    /// The description. It is displayed after `subject`, and the two form one sentence.
     pub text: String,
+    /// How urgent the event is.
     pub severity: Severity,
 }
 
-/// An event as it is deserialised. The severity is optional, because release 0.2.0 omits it.
+/// An event in a journal. Those that release 0.2.0 wrote have no severity.
 #[derive(Deserialize)]
 struct Stored {
     at_ms: u64,
@@ -115,26 +117,12 @@ impl Event {
     }
 }
 
-impl From<EventResource> for Event {
-    fn from(EventResource { at_ms, host, kind, network, subject, text }: EventResource) -> Self {
-        let kind = RELEASED.iter().find(|pair| pair.1 == kind).map_or(Topic::Other, |pair| pair.0);
-        Stored { at_ms, host, kind, network, subject, text, severity: None }.into()
-    }
-}
-
-impl From<Event> for EventResource {
-    fn from(Event { at_ms, host, kind, network, subject, text, .. }: Event) -> Self {
-        let kind = RELEASED.iter().find(|pair| pair.0 == kind).map(|pair| pair.1);
-        Self { at_ms, host, kind: kind.unwrap_or(EventKind::Other), network, subject, text }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn this_release_and_the_last_read_each_others_events() {
+    fn an_event_that_was_stored_without_a_severity_gets_one() {
         let old =
             r#"{"at_ms":1,"host":"a","kind":"member","subject":"b","text":"does not answer"}"#;
         let event: Event = serde_json::from_str(old).unwrap();
@@ -142,6 +130,5 @@ mod tests {
         let new = Event { kind: Topic::Tunnel, severity: Severity::Warning, ..event };
         let text = serde_json::to_string(&new).unwrap();
         assert_eq!(serde_json::from_str::<Event>(&text).unwrap(), new);
-        assert_eq!(serde_json::from_str::<EventResource>(&text).unwrap(), new.into());
     }
 }

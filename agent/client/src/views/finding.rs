@@ -5,16 +5,16 @@ use std::net::SocketAddr;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
-use weft_api::control::{Check, CheckStatus, DoctorReport};
+use weft_api::control::CheckStatus;
 
 use super::{Code, Condition, Subject};
 
-/// One result of a check. Its JSON is that of the released [`Check`], with further fields.
+/// One result of a check.
 ///
 /// Code reads `code`, `subject` and `arguments`. The three strings are only for display.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
-    /// The check's released ID, such as `tunnel h2`.
+    /// The check's ID, such as `tunnel h2`.
     pub check: String,
     /// The outcome.
     pub status: CheckStatus,
@@ -23,10 +23,10 @@ pub struct Finding {
     /// The suggested fix. `None` if the check passed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
-    /// `None` from release 0.5.0, and for a code that a later release has added.
+    /// The condition. `None` for a code that a later release has added.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub code: Option<Code>,
-    /// `None` from release 0.5.0.
+    /// The object that has the condition. `None` if a later release has sent an unknown form.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub subject: Option<Subject>,
     /// Further values of the condition.
@@ -108,7 +108,7 @@ pub struct DetailParts {
     pub specifics: String,
 }
 
-/// The response of `GET /doctor`. Its JSON extends that of the released [`DoctorReport`].
+/// The response of `GET /doctor`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeReport {
     /// The results, in the order in which the checks ran.
@@ -224,31 +224,6 @@ impl BlockedProtocols {
     }
 }
 
-impl From<Finding> for Check {
-    fn from(Finding { check, status, detail, hint, .. }: Finding) -> Self {
-        Self { check, status, detail, hint }
-    }
-}
-
-impl From<Check> for Finding {
-    fn from(Check { check, status, detail, hint }: Check) -> Self {
-        let arguments = Arguments::default();
-        Self { check, status, detail, hint, code: None, subject: None, arguments }
-    }
-}
-
-impl From<NodeReport> for DoctorReport {
-    fn from(report: NodeReport) -> Self {
-        Self { checks: report.checks.into_iter().map(Check::from).collect() }
-    }
-}
-
-impl From<DoctorReport> for NodeReport {
-    fn from(report: DoctorReport) -> Self {
-        Self { checks: report.checks.into_iter().map(Finding::from).collect() }
-    }
-}
-
 /// Decodes a field, or returns its default if a later release has sent an unknown value.
 fn or_default<'de, D: Deserializer<'de>, T: DeserializeOwned + Default>(
     deserializer: D,
@@ -263,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn json_has_the_released_fields_and_the_code_and_subject() {
+    fn json_has_the_documented_fields() {
         let finding = Finding::warn(Condition::ServiceDown("web", "blue"), "down", "start it");
         let expected = json!({
             "check": "services", "status": "warn", "detail": "down", "hint": "start it",
@@ -272,16 +247,6 @@ mod tests {
         });
         assert_eq!(to_value(&finding).unwrap(), expected);
         assert_eq!(from_value::<Finding>(expected).unwrap(), finding);
-    }
-
-    #[test]
-    fn this_release_and_0_5_0_read_each_others_findings() {
-        let new = Finding::warn(Condition::TunnelLossy("h2"), "lost", "fix").with_specifics("all");
-        let old = Check::warn("tunnel h2", "lost: all", "fix");
-        assert_eq!(from_value::<Check>(to_value(&new).unwrap()).unwrap(), old);
-        let read: Finding = from_value(to_value(&old).unwrap()).unwrap();
-        assert_eq!(read.code, None);
-        assert_eq!(to_value(&read).unwrap(), to_value(&old).unwrap());
     }
 
     #[test]

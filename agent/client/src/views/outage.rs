@@ -10,9 +10,8 @@ pub struct ExpectedServices {
     pub items: Vec<ExpectedService>,
     /// The names of the live nodes that did not report their stopped containers.
     pub missing: Vec<String>,
-    /// The services that are down. `None` from release 0.5.0.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub outages: Option<Vec<ServiceOutage>>,
+    /// The services that are down.
+    pub outages: Vec<ServiceOutage>,
 }
 
 /// A service that nobody has removed.
@@ -28,11 +27,9 @@ pub struct ExpectedService {
     pub host: Option<String>,
     /// The Compose services that run on that host, and name this one in `depends_on`.
     pub dependents: Vec<String>,
-    /// The stopped container's name. `None` for a Swarm service, and from release 0.5.0.
-    #[serde(default)]
+    /// The stopped container's name. `None` for a Swarm service.
     pub container: Option<String>,
-    /// The Weft service that the container's labels declare. `None` from release 0.5.0.
-    #[serde(default)]
+    /// The Weft service that the container's labels declare.
     pub declared: Option<String>,
     /// The stopped container's names in all of its networks, in lower case. Empty outside Compose.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -56,7 +53,7 @@ pub enum Exit {
     Stopped,
     /// It received its stop signal, and its engine no longer runs.
     EngineStopped,
-    /// The sender runs another release, or no manager has examined the Swarm service's tasks.
+    /// The sender runs a later release, or no manager has examined the Swarm service's tasks.
     #[default]
     #[serde(other)]
     Unknown,

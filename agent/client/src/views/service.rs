@@ -3,22 +3,42 @@
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
-use weft_api::EndpointId;
 use weft_api::access::Publication;
-use weft_api::control::{ContainerResource, ServiceResource};
 use weft_api::ranking::BackendState;
+use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::SortedMap;
 use weft_names::{Membership, NameRule, Project};
 
 use crate::single::Owner;
 
-/// A container on any host.
+/// A container in one network, on any host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerView {
-    /// The container's fields that older releases also return.
-    #[serde(flatten)]
-    pub container: ContainerResource,
+    /// The display name: the first of `names`, or a prefix of the endpoint id if the container's
+    /// host publishes no name.
+    pub name: String,
+    /// The container's DNS names. Each resolves both as `NAME` and as `NAME.NETWORK`.
+    pub names: Vec<String>,
+    /// Name of the network.
+    pub network: String,
+    /// Id of the network.
+    pub network_id: NetworkId,
+    /// The container's endpoint in the network.
+    pub endpoint: EndpointId,
+    /// Name of the member whose host runs the container.
+    pub host: String,
+    /// Id of the member whose host runs the container.
+    pub node: NodeId,
+    /// The container's addresses in the network, IPv4 first.
+    pub addresses: Vec<IpAddr>,
+    /// When the container was attached, in seconds since the Unix epoch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub since_s: Option<u64>,
+    /// Addresses of the services for which the container is a backend.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub serves: Vec<IpAddr>,
     /// False if the container's node has failed. The container may still be running.
+    #[serde(default = "is_reachable")]
     pub reachable: bool,
     /// The container's Compose project or stack, and its Compose service.
     #[serde(flatten)]
@@ -29,6 +49,11 @@ pub struct ContainerView {
     /// Only the agent has these. Clients get them through [`ServiceView::backends`].
     #[serde(skip)]
     pub faults: ContainerFaults,
+}
+
+/// A peer of 0.6.0 omits the field. The receiver decides it from its own view anyway.
+const fn is_reachable() -> bool {
+    true
 }
 
 /// What decides a container's state as a backend, besides the virtual IPs that it serves.
@@ -84,15 +109,25 @@ impl BackendView {
     }
 }
 
-/// A service and the health of its backends.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// A service of Weft or of Docker Swarm, and the health of its backends.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ServiceView {
-    /// The fields that older releases also return. `containers` lists the healthy backends.
-    #[serde(flatten)]
-    pub service: ServiceResource,
+    /// The service's name.
+    pub name: String,
+    /// Name of its network.
+    pub network: String,
+    /// Id of its network.
+    pub network_id: NetworkId,
+    /// The service's virtual IP addresses, IPv4 first.
+    pub addresses: Vec<IpAddr>,
+    /// TCP port for health checks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
+    /// The healthy backends.
+    pub containers: Vec<ContainerView>,
     /// The backends that are not healthy. `None` if the backends are unknown.
     pub unhealthy: Option<Vec<ContainerView>>,
-    /// The state of each backend. Empty from an agent of release 0.5.0.
+    /// The state of each backend.
     #[serde(default)]
     pub backends: Vec<BackendView>,
     /// The ports that every node opens for the service.
@@ -101,7 +136,7 @@ pub struct ServiceView {
     /// The project whose labels have declared the service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project: Option<Project>,
-    /// The name in the labels, if `service` has the unique name because another project has a
+    /// The name in the labels, if `name` is the unique name because another project has a
     /// service of the same name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub short_name: Option<String>,
@@ -111,54 +146,35 @@ pub struct ServiceView {
 }
 
 impl ServiceView {
-    /// Returns the view of a service whose backends are unknown.
-    pub const fn new(service: ServiceResource) -> Self {
-        let backends = Vec::new();
-        Self {
-            service,
-            unhealthy: None,
-            backends,
-            published: None,
-            project: None,
-            short_name: None,
-            single: None,
-        }
-    }
-
     /// Returns the name that the service's containers have.
     pub fn short_name(&self) -> &str {
-        self.short_name.as_ref().unwrap_or(&self.service.name)
+        self.short_name.as_ref().unwrap_or(&self.name)
     }
 
     /// Formats the number of healthy backends, such as `1/3 healthy`, or `unknown`.
     pub fn health(&self) -> String {
-        let healthy = self.service.containers.len();
+        let healthy = self.containers.len();
         self.unhealthy.as_ref().map_or("unknown".to_owned(), |unhealthy| {
             format!("{healthy}/{} healthy", healthy + unhealthy.len())
         })
     }
 
     /// Lists the backends that are not healthy, each with its state.
-    pub fn unhealthy_states(&self) -> Vec<(&ContainerResource, BackendState)> {
+    pub fn unhealthy_states(&self) -> Vec<(&ContainerView, BackendState)> {
         let states: SortedMap<_, _> =
             self.backends.iter().map(|it| (it.endpoint, it.state)).collect();
-        let all = self.unhealthy.iter().flatten().map(
-            |ContainerView { container, reachable, .. }| {
-                let implied =
-                    if *reachable { BackendState::NotReady } else { BackendState::Offline };
-                (container, states.get(&container.endpoint).copied().unwrap_or(implied))
-            },
-        );
+        let all = self.unhealthy.iter().flatten().map(|one| {
+            let implied =
+                if one.reachable { BackendState::NotReady } else { BackendState::Offline };
+            (one, states.get(&one.endpoint).copied().unwrap_or(implied))
+        });
         all.collect()
     }
 
     /// Describes the backends that are not healthy, with their hosts and the reasons.
     pub fn down(&self) -> Vec<String> {
-        let describe = |(one, state): (&ContainerResource, BackendState)| {
-            // An agent of release 0.5.0 gives no reason for a backend that it can reach.
-            let is_known = !self.backends.is_empty() || state == BackendState::Offline;
-            let reason = if is_known { format!(" ({state})") } else { String::new() };
-            format!("{} on {}{reason}", one.name, one.host)
+        let describe = |(one, state): (&ContainerView, BackendState)| {
+            format!("{} on {} ({state})", one.name, one.host)
         };
         self.unhealthy_states().into_iter().map(describe).collect()
     }
@@ -172,6 +188,6 @@ impl ServiceView {
     /// Whether new connections go to a backend that probably accepts them.
     pub fn is_served(&self) -> bool {
         let works = |one: &BackendView| one.selected && one.state <= BackendState::Stopping;
-        !self.service.containers.is_empty() || self.backends.iter().any(works)
+        !self.containers.is_empty() || self.backends.iter().any(works)
     }
 }

@@ -45,8 +45,6 @@ pub struct Subject {
 impl Subject {
     /// The whole cluster.
     pub const CLUSTER: Self = Self { kind: SubjectKind::Cluster, name: None, network: None };
-    /// The node that reports the finding.
-    pub const LOCAL_NODE: Self = Self { kind: SubjectKind::Node, name: None, network: None };
 
     /// Returns the subject for a named object.
     pub fn new(kind: SubjectKind, name: impl Into<String>) -> Self {

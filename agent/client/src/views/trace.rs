@@ -7,15 +7,13 @@ mod hop_kind;
 use std::fmt;
 use std::net::IpAddr;
 
-use hyper::Method;
 use serde::{Deserialize, Serialize};
-use weft_api::control::{ControlError, HopState, TraceReport, TraceRequest};
+use weft_api::control::{AgentError, HopState};
 
 pub use self::code::TraceCode;
 pub use self::finding::{PathReport, TraceFinding};
 pub use self::hop_kind::HopKind;
-use super::{Subject, Views};
-use crate::client::{Called, Target};
+use super::Subject;
 use crate::text::split_port;
 
 /// The maximum length of a DNS name (RFC 1035).
@@ -54,10 +52,10 @@ impl Destination {
     ///
     /// # Errors
     /// The port or the protocol is invalid, or the name is empty or too long.
-    pub fn parse(text: &str) -> Result<Self, ControlError> {
+    pub fn parse(text: &str) -> Result<Self, AgentError> {
         let invalid = |reason: &str| {
             let shown: String = text.chars().take(HOST_BYTES_MAX).collect();
-            ControlError::invalid(format!("invalid destination `{shown}`: {reason}")).with_hint(
+            AgentError::invalid(format!("invalid destination `{shown}`: {reason}")).with_hint(
                 "write NAME, NAME:PORT or NAME:PORT/udp, and an IPv6 address as [ADDRESS]:PORT",
             )
         };
@@ -171,19 +169,16 @@ pub struct Backend {
     pub state: HopState,
     /// The explanation.
     pub detail: String,
-    /// The condition that `detail` describes. `None` from release 0.5.0.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub code: Option<TraceCode>,
-    /// The object that has the condition. `None` from release 0.5.0.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub subject: Option<Subject>,
+    /// The condition that `detail` describes.
+    pub code: TraceCode,
+    /// The object that has the condition.
+    pub subject: Subject,
 }
 
 /// The response of `POST /cluster/trace`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trace {
-    /// The response of `POST /trace`. If there are several backends, `hops` is the path to the
-    /// first backend that has a fault.
+    /// The path. If there are several backends, it leads to the first one that has a fault.
     #[serde(flatten)]
     pub report: PathReport,
     /// The overall result.
@@ -192,19 +187,6 @@ pub struct Trace {
     pub port: Option<Port>,
     /// The result at each address that was tried.
     pub backends: Vec<Backend>,
-}
-
-impl Views<'_> {
-    /// Like [`Client::trace`](crate::client::Client::trace), but keeps the codes and subjects.
-    pub async fn trace_report(self, request: &TraceRequest) -> Called<PathReport> {
-        self.0.send(Method::POST, Target::new("/trace"), request).await
-    }
-}
-
-impl From<TraceReport> for Trace {
-    fn from(report: TraceReport) -> Self {
-        PathReport::from(report).into()
-    }
 }
 
 impl From<PathReport> for Trace {

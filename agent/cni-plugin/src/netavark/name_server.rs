@@ -8,9 +8,8 @@ use std::io::{self, ErrorKind};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
-use weft_agent_client::error::AgentError;
 use weft_agent_client::runtimes::PODMAN_RESOLVERS;
-use weft_api::control::AttachmentKey;
+use weft_api::control::{AgentError, AttachmentKey};
 
 use crate::RESOLVER;
 

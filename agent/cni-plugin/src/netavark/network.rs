@@ -8,9 +8,8 @@ use ipnetwork::IpNetwork;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use weft_agent_client::client::DEFAULT_SOCKET;
-use weft_agent_client::error::AgentError;
 use weft_agent_client::network_options::{self, EncryptionRequest, invalid_value};
-use weft_api::control::{NetworkCreate, SubnetRequest};
+use weft_api::control::{AgentError, NetworkCreate, SubnetRequest};
 
 use super::{call_error, decode, startup};
 use crate::socket::Agent;

@@ -1,50 +1,36 @@
-//! Implements the control API by passing each call to its component.
+//! The components behind the control API, and the operations that combine several of them.
 
 mod peer_requests;
 mod routes;
-mod singles;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
-use axum::Router;
 use futures_util::future::BoxFuture;
-use tokio::sync::mpsc;
 use weft_agent_client::docker_networks::{EngineState, SWARM_OPTION, is_provisioned};
-use weft_agent_client::error::AgentError;
+use weft_agent_client::names::NetworkNames;
 use weft_agent_client::ports::PublishedAttachmentAdd;
-use weft_agent_client::views::{ContainerView, NodeReport, PathReport};
-use weft_agent_diagnostics::peer_messages::DoctorDepth;
+use weft_agent_client::single::{MoveRequest, Moved};
+use weft_agent_client::views::{ContainerView, ServiceView};
 use weft_agent_docker::swarm::is_abandoned;
 use weft_api::Definition;
 use weft_api::control::{
-    AttachRequest, AttachmentAdd, AttachmentGc, AttachmentRef, AttachmentResource,
-    AttachmentStatus, AttachmentsGone, ClusterResource, ContainerQuery, ContainerResource,
-    DetachRequest, DoctorReport, EndpointCreate, EndpointJoin, EndpointResource, EntryCreate,
-    EntryResource, EntryUpdate, EventQuery, EventResource, ForgetRequest, InitRequest, IpamPool,
-    JoinRequest, KeyQuery, KeyResource, LeaveRequest, ListFilter, MemberResource,
-    NamedAttachmentAdd, NetworkCreate, NetworkOverlap, NetworkResource, PingRequest, PingResource,
-    RotateRequest, SandboxId, ServiceCreate, ServiceQuery, ServiceResource, StatusResource,
-    TableResource, TokenResponse, TraceReport, TraceRequest, TrafficReport, WatchLine, WatchQuery,
+    AgentError, AttachmentResource, ContainerQuery, EndpointResource, ListFilter, MemberResource,
+    NetworkCreate, NetworkCreateQuery, NetworkResource, SandboxId, ServiceCreate, StatusResource,
 };
 use weft_collections::SortedSet;
+use weft_names::NameMode;
 use weft_node::Node;
 use weft_node::access::{self, swarm_services};
-use weft_node::endpoints::Endpoint;
 use weft_node::swarm::swarm_network_id;
 
 use crate::cluster::Cluster;
 use crate::control::metrics::Calls;
-use crate::control::{
-    Answer, ApiResult, Context, ControlApi, Detail, EndpointRef, ErrorKind, HeldByEngine,
-    NetworkRef,
-};
+use crate::control::{Answer, Detail, EndpointRef, ErrorKind, HeldByEngine, NetworkRef};
 use crate::core::CoreHandle;
-use crate::core::containers::list_containers;
 use crate::core::definitions::Definitions;
 use crate::diagnostics::{
-    Doctor, EngineWaiter, Events, Listings, Metrics, Prober, Tracer, TrafficMeter,
+    Doctor, EngineWaiter, Events, Listings, Metrics, Prober, Tracer, TrafficMeter, find_member,
 };
 use crate::docker::Plugin;
 use crate::drivers::overlay_driver::OverlayDriver;
@@ -54,13 +40,14 @@ use crate::endpoints::docker::Holds;
 use crate::failover::Failover;
 use crate::host::{HostRouting, WireGuard};
 use crate::networks::Networks;
+use crate::networks::name_modes::name_mode;
 use crate::networks::tables::Tables;
 use crate::peer_calls::PeerCalls;
 use crate::policies::Policies;
 use crate::policies::enforcer::Enforcer;
 use crate::runtime::supervisor::{RequestTasks, TaskFailures};
 use crate::services::access::HostAccess;
-use crate::services::discovery::Services;
+use crate::services::discovery::{Services, singles};
 
 const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(40);
 /// The time for the removal of a container or of a Swarm service to reach this node. Nothing
@@ -103,255 +90,95 @@ pub(crate) struct Handlers {
     pub(crate) docker: Option<Arc<Plugin>>,
 }
 
-/// A source of [`Handlers`].
-pub(crate) trait HandlerSource: Send + Sync + 'static {
-    const HAS_BACKGROUND_TASKS: bool = false;
-
-    fn handlers(&self) -> Arc<Handlers>;
-
-    /// Like [`Self::detach_work`], with the released error.
-    fn run<T, F>(&self, work: impl FnOnce(Arc<Handlers>) -> F) -> BoxFuture<'static, ApiResult<T>>
-    where
-        T: Send + 'static,
-        F: Future<Output = Answer<T>> + Send + 'static,
-    {
-        with_released_error(self.detach_work(work))
-    }
-
+impl Handlers {
     /// Runs an operation on its own task, so that it finishes even if the client disconnects.
-    fn detach_work<T, F>(&self, work: impl FnOnce(Arc<Handlers>) -> F) -> Detached<T>
+    fn run<T, F>(
+        self: &Arc<Self>,
+        work: impl FnOnce(Arc<Self>) -> F,
+    ) -> BoxFuture<'static, Answer<T>>
     where
         T: Send + 'static,
         F: Future<Output = Answer<T>> + Send + 'static,
     {
-        let handlers = self.handlers();
-        let (tasks, work) = (handlers.tasks.clone(), work(handlers));
+        let (tasks, work) = (self.tasks.clone(), work(self.clone()));
         Box::pin(async move { tasks.run(work).await? })
     }
-}
 
-impl HandlerSource for Arc<Handlers> {
-    const HAS_BACKGROUND_TASKS: bool = true;
-
-    fn handlers(&self) -> Self {
-        self.clone()
-    }
-}
-
-type Detached<T> = BoxFuture<'static, Answer<T>>;
-
-fn with_released_error<T: Send + 'static>(work: Detached<T>) -> BoxFuture<'static, ApiResult<T>> {
-    Box::pin(async move { Ok(work.await?) })
-}
-
-#[async_trait]
-impl<S: HandlerSource> ControlApi for S {
-    fn routes(&self) -> Router<Context> {
-        let api = self.handlers();
-        let more = if S::HAS_BACKGROUND_TASKS { routes::data_path(&api) } else { Router::new() };
-        routes::cluster(&api).merge(more)
-    }
-
-    async fn init(&self, request: InitRequest) -> ApiResult<ClusterResource> {
-        self.run(|api| async move { api.cluster.init(request, false).await }).await
-    }
-
-    async fn join(&self, request: JoinRequest) -> ApiResult<ClusterResource> {
-        self.run(|api| async move { api.cluster.join(request).await }).await
-    }
-
-    async fn leave(&self, request: LeaveRequest) -> ApiResult<()> {
-        self.run(|api| async move { api.cluster.leave(request, &api.peers).await }).await
-    }
-
-    async fn forget(&self, request: ForgetRequest) -> ApiResult<Vec<MemberResource>> {
-        self.run(|api| async move { api.cluster.forget(request).await }).await
-    }
-
-    async fn evict(&self, request: ForgetRequest) -> ApiResult<Vec<MemberResource>> {
-        self.run(|api| async move { api.cluster.evict(request).await }).await
-    }
-
-    async fn keys(&self) -> ApiResult<Vec<KeyResource>> {
-        Ok(self.handlers().cluster.list_keys().await?)
-    }
-
-    async fn rotate_key(&self, request: RotateRequest) -> ApiResult<Vec<KeyResource>> {
-        self.run(|api| async move { api.cluster.rotate_key(request).await }).await
-    }
-
-    async fn retire_key(&self, key: String, query: KeyQuery) -> ApiResult<()> {
-        self.run(|api| async move { api.cluster.retire_key(key, query).await }).await
-    }
-
-    async fn token(&self) -> ApiResult<TokenResponse> {
-        Ok(self.handlers().cluster.join_token().await?)
-    }
-
-    async fn members(&self) -> ApiResult<Vec<MemberResource>> {
-        let mut members = self.handlers().cluster.members().await?;
-        let mut tunnels = self.handlers().wireguard.tunnels().await;
+    async fn members(&self) -> Answer<Vec<MemberResource>> {
+        let mut members = self.cluster.members().await?;
+        let mut tunnels = self.wireguard.tunnels().await;
         members.iter_mut().for_each(|member| member.encrypted = tunnels.remove(&member.id));
         Ok(members)
     }
 
-    async fn status(&self) -> ApiResult<StatusResource> {
-        let mut status = self.handlers().cluster.status().await?;
-        self.handlers().failures.add_counter(&mut status);
+    async fn status(&self) -> Answer<StatusResource> {
+        let mut status = self.cluster.status().await?;
+        self.failures.add_counter(&mut status);
         Ok(status)
     }
 
-    async fn ping(&self, member: String, request: PingRequest) -> ApiResult<PingResource> {
-        self.run(|api| async move { api.prober.ping(&member, request).await }).await
-    }
-
-    async fn trace(&self, request: TraceRequest) -> ApiResult<TraceReport> {
-        self.trace_findings(request).await.map(Into::into)
-    }
-
-    async fn trace_findings(&self, request: TraceRequest) -> ApiResult<PathReport> {
-        Ok(self.handlers().tracer.trace(request).await?.report)
-    }
-
-    async fn doctor(&self) -> ApiResult<DoctorReport> {
-        self.findings().await.map(DoctorReport::from)
-    }
-
-    async fn findings(&self) -> ApiResult<NodeReport> {
-        Ok(NodeReport { checks: self.handlers().doctor.diagnose(DoctorDepth::Full).await? })
-    }
-
-    async fn ipam(&self) -> ApiResult<Vec<IpamPool>> {
-        Ok(self.handlers().cluster.list_ipam().await?)
-    }
-
-    async fn networks(&self, filter: ListFilter) -> ApiResult<Vec<NetworkResource>> {
-        Ok(self.handlers().networks.list(filter).await?)
-    }
-
-    async fn create_network(&self, request: NetworkCreate) -> ApiResult<NetworkResource> {
-        self.run(|api| async move {
-            let request = api.admit(request).await?;
-            api.await_allocation(api.networks.create(request).await?).await
-        })
-        .await
-    }
-
-    async fn create_overlapping_network(
+    async fn create_network(
         &self,
         request: NetworkCreate,
-    ) -> ApiResult<NetworkResource> {
-        self.run(|api| async move {
-            let request = api.admit(request).await?;
-            api.await_allocation(api.networks.create_overlapping(request).await?).await
-        })
-        .await
+        query: NetworkCreateQuery,
+    ) -> Answer<NetworkResource> {
+        let request = self.admit(request).await?;
+        let created = if query.force {
+            self.networks.create_overlapping(request).await?
+        } else {
+            self.networks.create(request).await?
+        };
+        self.await_allocation(created).await
     }
 
-    async fn network_overlaps(&self, network: NetworkRef) -> ApiResult<Vec<NetworkOverlap>> {
-        Ok(self.handlers().routing.overlaps_of(&network).await?)
-    }
-
-    async fn network(&self, network: NetworkRef, detail: Detail) -> ApiResult<NetworkResource> {
-        Ok(self.handlers().networks.inspect(&network, detail).await?)
-    }
-
-    async fn delete_network(&self, network: NetworkRef, held: HeldByEngine) -> ApiResult<()> {
-        self.run(|api| async move {
-            let definition = api.definitions.resolve(&network).await?;
-            let old = definition.clone();
-            let is_abandoned = api.core.with_node(move |node, _| is_abandoned(node, &old)).await?;
-            // A lost Swarm never withdraws its services, ports and failed nodes from the network.
-            if is_abandoned && swarm_network_id(&definition).is_some() {
-                api.check_no_containers(&definition, |one| one.reachable).await?;
-                api.networks.delete_removed(&definition).await?;
-                return api.networks.remove_waiting(&definition.name).await;
+    async fn delete_network(&self, network: NetworkRef, held: HeldByEngine) -> Answer<()> {
+        let definition = self.definitions.resolve(&network).await?;
+        let old = definition.clone();
+        let is_abandoned = self.core.with_node(move |node, _| is_abandoned(node, &old)).await?;
+        // A lost Swarm never withdraws its services, ports and failed nodes from the network.
+        if is_abandoned && swarm_network_id(&definition).is_some() {
+            self.check_no_containers(&definition, |one| one.reachable).await?;
+            self.networks.delete_removed(&definition).await?;
+            return self.networks.remove_waiting(&definition.name).await;
+        }
+        if held == HeldByEngine::Refuse {
+            self.await_unused(&definition).await?;
+            return self.networks.delete(&network).await;
+        }
+        let has_detached = self.holds.force_release(&network).await?;
+        self.networks.delete(&network).await.map_err(|mut error| {
+            if has_detached && error.kind() == ErrorKind::Forbidden {
+                error.message.push_str(
+                    "; the Docker Engine on this host has been detached from the network",
+                );
             }
-            if held == HeldByEngine::Refuse {
-                api.await_unused(&definition).await?;
-                return api.networks.delete(&network).await;
-            }
-            api.holds.force_release(&network).await?;
-            api.networks.delete(&network).await.map_err(|mut error| {
-                if error.kind() == ErrorKind::Forbidden {
-                    error.message.push_str(
-                        "; the Docker Engine on this host has been detached from the network",
-                    );
-                }
-                error
-            })
+            error
         })
-        .await
     }
 
-    async fn containers(&self, query: ContainerQuery) -> ApiResult<Vec<ContainerResource>> {
-        let api = self.handlers();
-        Ok(list_containers(&api.core, &api.definitions, query).await?)
+    /// Reads a network's mode of names, after switching it to `new` if that is given.
+    async fn name_mode(&self, network: NetworkRef, new: Option<NameMode>) -> Answer<NetworkNames> {
+        name_mode((&self.core, &self.definitions, &self.services.journal), network, new).await
     }
 
-    async fn services(&self, query: ServiceQuery) -> ApiResult<Vec<ServiceResource>> {
-        Ok(self.handlers().services.list_services(query).await?)
-    }
-
-    async fn create_service(&self, request: ServiceCreate) -> ApiResult<ServiceResource> {
-        self.run(|api| async move { api.services.create_service_at(request, &[]).await }).await
-    }
-
-    async fn delete_service(&self, network: NetworkRef, service: String) -> ApiResult<()> {
-        self.run(|api| async move { api.services.delete_service(&network, &service).await }).await
-    }
-
-    async fn endpoints(
+    async fn list_endpoints(
         &self,
         network: Option<NetworkRef>,
         filter: ListFilter,
-    ) -> ApiResult<Vec<EndpointResource>> {
-        let endpoints = &self.handlers().endpoints;
-        Ok(endpoints.with_container_ids(endpoints.list(network, filter).await?).await)
+    ) -> Answer<Vec<EndpointResource>> {
+        Ok(self.endpoints.with_container_ids(self.endpoints.list(network, filter).await?).await)
     }
 
-    async fn create_endpoint(
-        &self,
-        network: NetworkRef,
-        request: EndpointCreate,
-    ) -> ApiResult<EndpointResource> {
-        self.run(|api| async move {
-            api.endpoints.create(&network, request).await.map(|endpoint| endpoint.resource())
-        })
-        .await
-    }
-
-    async fn endpoint(
+    async fn inspect_endpoint(
         &self,
         network: Option<NetworkRef>,
         endpoint: EndpointRef,
-    ) -> ApiResult<EndpointResource> {
-        let found = self.handlers().endpoints.find(network.as_ref(), &endpoint).await?;
-        let added = self.handlers().doctor.added_to(&found).await?;
+    ) -> Answer<EndpointResource> {
+        let found = self.endpoints.find(network.as_ref(), &endpoint).await?;
+        let added = self.doctor.added_to(&found).await?;
         let found = EndpointResource { added, ..found.resource() };
-        let named = self.handlers().endpoints.with_container_ids(vec![found.clone()]).await;
+        let named = self.endpoints.with_container_ids(vec![found.clone()]).await;
         Ok(named.into_iter().next().unwrap_or(found))
-    }
-
-    async fn delete_endpoint(&self, network: NetworkRef, endpoint: EndpointRef) -> ApiResult<()> {
-        self.run(|api| async move {
-            let found = api.endpoints.find(Some(&network), &endpoint).await?;
-            api.endpoints.delete(found.id).await
-        })
-        .await
-    }
-
-    async fn join_sandbox(
-        &self,
-        network: NetworkRef,
-        endpoint: EndpointRef,
-        request: EndpointJoin,
-    ) -> ApiResult<EndpointResource> {
-        self.run(|api| async move {
-            let found: Endpoint = api.endpoints.find(Some(&network), &endpoint).await?;
-            api.endpoints.join(found, request).await.map(|joined| joined.resource())
-        })
-        .await
     }
 
     async fn leave_sandbox(
@@ -359,151 +186,55 @@ impl<S: HandlerSource> ControlApi for S {
         network: NetworkRef,
         endpoint: EndpointRef,
         sandbox: Option<SandboxId>,
-    ) -> ApiResult<()> {
-        self.run(|api| async move {
-            let found = api.endpoints.find(Some(&network), &endpoint).await?;
-            api.endpoints.leave(found.id, sandbox).await
-        })
-        .await
+    ) -> Answer<()> {
+        let found = self.endpoints.find(Some(&network), &endpoint).await?;
+        self.endpoints.leave(found.id, sandbox).await
     }
 
-    async fn attach(&self, request: AttachRequest) -> ApiResult<EndpointResource> {
-        self.run(|api| async move { api.endpoints.attach(request).await }).await
-    }
-
-    async fn detach(&self, request: DetachRequest) -> ApiResult<()> {
-        self.run(|api| async move { api.endpoints.detach(request).await }).await
-    }
-
-    async fn add_attachment(&self, request: AttachmentAdd) -> ApiResult<AttachmentResource> {
-        let named = NamedAttachmentAdd { attachment: request, names: Vec::new() };
-        self.add_named_attachment(named).await
-    }
-
-    async fn add_named_attachment(
-        &self,
-        request: NamedAttachmentAdd,
-    ) -> ApiResult<AttachmentResource> {
-        self.add_published_attachment(PublishedAttachmentAdd::new(request, Vec::new())).await
-    }
-
-    async fn add_published_attachment(
-        &self,
-        request: PublishedAttachmentAdd,
-    ) -> ApiResult<AttachmentResource> {
-        Ok(self.add_attachment_with_error_code(request).await?)
-    }
-
-    async fn add_attachment_with_error_code(
-        &self,
+    async fn add_attachment(
+        self: &Arc<Self>,
         request: PublishedAttachmentAdd,
     ) -> Answer<AttachmentResource> {
-        let added = self.detach_work(|api| async move { api.attachments.add(request).await });
-        self.handlers().calls.cni("add", added).await
+        let added = self.run(|api| async move { api.attachments.add(request).await });
+        self.calls.cni("add", added).await
     }
 
-    async fn ensure_network(&self, request: NetworkCreate) -> ApiResult<NetworkResource> {
-        let id =
-            self.run(|api| async move { api.attachments.network_for(request).await }).await?.id;
-        Ok(self
-            .handlers()
-            .networks
-            .inspect(&NetworkRef::new(id.to_string()), Detail::Plain)
-            .await?)
+    /// Creates a service. If it cannot be single as requested, nothing changes.
+    async fn create_service(&self, request: ServiceCreate) -> Answer<ServiceView> {
+        if !request.single {
+            return Box::pin(self.access.create(request)).await;
+        }
+        let network = self.definitions.resolve(&NetworkRef::new(&request.network)).await?;
+        let name = request.name.to_ascii_lowercase();
+        let query =
+            ContainerQuery { network: Some(network.id.to_string()), name: Some(name.clone()) };
+        let first =
+            singles::first_container((&network, &name), self.listings.containers(query).await?)?;
+        singles::check_creation(&self.core, (&network, &name), first.as_ref().map(|it| it.node))
+            .await?;
+        let created = Box::pin(self.access.create(request)).await?;
+        singles::declare(&self.core, (network, name), first).await?;
+        Ok(created)
     }
 
-    async fn attachments(&self, network: Option<String>) -> ApiResult<Vec<AttachmentResource>> {
-        Ok(self.handlers().attachments.list(network).await?)
+    async fn move_service(&self, request: MoveRequest) -> Answer<Vec<Moved>> {
+        let MoveRequest { name, network, to } = request;
+        let only = match network {
+            Some(network) => Some(self.definitions.resolve(&NetworkRef::new(network)).await?.id),
+            None => None,
+        };
+        let to = find_member(&self.cluster, &to).await?;
+        let moves = self
+            .core
+            .with_node(move |node, now| singles::move_service(node, (only, &name), &to, now));
+        let moves = moves.await??;
+        for Moved { name, network, to, .. } in moves.iter().filter(|it| it.from.is_some()) {
+            let text = format!("moved the single service `{name}` to {}", to.describe());
+            self.services.journal.note_network(network, &text);
+        }
+        Ok(moves)
     }
 
-    async fn attachment(&self, of: AttachmentRef) -> ApiResult<AttachmentResource> {
-        Ok(self.handlers().calls.cni("check", self.handlers().attachments.inspect(&of)).await?)
-    }
-
-    async fn delete_attachment(&self, of: AttachmentRef) -> ApiResult<()> {
-        let ended = self.detach_work(|api| async move { api.attachments.delete(&of).await });
-        Ok(self.handlers().calls.cni("del", ended).await?)
-    }
-
-    async fn collect_attachments(&self, request: AttachmentGc) -> ApiResult<AttachmentsGone> {
-        let collected =
-            self.detach_work(|api| async move { api.attachments.collect_garbage(request).await });
-        Ok(self.handlers().calls.cni("gc", collected).await?)
-    }
-
-    async fn attachment_status(&self, network: Option<String>) -> ApiResult<AttachmentStatus> {
-        Ok(self.handlers().calls.cni("status", self.handlers().attachments.status(network)).await?)
-    }
-
-    async fn tables(&self, network: NetworkRef) -> ApiResult<Vec<TableResource>> {
-        Ok(self.handlers().tables.list(&network).await?)
-    }
-
-    async fn entries(&self, network: NetworkRef, table: String) -> ApiResult<Vec<EntryResource>> {
-        Ok(self.handlers().tables.list_entries(&network, table).await?)
-    }
-
-    async fn create_entry(
-        &self,
-        network: NetworkRef,
-        table: String,
-        request: EntryCreate,
-    ) -> ApiResult<EntryResource> {
-        self.run(|api| async move { api.tables.create_entry(&network, table, request).await }).await
-    }
-
-    async fn entry(
-        &self,
-        network: NetworkRef,
-        table: String,
-        key: String,
-    ) -> ApiResult<EntryResource> {
-        Ok(self.handlers().tables.read_entry(&network, table, key).await?)
-    }
-
-    async fn update_entry(
-        &self,
-        network: NetworkRef,
-        table: String,
-        key: String,
-        request: EntryUpdate,
-    ) -> ApiResult<EntryResource> {
-        self.run(|api| async move { api.tables.update_entry(&network, table, key, request).await })
-            .await
-    }
-
-    async fn delete_entry(&self, network: NetworkRef, table: String, key: String) -> ApiResult<()> {
-        self.run(|api| async move { api.tables.delete_entry(&network, table, key).await }).await
-    }
-
-    async fn traffic(&self) -> ApiResult<TrafficReport> {
-        Ok(self.handlers().traffic.read_traffic().await?)
-    }
-
-    async fn events(&self, query: EventQuery) -> ApiResult<Vec<EventResource>> {
-        let events = self.handlers().events.list_events(query).await;
-        Ok(events.into_iter().map(Into::into).collect())
-    }
-
-    async fn follow_events(
-        &self,
-        query: EventQuery,
-    ) -> ApiResult<mpsc::Receiver<WatchLine<EventResource>>> {
-        Ok(self.handlers().events.clone().watch_events(query).await?)
-    }
-
-    async fn watch(
-        &self,
-        network: NetworkRef,
-        query: WatchQuery,
-    ) -> ApiResult<mpsc::Receiver<WatchLine>> {
-        // Run on a separate task, so that a client that disconnects during setup does not leak a
-        // watch.
-        self.run(|api| async move { api.tables.clone().watch(&network, query).await }).await
-    }
-}
-
-impl Handlers {
     /// Validates and completes a request if it has `--docker`.
     async fn admit(&self, mut request: NetworkCreate) -> Answer<NetworkCreate> {
         if is_provisioned(&request.options) {
@@ -584,8 +315,8 @@ impl Handlers {
         }
         // A live node's containers count even if this host's tunnel to the node is down.
         let containers = listing.items.into_iter();
-        let containers = containers.filter(|one| counts(one) || live.contains(&one.container.node));
-        let hosts: SortedSet<_> = containers.map(|one| one.container.host).collect();
+        let containers = containers.filter(|one| counts(one) || live.contains(&one.node));
+        let hosts: SortedSet<_> = containers.map(|one| one.host).collect();
         if hosts.is_empty() {
             return Ok(());
         }

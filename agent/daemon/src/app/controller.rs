@@ -209,8 +209,8 @@ impl Controller {
     ///
     /// # Errors
     /// The state file cannot be decoded, or the agent is stopping.
-    pub async fn restore(&self) -> crate::control::ApiResult<RestoreOutcome> {
-        Ok(self.restorer.restore().await?)
+    pub async fn restore(&self) -> crate::control::Answer<RestoreOutcome> {
+        self.restorer.restore().await
     }
 
     /// Enables reconciliation of the data path. Call this once the restore is complete.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use weft_agent_client::error::AgentError;
+use weft_api::control::AgentError;
 use weft_api::{EndpointId, NodeId};
 use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::error::NetlinkError;

@@ -10,13 +10,11 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::backoff::Backoff;
 use weft_agent_client::config::StartUp;
-use weft_agent_client::error::AgentError;
 use weft_agent_client::token::{TokenSource, read_credential};
-use weft_api::control::{InitRequest, JoinRequest, Secret};
+use weft_api::control::{AgentError, InitRequest, JoinRequest, Secret};
 use weft_node::Node;
 use weft_node::mesh::is_mesh_node;
 
-use super::mesh::JoinOptions;
 use super::{Cluster, invalid_credential};
 use crate::control::ErrorKind;
 use crate::core::Core;
@@ -98,7 +96,7 @@ pub(crate) async fn start_up(
     loop {
         let result = match &bootstrap.configured {
             StartUp::Wait => return,
-            StartUp::Init => cluster.init(InitRequest::default(), false).await,
+            StartUp::Init => cluster.init(InitRequest::default()).await,
             StartUp::Join { seeds, token_file } => {
                 join_at_start(&cluster, seeds, &bootstrap, token_file).await
             }
@@ -155,6 +153,5 @@ async fn join_at_start(
     }
     let token = Secret::new(credential.map_err(invalid_credential)?.0.to_text());
     let names = seeds.iter().filter_map(|seed| seed.name()).map(str::to_owned).collect();
-    let options = JoinOptions { is_requested: false, names };
-    cluster.join_with(JoinRequest { token, seeds: addresses }, options).await
+    cluster.join(JoinRequest { token, seeds: addresses, names, mesh: false }).await
 }

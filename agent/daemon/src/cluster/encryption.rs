@@ -3,9 +3,9 @@
 use std::sync::atomic::Ordering;
 
 use weft_agent_client::encryption::{EncryptionStatus, is_public};
-use weft_agent_client::error::AgentError;
 use weft_agent_diagnostics::doctor::encryption::remedy;
 use weft_api::Definition;
+use weft_api::control::AgentError;
 use weft_collections::SortedSet;
 use weft_node::encryption;
 

@@ -8,10 +8,9 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use weft_agent_client::backoff::Backoff;
-use weft_agent_client::error::AgentError;
 use weft_api::NodeId;
 use weft_api::control::{
-    ForgetRequest, KeyQuery, KeyRole, MemberResource, MemberState, RotateRequest,
+    AgentError, ForgetRequest, KeyQuery, KeyRole, MemberResource, MemberState, RotateRequest,
 };
 use weft_networkdb::{Eviction, EvictionStep, Member, Outcome, ProposalError};
 use weft_node::Node;

@@ -16,14 +16,13 @@ use weft_agent_client::atomic_file;
 use weft_agent_client::backoff::Backoff;
 use weft_agent_client::config::SystemHost;
 use weft_agent_client::encryption::{is_encrypted_cluster, is_public};
-use weft_agent_client::error::AgentError;
 use weft_agent_client::invitations::{InvitationResource, InviteRequest, InviteResponse};
 use weft_agent_client::seed::DEFAULT_PORT;
 use weft_agent_client::token::{Invitation, InvitationId, Token};
 use weft_agent_client::views::{Severity, Topic};
 use weft_agent_prober::host_probe::connect_from;
 use weft_api::ClusterId;
-use weft_api::control::{ClusterState, Secret};
+use weft_api::control::{AgentError, ClusterState, Secret};
 use weft_collections::SortedMap;
 use weft_networkdb::Key;
 

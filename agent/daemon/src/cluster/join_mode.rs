@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 
-use weft_agent_client::error::AgentError;
 use weft_agent_client::token::{Credential, Token};
+use weft_api::control::AgentError;
 
 use super::Cluster;
 use super::mesh::{JoinOptions, Offer};

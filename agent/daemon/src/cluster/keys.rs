@@ -1,7 +1,6 @@
 //! Lists, rotates and retires cluster keys.
 
-use weft_agent_client::error::AgentError;
-use weft_api::control::{KeyQuery, KeyResource, KeyRole, RotateRequest};
+use weft_api::control::{AgentError, KeyQuery, KeyResource, KeyRole, RotateRequest};
 use weft_networkdb::{Key, KeyStatus, Outcome, ProposalError, Reach, RetireError};
 use weft_node::Node;
 

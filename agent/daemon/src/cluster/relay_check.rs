@@ -1,9 +1,9 @@
 //! Keeps the only working relay of a mesh pair from leaving the cluster.
 
-use weft_agent_client::error::AgentError;
 use weft_agent_client::failed_nodes::abridged;
 use weft_agent_diagnostics::peer_messages::Call;
 use weft_api::NodeId;
+use weft_api::control::AgentError;
 use weft_node::{Node, mesh};
 
 use crate::control::Answer;

@@ -5,7 +5,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, header};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use serde::de::DeserializeOwned;
-use weft_api::control::{ControlError, ErrorKind};
+use weft_api::control::{AgentError, ErrorKind};
 
 use crate::control::respond::Refusal;
 use crate::control::server::Context;
@@ -32,7 +32,7 @@ impl<T: DeserializeOwned> FromRequest<Context> for Body<T> {
             Err(_) => {
                 return Err(Refusal::with_status(
                     StatusCode::REQUEST_TIMEOUT,
-                    ControlError::new(
+                    AgentError::new(
                         ErrorKind::Timeout,
                         format!(
                             "the request body did not arrive within {} s",
@@ -49,7 +49,7 @@ impl<T: DeserializeOwned> FromRequest<Context> for Body<T> {
         serde_json::from_slice(json).map(Self).map_err(|error| {
             let (method, path) = (&parts.method, parts.uri.path());
             let text = format!("invalid request body for `{method} {path}`: {error}");
-            ControlError::invalid(text).into()
+            AgentError::invalid(text).into()
         })
     }
 }
@@ -69,7 +69,7 @@ fn check_type(headers: &HeaderMap) -> Result<bool, Refusal> {
 fn wrong_type(found: &str) -> Refusal {
     Refusal::with_status(
         StatusCode::UNSUPPORTED_MEDIA_TYPE,
-        ControlError::invalid(format!(
+        AgentError::invalid(format!(
             "the request body must be `application/json`, but its Content-Type is {found}"
         ))
         .with_hint("send the header `Content-Type: application/json`"),
@@ -80,10 +80,10 @@ fn unreadable(error: &(dyn std::error::Error + 'static), limit: usize) -> Refusa
     if error.is::<LengthLimitError>() {
         return Refusal::with_status(
             StatusCode::PAYLOAD_TOO_LARGE,
-            ControlError::invalid(format!("the request body is larger than {limit} bytes")),
+            AgentError::invalid(format!("the request body is larger than {limit} bytes")),
         );
     }
-    ControlError::invalid("the request body is truncated").into()
+    AgentError::invalid("the request body is truncated").into()
 }
 
 /// The path parameters.
@@ -94,7 +94,7 @@ impl<T: DeserializeOwned + Send> FromRequestParts<Context> for PathParams<T> {
 
     async fn from_request_parts(parts: &mut Parts, context: &Context) -> Result<Self, Refusal> {
         if parts.uri.path().split('/').skip(1).any(str::is_empty) {
-            return Err(ControlError::invalid(format!(
+            return Err(AgentError::invalid(format!(
                 "a name is missing in the path `{}`",
                 parts.uri.path()
             ))
@@ -102,11 +102,10 @@ impl<T: DeserializeOwned + Send> FromRequestParts<Context> for PathParams<T> {
         }
         match Path::<T>::from_request_parts(parts, context).await {
             Ok(Path(names)) => Ok(Self(names)),
-            Err(_) => Err(ControlError::invalid(format!(
-                "path `{}` is not valid UTF-8",
-                parts.uri.path()
-            ))
-            .into()),
+            Err(_) => {
+                Err(AgentError::invalid(format!("path `{}` is not valid UTF-8", parts.uri.path()))
+                    .into())
+            }
         }
     }
 }
@@ -120,7 +119,7 @@ impl<T: DeserializeOwned> FromRequestParts<Context> for QueryParams<T> {
     async fn from_request_parts(parts: &mut Parts, context: &Context) -> Result<Self, Refusal> {
         match Query::<T>::from_request_parts(parts, context).await {
             Ok(Query(query)) => Ok(Self(query)),
-            Err(error) => Err(ControlError::invalid(format!(
+            Err(error) => Err(AgentError::invalid(format!(
                 "invalid query `?{}` for `{}`: {}",
                 parts.uri.query().unwrap_or_default(),
                 parts.uri.path(),

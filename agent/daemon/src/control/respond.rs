@@ -9,53 +9,35 @@ use axum::response::{IntoResponse, Response};
 use futures_util::stream;
 use serde::Serialize;
 use tokio::sync::mpsc;
-use weft_agent_client::error::{AgentError, ErrorCode};
-use weft_api::control::{ControlError, ErrorKind, WatchLine};
+use weft_api::control::{AgentError, Answer, ErrorKind, WatchLine};
 
 use crate::control::server::Context;
 
-/// An error response: an HTTP status, and a [`ControlError`] with the error's code if it has a
-/// specific one. The status follows from the error's kind unless HTTP has a more specific one (415,
-/// 413, 405).
+/// An error response. The status follows from the error's kind, unless HTTP has a more specific one
+/// (415, 413, 405).
 #[derive(Debug)]
 pub struct Refusal {
     status: StatusCode,
-    error: ControlError,
-    code: Option<ErrorCode>,
-}
-
-#[derive(Serialize)]
-struct ErrorBody {
-    #[serde(flatten)]
-    error: ControlError,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    code: Option<ErrorCode>,
+    error: AgentError,
 }
 
 impl Refusal {
     /// Uses this HTTP status instead of the default for the error.
-    pub const fn with_status(status: StatusCode, error: ControlError) -> Self {
-        Self { status, error, code: None }
-    }
-}
-
-impl From<ControlError> for Refusal {
-    fn from(error: ControlError) -> Self {
-        let status =
-            StatusCode::from_u16(error.kind.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        Self { status, error, code: None }
+    pub const fn with_status(status: StatusCode, error: AgentError) -> Self {
+        Self { status, error }
     }
 }
 
 impl From<AgentError> for Refusal {
     fn from(error: AgentError) -> Self {
-        Self { code: error.specific_code(), ..ControlError::from(error).into() }
+        let status = StatusCode::from_u16(error.kind().status());
+        Self { status: status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR), error }
     }
 }
 
 impl IntoResponse for Refusal {
     fn into_response(self) -> Response {
-        (self.status, Json(ErrorBody { error: self.error, code: self.code })).into_response()
+        (self.status, Json(self.error)).into_response()
     }
 }
 
@@ -65,11 +47,11 @@ pub type Reply = Result<Response, Refusal>;
 /// Runs an operation with the operation timeout.
 async fn bounded<T>(
     context: &Context,
-    operation: impl Future<Output = Result<T, impl Into<Refusal>>>,
+    operation: impl Future<Output = Answer<T>>,
 ) -> Result<T, Refusal> {
     match tokio::time::timeout(context.limits.operation, operation).await {
         Ok(answer) => answer.map_err(Into::into),
-        Err(_) => Err(ControlError::new(
+        Err(_) => Err(AgentError::new(
             ErrorKind::Timeout,
             format!("the operation took longer than {} s", context.limits.operation.as_secs()),
         )
@@ -81,7 +63,7 @@ async fn bounded<T>(
 /// Responds with 200 and the operation's result.
 pub(crate) async fn found<T: Serialize>(
     context: &Context,
-    operation: impl Future<Output = Result<T, impl Into<Refusal>>>,
+    operation: impl Future<Output = Answer<T>>,
 ) -> Reply {
     bounded(context, operation).await.map(|value| Json(value).into_response())
 }
@@ -89,7 +71,7 @@ pub(crate) async fn found<T: Serialize>(
 /// Responds with 201 and the created resource.
 pub(crate) async fn created<T: Serialize>(
     context: &Context,
-    operation: impl Future<Output = Result<T, impl Into<Refusal>>>,
+    operation: impl Future<Output = Answer<T>>,
 ) -> Reply {
     bounded(context, operation)
         .await
@@ -97,17 +79,14 @@ pub(crate) async fn created<T: Serialize>(
 }
 
 /// Responds with 204.
-pub(crate) async fn done(
-    context: &Context,
-    operation: impl Future<Output = Result<(), impl Into<Refusal>>>,
-) -> Reply {
+pub(crate) async fn done(context: &Context, operation: impl Future<Output = Answer<()>>) -> Reply {
     bounded(context, operation).await.map(|()| StatusCode::NO_CONTENT.into_response())
 }
 
 /// Streams lines as they arrive, until the channel closes or the agent stops.
 pub(crate) async fn streamed<T: Serialize + Send + 'static>(
     context: &Context,
-    operation: impl Future<Output = Result<mpsc::Receiver<WatchLine<T>>, impl Into<Refusal>>>,
+    operation: impl Future<Output = Answer<mpsc::Receiver<WatchLine<T>>>>,
 ) -> Reply {
     let lines = bounded(context, operation).await?;
     let body = stream::unfold(Some((lines, context.stop.clone())), |state| async move {
@@ -115,7 +94,7 @@ pub(crate) async fn streamed<T: Serialize + Send + 'static>(
         let line = tokio::select! {
             biased;
             () = stop.cancelled() => Some(WatchLine::Error(
-                ControlError::unavailable("the agent is stopping")
+                AgentError::unavailable("the agent is stopping")
                     .with_hint("restart the watch once the agent is running again"),
             )),
             line = lines.recv() => line,

@@ -2,7 +2,6 @@
 //! wait or are rejected while the agent restores its state at startup.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -17,12 +16,12 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use weft_api::control::ControlError;
+use weft_api::control::AgentError;
 
 use super::access::{self, BindError, Owner, Peer};
 use super::listening::{Bounds, Listening, drive};
 use super::respond::Refusal;
-use super::{ControlApi, routes};
+use super::routes;
 
 /// How long a CNI request waits for the agent to finish starting. The CNI plugin waits equally long
 /// for an agent that it cannot reach.
@@ -85,7 +84,7 @@ impl Server {
     /// short wait.
     pub async fn run(
         self,
-        api: Arc<dyn ControlApi>,
+        api: Router<Context>,
         started: watch::Receiver<bool>,
         stop: CancellationToken,
     ) {
@@ -153,7 +152,7 @@ fn is_cni_path(path: &str) -> bool {
 }
 
 fn refusal() -> Refusal {
-    ControlError::unavailable("the agent is starting and has not restored its endpoints yet")
+    AgentError::unavailable("the agent is starting and has not restored its endpoints yet")
         .with_hint("try again in a moment")
         .into()
 }

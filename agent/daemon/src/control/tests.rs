@@ -1,25 +1,85 @@
-//! Tests of server and client over a real Unix socket, with a recording mock as the handlers.
+//! Tests of server and client over a real Unix socket, with routes that only record their calls.
 
 mod form;
-mod recorder;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::watch;
+use axum::Router;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::client::{Client, ClientError};
 use weft_api::control::{
-    AttachRequest, AttachmentAdd, AttachmentAddresses, AttachmentGc, AttachmentKey, ContainerQuery,
-    DetachRequest, EndpointCreate, EndpointJoin, EntryCreate, EntryUpdate, ForgetRequest,
-    InitRequest, JoinRequest, KeyQuery, LeaveRequest, ListFilter, NetworkCreate, PingRequest,
-    RotateRequest, SandboxId, Secret, ServiceCreate, ServiceQuery, TableValue, WatchLine,
+    AgentError, Answer, AttachmentKey, AttachmentRef, DetachRequest, ErrorKind, ForgetRequest,
+    LeaveRequest, ListFilter, NetworkCreate, TableEvent, TableEventKind, TableValue, WatchLine,
     WatchQuery,
 };
 
-use crate::control::{ControlError, Detail, ErrorKind, HeldByEngine, Server, ServerLimits};
-use recorder::{Behavior, Recorder};
+use super::extract::{Body, NoParams, PathParams as Path, QueryParams as Query};
+use super::routes::routes;
+use super::{Context, Server, ServerLimits};
+
+/// How the recorder responds.
+enum Behavior {
+    Succeeding,
+    Failing(AgentError),
+    Stuck,
+}
+
+struct Recorder {
+    behavior: Behavior,
+    calls: Mutex<Vec<String>>,
+    /// The sender of the last watch, so that a test can send events.
+    watch: Mutex<Option<mpsc::Sender<WatchLine>>>,
+}
+
+impl Recorder {
+    fn take_calls(&self) -> Vec<String> {
+        std::mem::take(&mut self.calls.lock().unwrap())
+    }
+
+    async fn record<T>(&self, call: String, value: T) -> Answer<T> {
+        self.calls.lock().unwrap().push(call);
+        match &self.behavior {
+            Behavior::Succeeding => Ok(value),
+            Behavior::Failing(error) => Err(error.clone()),
+            Behavior::Stuck => std::future::pending().await,
+        }
+    }
+
+    async fn list(&self, call: String) -> Answer<Vec<()>> {
+        self.record(call, Vec::new()).await
+    }
+
+    async fn watch(&self) -> Answer<mpsc::Receiver<WatchLine>> {
+        let (sender, lines) = mpsc::channel(4);
+        *self.watch.lock().unwrap() = Some(sender);
+        self.record("watch".to_owned(), lines).await
+    }
+}
+
+/// Returns routes with each kind of input and of response.
+fn table(api: &Arc<Recorder>) -> Router<Context> {
+    routes! { api;
+        GET "/members" (Query(NoParams {})) => found(api.list("members".to_owned()));
+        GET "/networks" (Query(ListFilter { name, partial_id }))
+            => found(api.list(format!("networks {name:?} {partial_id:?}")));
+        POST "/networks" (Body(NetworkCreate { name, .. })) => created(api.list(name));
+        GET "/networks/{network}/endpoints" (Path(network)) => found(api.list(network));
+        GET "/networks/{network}/watch" () => streamed(api.watch());
+        POST "/cluster/leave" (Body(LeaveRequest { force }))
+            => done(api.record(format!("leave {force}"), ()));
+        POST "/cluster/forget" (Body(ForgetRequest { nodes, .. }))
+            => found(api.list(nodes.concat()));
+        POST "/detach" (Body(DetachRequest { endpoint }))
+            => done(api.record(format!("detach {endpoint}"), ()));
+        GET "/attachments" () => found(api.list("attachments".to_owned()));
+        GET "/attachments/status" () => found(api.list("status".to_owned()));
+        DELETE "/attachments/{network}/{container}/{ifname}" ()
+            => done(api.record("delete".to_owned(), ()));
+    }
+}
 
 /// A running server with its socket in a temporary directory.
 struct Fixture {
@@ -34,179 +94,51 @@ struct Fixture {
 fn fixture(behavior: Behavior, limits: ServerLimits) -> Fixture {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("weft.sock");
-    let recorder = Arc::new(Recorder::new(behavior));
+    let recorder =
+        Arc::new(Recorder { behavior, calls: Mutex::default(), watch: Mutex::default() });
     let stop = CancellationToken::new();
     let server = Server::bind(&path, limits).unwrap();
     let (started, starting) = watch::channel(true);
-    let server = tokio::spawn(server.run(recorder.clone(), starting, stop.clone()));
+    let server = tokio::spawn(server.run(table(&recorder), starting, stop.clone()));
     Fixture { client: Client::new(path), recorder, stop, server, started, _directory: directory }
 }
 
-fn attach_request() -> AttachRequest {
-    AttachRequest {
-        network: "blue".to_owned(),
-        name: None,
-        addresses: Vec::new(),
-        mac: None,
-        netns: "/run/netns/x".to_owned(),
-        ifname: None,
-        options: std::collections::BTreeMap::new(),
+fn event() -> TableEvent {
+    TableEvent {
+        event: TableEventKind::Create,
+        network: weft_api::NetworkId::default(),
+        table: "names".to_owned(),
+        key: "k".to_owned(),
+        value: Some(TableValue::Text("v".to_owned())),
+        prev: None,
+        owner: weft_api::NodeId::default(),
+        decoded: std::collections::BTreeMap::new(),
     }
 }
 
-fn attachment_add() -> AttachmentAdd {
-    AttachmentAdd {
-        network: NetworkCreate::named("blue"),
-        key: recorder::key(),
-        configuration: "pods".to_owned(),
-        netns: "/run/netns/x".to_owned(),
-        addresses: AttachmentAddresses::default(),
-        mac: None,
-        bandwidth: None,
-    }
-}
-
-/// Calls every client method once, and returns the errors.
-async fn call_all(client: &Client) -> Vec<ClientError> {
-    let filter = ListFilter { name: Some("a b".to_owned()), partial_id: Some("0f".to_owned()) };
-    let join =
-        JoinRequest { token: Secret::new("weft1-x".to_owned()), seeds: vec![recorder::address()] };
-    let forget = ForgetRequest { nodes: vec!["c".to_owned()], force: true };
-    let sandbox = SandboxId::new("s1".to_owned());
-    let into = EndpointJoin { netns: "/run/netns/x".to_owned(), ifname: None };
-    let value = TableValue::Text("v".to_owned());
-    let create = EntryCreate { key: "k/1".to_owned(), value: value.clone() };
-    let query = WatchQuery { table: Some("names".to_owned()) };
-    let (n, e) = ("blue", "blue/web");
-    let containers =
-        ContainerQuery { network: Some(n.to_owned()), name: Some("web.blue".to_owned()) };
-    let service = ServiceCreate { name: "web".to_owned(), network: n.to_owned(), port: Some(80) };
-    let (network, configuration) = (n.to_owned(), "pods".to_owned());
-    let gc = AttachmentGc { network, configuration, valid: vec![recorder::key()] };
-    [
-        client.init(&InitRequest::default()).await.err(),
-        client.join(&join).await.err(),
-        client.leave(&LeaveRequest::default()).await.err(),
-        client.forget(&forget).await.err(),
-        client.keys().await.err(),
-        client.rotate_key(&RotateRequest { force: true }).await.err(),
-        client.retire_key("0f", &KeyQuery { force: true }).await.err(),
-        client.token().await.err(),
-        client.members().await.err(),
-        client.ping("c d", &PingRequest { size: Some(900), explain: true }).await.err(),
-        client.status().await.err(),
-        client.doctor().await.err(),
-        client.ipam().await.err(),
-        client.networks(&filter).await.err(),
-        client.create_network(&NetworkCreate::named("blue")).await.err(),
-        client.network(n, Detail::Plain).await.err(),
-        client.network(n, Detail::Verbose).await.err(),
-        client.delete_network(n, HeldByEngine::Refuse).await.err(),
-        client.delete_network(n, HeldByEngine::Forget).await.err(),
-        client.containers(&containers).await.err(),
-        client.services(&ServiceQuery { network: Some(n.to_owned()) }).await.err(),
-        client.create_service(&service).await.err(),
-        client.delete_service(n, "web").await.err(),
-        client.endpoints(None, &filter).await.err(),
-        client.endpoints(Some(n), &ListFilter::default()).await.err(),
-        client.create_endpoint(n, &EndpointCreate::default()).await.err(),
-        client.endpoint(None, e).await.err(),
-        client.endpoint(Some(n), e).await.err(),
-        client.delete_endpoint(n, e).await.err(),
-        client.join_sandbox(n, e, &into).await.err(),
-        client.leave_sandbox(n, e, None).await.err(),
-        client.leave_sandbox(n, e, Some(&sandbox)).await.err(),
-        client.attach(&attach_request()).await.err(),
-        client.detach(&DetachRequest { endpoint: "web".to_owned() }).await.err(),
-        client.add_attachment(&attachment_add()).await.err(),
-        client.attachments(None).await.err(),
-        client.attachments(Some(n)).await.err(),
-        client.attachment(&recorder::attachment_ref()).await.err(),
-        client.delete_attachment(&recorder::attachment_ref()).await.err(),
-        client.collect_attachments(&gc).await.err(),
-        client.attachment_status(None).await.err(),
-        client.attachment_status(Some(n)).await.err(),
-        client.tables(n).await.err(),
-        client.entries(n, "names").await.err(),
-        client.create_entry(n, "names", &create).await.err(),
-        client.entry(n, "names", "k/1").await.err(),
-        client.update_entry(n, "names", "k/1", &EntryUpdate { value }).await.err(),
-        client.delete_entry(n, "names", "k/1").await.err(),
-        client.watch(n, &query).await.err(),
-    ]
-    .into_iter()
-    .flatten()
-    .collect()
+#[tokio::test]
+async fn arguments_with_reserved_characters_reach_the_operation() {
+    let Fixture { client, recorder, .. } = &fixture(Behavior::Succeeding, ServerLimits::default());
+    let filter = ListFilter { name: Some("a&b c".to_owned()), partial_id: Some("0f".to_owned()) };
+    client.networks(&filter).await.unwrap();
+    client.endpoints(Some("blue/1?"), &ListFilter::default()).await.unwrap();
+    client.leave(&LeaveRequest { force: true }).await.unwrap();
+    let expected = [r#"networks Some("a&b c") Some("0f")"#, "blue/1?", "leave true"];
+    assert_eq!(recorder.take_calls(), expected);
 }
 
 #[tokio::test]
-async fn every_route_calls_its_operation_with_the_arguments() {
-    let fixture = fixture(Behavior::Succeeding, ServerLimits::default());
-
-    let errors = call_all(&fixture.client).await;
-
-    assert!(errors.is_empty(), "{errors:?}");
-    let expected = [
-        "init None",
-        "join weft1-x [192.0.2.1:7950]",
-        "leave false",
-        "forget [\"c\"] true",
-        "keys",
-        "rotate_key true",
-        "retire_key 0f true",
-        "token",
-        "members",
-        "ping c d Some(900) true",
-        "status",
-        "doctor",
-        "ipam",
-        "networks Some(\"a b\") Some(\"0f\")",
-        "create_network blue",
-        "network blue Plain",
-        "network blue Verbose",
-        "delete_network blue Refuse",
-        "delete_network blue Forget",
-        "containers Some(\"blue\") Some(\"web.blue\")",
-        "services Some(\"blue\")",
-        "create_service blue web Some(80)",
-        "delete_service blue web",
-        "endpoints None Some(\"a b\") Some(\"0f\")",
-        "endpoints Some(\"blue\") None None",
-        "create_endpoint blue None",
-        "endpoint None blue/web",
-        "endpoint Some(\"blue\") blue/web",
-        "delete_endpoint blue blue/web",
-        "join_sandbox blue blue/web /run/netns/x",
-        "leave_sandbox blue blue/web None",
-        "leave_sandbox blue blue/web Some(\"s1\")",
-        "attach blue /run/netns/x",
-        "detach web",
-        "add_attachment blue /run/netns/x",
-        "attachments None",
-        "attachments Some(\"blue\")",
-        "attachment blue `a&b c` c1 eth0",
-        "delete_attachment blue `a&b c` c1 eth0",
-        "collect_attachments blue 1",
-        "attachment_status None",
-        "attachment_status Some(\"blue\")",
-        "tables blue",
-        "entries blue names",
-        "create_entry blue names k/1 Text(\"v\")",
-        "entry blue names k/1",
-        "update_entry blue names k/1 Text(\"v\")",
-        "delete_entry blue names k/1",
-        "watch blue Some(\"names\")",
-    ];
-    assert_eq!(fixture.recorder.take_calls(), expected);
-}
-
-#[tokio::test]
-async fn every_route_preserves_every_error_kind() {
+async fn every_kind_of_response_preserves_every_error_kind() {
     for kind in ErrorKind::ALL {
-        let error = ControlError::new(kind, "network `blue` is full").with_hint("remove some");
-        let fixture = fixture(Behavior::Failing(error.clone()), ServerLimits::default());
-        let errors = call_all(&fixture.client).await;
-        assert_eq!(errors.len(), 49);
+        let error = AgentError::new(kind, "network `blue` is full").with_hint("remove some");
+        let Fixture { client, .. } =
+            &fixture(Behavior::Failing(error.clone()), ServerLimits::default());
+        let errors = [
+            client.members().await.unwrap_err(),
+            client.create_network(&NetworkCreate::named("blue")).await.unwrap_err(),
+            client.leave(&LeaveRequest::default()).await.unwrap_err(),
+            client.watch("blue", &WatchQuery::default()).await.unwrap_err(),
+        ];
         for found in errors {
             let ClientError::Refused(found) = found else { panic!("{found:?}") };
             assert_eq!(found, error);
@@ -218,8 +150,8 @@ async fn every_route_preserves_every_error_kind() {
 async fn an_operation_that_takes_too_long_is_a_timeout() {
     let limits = ServerLimits { operation: Duration::from_millis(20), ..ServerLimits::default() };
     let fixture = fixture(Behavior::Stuck, limits);
-    match fixture.client.status().await {
-        Err(ClientError::Refused(error)) => assert_eq!(error.kind, ErrorKind::Timeout),
+    match fixture.client.members().await {
+        Err(ClientError::Refused(error)) => assert_eq!(error.kind(), ErrorKind::Timeout),
         other => panic!("{other:?}"),
     }
 }
@@ -230,8 +162,8 @@ async fn a_watch_delivers_each_event_when_it_happens_and_ends_in_order() {
     let mut watch = fixture.client.watch("blue", &WatchQuery::default()).await.unwrap();
     let sender = fixture.recorder.watch.lock().unwrap().take().unwrap();
     for _ in 0..3 {
-        sender.send(WatchLine::Event(recorder::event())).await.unwrap();
-        assert_eq!(watch.next().await.unwrap(), Some(recorder::event()));
+        sender.send(WatchLine::Event(event())).await.unwrap();
+        assert_eq!(watch.next().await.unwrap(), Some(event()));
     }
     drop(sender);
     assert_eq!(watch.next().await.unwrap(), None);
@@ -241,15 +173,15 @@ async fn a_watch_delivers_each_event_when_it_happens_and_ends_in_order() {
 async fn startup_rejects_cni_requests_and_delays_others() {
     let fixture = fixture(Behavior::Succeeding, ServerLimits::default());
     fixture.started.send_replace(false);
-    let of = recorder::attachment_ref();
+    let key = AttachmentKey { container_id: "c1".to_owned(), ifname: "eth0".to_owned() };
+    let of = AttachmentRef { network: "blue".to_owned(), configuration: "pods".to_owned(), key };
     let refused = [
-        fixture.client.add_attachment(&attachment_add()).await.err(),
         fixture.client.delete_attachment(&of).await.err(),
         fixture.client.attachment_status(None).await.err(),
     ];
     for error in refused {
         match error {
-            Some(ClientError::Refused(error)) => assert_eq!(error.kind, ErrorKind::Unavailable),
+            Some(ClientError::Refused(error)) => assert_eq!(error.kind(), ErrorKind::Unavailable),
             other => panic!("{other:?}"),
         }
     }
@@ -266,21 +198,11 @@ async fn startup_rejects_cni_requests_and_delays_others() {
 }
 
 #[tokio::test]
-async fn gc_request_may_be_large() {
-    let fixture = fixture(Behavior::Succeeding, ServerLimits::default());
-    let (network, configuration) = ("blue".to_owned(), "pods".to_owned());
-    let key = AttachmentKey { container_id: "c".repeat(200), ..recorder::key() };
-    let gc = AttachmentGc { network, configuration, valid: vec![key; 20_000] };
-    fixture.client.collect_attachments(&gc).await.unwrap();
-    assert_eq!(fixture.recorder.take_calls(), ["collect_attachments blue 20000"]);
-}
-
-#[tokio::test]
 async fn a_watch_that_fell_behind_ends_with_the_reason() {
     let fixture = fixture(Behavior::Succeeding, ServerLimits::default());
     let mut watch = fixture.client.watch("blue", &WatchQuery::default()).await.unwrap();
     let sender = fixture.recorder.watch.lock().unwrap().take().unwrap();
-    let reason = ControlError::unavailable("the watcher fell behind");
+    let reason = AgentError::unavailable("the watcher fell behind");
     sender.send(WatchLine::Error(reason.clone())).await.unwrap();
     match watch.next().await {
         Err(ClientError::Refused(error)) => assert_eq!(error, reason),
@@ -305,7 +227,7 @@ async fn a_stop_ends_watches_and_removes_the_socket() {
     assert!(matches!(watch.next().await, Err(ClientError::Refused(_))));
     fixture.server.await.unwrap();
     assert!(!fixture.client.socket().exists());
-    match fixture.client.status().await {
+    match fixture.client.members().await {
         Err(error @ ClientError::Socket { .. }) => {
             assert!(error.to_string().starts_with("no agent runs here"), "{error}");
             assert!(error.hint().unwrap().contains("weft agent"));

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use tokio::sync::{mpsc, oneshot};
-use weft_agent_client::error::AgentError;
+use weft_api::control::AgentError;
 use weft_api::{NodeId, Space};
 use weft_ipam::{BlockWant, Granted, Request, Ticket};
 use weft_networkdb::{ProposalId, TableEvent, WatchFilter, WatchId};
@@ -25,15 +25,6 @@ pub struct Decision {
     pub outcome: weft_networkdb::Outcome,
     /// Whether peers were asked to accept the proposed change.
     pub asked: bool,
-}
-
-/// A component that awaits the node's reply to a request.
-#[derive(Debug)]
-pub(crate) struct Caller {
-    pub(crate) answer: oneshot::Sender<Answer>,
-    /// Receives the error of the first driver operation that fails for the request. The node's
-    /// reply has only the error's released shape, without its code and retry.
-    pub(crate) driver_error: Option<oneshot::Sender<AgentError>>,
 }
 
 impl Core {
@@ -96,24 +87,24 @@ impl Core {
         Ticket(self.next_ticket)
     }
 
-    /// Sends the node a request about endpoints, networks or addresses. Outside a cluster, `caller`
+    /// Sends the node a request about endpoints, networks or addresses. Outside a cluster, `answer`
     /// is dropped.
     pub(crate) fn submit(
         &mut self,
         request: impl FnOnce(&mut Node, Call, Instant),
-        caller: Caller,
+        answer: oneshot::Sender<Answer>,
         now: Instant,
     ) {
         self.next_ticket += 1;
         let call = Call(self.next_ticket);
         let Some(node) = &mut self.node else { return };
-        self.answers.insert(call, caller);
+        self.answers.insert(call, answer);
         request(node, call, now);
     }
 
-    /// Passes a driver operation's result to the `Node`, and an error also to the callers that
-    /// await the operation. Discards the result if this node has left the cluster or changed its
-    /// identity since it requested the operation, so that `membership` is outdated.
+    /// Passes a driver operation's result to the `Node`. Discards the result if this node has left
+    /// the cluster or changed its identity since it requested the operation, so that `membership`
+    /// is outdated.
     pub(crate) fn finish_operation(
         &mut self,
         membership: u64,
@@ -125,16 +116,7 @@ impl Core {
         let Some(node) = self.node.as_mut().filter(|_| membership == self.membership) else {
             return;
         };
-        if let Err(error) = &result {
-            for call in node.calls_awaiting(id) {
-                let caller = self.answers.get_mut(&call);
-                if let Some(sender) = caller.and_then(|caller| caller.driver_error.take()) {
-                    // The caller may have gone away.
-                    drop(sender.send(error.clone()));
-                }
-            }
-        }
-        node.worked(id, result.map_err(Into::into), now);
+        node.worked(id, result, now);
     }
 
     /// Proposes a cluster-wide change that peers must accept. Outside a cluster, `answer` is

@@ -2,13 +2,13 @@
 
 use weft_agent_client::views::{ContainerFaults, ContainerView};
 use weft_api::Definition;
-use weft_api::control::{ContainerQuery, ContainerResource};
-use weft_api::ranking::BackendState;
+use weft_api::control::ContainerQuery;
 use weft_collections::SharedSort;
-use weft_names::{InNetwork, Membership, TASKS};
+use weft_names::{InNetwork, TASKS};
 use weft_networkdb::MemberState;
 use weft_node::Node;
 use weft_node::backend_reports::Fault;
+use weft_node::catalog::Container;
 use weft_node::peers::HostState;
 
 use crate::control::{Answer, NetworkRef};
@@ -20,7 +20,7 @@ pub(crate) async fn list_containers(
     core: &CoreHandle,
     definitions: &Definitions,
     query: ContainerQuery,
-) -> Answer<Vec<ContainerResource>> {
+) -> Answer<Vec<ContainerView>> {
     let only = match query.network {
         Some(network) => Some(definitions.resolve_attached(&NetworkRef::new(network)).await?.id),
         None => None,
@@ -42,46 +42,39 @@ pub(crate) async fn list_containers(
     .await
 }
 
-/// Adds a container's faults and project. For a network that this node is not attached to, the
-/// caller has them from an attached node, unless that node runs release 0.5.0.
-pub(crate) fn with_faults(
-    node: &Node,
-    container: ContainerResource,
-    (listed, membership): (Option<ContainerFaults>, Membership),
-) -> ContainerView {
-    if let Some(known) = node.catalog().container(container.network_id, container.endpoint) {
-        let faults = ContainerFaults {
-            state: known.state(),
-            last_resort_for: known.report.last_resort_for.clone(),
-            is_docker_unhealthy: known.report.fault == Some(Fault::DockerUnhealthy),
-        };
-        let reachable = matches!(known.host, HostState::Live | HostState::AgentSilent);
-        let membership = known.membership.clone();
-        return ContainerView { container, reachable, membership, rule: None, faults };
+/// Replaces what a peer has reported about a container's host and faults with this node's view,
+/// where it has one.
+pub(crate) fn with_own_view(node: &Node, listed: ContainerView) -> ContainerView {
+    if let Some(known) = node.catalog().container(listed.network_id, listed.endpoint) {
+        let (reachable, membership) = (is_reachable(known), known.membership.clone());
+        return ContainerView { reachable, membership, faults: faults(known), ..listed };
     }
-    let member = node.db().member(container.node);
-    let reachable = member.is_none_or(|member| member.state != MemberState::Failed);
-    let state = if reachable { BackendState::Healthy } else { BackendState::Offline };
-    let faults = listed.unwrap_or_else(|| ContainerFaults { state, ..ContainerFaults::default() });
-    ContainerView { container, reachable, membership, rule: None, faults }
+    let member = node.db().member(listed.node);
+    ContainerView {
+        reachable: member.is_none_or(|member| member.state != MemberState::Failed),
+        ..listed
+    }
 }
 
-/// Like [`containers`], with the faults of each.
-pub(crate) fn container_views(node: &Node, network: &Definition) -> Vec<ContainerView> {
-    containers(node, network)
-        .into_iter()
-        .map(|one| with_faults(node, one, Default::default()))
-        .collect()
+const fn is_reachable(container: &Container) -> bool {
+    matches!(container.host, HostState::Live | HostState::AgentSilent)
 }
 
-pub(crate) fn is_called(one: &ContainerResource, name: &str) -> bool {
+fn faults(container: &Container) -> ContainerFaults {
+    ContainerFaults {
+        state: container.state(),
+        last_resort_for: container.report.last_resort_for.clone(),
+        is_docker_unhealthy: container.report.fault == Some(Fault::DockerUnhealthy),
+    }
+}
+
+pub(crate) fn is_called(one: &ContainerView, name: &str) -> bool {
     let place = InNetwork { network: one.network_id, name: one.network.clone() };
     place.candidates(name).any(|meant| one.names.iter().any(|its| its.eq_ignore_ascii_case(meant)))
 }
 
-/// Returns a network's containers, including those of unreachable nodes, which keep running. Nodes
-/// of older releases publish addresses but no names.
-pub(crate) fn containers(node: &Node, network: &Definition) -> Vec<ContainerResource> {
+/// Returns a network's containers, including those of unreachable nodes, which keep running.
+pub(crate) fn containers(node: &Node, network: &Definition) -> Vec<ContainerView> {
     containers_named(node, network, None)
 }
 
@@ -90,13 +83,13 @@ pub(crate) fn containers_named(
     node: &Node,
     network: &Definition,
     service: Option<&str>,
-) -> Vec<ContainerResource> {
+) -> Vec<ContainerView> {
     let (known, tasks) =
         (node.catalog().network(network.id), service.map(|it| [TASKS, it].concat()));
     let names = service.zip(tasks.as_deref());
     let all = known.containers();
     let all = all.filter(|(_, it)| names.is_none_or(|(a, b)| it.has_name(a) || it.has_name(b)));
-    let all = all.map(|(endpoint, container)| ContainerResource {
+    let all = all.map(|(endpoint, container)| ContainerView {
         name: container.display_name(endpoint),
         names: container.names.clone(),
         network: network.name.clone(),
@@ -107,6 +100,10 @@ pub(crate) fn containers_named(
         addresses: container.addresses.clone(),
         since_s: container.since_s,
         serves: container.serves.clone(),
+        reachable: is_reachable(container),
+        membership: container.membership.clone(),
+        rule: None,
+        faults: faults(container),
     });
     all.collect()
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use ipnetwork::IpNetwork;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
-use weft_agent_client::error::AgentError;
 use weft_agent_docker::provisioning::has_docker_flag;
+use weft_api::control::AgentError;
 use weft_api::{Definition, NetworkId, NodeId};
 use weft_node::{Node, conflicts, encryption};
 

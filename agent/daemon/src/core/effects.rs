@@ -8,8 +8,8 @@ use std::os::fd::AsRawFd;
 use nix::libc::{in_addr, in_pktinfo, in6_addr, in6_pktinfo};
 use nix::sys::socket::{ControlMessage, MsgFlags, SockaddrStorage, sendmsg};
 use tokio::net::UdpSocket;
-use weft_agent_client::error::AgentError;
 use weft_agent_client::views::{Severity, Topic};
+use weft_api::control::AgentError;
 use weft_networkdb::{Member, MemberEvent, TableEvent};
 use weft_node::Effect;
 use weft_node::endpoints::{Operation, OperationId};
@@ -87,7 +87,7 @@ impl Core {
             Effect::Operation { id, operation } => self.start_operation(id, operation),
             Effect::Answered { call, answer } => {
                 if let Some(waiting) = self.answers.remove(&call) {
-                    drop(waiting.answer.send(*answer));
+                    drop(waiting.send(*answer));
                 }
             }
             Effect::Overflow(bound) => {
@@ -107,7 +107,7 @@ impl Core {
         if let Some(node) = &mut self.node {
             let error = AgentError::unavailable("too many driver operations are in progress")
                 .with_hint("retry later, and check whether a third-party plugin is responding");
-            node.worked(id, Err(error.into()), std::time::Instant::now());
+            node.worked(id, Err(error), std::time::Instant::now());
         }
     }
 

@@ -4,8 +4,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot};
-use weft_agent_client::Answer;
-use weft_agent_client::error::AgentError;
+use weft_api::control::{AgentError, Answer};
 use weft_api::{NodeId, Space, Write};
 use weft_node::Node;
 use weft_node::endpoints::Endpoints;

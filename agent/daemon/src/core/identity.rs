@@ -4,7 +4,7 @@
 use bincode::config::standard;
 use serde::{Deserialize, Serialize};
 use weft_agent_client::encryption::{encrypted_cluster_id, is_encrypted_cluster};
-use weft_agent_client::error::AgentError;
+use weft_api::control::AgentError;
 use weft_api::{Boot, ClusterId, EndpointId, NodeId, Space, Write};
 use weft_node::release::{boot_nonce, mark_encrypting};
 

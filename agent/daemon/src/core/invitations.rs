@@ -2,12 +2,11 @@
 
 use bincode::config::standard;
 use serde::{Deserialize, Serialize};
-use weft_agent_client::Answer;
-use weft_agent_client::error::AgentError;
 use weft_agent_client::invitations::{
     InvitationResource, InvitationState, InviteRequest, TTL_SECONDS_MAX, USES_MAX,
 };
 use weft_agent_client::token::{Invitation, InvitationId};
+use weft_api::control::{AgentError, Answer};
 use weft_api::{Space, Write};
 use weft_collections::{SharedSort, SortedMap, SortedSet};
 use weft_networkdb::{Fingerprint, Key};

@@ -7,13 +7,12 @@ use std::time::{Duration, Instant};
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use weft_agent_client::Answer;
-use weft_agent_client::config::{Config, Limits, SystemHost};
-use weft_agent_client::error::AgentError;
+use weft_agent_client::config::{Config, SystemHost};
 use weft_agent_client::failure::Failure;
 use weft_agent_client::mesh::{parse_endpoint, unencrypted_network};
 use weft_agent_client::seed::Seed;
 use weft_agent_client::text::listed;
+use weft_api::control::{AgentError, Answer};
 use weft_api::mesh::{Family, is_mesh_address, mesh_address};
 use weft_api::{Definition, NetworkId, NodeId, Space, Write};
 use weft_collections::SortedMap;
@@ -55,7 +54,7 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    pub(crate) fn new(config: &Config, limits: &Limits, incoming: mpsc::Sender<Incoming>) -> Self {
+    pub(crate) fn new(config: &Config, incoming: mpsc::Sender<Incoming>) -> Self {
         let endpoint = |(host, port): (String, Option<u16>)| Endpoint {
             origin: endpoints::Origin::Configured,
             host,
@@ -63,14 +62,14 @@ impl Options {
             gossip_port: config.port,
         };
         // The configuration has validated the entries.
-        let entries = limits.endpoints.iter().flatten().flat_map(|entry| parse_endpoint(entry));
+        let entries = config.endpoints.iter().flat_map(|entry| parse_endpoint(entry));
         Self {
             host_address: config.advertise_addr(),
-            is_requested: limits.mesh.unwrap_or(false),
+            is_requested: config.mesh,
             node: mesh::Settings {
                 port: config.wireguard_port,
                 endpoints: entries.map(endpoint).collect(),
-                no_relay: limits.relay == Some(false),
+                no_relay: !config.relay,
                 ..mesh::Settings::default()
             },
             namespace: config.run_dir.join("netns").join(NAMESPACE),

@@ -15,31 +15,20 @@ use weft_networkdb::Outcome;
 use weft_planner::{Host, Planner};
 
 use super::{Channels, Core, Inputs, refused};
-use crate::app::api::{HandlerSource, Handlers};
 use crate::app::controller::{self, Controller};
-use crate::control::{Answer, ControlApi, NetworkRef};
+use crate::control::{Answer, NetworkRef};
 use crate::core::Settings;
 use crate::core::gossip::streams::SharedSecrets;
 use crate::core::store::Store;
 use crate::drivers::overlay_driver::OverlayDriver;
 use crate::drivers::registry::Registry;
 
-/// The control API of a controller that runs without its background tasks.
-#[derive(Clone)]
-pub(crate) struct Api(pub(crate) Arc<Controller>);
-
-impl HandlerSource for Api {
-    fn handlers(&self) -> Arc<Handlers> {
-        self.0.new_handlers(None)
-    }
-}
-
-/// A core that processes one call at a time, and its control API.
+/// A core that processes one call at a time, and its components, without background tasks.
 pub(crate) struct Fixture {
     directory: tempfile::TempDir,
     core: Core,
     inputs: Inputs,
-    pub(crate) api: Api,
+    controller: Controller,
 }
 
 fn pools() -> ClusterPools {
@@ -124,7 +113,7 @@ impl Fixture {
         };
         let registry = Arc::new(Registry::default());
         let controller = Controller::new(settings, handle, registry, driver, now);
-        Self { directory: whole, core, inputs, api: Api(Arc::new(controller)) }
+        Self { directory: whole, core, inputs, controller }
     }
 
     pub(crate) fn node(&self) -> &weft_node::Node {
@@ -165,20 +154,20 @@ async fn table_write_takes_one_core_iteration_as_root() {
     let (table, value) = ("t".to_owned(), || TableValue::Text("v".to_owned()));
     let create = EntryCreate { key: "k".to_owned(), value: value() };
 
-    let (api, of) = (fixture.api.clone(), table.clone());
+    let (tables, of) = (fixture.controller.tables.clone(), table.clone());
     let (made, rounds) =
-        fixture.rounds(async move { api.create_entry(blue(), of, create).await }).await;
+        fixture.rounds(async move { tables.create_entry(&blue(), of, create).await }).await;
     let made = made.unwrap();
     assert_eq!((&*made.key, made.owner_name.as_deref(), rounds), ("k", Some("one"), 1));
 
-    let (api, of) = (fixture.api.clone(), table.clone());
+    let (tables, of) = (fixture.controller.tables.clone(), table.clone());
     let update = EntryUpdate { value: value() };
-    let call = async move { api.update_entry(blue(), of, "k".to_owned(), update).await };
+    let call = async move { tables.update_entry(&blue(), of, "k".to_owned(), update).await };
     let (changed, rounds) = fixture.rounds(call).await;
     assert_eq!((changed.unwrap().value, rounds), (value(), 1));
 
-    let api = fixture.api.clone();
-    let call = async move { api.delete_entry(blue(), table, "k".to_owned()).await };
+    let tables = fixture.controller.tables.clone();
+    let call = async move { tables.delete_entry(&blue(), table, "k".to_owned()).await };
     let (gone, rounds) = fixture.rounds(call).await;
     assert_eq!((gone.unwrap(), rounds), ((), 1));
 }
@@ -186,14 +175,15 @@ async fn table_write_takes_one_core_iteration_as_root() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wait_ends_when_its_condition_holds_or_at_its_timeout_as_root() {
     let mut fixture = Fixture::new().await;
-    let (api, core) = (fixture.api.clone(), fixture.api.0.core.clone());
+    let (tables, core) = (fixture.controller.tables.clone(), fixture.controller.core.clone());
     let has_entry =
         |node: &weft_node::Node, _| node.db().walk(definition().id, "t").next().is_some();
     let (waits, _) = fixture
         .rounds(async move {
             let before = core.wait_until(Duration::ZERO, has_entry).await?;
             let entry = EntryCreate { key: "k".to_owned(), value: TableValue::Text("v".into()) };
-            let create = api.create_entry(NetworkRef::new("blue"), "t".to_owned(), entry);
+            let blue = NetworkRef::new("blue");
+            let create = tables.create_entry(&blue, "t".to_owned(), entry);
             let (during, created) = tokio::join!(core.wait_until(Duration::MAX, has_entry), create);
             created?;
             Answer::Ok([before, during?, core.wait_until(Duration::ZERO, has_entry).await?])

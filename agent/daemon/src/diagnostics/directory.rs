@@ -8,7 +8,6 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::{self, FuturesUnordered};
 use serde::{Deserialize, Serialize};
-use weft_agent_client::error::AgentError;
 use weft_agent_client::names::LookupQuery;
 use weft_agent_client::views::{
     ContainerFaults, ContainerView, Inventory, InventoryItem, Listing, ServiceView, UnknownNetwork,
@@ -16,7 +15,7 @@ use weft_agent_client::views::{
 use weft_agent_diagnostics::doctor::singles::owner_of;
 use weft_agent_diagnostics::peer_messages::{Call, Survey, SurveyDepth};
 use weft_agent_diagnostics::{health, name_rules};
-use weft_api::control::{ContainerQuery, ContainerResource, ServiceQuery};
+use weft_api::control::{AgentError, ContainerQuery, ServiceQuery};
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SharedSort, SortedMap, SortedSet};
 use weft_names::{Membership, Project};
@@ -28,7 +27,7 @@ use weft_policy::{Member, Publisher, Selector, Site, Topology, unmatched};
 
 use crate::control::{Answer, NetworkRef};
 use crate::core::CoreHandle;
-use crate::core::containers::{container_views, containers_named, is_called, with_faults};
+use crate::core::containers::{containers, containers_named, is_called, with_own_view};
 use crate::core::definitions::Definitions;
 use crate::peer_calls::{PeerCalls, SLOW_CALL, Timeouts};
 use crate::policies::Surveys;
@@ -57,13 +56,12 @@ pub(super) struct Directory {
 /// The containers of a network that this node is not attached to, or why they are unknown.
 type Fetched = (NetworkId, Result<Vec<ListedContainer>, Failures>);
 
-/// A container in a peer's response. Release 0.5.0 neither sends nor reads the other fields.
+/// A container in a peer's response, with the fields that a client does not get in this form.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ListedContainer {
     #[serde(flatten)]
-    container: ContainerResource,
-    faults: Option<ContainerFaults>,
-    #[serde(default)]
+    container: ContainerView,
+    faults: ContainerFaults,
     membership: Membership,
 }
 
@@ -95,18 +93,13 @@ impl Directory {
     }
 
     /// Like [`Self::restrict`], for the client that has these endpoints.
-    pub(super) fn restrict_for(
-        &mut self,
-        name: &str,
-        client: &[ContainerResource],
-    ) -> Option<String> {
+    pub(super) fn restrict_for(&mut self, name: &str, client: &[ContainerView]) -> Option<String> {
         self.restrict(name, self.project_of(client).cloned().as_ref())
     }
 
     /// Returns the project of the container that has these endpoints.
-    pub(super) fn project_of(&self, client: &[ContainerResource]) -> Option<&Project> {
-        let is_client =
-            |it: &&ContainerView| client.iter().any(|own| own.endpoint == it.container.endpoint);
+    pub(super) fn project_of(&self, client: &[ContainerView]) -> Option<&Project> {
+        let is_client = |it: &&ContainerView| client.iter().any(|own| own.endpoint == it.endpoint);
         self.containers.iter().find(is_client)?.membership.project.as_ref()
     }
 
@@ -122,13 +115,10 @@ impl Directory {
             };
             let only = only.map(|name| own.first().map_or(name, |it| &it.name.name));
             let containers: Option<Vec<_>> = match fetched {
-                None => {
-                    let all = containers_named(node, network, only).into_iter();
-                    Some(all.map(|it| with_faults(node, it, Default::default())).collect())
-                }
+                None => Some(containers_named(node, network, only)),
                 Some(Ok(all)) => {
-                    let view = |it: ListedContainer| {
-                        with_faults(node, it.container, (it.faults, it.membership))
+                    let view = |ListedContainer { container, faults, membership }| {
+                        with_own_view(node, ContainerView { faults, membership, ..container })
                     };
                     Some(all.into_iter().map(view).collect())
                 }
@@ -147,12 +137,10 @@ impl Directory {
             directory.services.append(&mut services);
             directory.containers.extend(containers.unwrap_or_default());
         }
-        directory.containers.sort_by_cached_key(|ContainerView { container: one, .. }| {
+        directory.containers.sort_by_cached_key(|one| {
             (one.network.clone(), one.name.clone(), one.host.clone(), one.endpoint)
         });
-        directory
-            .services
-            .sort_by_cached_key(|one| (one.service.network.clone(), one.service.name.clone()));
+        directory.services.sort_by_cached_key(|one| (one.network.clone(), one.name.clone()));
         directory.unknown.shared_sort_by(|one, other| one.network.cmp(&other.network));
         directory
     }
@@ -174,7 +162,7 @@ impl Listings {
         let mut items = directory.containers;
         if let Some(name) = query.name {
             let name = name.trim_end_matches('.').to_ascii_lowercase();
-            items.retain(|one| is_called(&one.container, &name));
+            items.retain(|one| is_called(one, &name));
         }
         Ok(Listing { items, unknown: directory.unknown })
     }
@@ -260,12 +248,12 @@ impl Listings {
         let listed = self.core.with_node(move |node, now| {
             let db = node.db();
             let is_complete = db.is_ready() && db.is_attached(id) && !db.is_fetching(id, now);
-            let all = container_views(node, db.definition(id).filter(|_| is_complete)?).into_iter();
+            let all = containers(node, db.definition(id).filter(|_| is_complete)?).into_iter();
             Some(
                 all.map(|it| ListedContainer {
-                    membership: it.membership,
-                    container: it.container,
-                    faults: Some(it.faults),
+                    membership: it.membership.clone(),
+                    faults: it.faults.clone(),
+                    container: it,
                 })
                 .collect(),
             )
@@ -332,7 +320,7 @@ pub(super) fn has_name(view: &ServiceView, name: &str) -> bool {
 fn with_ports(node: &Node, mut views: Vec<ServiceView>) -> Vec<ServiceView> {
     let (all, mut by_project) = (access::by_service(node), SortedMap::new());
     for view in &mut views {
-        let network = view.service.network_id;
+        let network = view.network_id;
         let key = (network, view.short_name().to_ascii_lowercase());
         let has_namesake = node.catalog().network(network).services_named(&key.1).len() > 1;
         view.published = if has_namesake && all.contains_key(&key) {

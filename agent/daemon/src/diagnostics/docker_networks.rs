@@ -10,8 +10,7 @@ use weft_agent_diagnostics::peer_messages::{Call, NetworkChange};
 use weft_agent_docker::provisioning::has_docker_flag;
 use weft_collections::SharedSort;
 use weft_networkdb::Member;
-use weft_node::capabilities::{Capability, supports};
-use weft_node::{Node, access};
+use weft_node::Node;
 
 use crate::control::Answer;
 use crate::core::CoreHandle;
@@ -24,7 +23,6 @@ const TIMEOUTS: Timeouts = Timeouts::from_millis(5000, 16_000);
 const CALL_DURATION: Duration = Duration::from_secs(12);
 const CALLS_MAX: usize = 3;
 const CONCURRENT_NODES: usize = 128;
-const OLDER: &str = "it runs an earlier release, and gets the network after its upgrade";
 
 /// Waits for the Docker Engines of this node and of its peers.
 #[derive(Debug)]
@@ -47,27 +45,15 @@ impl EngineWaiter {
     ) -> Answer<Vec<NodeEngine>> {
         let id = network.id;
         let read = self.core.with_node(move |node, _| {
-            let is_added = access::has_added_docker(node, id);
-            // Release 0.4.0 ignores a flag that was added later, and would report success.
-            let ignores_flag =
-                |member: &Member| is_added && !supports(node, member, Capability::AddedDockerFlag);
             let members = node.db().members().filter(|member| !member.state.is_gone());
-            let members: Vec<_> = members.map(|one| (one.clone(), ignores_flag(one))).collect();
+            let members: Vec<_> = members.cloned().collect();
             (members, node.db().is_deleted(id))
         });
         let (mut members, is_deleted) = read.await?;
-        // Older agents have nothing to remove, and need not create a Swarm's network.
-        if is_deleted || network.is_swarms {
-            members.retain(|(_, ignores_flag)| !ignores_flag);
-        }
-        members.shared_sort_by(|one, other| one.0.name.cmp(&other.0.name));
+        members.shared_sort_by(|one, other| one.name.cmp(&other.name));
         let change = &NetworkChange { id, name: network.name, is_deleted };
-        let calls = stream::iter(members).map(|(member, ignores_flag)| async move {
-            let state = if ignores_flag {
-                EngineState::Unavailable(OLDER.to_owned())
-            } else {
-                self.await_engine_of(&member, change).await
-            };
+        let calls = stream::iter(members).map(|member| async move {
+            let state = self.await_engine_of(&member, change).await;
             NodeEngine { state, node: member.name }
         });
         Ok(calls.buffered(CONCURRENT_NODES).collect().await)

@@ -21,7 +21,6 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt, stream};
 use ipnetwork::IpNetwork;
 use weft_agent_client::config::SystemHost;
-use weft_agent_client::error::AgentError;
 use weft_agent_client::views::{Arguments, Condition, Finding, Findings, SharedFinding};
 use weft_agent_diagnostics::doctor::merge::{merge, missing};
 use weft_agent_diagnostics::doctor::{self, PortHolder, membership};
@@ -30,7 +29,7 @@ use weft_agent_diagnostics::peer_messages::{Call, DoctorDepth};
 use weft_agent_diagnostics::stall::StallDetector;
 use weft_agent_docker::swarm::IdleServices;
 use weft_api::EndpointId;
-use weft_api::control::{CheckStatus, ListFilter, MemberResource, MemberState};
+use weft_api::control::{AgentError, CheckStatus, ListFilter, MemberResource, MemberState};
 use weft_collections::SharedSort;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_datapath::kernel::neighbour_tables;
@@ -266,14 +265,13 @@ impl Doctor {
             let pools =
                 networks.flat_map(|network| pool_usage(node, network, &local.containers, &swarm));
             let evictions = evictions.into_iter().filter_map(|eviction| {
-                let containers = local.containers.iter().map(|view| &view.container);
-                doctor::programs::eviction(eviction, containers, Instant::now())
+                doctor::programs::eviction(eviction, local.containers.iter(), Instant::now())
             });
             let services = local.services.iter().cloned();
             let services = services.map(|view| monitored(node, without_pending_tasks(node, view)));
             // A replaced task's record can outlive the task after its node has returned.
             let is_down = |id| node.peers().get(id).is_some_and(|peer| peer.is_swarm_node_down());
-            let on_down_nodes = local.containers.iter().filter(|it| is_down(it.container.node));
+            let on_down_nodes = local.containers.iter().filter(|it| is_down(it.node));
             let on_down_nodes = Vec::from_iter(on_down_nodes.cloned());
             [
                 evictions.collect(),

@@ -7,11 +7,10 @@ use futures_util::{StreamExt, stream};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, interval_at};
-use weft_agent_client::error::AgentError;
 use weft_agent_client::views::{Event, Severity, Topic};
 use weft_agent_diagnostics::peer_messages::{EventPage, PeerMessage};
 use weft_api::NodeId;
-use weft_api::control::{ControlError, EventQuery, WatchLine};
+use weft_api::control::{AgentError, EventQuery, WatchLine};
 use weft_collections::SortedMap;
 use weft_networkdb::MemberState;
 
@@ -118,10 +117,10 @@ impl Events {
     }
 
     /// Streams the newest stored events that match the query, then live events.
-    pub(crate) async fn watch_events<E: From<Event> + Send + 'static>(
+    pub(crate) async fn watch_events(
         self: Arc<Self>,
         query: EventQuery,
-    ) -> Answer<mpsc::Receiver<WatchLine<E>>> {
+    ) -> Answer<mpsc::Receiver<WatchLine<Event>>> {
         // Subscribe before reading, so that no event is missed in between.
         let mut live = self
             .journal
@@ -137,7 +136,7 @@ impl Events {
             let last = before.len().saturating_sub(DUPLICATES_MAX);
             let read = before[last..].to_vec();
             for event in before {
-                if sender.send(WatchLine::Event(event.into())).await.is_err() {
+                if sender.send(WatchLine::Event(event)).await.is_err() {
                     return;
                 }
             }
@@ -154,14 +153,14 @@ impl Events {
                             if event.matches(&query) && !read.contains(&event) {
                                 // Ignore the error if the client has disconnected. The next send,
                                 // of the event that reports missing events, detects the disconnect.
-                                drop(sender.send(WatchLine::Event(event.into())).await);
+                                drop(sender.send(WatchLine::Event(event)).await);
                             }
-                            WatchLine::Event(missing.into())
+                            WatchLine::Event(missing)
                         }
                         Ok(event) if !event.matches(&query) || read.contains(&event) => continue,
-                        Ok(event) => WatchLine::Event(event.into()),
+                        Ok(event) => WatchLine::Event(event),
                         Err(RecvError::Lagged(_)) => WatchLine::Error(
-                            ControlError::unavailable(
+                            AgentError::unavailable(
                                 "events were dropped because the client read too slowly"
                             )
                                 .with_hint("run `weft events` again with `--since`"),

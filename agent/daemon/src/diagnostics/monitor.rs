@@ -29,7 +29,7 @@ use super::Prober;
 use crate::control::metrics::{Page, families as f};
 use crate::core::CoreHandle;
 use crate::core::catalog::{CatalogHandle, Snapshot};
-use crate::core::containers::container_views;
+use crate::core::containers::containers;
 use crate::runtime::locks::locked;
 use crate::runtime::settings::Settings;
 use crate::services::discovery::monitored;
@@ -66,8 +66,7 @@ pub(in crate::diagnostics) fn pool_usage(
     containers: &[ContainerView],
     swarm: &SwarmServices,
 ) -> Vec<PoolUsage> {
-    let own = containers.iter().filter(|one| one.container.network_id == network.id);
-    let own: Vec<_> = own.map(|one| &one.container).collect();
+    let own = Vec::from_iter(containers.iter().filter(|one| one.network_id == network.id));
     let swarm = swarm.range((network.id, String::new())..);
     let swarm = swarm.map_while(|((id, _), service)| (*id == network.id).then_some(service));
     let mut running = SortedMap::<&str, u128>::new();
@@ -230,23 +229,23 @@ fn evaluate(node: &Node, now: Instant) -> Option<(Vec<Condition>, Gauges)> {
         let lost = losers.iter().filter(|(id, _)| *id == network.id);
         let all = lost.map(|(_, one)| one.clone()).chain(conflicts::merged_services(node, network));
         conditions.extend(all.map(|conflict| Condition::of_conflict(&network.name, conflict)));
-        let containers = container_views(node, network);
+        let containers = containers(node, network);
         let own = node.catalog().network(network.id).services().to_vec();
         for view in services::of_network(network, &own, Some(&containers)) {
             let services = [monitored(node, view.clone())];
             let outage =
                 outages::find(Evidence { services: &services, ..Evidence::default() }).pop();
             conditions.extend(Condition::of_service(&services[0].view, outage.as_ref()));
-            let labels = [network.name.clone(), view.service.name.clone()];
+            let labels = [network.name.clone(), view.name.clone()];
             gauges.down.push((labels, f64::from(outage.is_some())));
-            let healthy = view.service.containers.len();
+            let healthy = view.containers.len();
             let working = view.backends.iter().filter(|one| one.state.probably_works()).count();
             for (state, count) in [
                 ("healthy", healthy),
                 ("unchecked", working - healthy),
                 ("unhealthy", view.backends.len() - working),
             ] {
-                let labels = [&network.name, &view.service.name, state].map(str::to_owned);
+                let labels = [&network.name, &view.name, state].map(str::to_owned);
                 gauges.backends.push((labels, count as f64));
             }
         }

@@ -12,13 +12,13 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tokio::time::{MissedTickBehavior, interval, sleep};
-use weft_agent_client::error::AgentError;
 use weft_agent_client::views::{ConnectionView, Connections, Finding};
 use weft_agent_diagnostics::outcomes::destination::{Directory, Layout};
 use weft_agent_diagnostics::outcomes::owners::{FormerOwner, Owners};
 use weft_agent_diagnostics::outcomes::report;
 use weft_agent_diagnostics::peer_messages::Call;
 use weft_api::NetworkId;
+use weft_api::control::AgentError;
 use weft_collections::SortedSet;
 use weft_node::catalog::Catalog;
 

@@ -22,7 +22,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use weft_agent_client::error::AgentError;
 use weft_agent_client::views::{
     Destination, HopKind, PathReport, Port, Protocol, Trace, TraceFinding, TraceStatus,
 };
@@ -34,9 +33,11 @@ use weft_agent_diagnostics::trace::name;
 use weft_agent_diagnostics::trace::report::{HostResult, has_only_timeouts, report};
 use weft_agent_diagnostics::trace::summary::{Parts, Tested};
 use weft_agent_prober::tunnels::Peer;
+use weft_api::control::AgentError;
 
+use weft_agent_client::views::ContainerView;
 use weft_api::NodeId;
-use weft_api::control::{ContainerResource, TraceRequest};
+use weft_api::control::TraceRequest;
 use weft_api::ranking::BackendState;
 use weft_networkdb::MemberState;
 
@@ -155,7 +156,7 @@ impl Tracer {
         let has_port = destination.port.is_some();
         if let (None, Ok(Resolved::Containers(from))) = (destination.port, &from) {
             let services = targets::services(&directory, from, &request.to);
-            let health_port = services.iter().find_map(|one| one.service.port);
+            let health_port = services.iter().find_map(|one| one.port);
             let has_backends = services.iter().any(|one| targets::backends(one).next().is_some());
             let port = health_port.filter(|_| has_backends);
             destination.port = port.map(|number| Port { number, protocol: Protocol::Tcp });
@@ -235,8 +236,7 @@ impl Tracer {
     /// `DIRECTORY_TIMEOUT` for other nodes, and then uses only its own data.
     async fn directory_for(&self, request: &TraceRequest, has_port: bool) -> Answer<Directory> {
         let local = self.core.with_node(|node, _| Directory::local(node)).await?;
-        let knows =
-            |text| !matching(local.containers.iter().map(|one| &one.container), text).is_empty();
+        let knows = |text| !matching(local.containers.iter(), text).is_empty();
         if !knows(&request.from) || !(has_port || knows(&request.to)) {
             return self.listings.directory(None, None).await;
         }
@@ -270,10 +270,10 @@ impl Tracer {
         let services = targets::services(directory, &sources, &request.to);
         if let Some(service) = services.first().filter(|_| !sources.is_empty()) {
             let backends: Vec<_> = targets::backends(service).collect();
-            if let Some(check) = unserved(std::slice::from_ref(&service.service))
+            if let Some(check) = unserved(std::slice::from_ref(*service))
                 && backends.is_empty()
             {
-                let (name, network) = (&service.service.name, &*service.service.network);
+                let (name, network) = (&service.name, &*service.network);
                 let (error, hint) = match self.find_stopped(name, &[network]).await {
                     Some(it) => (format!("{}, because {}", check.detail, it.describe()), it.hint()),
                     None => (check.detail, start_hint(name)),
@@ -286,7 +286,7 @@ impl Tracer {
         }
         let to = self.find_end(directory, &request.to).await?;
         if let Resolved::Containers(all) = &to {
-            let shares = |one: &&ContainerResource| {
+            let shares = |one: &&ContainerView| {
                 sources.iter().any(|source| source.network_id == one.network_id)
             };
             let network = all.iter().find(shares).map(|one| one.network_id);
@@ -319,16 +319,15 @@ impl Tracer {
     async fn trace_each(
         &self,
         request: &TraceRequest,
-        sources: &[ContainerResource],
-        backends: &[(&ContainerResource, BackendState)],
+        sources: &[ContainerView],
+        backends: &[(&ContainerView, BackendState)],
         name: impl Future<Output = NameCheck>,
     ) -> Answer<Trace> {
-        let shares = |own: &&ContainerResource| {
-            backends.iter().any(|(one, _)| one.network_id == own.network_id)
-        };
+        let shares =
+            |own: &&ContainerView| backends.iter().any(|(one, _)| one.network_id == own.network_id);
         let from = single(&request.from, sources.iter().filter(shares))?;
         let others = backends.iter().filter(|(one, _)| one.endpoint != from.endpoint);
-        let trace = async |&(backend, state): &(&ContainerResource, BackendState)| {
+        let trace = async |&(backend, state): &(&ContainerView, BackendState)| {
             let ends = (End::Container(from.clone()), End::Container(backend.clone()));
             let pair = Pair::new(ends.0, ends.1, &BTreeSet::new());
             let mut tested = Tested::by_ping(self.trace_path(&pair).await)?;
@@ -351,12 +350,12 @@ impl Tracer {
     async fn check_name(
         &self,
         directory: &Directory,
-        sources: &[ContainerResource],
+        sources: &[ContainerView],
         text: &str,
     ) -> NameCheck {
         let expected = targets::expected(directory, sources, text);
         let is_name = text.parse::<IpAddr>().is_err() && !expected.addresses.is_empty();
-        let knows_name = |one: &&ContainerResource| {
+        let knows_name = |one: &&ContainerView| {
             !targets::expected(directory, std::slice::from_ref(one), text).addresses.is_empty()
         };
         let Some(source) = sources.iter().find(knows_name).filter(|_| is_name) else {
@@ -447,22 +446,22 @@ fn lacks_a_host(trace: &Trace) -> bool {
 fn select(
     directory: &Directory,
     own: NodeId,
-    all: &mut Vec<ContainerResource>,
+    all: &mut Vec<ContainerView>,
     to: &str,
 ) -> Option<String> {
-    let destinations = matching(directory.containers.iter().map(|one| &one.container), to);
-    let is_near = |one: &ContainerResource| {
+    let destinations = matching(directory.containers.iter(), to);
+    let is_near = |one: &ContainerView| {
         destinations.iter().any(|other| other.network_id == one.network_id)
             || !targets::services(directory, std::slice::from_ref(one), to).is_empty()
     };
     let unreachable = directory.containers.iter().filter(|one| !one.reachable);
-    let unreachable: Vec<_> = unreachable.map(|one| one.container.endpoint).collect();
+    let unreachable: Vec<_> = unreachable.map(|one| one.endpoint).collect();
     all.sort_by_cached_key(|one| {
         let is_destination = destinations.iter().any(|other| other.endpoint == one.endpoint);
         (!is_near(one), is_destination, unreachable.contains(&one.endpoint), one.node != own)
     });
     let chosen = all.first()?.clone();
-    let is_chosen = |one: &ContainerResource| {
+    let is_chosen = |one: &ContainerView| {
         let is_namesake = (one.node, &one.name) == (chosen.node, &chosen.name);
         one.endpoint == chosen.endpoint || is_namesake && one.network_id != chosen.network_id
     };

@@ -6,14 +6,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, timeout, timeout_at};
-use weft_agent_client::error::AgentError;
 use weft_agent_client::views::{Condition, Finding, PathKind, PathView};
 use weft_agent_diagnostics::doctor::tunnels::{self, Outcome, PeerProbe, ProbeSettings};
 use weft_agent_diagnostics::doctor::{encryption, paths, rejected_senders};
 use weft_agent_diagnostics::peer_messages::{Call, DoctorDepth};
 use weft_agent_prober::tunnels::{Path, Peer, Tunnels, ends};
 use weft_api::control::{
-    CheckStatus, MemberResource, MemberState, NetworkResource, PingRequest, PingResource,
+    AgentError, CheckStatus, MemberResource, MemberState, NetworkResource, PingRequest,
+    PingResource,
 };
 use weft_api::mesh::is_mesh_pair;
 use weft_api::{Definition, NodeId};

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use weft_agent_client::error::AgentError;
 use weft_api::Mac;
+use weft_api::control::AgentError;
 use weft_api::ipam::{ALLOC_SERIAL_PREFIX, GATEWAY, REQUEST_ADDRESS_TYPE};
 
 use super::pool_id::AddressSpace;

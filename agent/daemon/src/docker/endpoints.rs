@@ -9,9 +9,9 @@ use std::time::Instant;
 use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
 use weft_agent_client::engine::settings::{EngineSettings, HOST_BINDING};
-use weft_agent_client::error::AgentError;
 use weft_agent_dns::open_namespace;
 use weft_agent_docker::orphans::Orphans;
+use weft_api::control::AgentError;
 use weft_api::driver::Options;
 use weft_api::plugin::network::{
     CreateEndpointRequest, CreateEndpointResponse, EndpointInterface, EndpointOperInfoResponse,

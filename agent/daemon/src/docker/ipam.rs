@@ -7,8 +7,8 @@ use std::time::Instant;
 
 use ipnetwork::IpNetwork;
 use weft_agent_client::docker_names::SWARM_PLUGIN;
-use weft_agent_client::error::AgentError;
 use weft_api::Definition;
+use weft_api::control::AgentError;
 use weft_api::driver::Scope;
 use weft_api::ipam::PoolRequest;
 use weft_api::plugin::ipam::{

@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 
 use ipnetwork::IpNetwork;
 use weft_agent_client::docker_networks::{GATEWAY_OPTION, is_provisioned};
-use weft_agent_client::error::AgentError;
 use weft_agent_client::network_options::{self, bridge};
 use weft_agent_diagnostics::doctor::overlap;
 pub(super) use weft_agent_docker::provisioning::{DOCKER, is_created_by_docker};
 use weft_api::Definition;
-use weft_api::control::{NetworkCreate, SubnetRequest};
+use weft_api::control::{AgentError, NetworkCreate, SubnetRequest};
 use weft_api::driver::IpamData;
 use weft_node::endpoints::EgressProvider;
 use weft_node::swarm::SWARM_IPAM_OPTION;

@@ -5,7 +5,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use ipnetwork::IpNetwork;
-use weft_agent_client::error::AgentError;
+use weft_api::control::AgentError;
 
 use crate::drivers::ipam_driver::{GLOBAL_SPACE, LOCAL_SPACE};
 

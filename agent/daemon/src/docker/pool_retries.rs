@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
-use weft_agent_client::error::AgentError;
+use weft_api::control::AgentError;
 use weft_collections::SortedMap;
 
 use super::pool_id::PoolId;

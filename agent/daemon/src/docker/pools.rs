@@ -4,11 +4,10 @@ use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
 use weft_agent_client::docker_networks::is_provisioned;
-use weft_agent_client::error::AgentError;
 use weft_agent_client::network_options::validate_subnet;
 use weft_agent_diagnostics::doctor::overlap;
 use weft_api::Definition;
-use weft_api::control::{NetworkCreate, SubnetRequest};
+use weft_api::control::{AgentError, NetworkCreate, SubnetRequest};
 use weft_api::driver::Scope;
 use weft_ipam::BlockWant;
 use weft_node::swarm::swarm_network_id;

@@ -15,10 +15,10 @@ use weft_agent_client::backoff::Backoff;
 use weft_agent_client::client::segment;
 use weft_agent_client::docker_networks::EngineState;
 use weft_agent_client::engine::EngineError;
-use weft_agent_client::error::AgentError;
 use weft_agent_client::views::{Condition, Finding};
 use weft_agent_docker::engine::{Failure, FailureKind, Part};
 use weft_agent_docker::provisioning::{self, ClusterView, Drivers, EngineView, Step, SwarmRole};
+use weft_api::control::AgentError;
 use weft_collections::SortedMap;
 
 pub(crate) use self::admission::admit;

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use weft_agent_client::engine::swarm::text;
-use weft_agent_client::error::AgentError;
 use weft_agent_client::views::{Severity, Topic};
 use weft_agent_diagnostics::doctor::swarm::{Refusal, Refused};
+use weft_api::control::AgentError;
 use weft_api::ipam::{GATEWAY, REQUEST_ADDRESS_TYPE};
 
 use super::swarm::ENGINE_TIMEOUT;

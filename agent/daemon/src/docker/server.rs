@@ -21,7 +21,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
 use tokio_util::sync::CancellationToken;
-use weft_agent_client::error::{AgentError, ErrorCode};
+use weft_api::control::{AgentError, ErrorCode};
 use weft_api::driver::NETWORK_PLUGIN_ENDPOINT_TYPE;
 use weft_api::ipam::PLUGIN_ENDPOINT_TYPE;
 use weft_api::plugin::{ACTIVATE, Empty, MEDIA_TYPE, Manifest, ipam, network};

@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 pub(super) use weft_agent_client::docker_networks::CLUSTER_NETWORK_OPTION as CLUSTER_NETWORK;
 use weft_agent_client::docker_networks::GATEWAY_OPTION as GATEWAY;
-use weft_agent_client::error::AgentError;
 use weft_agent_client::network_options::{self, EncryptionRequest, bridge, invalid_value};
 use weft_agent_client::text::nearest;
 use weft_api::NetworkId;
+use weft_api::control::AgentError;
 use weft_api::driver::Options;
 use weft_node::endpoints::EgressProvider;
 

@@ -8,8 +8,8 @@ use ipnetwork::IpNetwork;
 use weft_agent_client::docker_names::name_suffix;
 use weft_agent_client::docker_networks::{SWARM_OPTION, is_provisioned};
 use weft_agent_client::engine::{Engine, EngineError};
-use weft_agent_client::error::AgentError;
 use weft_api::Definition;
+use weft_api::control::AgentError;
 use weft_api::driver::Scope;
 use weft_api::plugin::network::{
     AllocateNetworkRequest, AllocateNetworkResponse, DiscoveryNotification,

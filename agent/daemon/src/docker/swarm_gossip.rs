@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::time::timeout;
-use weft_agent_client::error::AgentError;
 use weft_agent_docker::engine::{Part, Snapshot, Status};
+use weft_api::control::AgentError;
 use weft_api::{Space, Write};
 use weft_datapath::firewall::swarm_gossip::{is_private, set_rejected};
 use weft_datapath::kernel::namespace::Namespace;

@@ -14,7 +14,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::sync::Notify;
-use weft_agent_client::error::AgentError;
+use weft_api::control::AgentError;
 use weft_api::discovery::{Discovery, NodeDiscoveryData};
 use weft_api::driver::{Driver, NetworkRegistration};
 use weft_api::error::Error;

@@ -9,15 +9,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
-use weft_agent_client::error::{AgentError, ErrorCode};
 use weft_agent_client::network_options::{self, EncryptionRequest};
 use weft_agent_client::ports::PublishedAttachmentAdd;
 use weft_agent_client::quorum::PAUSED;
 use weft_agent_client::runtimes::is_allocation;
 use weft_api::control::{
-    AttachmentAdd, AttachmentAddresses, AttachmentGc, AttachmentKey, AttachmentRef,
+    AgentError, AttachmentAdd, AttachmentAddresses, AttachmentGc, AttachmentKey, AttachmentRef,
     AttachmentResource, AttachmentStatus, AttachmentsGone, Bandwidth, ClusterState, EndpointCreate,
-    EndpointJoin, NetworkCreate,
+    EndpointJoin, ErrorCode, NetworkCreate,
 };
 use weft_api::{Definition, EndpointId, Mac, NetworkId};
 use weft_collections::{SharedSort, SortedSet};

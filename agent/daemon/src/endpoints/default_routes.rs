@@ -11,9 +11,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use tokio::sync::watch;
-use weft_agent_client::error::AgentError;
 use weft_agent_client::views::Severity;
 use weft_api::cidr::default_prefix;
+use weft_api::control::AgentError;
 use weft_api::{Definition, EndpointId};
 use weft_collections::SharedSort;
 use weft_datapath::kernel::connection::Connection;

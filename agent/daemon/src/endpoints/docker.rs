@@ -11,9 +11,9 @@ use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
 use serde_json::Value;
-use weft_agent_client::error::AgentError;
 use weft_agent_client::host_ports::{HostPort, HostPorts};
 use weft_agent_docker::coordinator::deleted_swarm_networks;
+use weft_api::control::AgentError;
 use weft_api::plugin::network::{InterfaceName, JoinResponse, StaticRoute};
 use weft_api::{Definition, EndpointId, Mac, NetworkId, Subnet};
 use weft_collections::SortedSet;
@@ -365,25 +365,27 @@ impl Holds {
     /// it or could not report its deletion.
     ///
     /// Deletes the engine's endpoints that have no sandbox. If no local endpoint remains, also
-    /// releases the holds, which record that the engine uses the network.
-    pub(crate) async fn force_release(&self, network: &NetworkRef) -> Answer<()> {
+    /// releases the holds, which record that the engine uses the network. Returns whether it
+    /// released any.
+    pub(crate) async fn force_release(&self, network: &NetworkRef) -> Answer<bool> {
         let network = self.definitions.resolve(network).await?.id;
         self.delete_unjoined(network).await?;
         if self.core.with_endpoints(move |all| all.of(network).next().is_some()).await? {
             // Endpoints remain, so keep the records that the engine uses the network. Return no
             // error: the deletion of the network will fail with its own error about the endpoints.
-            return Ok(());
+            return Ok(false);
         }
         let engines = self.core.with_endpoints(move |all| {
             let of = all.holds().filter(|hold| hold.network == network);
             of.map(|hold| hold.engine_network.clone()).collect::<Vec<_>>()
         });
-        for engine_network in engines.await? {
+        let engines = engines.await?;
+        for engine_network in &engines {
             tracing::warn!(%network, engine_network, "removing the Docker Engine's reference to \
                  the network");
-            self.release(&engine_network).await?;
+            self.release(engine_network).await?;
         }
-        Ok(())
+        Ok(!engines.is_empty())
     }
 }
 

@@ -12,8 +12,8 @@ use sd_notify::NotifyState;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::config::{
-    AdvertiseError, Config, ConfigError, FullLayer, Host, Sources, SystemHost, choose_on_interface,
-    is_node_name,
+    AdvertiseError, Config, ConfigError, Host, HostAddress, Layer, Sources, SystemHost,
+    choose_on_interface, is_node_name,
 };
 use weft_agent_client::failure::Failure;
 use weft_agent_client::runtime_info::{RuntimeInfo, WaitNotice};
@@ -35,7 +35,7 @@ const GRACE_PERIOD: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// This process's `--config` and other flags, which the next start will also have.
-static COMMAND_LINE: OnceLock<(Option<PathBuf>, FullLayer)> = OnceLock::new();
+static COMMAND_LINE: OnceLock<(Option<PathBuf>, Layer)> = OnceLock::new();
 
 /// The name and the gossip address with which a member last ran.
 #[derive(Debug, Clone)]
@@ -135,7 +135,8 @@ impl Host for Defaults {
 /// The configuration is invalid.
 pub fn provisional(sources: &Sources) -> Result<Config, ConfigError> {
     let given = sources.merged();
-    let ip = given.local_address.or(given.advertise).unwrap_or(Ipv4Addr::LOCALHOST.into());
+    let ip = [given.local_address, given.advertise].iter().flatten().find_map(HostAddress::ip);
+    let ip = ip.unwrap_or(Ipv4Addr::LOCALHOST.into());
     let membership = Some(Membership { name: "weft".to_owned(), address: SocketAddr::new(ip, 0) });
     sources.config(&Defaults { membership, expects_address: true, is_provisional: true })
 }
@@ -159,7 +160,7 @@ pub async fn wait(
 ) -> Result<Option<(Config, Option<IpAddr>)>, Failure> {
     // Such starts do not need the state file yet. Without root, the next step reports that.
     let is_root = nix::unistd::geteuid().is_root();
-    let is_configured = sources.merged().advertise.is_some();
+    let is_configured = matches!(sources.merged().advertise, Some(HostAddress::Ip(_)));
     if (!is_root || is_configured)
         && let Ok(config) = sources.config(&SystemHost)
         && (!is_root || is_unobstructed(&config).await)
@@ -272,7 +273,7 @@ async fn attempt(sources: &Sources, host: &Defaults, is_boot: bool) -> Result<At
 }
 
 /// Lets `weft doctor` read the configuration as the next start will.
-pub fn remember_command_line(file: Option<PathBuf>, flags: FullLayer) {
+pub fn remember_command_line(file: Option<PathBuf>, flags: Layer) {
     COMMAND_LINE.get_or_init(|| (file, flags));
 }
 
@@ -283,7 +284,7 @@ pub(crate) fn next_start_failure(
 ) -> Option<Failure> {
     let (file, flags) = COMMAND_LINE.get()?;
     let host = Defaults { membership, ..Defaults::default() };
-    let config = Sources::read_full(file.as_deref(), flags.clone(), |key| std::env::var_os(key))
+    let config = Sources::read(file.as_deref(), flags.clone(), |key| std::env::var_os(key))
         .and_then(|sources| sources.config(&host));
     Some(match config {
         Err(error) => Failure::from(error),

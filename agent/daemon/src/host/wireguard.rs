@@ -7,14 +7,13 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tokio::sync::Notify;
 use weft_agent_client::encryption::WireguardKind;
-use weft_agent_client::error::AgentError;
 use weft_agent_client::views::Finding;
 use weft_agent_diagnostics::doctor::encryption::{self as rules, Obstacle, Unsupported};
 use weft_agent_diagnostics::doctor::paths;
 use weft_agent_diagnostics::peer_messages::DoctorDepth;
 use weft_agent_prober::tunnels::ends::{self, EncryptedEnd};
 use weft_api::NodeId;
-use weft_api::control::{EncryptedTunnel, MemberState, NetworkResource};
+use weft_api::control::{AgentError, EncryptedTunnel, MemberState, NetworkResource};
 use weft_collections::SortedMap;
 use weft_datapath::kernel::namespace::{self, Namespace};
 use weft_datapath::kernel::wireguard::{self, Implementation};

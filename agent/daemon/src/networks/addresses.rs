@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ipnetwork::IpNetwork;
 use tokio::sync::Notify;
-use weft_agent_client::error::AgentError;
+use weft_api::control::AgentError;
 use weft_api::{Mac, NetworkId};
 use weft_ipam::{Block, BlockWant, Purpose, Request, ReturnReason, Space, Want};
 use weft_node::endpoints::{AllocatedBy, Reply};

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use weft_agent_client::docker_names::{ADOPTED, is_generated};
 use weft_agent_client::encryption::{EncryptRequest, Encrypted};
-use weft_agent_client::error::AgentError;
 use weft_agent_client::firewall;
 use weft_agent_docker::engine::Network;
+use weft_api::control::AgentError;
 use weft_api::{Definition, NodeId};
 use weft_collections::SortedSet;
 use weft_node::encryption::{self, Failure, Obstacle, Scope, StartError};

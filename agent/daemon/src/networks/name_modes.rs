@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use weft_agent_client::error::AgentError;
 use weft_agent_client::failed_nodes::abridged;
 use weft_agent_client::names::NetworkNames;
 use weft_agent_diagnostics::doctor::projects::shared_names;
+use weft_api::control::AgentError;
 use weft_api::{Definition, NodeId};
 use weft_names::NameMode;
 use weft_networkdb::Member;

@@ -4,11 +4,9 @@
 use std::net::IpAddr;
 use std::time::Instant;
 
-use tokio::sync::oneshot;
 use weft_agent_client::docker_networks::is_provisioned;
-use weft_agent_client::error::{AgentError, Retry};
 use weft_agent_client::quorum::{PAUSED, RECONNECT};
-use weft_api::control::MemberState;
+use weft_api::control::{AgentError, MemberState, Retry};
 use weft_api::ipam::IpamError;
 use weft_api::{Definition, EndpointId, NetworkId, NodeId, Subnet};
 use weft_ipam::{BlockWant, Purpose, Shortage, Space};
@@ -20,7 +18,6 @@ use weft_node::{Node, holders};
 
 use crate::control::{Answer, ErrorKind};
 use crate::core::CoreHandle;
-use crate::core::calls::Caller;
 use crate::core::failed_nodes::{self, Pools, allocation_hint};
 use crate::runtime::errors::cluster_full;
 use crate::runtime::errors::{
@@ -44,14 +41,10 @@ pub(crate) async fn submit(
     core: &CoreHandle,
     request: impl FnOnce(&mut Node, Call, Instant) + Send + 'static,
 ) -> Answer<Reply> {
-    let (errors, mut driver_error) = oneshot::channel();
-    let reply = core.call_later(move |core, answer, now| {
-        core.submit(request, Caller { answer, driver_error: Some(errors) }, now);
-    });
-    match (reply.await.map_err(|_| unanswered(core))?, driver_error.try_recv()) {
-        (Ok(reply), _) => Ok(reply),
-        (Err(Refusal::Driver(_)), Ok(error)) => Err(error),
-        (Err(refusal), _) => Err(explain(core, refusal).await),
+    let reply = core.call_later(move |core, answer, now| core.submit(request, answer, now));
+    match reply.await.map_err(|_| unanswered(core))? {
+        Ok(reply) => Ok(reply),
+        Err(refusal) => Err(explain(core, refusal).await),
     }
 }
 
@@ -174,7 +167,7 @@ pub(crate) async fn proposal_error(core: &CoreHandle, error: ProposalError) -> A
 /// Converts a refusal into an API error.
 pub(crate) async fn explain(core: &CoreHandle, refusal: Refusal) -> AgentError {
     match refusal {
-        Refusal::Driver(error) => error.into(),
+        Refusal::Driver(error) => error,
         Refusal::Table(error) => table_error(error),
         Refusal::Proposal(error) => proposal_error(core, error).await,
         Refusal::Block(want, error) => {
@@ -359,7 +352,7 @@ fn refusal_error(node: &Node, refusal: &Refusal) -> AgentError {
         }
         Refusal::Proposal(error) => AgentError::conflict(error.to_string()),
         Refusal::Table(error) => table_error(error.clone()),
-        Refusal::Driver(error) => error.clone().into(),
+        Refusal::Driver(error) => error.clone(),
     }
 }
 

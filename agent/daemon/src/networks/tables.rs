@@ -6,10 +6,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::mpsc;
-use weft_agent_client::error::AgentError;
 use weft_api::control::{
-    ControlError, EntryCreate, EntryResource, EntryUpdate, TableEvent, TableEventKind,
-    TableResource, TableValue, WatchLine, WatchQuery,
+    AgentError, EntryCreate, EntryResource, EntryUpdate, TableEvent, TableEventKind, TableResource,
+    TableValue, WatchLine, WatchQuery,
 };
 use weft_api::{Definition, NetworkId};
 use weft_collections::SortedMap;
@@ -220,7 +219,7 @@ impl Tables {
                 };
                 let line = match event {
                     Some(event) => WatchLine::Event(self.event_resource(&definition, &event)),
-                    None => WatchLine::Error(ControlError::unavailable(
+                    None => WatchLine::Error(AgentError::unavailable(
                         "the watch fell behind the table's changes, or the node left its cluster",
                     )),
                 };

@@ -3,13 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use weft_agent_client::error::AgentError;
 use weft_agent_client::failed_nodes::abridged;
 use weft_agent_client::policy::{Applied, ApplyRequest, RecordingGap};
 use weft_agent_client::views::{Severity, Topic};
 use weft_agent_diagnostics::doctor::policy::{Unmatched, describe_gaps};
 use weft_agent_diagnostics::peer_messages::SurveyDepth;
-use weft_api::control::ErrorKind;
+use weft_api::control::{AgentError, ErrorKind};
 use weft_api::{Definition, NetworkId, Stamp};
 use weft_node::Node;
 use weft_node::access::BY_NAME;

@@ -5,7 +5,6 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use weft_agent_client::error::AgentError;
 use weft_agent_client::policy::{Flow, FlowQuery, Flows, MissingNode};
 use weft_agent_client::views::{Condition, Finding};
 use weft_agent_diagnostics::doctor::policy::{self, Loss, NetworkObservation, Unmatched};
@@ -13,6 +12,7 @@ use weft_agent_diagnostics::peer_messages::{
     Call, Connections, Survey, SurveyDepth, SurveyedPaths,
 };
 use weft_agent_diagnostics::probe::sockets::tcp_connections;
+use weft_api::control::AgentError;
 use weft_api::{Definition, Mac, NetworkId, NodeId, Stamp};
 use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::filters::engine_interfaces;

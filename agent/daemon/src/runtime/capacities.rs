@@ -5,7 +5,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use nix::sys::sysinfo::sysinfo;
-use weft_agent_client::config::Limits;
+use weft_agent_client::config::MapLimits;
 use weft_datapath::filters::Capacities;
 
 /// The defaults follow the host's memory if the data directory has this file. An installation of
@@ -21,7 +21,7 @@ pub(crate) fn scale_defaults(data_dir: &Path) {
     }
 }
 
-pub(crate) fn select(limits: &Limits, data_dir: &Path) -> Capacities {
+pub(crate) fn select(limits: &MapLimits, data_dir: &Path) -> Capacities {
     let host = sysinfo().ok().filter(|_| data_dir.join(MARKER).exists());
     let defaults = host.map(|host| Capacities::for_memory(host.ram_total())).unwrap_or_default();
     Capacities {

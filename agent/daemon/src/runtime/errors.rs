@@ -1,9 +1,8 @@
 //! Converts the errors of drivers, tables and the core into [`AgentError`].
 
 use nix::errno::Errno;
-use weft_agent_client::error::AgentError;
 use weft_agent_client::failed_nodes::abridged;
-use weft_api::control::ErrorKind;
+use weft_api::control::{AgentError, ErrorKind};
 use weft_api::driver::DriverError;
 use weft_api::ipam::IpamError;
 use weft_api::{Kind, NodeId};

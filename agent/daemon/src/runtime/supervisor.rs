@@ -13,11 +13,9 @@ use tokio::task::{JoinError, JoinHandle, JoinSet};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use weft_agent_client::Answer;
 use weft_agent_client::backoff::Backoff;
-use weft_agent_client::error::AgentError;
 use weft_agent_diagnostics::doctor::tasks::Restarts;
-use weft_api::control::StatusResource;
+use weft_api::control::{AgentError, Answer, StatusResource};
 use weft_collections::SortedMap;
 
 use crate::runtime::errors::stopping;

@@ -8,7 +8,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use futures_util::future::BoxFuture;
-use weft_agent_client::Answer;
+use weft_api::control::Answer;
 
 /// A result of any type.
 pub(crate) type AnyValue = Box<dyn Any + Send>;

@@ -13,14 +13,14 @@ mod sync;
 use std::sync::Arc;
 
 use tokio::sync::Mutex;
-use weft_agent_client::access::{ExposeRequest, ExposureResource, Locality, ServiceSpec};
-use weft_agent_client::error::AgentError;
+use weft_agent_client::access::{ExposeRequest, ExposureResource, Locality};
 use weft_agent_client::text::listed;
+use weft_agent_client::views::ServiceView;
 use weft_agent_diagnostics::doctor::access::missing_family;
 use weft_agent_diagnostics::peer_messages::Call;
 use weft_agent_docker::labels::check_gateway;
 use weft_api::access::{PORTS_MAX, PortMapping, PortRange, Publication};
-use weft_api::control::ServiceResource;
+use weft_api::control::{AgentError, ServiceCreate};
 use weft_api::{Definition, EndpointId, NetworkId};
 use weft_collections::SharedSort;
 use weft_node::access::{self, Exposure, Published};
@@ -172,11 +172,10 @@ impl HostAccess {
         Ok(())
     }
 
-    pub(crate) async fn create(&self, spec: ServiceSpec) -> Answer<ServiceResource> {
-        let ServiceSpec { service, addresses, published } = spec;
+    pub(crate) async fn create(&self, mut service: ServiceCreate) -> Answer<ServiceView> {
         let services = &self.services;
-        let Some(publication) = published else {
-            return services.create_service_at(service, &addresses).await;
+        let Some(publication) = service.published.take() else {
+            return services.create_service(service).await;
         };
         let definition = self.definitions.resolve(&NetworkRef::new(&service.network)).await?;
         // Labels are exempt, so that their other ports open. `weft doctor` reports the closed one.
@@ -187,7 +186,7 @@ impl HostAccess {
         let _publishing = self.publishing.lock().await;
         self.check_publication(&definition, &service.name, &publication).await?;
         self.check_members(publication.ports.clone()).await?;
-        let created = services.create_service_at(service, &addresses).await?;
+        let created = services.create_service(service).await?;
         self.publish(&definition, &created.name, publication, None).await?;
         Ok(created)
     }

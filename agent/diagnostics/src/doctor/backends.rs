@@ -7,18 +7,11 @@ use weft_agent_client::views::{
     BackendsDown, Condition, Exit, ExpectedServices, Finding, OutageCause, ServiceOutage,
     ServiceView,
 };
-use weft_api::control::ServiceResource;
 use weft_api::ranking::BackendState;
 use weft_collections::SortedSet;
 
 use super::unserved;
 use crate::health::outages::{self, Evidence, Monitored};
-
-/// Like [`checks`], for services that commands have created.
-pub fn service_health(all: &[ServiceView]) -> Vec<Finding> {
-    let all = all.iter().map(|view| Monitored { view: view.clone(), is_optional: false });
-    checks(&Vec::from_iter(all))
-}
 
 /// Reports each service that has an unhealthy backend, or needs a backend and has none.
 pub fn checks(services: &[Monitored]) -> Vec<Finding> {
@@ -26,7 +19,7 @@ pub fn checks(services: &[Monitored]) -> Vec<Finding> {
         let evidence = Evidence { services: from_ref(monitored), ..Evidence::default() };
         let (view, is_down) = (&monitored.view, !outages::find(evidence).is_empty());
         if view.unhealthy.as_ref()?.is_empty() {
-            unserved(from_ref(&view.service)).filter(|_| is_down)
+            unserved(from_ref(view)).filter(|_| is_down)
         } else {
             Some(unhealthy_backends(view, is_down))
         }
@@ -35,8 +28,7 @@ pub fn checks(services: &[Monitored]) -> Vec<Finding> {
 }
 
 fn unhealthy_backends(view: &ServiceView, is_down: bool) -> Finding {
-    let (ServiceResource { name, network, port, .. }, down) =
-        (&view.service, view.unhealthy_states());
+    let (ServiceView { name, network, port, .. }, down) = (view, view.unhealthy_states());
     let (condition, health) = if is_down {
         let health = format!("has no healthy backend ({})", view.health());
         (Condition::ServiceDown(name, network), health)

@@ -1,7 +1,7 @@
 //! Groups the findings of `weft doctor` by their cause, for the command and for the web UI.
 //!
-//! The table of [codes](Code) says which conditions explain which. A finding without a code, as
-//! from release 0.5.0, stays a problem of its own.
+//! The table of [codes](Code) says which conditions explain which. A finding with a later
+//! release's code stays a problem of its own.
 
 mod paths;
 

@@ -1,7 +1,6 @@
 //! Checks for common mistakes of Compose projects and standalone engines on several hosts.
 
-use weft_agent_client::views::{Condition, Finding};
-use weft_api::control::ContainerResource;
+use weft_agent_client::views::{Condition, ContainerView, Finding};
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_node::catalog::{Catalog, Container};
@@ -14,7 +13,7 @@ pub type NetworksByName = SortedMap<String, NetworkId>;
 pub type Volumes = SortedMap<EndpointId, String>;
 
 /// The containers that each DNS name in a network resolves to. The names are in lower case.
-pub type SharedNames<'a> = SortedMap<(NetworkId, String, Scope), Vec<&'a ContainerResource>>;
+pub type SharedNames<'a> = SortedMap<(NetworkId, String, Scope), Vec<&'a ContainerView>>;
 
 /// The parts of a Compose container's name: `PROJECT-SERVICE-NUMBER`, with `_` in Compose 1.
 struct ComposeName<'a> {
@@ -26,7 +25,7 @@ struct ComposeName<'a> {
 impl<'a> ComposeName<'a> {
     /// Splits a container's name. The project and the service may both contain `-` or `_`, so the
     /// service is identified by matching the container's aliases.
-    fn of(container: &'a ContainerResource) -> Option<Self> {
+    fn of(container: &'a ContainerView) -> Option<Self> {
         let (stem, number) = container.name.rsplit_once(['-', '_'])?;
         let number = number.parse().ok()?;
         container.names.iter().find_map(|service| {
@@ -38,7 +37,7 @@ impl<'a> ComposeName<'a> {
 
 /// Lists the containers that run on several hosts, without a warning, because replicas look the
 /// same.
-pub fn repeated(containers: &[ContainerResource]) -> Vec<Finding> {
+pub fn repeated(containers: &[ContainerView]) -> Vec<Finding> {
     let mut hosts = SortedMap::<_, SortedSet<&str>>::new();
     for container in containers {
         let Some(ComposeName { project, service, number }) = ComposeName::of(container) else {
@@ -62,7 +61,7 @@ pub fn repeated(containers: &[ContainerResource]) -> Vec<Finding> {
 }
 
 /// Finds the DNS names that lead one client to containers on several hosts.
-pub fn shared_names<'a>(containers: &'a [ContainerResource], catalog: &Catalog) -> SharedNames<'a> {
+pub fn shared_names<'a>(containers: &'a [ContainerView], catalog: &Catalog) -> SharedNames<'a> {
     let mut all = SharedNames::new();
     for one in containers {
         let (id, known) = (one.network_id, catalog.container(one.network_id, one.endpoint));

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use weft_agent_client::failed_nodes::abridged;
 use weft_agent_client::runtimes::is_allocation;
-use weft_agent_client::views::{Condition, ContainerView, Finding};
-use weft_api::control::{AddedAddress, EndpointResource, EndpointState, Reach, ServiceResource};
+use weft_agent_client::views::{Condition, ContainerView, Finding, ServiceView};
+use weft_api::control::{AddedAddress, EndpointResource, EndpointState, Reach};
 use weft_api::ranking::BackendState;
 use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::executor::BalancerStatus;
@@ -143,8 +143,8 @@ pub fn load_balancer(status: &BalancerStatus) -> Option<Finding> {
 }
 
 /// Reports services without a healthy backend.
-pub fn unserved(all: &[ServiceResource]) -> Option<Finding> {
-    let ServiceResource { name, network, .. } = all.first()?;
+pub fn unserved(all: &[ServiceView]) -> Option<Finding> {
+    let ServiceView { name, network, .. } = all.first()?;
     let more = if all.len() > 1 { format!(", like {} more", all.len() - 1) } else { String::new() };
     let detail = format!("service `{name}` in `{network}` has no healthy backend{more}");
     let hint = format!(
@@ -160,7 +160,7 @@ pub fn swarm_nodes_down(containers: &[ContainerView]) -> Vec<Finding> {
     let mut hosts = SortedMap::<&str, SortedSet<String>>::new();
     let states = [BackendState::SwarmNodeDown, BackendState::Replaced];
     for one in containers.iter().filter(|one| states.contains(&one.faults.state)) {
-        hosts.entry(&one.container.host).or_default().insert(one.container.name.clone());
+        hosts.entry(&one.host).or_default().insert(one.name.clone());
     }
     let check = |(host, tasks): (&str, SortedSet<String>)| {
         let summary = format!(

@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 
 use weft_agent_client::engine::settings::HOST_BINDING;
-use weft_agent_client::error::AgentError;
 use weft_agent_client::network_options::{MTU, bridge};
 use weft_agent_client::text::listed;
 use weft_agent_client::views::{Condition, Finding};
+use weft_api::control::AgentError;
 
 /// The MTU of a bridge without the option.
 const BRIDGE_MTU: u32 = 1500;

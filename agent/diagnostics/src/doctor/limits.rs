@@ -1,50 +1,24 @@
 //! Checks the use of the cluster-wide limits.
 
 use weft_agent_client::views::{Condition, Finding};
-use weft_node::capabilities::{Capability, members_without};
+use weft_node::Node;
 use weft_node::limits::{self, Resource, Usage};
-use weft_node::{Node, release};
 
 const WARNING_PERCENT: usize = 80;
 const NEW_CLUSTER: &str = "this number does not shrink; move to a new cluster before the limit";
 
 /// Reports each limit that is nearly reached.
 pub fn of_node(node: &Node) -> Vec<Finding> {
-    let older = || members_without(node, Capability::Archive);
-    if !node.db().record_store().is_archiving() {
-        let names: Vec<_> = older().map(|member| member.name.clone()).collect();
-        return checks(&limits::usage(node), &names);
-    }
-    let failed = older().filter(|member| !member.state.is_live());
-    let refused =
-        failed.filter(|member| !release::is_unsupported_member(node, member)).map(|member| {
-            let detail =
-                format!("`{}` may run a release before 0.5.0, which is refused", member.name);
-            Finding::warn(
-                Condition::ReleaseRefused(&member.name),
-                detail,
-                "upgrade that node, or remove it with `weft forget`",
-            )
-        });
-    checks(&limits::usage(node), &[]).into_iter().chain(refused).collect()
+    checks(&limits::usage(node))
 }
 
-/// `older` names the members whose release keeps the cluster from archiving its old records.
-fn checks(usage: &[Usage], older: &[String]) -> Vec<Finding> {
+fn checks(usage: &[Usage]) -> Vec<Finding> {
     let high = usage.iter().filter(|it| it.max > 0 && it.used * 100 >= it.max * WARNING_PERCENT);
-    let records = if older.is_empty() {
-        "remove unused networks and services, and the waiting policies in `weft policy ls`"
-            .to_owned()
-    } else {
-        format!(
-            "upgrade `{}`, or remove dead nodes with `weft forget`; deleted networks and policies \
-             then stop counting",
-            older.join("`, `")
-        )
-    };
+    let records =
+        "remove unused networks and services, and the waiting policies in `weft policy ls`";
     let check = |&Usage { resource, used, max }: &Usage| {
         let (what, hint) = match resource {
-            Resource::Records => ("cluster-wide records", records.as_str()),
+            Resource::Records => ("cluster-wide records", records),
             Resource::Nodes => ("nodes", "remove dead nodes with `weft forget --failed`"),
             Resource::FormerNodes => ("former nodes", NEW_CLUSTER),
             Resource::Vnis => ("VXLAN network identifiers (VNIs)", NEW_CLUSTER),
@@ -71,7 +45,7 @@ mod tests {
         for resource in [Resource::Records, Resource::Nodes, Resource::FormerNodes, Resource::Vnis]
         {
             let status = |used, max| {
-                checks(&[Usage { resource, used, max }], &[]).first().map(|check| check.status)
+                checks(&[Usage { resource, used, max }]).first().map(|check| check.status)
             };
             assert_eq!([status(79, 100), status(0, 0)], [None, None]);
             assert_eq!(status(80, 100), Some(CheckStatus::Warn));

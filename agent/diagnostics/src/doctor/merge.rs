@@ -85,8 +85,6 @@ fn describe(variants: &Variants) -> String {
 
 #[cfg(test)]
 mod tests {
-    use weft_api::control::Check;
-
     use super::*;
 
     fn unidentified(network: &str, containers: &str, hint: &str) -> Vec<Finding> {
@@ -112,7 +110,8 @@ mod tests {
     #[test]
     fn a_passed_check_has_one_entry_whatever_its_codes() {
         let on = Finding::ok(Condition::FastPathOn, "");
-        for other in [Finding::ok(Condition::FastPathOff, ""), Check::ok("shortcut", "").into()] {
+        let of_later_release = Finding { code: None, subject: None, ..on.clone() };
+        for other in [Finding::ok(Condition::FastPathOff, ""), of_later_release] {
             let merged =
                 merge(vec![("a".to_owned(), vec![other]), ("b".to_owned(), vec![on.clone()])]);
             let [SharedFinding { finding, nodes }] = &merged.checks[..] else {

@@ -20,7 +20,7 @@ pub fn engine_unknown(allocations: &[String]) -> Option<Finding> {
 pub fn ambiguous_names(containers: &[ContainerView]) -> Vec<Finding> {
     let suffix = format!(".{NOMAD_DOMAIN}");
     let mut full = SortedSet::new();
-    for one in containers.iter().map(|view| &view.container) {
+    for one in containers {
         let names = one.names.iter().filter_map(|name| name.strip_suffix(&suffix));
         full.extend(names.map(|name| (one.network.as_str(), name)));
     }

@@ -173,7 +173,7 @@ pub fn note_in_trace(hops: &mut [TraceFinding], peer: &str, path: &PathView) {
     };
     // A path can answer while the relay device has no session, and the reverse for a moment.
     if hop.state == state || path.kind == PathKind::None {
-        (hop.code, hop.state, hop.detail, hop.hint) = (Some(code), state, detail, hint);
+        (hop.code, hop.state, hop.detail, hop.hint) = (code, state, detail, hint);
     }
 }
 

@@ -3,8 +3,7 @@
 
 use std::time::Instant;
 
-use weft_agent_client::views::{Condition, Finding};
-use weft_api::control::ContainerResource;
+use weft_agent_client::views::{Condition, ContainerView, Finding};
 use weft_datapath::executor::{Eviction, TableKind};
 use weft_datapath::filters::{Health, ProgramStatus};
 use weft_datapath::programs::fast_path::{Obstacle, Status};
@@ -50,7 +49,7 @@ pub fn checks(programs: &[ProgramStatus]) -> Vec<Finding> {
 /// Names the container that filled a table, if it did so recently.
 pub fn eviction<'a>(
     (table, eviction): (TableKind, Eviction),
-    mut containers: impl Iterator<Item = &'a ContainerResource>,
+    mut containers: impl Iterator<Item = &'a ContainerView>,
     now: Instant,
 ) -> Option<Finding> {
     let Eviction { at, network, address, held, evicted } = eviction;

@@ -4,9 +4,8 @@ use std::fmt;
 
 use weft_agent_client::docker_names::SWARM_PLUGIN;
 use weft_agent_client::engine::swarm::{SwarmNetwork, SwarmNode};
-use weft_agent_client::error::AgentError;
-use weft_agent_client::views::{Condition, Finding};
-use weft_api::control::ServiceResource;
+use weft_agent_client::views::{Condition, Finding, ServiceView};
+use weft_api::control::AgentError;
 
 use super::overlap;
 
@@ -123,12 +122,12 @@ pub fn subnets(networks: &[SwarmNetwork]) -> Vec<Finding> {
 }
 
 /// Reports Swarm services with several virtual IPs of one address family.
-pub fn virtual_ips(services: &[ServiceResource]) -> Vec<Finding> {
+pub fn virtual_ips(services: &[ServiceView]) -> Vec<Finding> {
     let checks = services.iter().filter_map(|service| {
         service.containers.first().and_then(crate::health::services::swarm_service)?;
         let vips = service.addresses.iter().filter(|address| address.is_ipv4());
         let vips: Vec<String> = vips.map(ToString::to_string).collect();
-        let ServiceResource { name, network, .. } = service;
+        let ServiceView { name, network, .. } = service;
         let detail = format!(
             "the Swarm and its engines disagree on the virtual IP of `{name}` in `{network}` \
              ({}); each of these addresses reaches the service's tasks",

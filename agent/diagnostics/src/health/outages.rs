@@ -4,7 +4,6 @@ use weft_agent_client::failed_nodes::abridged;
 use weft_agent_client::views::{
     ContainerView, Exit, ExpectedService, OutageCause, ServiceOutage, ServiceView, UnknownNetwork,
 };
-use weft_api::control::ContainerResource;
 use weft_collections::{SortedMap, SortedSet};
 use weft_names::Project;
 
@@ -41,7 +40,7 @@ pub fn find(
     let (mut has_backends, mut required) = (SortedMap::new(), SortedSet::new());
     for Monitored { view, is_optional } in services {
         let Some(unhealthy) = &view.unhealthy else { continue };
-        let key = (view.service.network.as_str(), view.service.name.clone());
+        let key = (view.network.as_str(), view.name.clone());
         has_backends.insert(key.clone(), view.is_served() || !unhealthy.is_empty());
         required.extend((!is_optional).then(|| key.clone()));
         if !view.is_served() && !unhealthy.is_empty() {
@@ -55,32 +54,29 @@ pub fn find(
         let network = one.network.as_str();
         let has_namesake = |name: &str| {
             let mut all = services.iter().map(|it| &it.view).filter(|it| it.project.is_some());
-            all.any(|it| it.service.network == network && it.short_name() == name)
+            all.any(|it| it.network == network && it.short_name() == name)
         };
-        // Release 0.5.0 reports no labels, and a label may have no effect in this network.
-        let declared =
-            if one.exit == Exit::Unknown { Some(&one.name) } else { one.declared.as_ref() };
         let is_own =
             |project: Option<&Project>| project.map(Project::as_str) == one.project.as_deref();
-        let declared = declared.and_then(|name| {
+        // A label may have no effect in this network.
+        let declared = one.declared.as_ref().and_then(|name| {
             let mut all = services.iter().map(|it| &it.view).filter(|it| it.unhealthy.is_some());
             let is_declared = |it: &&ServiceView| {
-                (it.service.network == network && it.short_name() == name)
+                (it.network == network && it.short_name() == name)
                     && (is_own(it.project.as_ref())
                         || (it.project.is_none() && !has_namesake(name)))
             };
             all.find(is_declared)
         });
         let name = declared.map_or(one.name.as_str(), ServiceView::short_name);
-        let others = || containers.iter().filter(|it| it.container.network == network);
-        let named = || {
-            others().filter(|it| it.container.names.iter().any(|it| it.eq_ignore_ascii_case(name)))
-        };
+        let others = || containers.iter().filter(|it| it.network == network);
+        let named =
+            || others().filter(|it| it.names.iter().any(|it| it.eq_ignore_ascii_case(name)));
         let is_scoped = one.project.is_some() && project_networks.contains(&one.network);
         let runs = || named().any(|it| !is_scoped || is_own(it.membership.project.as_ref()));
         // Another project's service or container can have the same name.
         let key = match (declared, &one.project) {
-            (Some(view), _) => view.service.name.clone(),
+            (Some(view), _) => view.name.clone(),
             (None, Some(project))
                 if is_scoped
                     && one.host.is_some()
@@ -94,12 +90,11 @@ pub fn find(
         let project_runs = |project: &str| {
             others().any(|it| match &it.membership.project {
                 Some(own) => own.as_str() == project,
-                None => is_named_after(&it.container, project),
+                None => is_named_after(it, project),
             })
         };
         let is_needed = || match one.exit {
-            Exit::Pending | Exit::Job | Exit::Succeeded => false,
-            Exit::Unknown => !one.dependents.is_empty(),
+            Exit::Pending | Exit::Job | Exit::Succeeded | Exit::Unknown => false,
             Exit::Stopped | Exit::EngineStopped => {
                 !one.dependents.is_empty() || one.project.as_deref().is_some_and(project_runs)
             }
@@ -123,11 +118,11 @@ pub fn find(
     outages.collect()
 }
 
-/// For a list from release 0.5.0, which has no projects.
+/// For a container whose node has published no project.
 ///
 /// Recognises Compose's default name, `PROJECT-SERVICE-NUMBER`, in which the service is one of the
 /// container's aliases.
-fn is_named_after(container: &ContainerResource, project: &str) -> bool {
+fn is_named_after(container: &ContainerView, project: &str) -> bool {
     let rest = container.name.strip_prefix(project).and_then(|it| it.strip_prefix(['-', '_']));
     let parts = rest.and_then(|it| it.rsplit_once(['-', '_']));
     parts.is_some_and(|(service, _)| {
@@ -140,12 +135,11 @@ fn is_named_after(container: &ContainerResource, project: &str) -> bool {
 pub fn possible_cause(one: &ExpectedService) -> Option<OutageCause> {
     let is_service = one.declared.is_some() || !one.dependents.is_empty() || one.project.is_some();
     match one.exit {
-        Exit::Pending | Exit::Job => None,
+        Exit::Pending | Exit::Job | Exit::Unknown => None,
         Exit::Stopped if one.host.is_none() => Some(OutageCause::NoTask),
         Exit::Stopped => is_service.then_some(OutageCause::Exited),
         Exit::EngineStopped => is_service.then_some(OutageCause::EngineStopped),
         Exit::Succeeded => one.declared.is_some().then_some(OutageCause::Exited),
-        Exit::Unknown => one.host.is_some().then_some(OutageCause::Exited),
     }
 }
 
@@ -220,7 +214,7 @@ mod tests {
         }
         assert_eq!(cause(&idle, &[], &exited(Exit::Pending)), None);
         assert_eq!(cause(&idle, &[], &[]), None);
-        assert_eq!(cause(&idle, &[], &[stopped(Exit::Unknown)]), Some(OutageCause::Exited));
+        assert_eq!(cause(&idle, &[], &exited(Exit::Unknown)), None);
         assert_eq!(cause(&idle, &[], &[stopped(Exit::Stopped)]), None);
         assert_eq!(cause(&[service(false, &[], &[])], &[], &[]), Some(OutageCause::Empty));
     }
@@ -276,7 +270,7 @@ mod tests {
         let expected = &of_swarm(Exit::Stopped);
         assert_eq!(cause(&[], &[], expected), Some(OutageCause::NoTask));
         assert_eq!(cause(&[], &[], &of_swarm(Exit::Unknown)), None);
-        let unknown = &[from_value(json!({"network": "shop", "reason": ""})).unwrap()];
+        let unknown = &[from_value(json!({"network": "shop", "reason": "", "nodes": []})).unwrap()];
         assert_eq!(find(Evidence { unknown, expected, ..Evidence::default() }), []);
     }
 }

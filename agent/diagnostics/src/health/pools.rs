@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
+use weft_agent_client::views::ContainerView;
 use weft_api::NodeId;
-use weft_api::control::ContainerResource;
 use weft_api::definition::Subnet;
 use weft_collections::SortedSet;
 
@@ -35,7 +35,7 @@ impl PoolUsage {
     pub fn count(
         network: &str,
         subnet: &Subnet,
-        containers: &[&ContainerResource],
+        containers: &[&ContainerView],
         reserved: impl IntoIterator<Item = IpAddr>,
         failed_shares: BTreeMap<NodeId, (String, u128)>,
     ) -> Self {
@@ -48,7 +48,7 @@ impl PoolUsage {
         let unusable = ends.iter().filter(|end| pool.is_ipv4() && pool.contains(**end)).count();
         let size = 1_u128.checked_shl(bits).unwrap_or(u128::MAX).saturating_sub(unusable as u128);
         let addresses =
-            |one: &&ContainerResource| [&one.addresses[..], &one.serves].concat().into_iter();
+            |one: &&ContainerView| [&one.addresses[..], &one.serves].concat().into_iter();
         let used = containers.iter().flat_map(addresses).chain(reserved).chain(subnet.gateway);
         let used = used.filter(|ip| pool.contains(*ip)).collect::<SortedSet<_>>().len() as u128;
         // Nodes divide the whole subnet among themselves. If allocation is limited to a range, it

@@ -4,14 +4,13 @@ use std::net::IpAddr;
 
 use weft_agent_client::views::{BackendView, ContainerView, ServiceView};
 use weft_api::Definition;
-use weft_api::control::{ContainerResource, ServiceResource};
 use weft_api::ranking::{BackendState, Ranking};
 use weft_collections::{SortedMap, SortedSet};
 use weft_names::TASKS;
 use weft_node::services::scoped::ScopedService;
 
 /// Returns the service of a Swarm task.
-pub fn swarm_service(container: &ContainerResource) -> Option<&str> {
+pub fn swarm_service(container: &ContainerView) -> Option<&str> {
     container.names.iter().find_map(|name| name.strip_prefix(TASKS))
 }
 
@@ -27,14 +26,14 @@ pub fn of_network(
     let view = |name, port, addresses: Vec<IpAddr>, backends: Option<Vec<&ContainerView>>| {
         let all = || backends.iter().flatten().copied();
         let has_passed = |one: &ContainerView| {
-            let mut passed = one.container.serves.iter().chain(&one.faults.last_resort_for);
+            let mut passed = one.serves.iter().chain(&one.faults.last_resort_for);
             passed.any(|ip| addresses.contains(ip))
         };
         let ranked = all().filter(|one| has_passed(one));
-        let ranking = Ranking::of(&mut ranked.map(|one| (one.container.node, one.faults.state)));
+        let ranking = Ranking::of(&mut ranked.map(|one| (one.node, one.faults.state)));
         let (mut healthy, mut unhealthy, mut ranked) = (Vec::new(), Vec::new(), Vec::new());
         for one in all() {
-            let ContainerResource { endpoint, name, host, .. } = one.container.clone();
+            let (endpoint, name, host) = (one.endpoint, one.name.clone(), one.host.clone());
             let (state, rank, selected) = if has_passed(one) {
                 let state = one.faults.state;
                 (state, ranking.rank(state).map(|rank| rank as u8), ranking.selects(state))
@@ -43,29 +42,30 @@ pub fn of_network(
             };
             ranked.push(BackendView { endpoint, name, host, state, rank, selected });
             if state == BackendState::Healthy {
-                healthy.push(one.container.clone());
+                healthy.push(one.clone());
             } else {
                 unhealthy.push(one.clone());
             }
         }
-        let service = ServiceResource {
+        ServiceView {
             name,
             network: network.name.clone(),
             network_id: network.id,
             port,
             containers: healthy,
             addresses,
-        };
-        let unhealthy = backends.map(|_| unhealthy);
-        ServiceView { unhealthy, backends: ranked, ..ServiceView::new(service) }
+            unhealthy: backends.map(|_| unhealthy),
+            backends: ranked,
+            ..ServiceView::default()
+        }
     };
     let mut named: SortedMap<String, Vec<&ContainerView>> = SortedMap::new();
     let mut tasks: SortedMap<&str, Vec<&ContainerView>> = SortedMap::new();
     for one in containers.into_iter().flatten() {
-        match swarm_service(&one.container) {
+        match swarm_service(one) {
             Some(service) => tasks.entry(service).or_default().push(one),
             None => {
-                let names = one.container.names.iter().map(|name| name.to_ascii_lowercase());
+                let names = one.names.iter().map(|name| name.to_ascii_lowercase());
                 for name in names.collect::<SortedSet<_>>() {
                     named.entry(name).or_default().push(one);
                 }
@@ -83,7 +83,7 @@ pub fn of_network(
         }
     });
     let of_swarm = tasks.into_iter().filter_map(|(name, tasks)| {
-        let served = tasks.iter().flat_map(|task| task.container.serves.iter().copied());
+        let served = tasks.iter().flat_map(|task| task.serves.iter().copied());
         let addresses: Vec<IpAddr> = served.collect::<SortedSet<_>>().into_iter().collect();
         (!addresses.is_empty()).then(|| view(name.to_owned(), None, addresses, Some(tasks)))
     });

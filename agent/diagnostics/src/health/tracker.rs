@@ -3,9 +3,10 @@
 
 use std::time::{Duration, Instant};
 
-use weft_agent_client::views::{BackendView, ServiceOutage, ServiceView, Severity, Topic};
+use weft_agent_client::views::{
+    BackendView, ContainerView, ServiceOutage, ServiceView, Severity, Topic,
+};
 use weft_api::EndpointId;
-use weft_api::control::ContainerResource;
 use weft_api::ranking::BackendState;
 use weft_collections::SortedMap;
 
@@ -47,19 +48,19 @@ pub struct Condition {
 impl Condition {
     /// Returns the current health of a service and of each of its backends.
     pub fn of_service(view: &ServiceView, outage: Option<&ServiceOutage>) -> Vec<Self> {
-        let (service, health) = (&view.service, view.health());
+        let health = view.health();
         if outage.is_none() && !view.is_served() {
             return Vec::new();
         }
         let subject = |name, endpoint| Subject {
             topic: Topic::Service,
-            network: service.network.clone(),
+            network: view.network.clone(),
             name,
             endpoint,
         };
-        let backend = |one: &ContainerResource, problem: Option<&str>| Self {
+        let backend = |one: &ContainerView, problem: Option<&str>| Self {
             subject: subject(
-                format!("backend {} of {} on {}", one.name, service.name, one.host),
+                format!("backend {} of {} on {}", one.name, view.name, one.host),
                 Some(one.endpoint),
             ),
             problem: problem.map(|text| {
@@ -82,12 +83,12 @@ impl Condition {
             backend(one, Some(&problem))
         });
         let whole = Self {
-            subject: subject(format!("service {}", service.name), None),
+            subject: subject(format!("service {}", view.name), None),
             problem: outage.map(|outage| (Severity::Error, describe(outage))),
             recovery: "has a healthy backend again",
             grace: GRACE,
         };
-        service.containers.iter().map(|one| backend(one, None)).chain(down).chain([whole]).collect()
+        view.containers.iter().map(|one| backend(one, None)).chain(down).chain([whole]).collect()
     }
 
     /// The condition of an object in a conflict. It exists only while the conflict does.

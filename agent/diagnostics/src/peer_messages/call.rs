@@ -26,7 +26,7 @@ pub enum Call {
     /// the Weft network that it uses.
     EngineNetworks,
     /// Lists the containers of a network that the receiving node is attached to. The response is a
-    /// `Vec<ContainerResource>`.
+    /// `Vec<ContainerView>`.
     Containers(NetworkId),
     /// Lists the recent connections of the receiver's containers. The response is a
     /// `Vec<ConnectionView>`.
@@ -73,7 +73,7 @@ pub enum Call {
     /// Asks whether a service's virtual IP prefers local backends. The response is a `bool`.
     PrefersLocal(NetworkId, String),
     /// Lists the endpoints whose namespace a Docker container on the receiver's host shares through
-    /// `--network container:`. The response is a `Vec<ContainerResource>`.
+    /// `--network container:`. The response is a `Vec<ContainerView>`.
     SharedEndpoints(String),
     /// Lists the receiver's endpoints whose container stores data in a named volume on that host.
     /// The response is a [`Volumes`](crate::doctor::compose::Volumes).

@@ -75,10 +75,7 @@ pub struct Observation {
 pub struct Drops {
     /// The increase of the kernel's error counters during the trace.
     pub counters: Counters,
-    /// A firewall chain that can drop packets, of any IP version. Release 0.5.0 has only this.
-    pub chain: Option<String>,
-    /// The base chains that can drop packets. `None` from release 0.5.0.
-    #[serde(default)]
+    /// The base chains that can drop packets. `None` if the namespace was not observed.
     pub chains: Option<Vec<Chain>>,
 }
 
@@ -100,7 +97,7 @@ impl Drops {
 
     /// Names the chains that see packets in this direction, or else those that see their replies.
     pub fn suspects(&self, is_incoming: bool) -> Vec<&str> {
-        let Some(chains) = &self.chains else { return Vec::from_iter(self.chain.as_deref()) };
+        let Some(chains) = &self.chains else { return Vec::new() };
         let sees = |chain: &Chain| chain.is_incoming != Some(!is_incoming);
         let has_any = chains.iter().any(sees);
         chains.iter().filter(|chain| !has_any || sees(chain)).map(|it| it.name.as_str()).collect()
@@ -155,11 +152,9 @@ impl Observer {
     pub fn finish(self, chains: Vec<DroppingChain>) -> Observation {
         let Self { namespace, flows, role, capture, datagrams_read, errors } = self;
         let counters = counters::since(&namespace, flows.port.protocol, &errors);
-        let chain = chains.first().map(|chain| chain.name.clone());
         let convert =
             |DroppingChain { name, is_ipv4, is_incoming }| Chain { name, is_ipv4, is_incoming };
-        let drops =
-            Drops { counters, chain, chains: Some(chains.into_iter().map(convert).collect()) };
+        let drops = Drops { counters, chains: Some(chains.into_iter().map(convert).collect()) };
         let sightings = capture.finish(&flows);
         if role == Role::Transit {
             return Observation { sightings, drops, ..Observation::default() };

@@ -95,7 +95,7 @@ mod tests {
     #[test]
     fn a_verdict_without_a_reason_lists_the_policies() {
         let hop = denied(None);
-        assert_eq!(hop.subject, Some(Subject::new(SubjectKind::Network, "blue")));
+        assert_eq!(hop.subject, Subject::new(SubjectKind::Network, "blue"));
         let detail = "80/tcp is denied: the policy filter reports this verdict (`blue` has policy \
                       `p`, policy `q`); the client 192.0.2.7 matches `outside`";
         assert_eq!(hop.detail, detail);
@@ -115,7 +115,7 @@ mod tests {
 
         let hop = denied(Some(&rows.next().unwrap().direct().unwrap().reason));
 
-        assert_eq!(hop.subject, Some(Subject::new(SubjectKind::Policy, "p").in_network("blue")));
+        assert_eq!(hop.subject, Subject::new(SubjectKind::Policy, "p").in_network("blue"));
         assert!(hop.detail.ends_with("; the client 192.0.2.7 matches `outside`"), "{hop:?}");
     }
 }

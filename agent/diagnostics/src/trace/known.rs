@@ -230,7 +230,7 @@ pub fn with_backends(unserved: &TraceFinding, view: &ServiceView) -> Option<Trac
     let (first, state) = *view.unhealthy_states().first()?;
     Some(TraceFinding {
         detail: format!("{}: {}", unserved.detail, abridged(&view.down())),
-        hint: backend_hint((&first.name, &first.host), state, view.service.port),
+        hint: backend_hint((&first.name, &first.host), state, view.port),
         ..unserved.clone()
     })
 }

@@ -418,7 +418,7 @@ impl Evidence {
             server.on_host.or(server.seen.filter(|_| self.is_host)).map(|seen| seen.request_in);
         let (from, name) = (&client.name, &server.name);
         let is_remote = client.host != server.host;
-        let is_blocked = |hop: &&TraceFinding| hop.code == Some(TraceCode::ForwardingDropped);
+        let is_blocked = |hop: &&TraceFinding| hop.code == TraceCode::ForwardingDropped;
         if let Some(hop) =
             self.path.iter().find(is_blocked).filter(|_| has_left_host == Some(false))
         {

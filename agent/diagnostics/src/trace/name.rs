@@ -96,7 +96,7 @@ pub fn judge(host: &str, expected: &Expected, found: &Resolution) -> TraceFindin
     }
     if let Some(denial) = found.denial.as_ref().filter(|_| found.addresses.is_empty()) {
         let detail = format!("`{name}` does not resolve, and its DNS query to {}", denial.detail);
-        return TraceFinding { detail, code: Some(TraceCode::DnsQueryDenied), ..denial.clone() };
+        return TraceFinding { detail, code: TraceCode::DnsQueryDenied, ..denial.clone() };
     }
     if found.addresses.is_empty() {
         let (code, detail) = match found.server {

@@ -26,7 +26,7 @@ pub fn merge_flows(host: &str, tested: Vec<Tested>) -> Vec<Tested> {
 }
 
 fn merge(host: &str, mut flows: Vec<Tested>) -> Tested {
-    let is_lost = |one: &&Tested| one.finding.code == Some(TraceCode::ConnectionTimedOut);
+    let is_lost = |one: &&Tested| one.finding.code == TraceCode::ConnectionTimedOut;
     let is_connected = |one: &Tested| one.outcome == Outcome::Connected;
     let (lost, all) = (flows.iter().filter(is_lost).count(), flows.len());
     let connected = flows.iter().filter(|one| is_connected(one)).count();

@@ -32,9 +32,6 @@ const ARRIVAL: &[HopKind] = &[
 pub enum HostResult {
     /// The host returned its observations.
     Observed(SideReport),
-    /// The agent's release does not support traces. No member of a cluster is that old, so only
-    /// callers of the released API report this.
-    OlderRelease,
     /// The agent responds to tunnel probes, but not on this gossip port.
     GossipBlocked(u16),
     /// The agent could not inspect the path, for this reason.
@@ -134,8 +131,8 @@ pub fn without_agent(host: &str, mut side: SideReport) -> SideReport {
     let passes = side.pings.iter().any(|ping| ping.time_us.is_some());
     for hop in &mut side.hops {
         // A finding that replaces this one is about the same peer.
-        let at_peer = hop.subject.clone().map_or(hops.clone(), |peer| hops.about(peer));
-        if hop.code.is_some_and(TraceCode::is_repaired_by_agent) {
+        let at_peer = hops.about(hop.subject.clone());
+        if hop.code.is_repaired_by_agent() {
             hop.hint = Some(format!("{start}, which repairs this"));
         } else if hop.hop == HopKind::TunnelNeighbour && hop.is_fault() {
             let why = "the address is unused, was assigned after the agent exited, or its \
@@ -235,10 +232,6 @@ fn part_of(
                 its.push(hops.about(subject_of(own)).fault(TraceCode::PingsIgnored, detail, hint));
             }
             its
-        }
-        HostResult::OlderRelease => {
-            let detail = "the agent's release does not support traces";
-            vec![hops.unknown(TraceCode::HostNotInspected, detail, "upgrade the agent")]
         }
         HostResult::GossipBlocked(port) => {
             let detail = "the agent is running, but its gossip port is blocked";

@@ -346,12 +346,12 @@ impl Parts {
         let services = || self.tested.iter().filter(|one| one.is_service());
         let by_ping = direct.iter().all(|one| one.passes_full_size);
         let is_whole = |hop: &TraceFinding| {
-            let is_probed = hop.code.is_none_or(|code| code == TraceCode::TunnelWorks);
+            let is_probed = hop.code == TraceCode::TunnelWorks;
             hop.hop == HopKind::Underlay && hop.state == HopState::Ok && is_probed
         };
         let has_tunnel = direct.iter().flat_map(|one| &one.hops).any(is_whole);
         let mut hops = self.tested.iter().flat_map(|one| &one.hops);
-        let sizes = match hops.find(|hop| hop.code == Some(TraceCode::FullSizeNotTested)) {
+        let sizes = match hops.find(|hop| hop.code == TraceCode::FullSizeNotTested) {
             Some(hop) => format!("; {}", hop.detail),
             None if by_ping || has_tunnel => String::new(),
             None => "; full-size packets were not tested".to_owned(),

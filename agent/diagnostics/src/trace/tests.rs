@@ -152,7 +152,7 @@ fn each_injected_fault_is_the_only_one_reported() {
         let judged = judge(&seen);
         let faults: Vec<_> = judged.iter().filter(|hop| hop.state == HopState::Fault).collect();
         let [fault] = &faults[..] else { panic!("{wanted}: {judged:#?}") };
-        assert_eq!((fault.hop.id(), fault.code), (wanted, Some(code)), "{fault:?}");
+        assert_eq!((fault.hop.id(), fault.code), (wanted, code), "{fault:?}");
         assert!(fault.hint.is_some(), "{fault:?}");
     }
 }
@@ -189,7 +189,7 @@ fn end(name: &str, host: &str) -> TraceEnd {
     }
 }
 
-/// Returns a response as release 0.5.0 sends it, without codes.
+/// Returns a response whose codes this release does not know.
 fn side(host: &str, hops: &[(&str, HopState)], time_us: Option<u64>) -> SideReport {
     let of = |(hop, state): &(&str, HopState)| TraceFinding {
         host: host.to_owned(),
@@ -197,8 +197,8 @@ fn side(host: &str, hops: &[(&str, HopState)], time_us: Option<u64>) -> SideRepo
         state: *state,
         detail: format!("{hop} of {host}"),
         hint: None,
-        code: None,
-        subject: None,
+        code: TraceCode::Unknown,
+        subject: Subject::new(SubjectKind::Node, host),
         explained_by: Vec::new(),
     };
     let ping = Ping { to: ip("10.64.0.3"), time_us, size: Some(1450), whole: time_us.is_some() };
@@ -251,9 +251,6 @@ fn unreachable_agent_is_reported_instead_of_its_probes() {
     assert_eq!(named(&report), Some(("h2", "agent")));
     let report = reported(HostResult::Observed(silent(None, false)), HostResult::NoResponse);
     assert_eq!(named(&report), Some(("h1", "underlay")));
-    let report =
-        reported(HostResult::Observed(side("h1", &[], Some(300))), HostResult::OlderRelease);
-    assert_eq!((named(&report), report.passes), (None, Some(true)));
 }
 
 #[test]
@@ -325,7 +322,7 @@ fn a_fault_explains_the_lost_pings() {
     let mut report = reported(HostResult::Observed(near), HostResult::NoResponse);
     report.link_causes();
     let explained = report.hops.iter().filter(|hop| !hop.explained_by.is_empty());
-    let explained: Vec<_> = explained.map(|hop| (hop.code.unwrap(), &*hop.explained_by)).collect();
+    let explained: Vec<_> = explained.map(|hop| (hop.code, &*hop.explained_by)).collect();
     assert_eq!(explained, [(TraceCode::PingsUnanswered, &[TraceCode::FdbMissing][..])]);
-    assert_eq!(report.fault.unwrap().subject, Some(Subject::new(SubjectKind::Component, "wx1")));
+    assert_eq!(report.fault.unwrap().subject, Subject::new(SubjectKind::Component, "wx1"));
 }

@@ -1,6 +1,6 @@
 //! Selects the networks in which a container's labels apply.
 
-use weft_agent_client::error::AgentError;
+use weft_api::control::AgentError;
 use weft_api::{Definition, EndpointId};
 use weft_collections::SortedMap;
 use weft_node::access::declarations::Declaration;
@@ -122,7 +122,7 @@ pub fn check_service_support(network: &Definition) -> Answer<()> {
         return Err(AgentError::invalid(format!("`{}` uses a third-party plugin", network.name))
             .with_hint("services require a network with Weft's built-in drivers"));
     }
-    Ok(check_allocator(network)?)
+    check_allocator(network)
 }
 
 /// Checks that a network's services can be single.

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Instant;
 
-use weft_agent_client::error::AgentError;
 use weft_api::access::Publication;
+use weft_api::control::AgentError;
 use weft_api::{EndpointId, NetworkId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_names::Project;

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use weft_agent_client::error::AgentError;
 use weft_api::EndpointId;
+use weft_api::control::AgentError;
 use weft_collections::{SharedSort, SortedMap};
 use weft_node::access::declarations::{self, Declaration, Settings};
 use weft_node::access::swarm_services::{self, SwarmService};

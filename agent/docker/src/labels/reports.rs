@@ -3,9 +3,8 @@
 use std::fmt;
 use std::time::{Duration, Instant};
 
-use weft_agent_client::error::AgentError;
 use weft_agent_client::views::{Condition, Finding, Severity};
-use weft_api::control::ErrorKind;
+use weft_api::control::{AgentError, ErrorKind};
 use weft_collections::SortedMap;
 
 use super::syntax::Labels;

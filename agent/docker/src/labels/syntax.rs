@@ -121,7 +121,9 @@ pub(super) fn parse(labels: &Labels, kind: Kind) -> (Request, Vec<Problem>) {
     }
     match publication.check() {
         Ok(()) => request.publication = publishes.then_some(publication),
-        Err(error) if publishes => problems.push(Problem::new(PUBLISH, Cause::Syntax, error.error)),
+        Err(error) if publishes => {
+            problems.push(Problem::new(PUBLISH, Cause::Syntax, error.message))
+        }
         Err(_) => {}
     }
     (request, problems)

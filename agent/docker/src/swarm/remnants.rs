@@ -5,9 +5,9 @@
 
 use weft_agent_client::docker_networks::{SWARM_OPTION, is_provisioned};
 use weft_agent_client::engine::swarm::SwarmNode;
-use weft_agent_client::error::AgentError;
 use weft_agent_client::failed_nodes::abridged;
 use weft_api::Definition;
+use weft_api::control::AgentError;
 use weft_networkdb::Member;
 use weft_node::Node;
 use weft_node::capabilities::{self, Capability};

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use serde::Serialize;
 use serde_json::Value;
-use weft_agent_client::config::{Setting, Sources, StartUp, SystemHost, explain};
+use weft_agent_client::config::{HostAddress, Setting, Sources, StartUp, SystemHost, explain};
 use weft_agent_client::failure::Failure;
 use weft_agent_client::logging;
 use weft_agent_client::token::{TokenSource, read_credential};
@@ -27,8 +27,10 @@ struct Checked {
 /// Prints the effective configuration without starting the agent.
 pub(super) fn exec(args: &AgentArgs, sources: Sources) -> Result<(), Failure> {
     let stored = match sources.merged().advertise {
-        Some(_) => Ok(Defaults::default()),
-        None => Defaults::inspect(&provisional(&sources)?.data_dir),
+        Some(HostAddress::Ip(_)) => Ok(Defaults::default()),
+        Some(HostAddress::Interface(_)) | None => {
+            Defaults::inspect(&provisional(&sources)?.data_dir)
+        }
     };
     let (config, settings) = explain(&sources, stored.as_ref().unwrap_or(&Defaults::default()))?;
     logging::filter(&config)?;

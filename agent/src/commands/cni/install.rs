@@ -360,6 +360,9 @@ mod tests {
             network: "pods".to_owned(),
             encrypted: false,
             force: false,
+            nomad: false,
+            kubernetes: false,
+            subnet: Vec::new(),
         }
     }
 

@@ -5,11 +5,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use weft_agent_client::client::HeldByEngine;
 use weft_agent_client::docker_names::ADOPTION;
-use weft_agent_client::encryption::Encryption;
 use weft_agent_client::engine::swarm::SwarmNode;
 use weft_agent_client::failure::Failure;
-use weft_agent_client::quorum::Quorum;
-use weft_agent_client::views::{Code, DoctorQuery, Finding, Findings, SubjectKind, Views};
+use weft_agent_client::views::{Code, DoctorQuery, Finding, Findings, SubjectKind};
 use weft_api::Definition;
 use weft_api::control::{
     CheckStatus, ListFilter, MemberResource, NetworkCreate, NetworkResource, SubnetRequest,
@@ -93,10 +91,10 @@ async fn encryption_for_mesh_nodes(
     if names.is_empty() || new.is_encrypted() {
         return Ok(());
     }
-    let mut in_swarm = Quorum(&node.agent).status().await?.nodes;
+    let mut in_swarm = node.agent.quorum_status().await?.nodes;
     in_swarm.retain(|it| nodes.iter().any(|one| it.swarm_node.as_ref() == Some(&one.id)));
     names.retain(|name| in_swarm.iter().any(|it| it.name == *name));
-    let status = Encryption(&node.agent).status().await?;
+    let status = node.agent.encryption_status().await?;
     if status.by_default || status.encrypted_names.contains(&new.name) {
         return Ok(());
     }
@@ -163,8 +161,7 @@ async fn agent_responds(node: &LocalNode, other: &SwarmNode) -> Outcome<bool> {
     for member in found.map_or(&members[..], |index| &members[index..=index]) {
         let query = DoctorQuery { node: Some(member.id.to_string()) };
         let has_checks = |findings| count(&findings) > 0;
-        if !member.state.is_live() || !Views(&node.agent).doctor(&query).await.is_ok_and(has_checks)
-        {
+        if !member.state.is_live() || !node.agent.doctor(&query).await.is_ok_and(has_checks) {
             return Ok(false);
         }
     }
@@ -175,7 +172,7 @@ async fn agent_responds(node: &LocalNode, other: &SwarmNode) -> Outcome<bool> {
 /// Swarm does not know them, so their agents are asked. `--undo` also works without the agents.
 async fn stopped_containers(node: &LocalNode, plan: &Plan, warnings: &mut Vec<String>) -> Outcome {
     let name = &plan.new.name;
-    let found = match Views(&node.agent).stopped_containers(name).await {
+    let found = match node.agent.stopped_containers(name).await {
         Err(_) if plan.target == Driver::Overlay => {
             warnings.push(
                 "some agents do not respond; the tasks of their nodes can take a minute longer to \
@@ -230,7 +227,7 @@ async fn trial(node: &LocalNode, new: &NetworkSpec, nodes: &[SwarmNode]) -> Outc
         Failure::failed(format!("Weft cannot create a network like `{name}`: {error}"))
             .with_hint("remove the cause, or move the services to a network with another name")
     })?;
-    let findings = Views(agent).doctor(&DoctorQuery::default()).await;
+    let findings = agent.doctor(&DoctorQuery::default()).await;
     agent.delete_network(ADOPTION, HeldByEngine::Refuse).await?;
     Ok(findings?)
 }

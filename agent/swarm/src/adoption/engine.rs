@@ -9,12 +9,10 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
 use weft_agent_client::client::segment;
 use weft_agent_client::docker_names::ADOPTION;
-use weft_agent_client::encryption::Encryption;
 use weft_agent_client::engine::swarm::SwarmNode;
 use weft_agent_client::engine::tasks::TaskContainer;
 use weft_agent_client::engine::{Engine, EngineError};
 use weft_agent_client::failure::Failure;
-use weft_agent_client::views::Views;
 
 use super::swarm::{
     Attachment, Container, ContainerState, Document, Driver, Listed, Network, Record, Service,
@@ -145,7 +143,7 @@ pub(super) fn swarm<'a>(node: &'a LocalNode, name: &'a str, target: Driver) -> P
         // A return to an existing Weft network must work without the agent.
         let is_weft = swarm.network.as_ref().is_some_and(|it| it.driver() == Driver::Weft);
         if target == Driver::Weft && !is_weft {
-            let status = Encryption(&node.agent).status().await?;
+            let status = node.agent.encryption_status().await?;
             swarm.encrypts_by_default =
                 status.by_default || status.encrypted_names.iter().any(|it| it == name);
         }
@@ -160,7 +158,7 @@ pub(super) async fn task_containers(node: &LocalNode) -> Vec<TaskContainer> {
     if let Ok(Ok(local)) = timeout(AGENT_TIMEOUT, node.engine.task_containers()).await {
         all.extend(local);
     }
-    if let Ok(Ok(reported)) = timeout(AGENT_TIMEOUT, Views(&node.agent).task_containers()).await {
+    if let Ok(Ok(reported)) = timeout(AGENT_TIMEOUT, node.agent.task_containers()).await {
         all.extend(reported);
     }
     all

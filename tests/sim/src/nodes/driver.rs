@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use weft_api::control::ControlError;
+use weft_api::control::AgentError;
 use weft_api::driver::TableEntry;
 use weft_api::{EndpointId, Mac, NetworkId};
 use weft_node::endpoints::{Done, Endpoint, Operation, OperationId, Outcome};
@@ -207,10 +207,10 @@ fn addresses(endpoint: &Endpoint) -> Addresses {
     }
 }
 
-fn unable() -> ControlError {
-    ControlError::forbidden("the kernel has no room")
+fn unable() -> AgentError {
+    AgentError::forbidden("the kernel has no room")
 }
 
-fn refused(error: PlanError) -> ControlError {
-    ControlError::forbidden(error.to_string())
+fn refused(error: PlanError) -> AgentError {
+    AgentError::forbidden(error.to_string())
 }

@@ -54,7 +54,7 @@ async fn join(
     joiner: &Client,
     token: &TokenResponse,
 ) -> anyhow::Result<(Duration, Duration)> {
-    let request = JoinRequest { token: token.token.clone(), seeds: token.seeds.clone() };
+    let request = JoinRequest::new(token.token.clone(), token.seeds.clone());
     let begin = Instant::now();
     joiner.join(&request).await?;
     let joined = begin.elapsed();

@@ -1,6 +1,5 @@
 //! Measures the memory of the eBPF maps, with the default limits of several host sizes.
 
-use weft_agent_client::views::Views;
 use weft_datapath::filters::Capacities;
 use weft_tests::testbed::Testbed;
 
@@ -20,7 +19,7 @@ async fn on_host(gigabytes: u64) -> anyhow::Result<Row> {
     let host = &testbed.hosts[0];
     host.weft(&["network", "create", "blue"]).done();
     let _web = testbed.container(0, "web", "blue");
-    let before = Views(&host.client).ebpf_maps().await?.bytes;
+    let before = host.client.ebpf_maps().await?.bytes;
     host.weft(&["service", "create", "web", "--network", "blue", "-p", "8080:80"]).done();
     host.enforce("network: blue\nisolate: {ingress: all}");
     let is_running = async || {
@@ -28,7 +27,7 @@ async fn on_host(gigabytes: u64) -> anyhow::Result<Row> {
         (report.contains(", return_path") && report.contains(", balancer")).then_some(())
     };
     weft_tests::testbed::eventually("all programs run", is_running).await;
-    let bytes = Views(&host.client).ebpf_maps().await?.bytes;
+    let bytes = host.client.ebpf_maps().await?.bytes;
     let metric = format!("eBPF maps with all features, defaults for {gigabytes} GB");
     let row = if gigabytes == 2 {
         Row::judged(&metric, "<= 30 MB", megabytes(bytes), bytes <= 30_000_000)

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use anyhow::Context;
 use tokio::time::{Instant, sleep_until};
-use weft_agent_client::access::{Access, ServiceSpec};
 use weft_agent_client::policy::{ApplyRequest, Policies, file};
 use weft_api::access::Publication;
 use weft_api::control::{AttachmentKey, AttachmentRef, ServiceCreate, ServiceQuery};
@@ -105,7 +104,7 @@ async fn measure_size(workload: &Workload<'_>) -> anyhow::Result<Figures> {
     let idle = after.iter().zip(&before).map(|(after, before)| after.cpu - before.cpu);
     let idle = idle.max().unwrap_or_default().as_secs_f64() / PERIOD.as_secs_f64() * 100.0;
     let memory = after.iter().map(|it| it.anonymous_kib).max().unwrap_or_default();
-    let services = bed.clients[0].services(&ServiceQuery::default()).await?;
+    let services = bed.clients[0].services(&ServiceQuery::default()).await?.items;
     let healthy = services.iter().filter(|service| service.containers.len() == 1).count();
     anyhow::ensure!(healthy == size, "only {healthy} of {size} services have their backend");
     Ok(Figures { costs, usage: [idle, memory as f64 * 1024.0 / 1e6, threads as f64] })
@@ -148,14 +147,19 @@ impl<'a> Workload<'a> {
 
     async fn create_service(&self, number: usize) -> anyhow::Result<()> {
         let (client, network) = (&self.bed.clients[0], self.bed.network().to_owned());
-        let service = ServiceCreate { name: name(number), network, port: Some(PORT) };
+        let service = ServiceCreate {
+            name: name(number),
+            network,
+            port: Some(PORT),
+            ..ServiceCreate::default()
+        };
         if number % 10 != 9 {
             return Ok(client.create_service(&service).await.map(drop)?);
         }
         let (mut publication, port) = (Publication::default(), 20_000 + number);
         publication.ports = vec![format!("{port}:{PORT}").parse().map_err(anyhow::Error::msg)?];
-        let spec = ServiceSpec { service, addresses: Vec::new(), published: Some(publication) };
-        Ok(Access(client).create_service(&spec).await.map(drop)?)
+        let spec = ServiceCreate { published: Some(publication), ..service };
+        Ok(client.create_service(&spec).await.map(drop)?)
     }
 
     /// Lets each service reach the next one. The first rule has the port `first_port`.

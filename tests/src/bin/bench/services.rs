@@ -147,8 +147,9 @@ fn median(mut values: Vec<f64>) -> f64 {
 /// Creates a service without a health check, and returns its address.
 async fn create_service(bed: &Fixture, name: &str) -> anyhow::Result<IpAddr> {
     let (name, network) = (name.to_owned(), bed.network().to_owned());
-    let service =
-        bed.clients[0].create_service(&ServiceCreate { name, network, port: None }).await?;
+    let service = bed.clients[0]
+        .create_service(&ServiceCreate { name, network, ..ServiceCreate::default() })
+        .await?;
     service.addresses.first().copied().context("a service has an address")
 }
 

@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use tokio::runtime::Runtime;
-use weft_api::control::{NetworkCreate, TraceReport};
+use weft_agent_client::views::PathReport;
+use weft_api::control::NetworkCreate;
 use weft_tests::testbed::{Cut, Server, Testbed, addresses};
 
 use crate::table::{Row, spread};
@@ -61,8 +62,8 @@ fn timed(
         let begin = Instant::now();
         let ran = testbed.hosts[0].weft_there(&["trace", "near", "far:80", "--json"]);
         times.push(begin.elapsed());
-        let report: TraceReport = serde_json::from_str(&ran.stdout)?;
-        let named = report.fault.as_ref().map(|fault| fault.hop.as_str());
+        let report: PathReport = serde_json::from_str(&ran.stdout)?;
+        let named = report.fault.as_ref().map(|fault| fault.hop.id());
         anyhow::ensure!(named == hop, "{what}: {}", report.verdict);
     }
     let met = times.iter().all(|time| *time <= target);

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::process::Command;
 
 use serde_json::json;
-use weft_api::control::ServiceResource;
+use weft_agent_client::views::ServiceView;
 use weft_datapath::kernel::namespace::{Namespace, run_in};
 use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
 use weft_tests::testbed::{
@@ -74,13 +74,13 @@ impl Fixture {
         self.nodes().iter().flat_map(Host::addresses).map(|ip| (ip, PUBLISHED).into()).collect()
     }
 
-    pub(super) fn create_service(&self, options: &str) -> ServiceResource {
+    pub(super) fn create_service(&self, options: &str) -> ServiceView {
         let create = format!("service create web --network blue --port 80 --json {options}");
         weft(&self.nodes()[2], &create).json()
     }
 
     /// Publishes the service for TCP and UDP, and waits until every node forwards to it.
-    pub(super) async fn publish(&self, options: &str) -> ServiceResource {
+    pub(super) async fn publish(&self, options: &str) -> ServiceView {
         let service = self.create_service(&format!("-p 8080:80 -p 8080:80/udp {options}"));
         for entrance in self.entrances() {
             reporter::reaches(&self.outside().namespace, entrance).await;

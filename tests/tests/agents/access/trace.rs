@@ -89,7 +89,7 @@ async fn a_trace_to_a_published_port_names_the_ip_family_that_its_backends_lack(
 
 #[track_caller]
 fn assert_fault(trace: &Trace, status: TraceStatus, hop: &str, text: &str) {
-    let is_named = trace.report.fault.as_ref().is_some_and(|fault| fault.hop == hop);
+    let is_named = trace.report.fault.as_ref().is_some_and(|fault| fault.hop.id() == hop);
     assert!(
         trace.status == status && is_named && trace.report.verdict.contains(text),
         "{trace:#?}"
@@ -280,7 +280,8 @@ mod tier_long {
                     for from in ["app", "h1"] {
                         scope.spawn(move || {
                             let trace = conclusive_trace(host, from, to);
-                            let is_judged = trace.report.hops.iter().any(|hop| hop.hop == "policy");
+                            let is_judged =
+                                trace.report.hops.iter().any(|hop| hop.hop.id() == "policy");
                             assert!(trace.status == status && is_judged, "{trace:#?}");
                         });
                     }

@@ -44,7 +44,8 @@ async fn hosts_and_outside_clients_reach_a_container() {
         assert_reaches(outside, (address, PUBLISHED).into()).await;
     }
     let (client, _) = testbed.attach(0, SECRET, "client").await;
-    for address in &first.client.services(&Default::default()).await.expect("services")[0].addresses
+    for address in
+        &first.client.services(&Default::default()).await.expect("services").items[0].addresses
     {
         reporter::reaches(client.namespace(), (*address, PORT).into()).await;
     }

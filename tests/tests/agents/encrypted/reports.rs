@@ -39,13 +39,15 @@ mod tier_ci {
         secret.talk().await;
         let trace = async |host: usize, to: &str| {
             let request = TraceRequest { from: "secret-near".to_owned(), to: to.to_owned() };
-            let known = async || testbed.hosts[host].client.trace(&request).await.ok();
+            let known = async || {
+                testbed.hosts[host].client.trace(&request).await.ok().map(|trace| trace.report)
+            };
             eventually("both ends are known", known).await
         };
         for host in [0, 1] {
             let report = trace(host, "secret-far").await;
             assert_eq!((report.passes, &report.fault), (Some(true), &None), "{report:#?}");
-            assert!(report.hops.iter().any(|hop| hop.hop == "encryption"), "{report:#?}");
+            assert!(report.hops.iter().any(|hop| hop.hop.id() == "encryption"), "{report:#?}");
         }
         // Block the WireGuard port. A host that attaches afterwards gets no session, and the
         // existing sessions of other hosts deliver no packets.
@@ -54,7 +56,7 @@ mod tier_ci {
         for (host, to) in [(0, "late"), (2, "late"), (0, "secret-far")] {
             let report = trace(host, to).await;
             let fault = report.fault.as_ref().expect("a closed port");
-            assert_eq!(fault.hop, "encryption", "{report:#?}");
+            assert_eq!(fault.hop.id(), "encryption", "{report:#?}");
         }
         testbed.cut(&[]);
         testbed.hosts[2].finds_well("encrypted tunnel h1").await;

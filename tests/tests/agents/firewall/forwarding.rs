@@ -2,7 +2,8 @@
 
 use std::net::IpAddr;
 
-use weft_api::control::{Check, CheckStatus};
+use weft_agent_client::views::Finding;
+use weft_api::control::CheckStatus;
 use weft_tests::testbed::{Sandbox, eventually};
 
 use super::fixture::{Fixture, PORT, arrives, never_arrives, route_by_default, sh, stops, udp};
@@ -10,7 +11,7 @@ use super::fixture::{Fixture, PORT, arrives, never_arrives, route_by_default, sh
 const KEYS: [&str; 2] = ["ipv4/ip_forward", "ipv6/conf/all/forwarding"];
 const PRIVATE: [&str; 2] = ["10.99.0.2", "fd00:99::2"];
 
-fn warning(fixture: &Fixture) -> Option<Check> {
+fn warning(fixture: &Fixture) -> Option<Finding> {
     fixture.host().doctor().checks.into_iter().find(|check| check.check == "forwarding")
 }
 
@@ -32,7 +33,7 @@ fn private_lan(fixture: &Fixture) -> Sandbox {
 }
 
 /// Returns the command in backticks that starts with `program`.
-fn command<'a>(check: &'a Check, program: &str) -> &'a str {
+fn command<'a>(check: &'a Finding, program: &str) -> &'a str {
     let mut parts = check.hint.as_deref().expect("a hint").split('`');
     parts.find(|part| part.starts_with(program)).expect("a command")
 }

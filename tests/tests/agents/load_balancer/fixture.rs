@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::process::Command;
 
 use serde_json::json;
-use weft_api::control::ServiceResource;
+use weft_agent_client::views::ServiceView;
 use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
 use weft_tests::testbed::{PATIENCE, Runtime, Sandbox, Testbed, eventually, knows, pod};
@@ -71,7 +71,7 @@ impl Fixture {
     /// Creates the service `web`, and returns its addresses.
     pub(super) fn service(&self) -> Vec<SocketAddr> {
         let created = weft(&self.testbed, "service create web --network blue --port 80 --json");
-        let service: ServiceResource = serde_json::from_str(&created).expect("a service");
+        let service: ServiceView = serde_json::from_str(&created).expect("a service");
         service.addresses.iter().map(|ip| (*ip, PORT).into()).collect()
     }
 }

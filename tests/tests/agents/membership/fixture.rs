@@ -2,8 +2,9 @@
 
 use std::net::IpAddr;
 
+use weft_agent_client::views::Finding;
 use weft_api::NodeId;
-use weft_api::control::{Check, MemberState, NetworkCreate};
+use weft_api::control::{MemberState, NetworkCreate};
 use weft_tests::testbed::{Host, Ran, Sandbox, Testbed, addresses, eventually, knows};
 
 /// Two endpoints of one network, on the first two hosts.
@@ -78,7 +79,7 @@ pub(super) fn join(host: &Host, token_file: &str, seed: &Host) -> Ran {
 }
 
 pub(super) fn hints(host: &Host) -> String {
-    host.doctor().checks.into_iter().filter_map(|check: Check| check.hint).collect()
+    host.doctor().checks.into_iter().filter_map(|check: Finding| check.hint).collect()
 }
 
 pub(super) fn ip(host: &Host, arguments: &str) {

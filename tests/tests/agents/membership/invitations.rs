@@ -3,9 +3,7 @@
 use std::io::Write;
 use std::process::Stdio;
 
-use weft_agent_client::invitations::{
-    InvitationResource, InvitationState, Invitations, InviteRequest,
-};
+use weft_agent_client::invitations::{InvitationResource, InvitationState, InviteRequest};
 use weft_tests::testbed::{Clock, Host, Ran, Release, Testbed, Underlay, eventually, weft_binary};
 
 use super::fixture::{Pair, accept, invite, ip, node_id, sees_failed, start, token_file};
@@ -261,9 +259,7 @@ mod tier_long {
         std::fs::write(&file, &text[..100]).unwrap();
         refused(accept(host, &file), "incomplete or damaged");
 
-        let create = |ttl_seconds| {
-            Invitations(&issuer.client).create(InviteRequest { ttl_seconds, uses: 1 })
-        };
+        let create = |ttl_seconds| issuer.client.invite(InviteRequest { ttl_seconds, uses: 1 });
         create(u64::MAX).await.unwrap_err();
         for _ in 1..256 {
             create(3600).await.unwrap();

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use weft_api::control::{EndpointResource, NetworkResource, ServiceResource};
+use weft_agent_client::views::ServiceView;
+use weft_api::control::{EndpointResource, NetworkResource};
 use weft_tests::testbed::lookup::{Client, SERVER};
 use weft_tests::testbed::reporter::{self, Reporter};
 use weft_tests::testbed::{Cut, Host, Ran, Release, Testbed, addresses, eventually, knows};
@@ -58,7 +59,7 @@ mod tier_ci {
             let create = |rest: String| {
                 weft(&hosts[index], &format!("service create --json --network blue {rest}"))
             };
-            virtual_ips.extend(create(format!("web{check}")).json::<ServiceResource>().addresses);
+            virtual_ips.extend(create(format!("web{check}")).json::<ServiceView>().addresses);
             create(format!("{own} -p 8080:{port}")).done();
         }
         heal(&testbed).await;

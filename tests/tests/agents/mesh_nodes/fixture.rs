@@ -3,7 +3,6 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use weft_agent_client::mesh::{Mesh, MeshJoinRequest};
 use weft_api::NodeId;
 use weft_api::control::{CheckStatus, JoinRequest, MemberState};
 use weft_api::mesh::is_mesh_address;
@@ -40,9 +39,9 @@ pub(super) async fn cluster(sites: &[Site]) -> (Testbed, Internet) {
 /// Runs `weft join NAME` through the API, because only the host's own programs resolve the name.
 pub(super) async fn join_by_name(testbed: &Testbed, host: usize, name: &str, address: IpAddr) {
     let seeds = vec![(address, GOSSIP_PORT).into()];
-    let join = JoinRequest { seeds, ..testbed.invitation().await };
-    let request = MeshJoinRequest { join, mesh: true, names: vec![name.to_owned()] };
-    Mesh(&testbed.hosts[host].client).join(&request).await.expect("a join");
+    let names = vec![name.to_owned()];
+    let request = JoinRequest { seeds, names, mesh: true, ..testbed.invitation().await };
+    testbed.hosts[host].client.join(&request).await.expect("a join");
 }
 
 pub(super) fn set(host: &mut Host, key: &str, value: &str) {

@@ -72,7 +72,8 @@ async fn an_unencrypted_cluster_admits_a_mesh_node_only_on_request() {
 }
 
 mod tier_ci {
-    use weft_api::control::{Check, CheckStatus};
+    use weft_agent_client::views::Finding;
+    use weft_api::control::CheckStatus;
     use weft_tests::testbed::{Release, Testbed, Underlay, weft_binary};
 
     use super::*;
@@ -148,7 +149,7 @@ mod tier_ci {
         for (host, address) in testbed.hosts.iter().zip(addresses) {
             assert_eq!(advertised(host).await.to_string(), address);
             // The check `mounts` depends on the test machine.
-            let is_ok = |it: &Check| it.status == CheckStatus::Ok || it.check == "mounts";
+            let is_ok = |it: &Finding| it.status == CheckStatus::Ok || it.check == "mounts";
             let is_silent = async || host.doctor().checks.iter().all(is_ok).then_some(());
             eventually("doctor is silent", is_silent).await;
         }

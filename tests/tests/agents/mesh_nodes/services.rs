@@ -5,7 +5,7 @@ mod tier_ci {
     use std::net::SocketAddr;
 
     use serde_json::json;
-    use weft_api::control::ServiceResource;
+    use weft_agent_client::views::ServiceView;
     use weft_datapath::kernel::namespace::Namespace;
     use weft_tests::testbed::lookup::resolve;
     use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
@@ -60,7 +60,7 @@ mod tier_ci {
         stranger.sandbox.reaches(&[web.address]).await;
 
         let create = "service create web --network blue --json -p 8080:80 -p 8080:80/udp";
-        let service: ServiceResource = near.weft(&Vec::from_iter(create.split(' '))).json();
+        let service: ServiceView = near.weft(&Vec::from_iter(create.split(' '))).json();
         public.enforce(POLICY);
         let routes = [
             (client.sandbox.namespace(), SocketAddr::new(service.addresses[0], PORT)),

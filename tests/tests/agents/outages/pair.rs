@@ -6,7 +6,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use weft_api::control::{EndpointResource, NetworkResource, ServiceResource};
+use weft_agent_client::views::ServiceView;
+use weft_api::control::{EndpointResource, NetworkResource};
 use weft_datapath::kernel::namespace::{Namespace, run_in};
 use weft_planner::names;
 use weft_tests::testbed::{Host, PATIENCE, Ran, Runtime, Sandbox, Testbed, addresses, pod};
@@ -77,7 +78,7 @@ impl<'s> Pair<'s> {
             let create = format!("service create {name}-db --network {name} --port {PORT} --json");
             let publish = format!("-p 800{number}:{PORT}");
             let publish = if case.target == Target::Published { &publish } else { "" };
-            weft(first, &format!("{create} {publish}")).json::<ServiceResource>().addresses[0]
+            weft(first, &format!("{create} {publish}")).json::<ServiceView>().addresses[0]
         });
         let outside = IpAddr::from([192, 0, 2, number]);
         router.run("ip", &["address", "add", &outside.to_string(), "dev", "lo"]);

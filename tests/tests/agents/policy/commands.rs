@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use serde_json::{Value, json};
 use weft_agent_client::policy::{Applied, Flow};
-use weft_agent_client::views::Views;
+use weft_agent_client::views::TraceCode;
 use weft_api::control::TraceRequest;
 use weft_tests::testbed::policy::send;
 use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
@@ -76,11 +76,8 @@ async fn a_policy_is_learned_in_audit_mode_and_then_enforced() {
         assert_eq!((&finding["code"], &finding["subject"]), (&"policy_denied".into(), &policy));
     }
     let request = TraceRequest { from: "web".to_owned(), to: "db:5432".to_owned() };
-    let report = Views(&host.client).trace_report(&request).await.unwrap();
-    assert!(
-        report.hops.iter().all(|hop| hop.code.is_some() && hop.subject.is_some()),
-        "{report:#?}"
-    );
+    let report = host.client.trace(&request).await.unwrap().report;
+    assert!(report.hops.iter().all(|hop| hop.code != TraceCode::Unknown), "{report:#?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,7 +3,7 @@
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 
-use weft_api::control::ServiceResource;
+use weft_agent_client::views::ServiceView;
 use weft_datapath::kernel::namespace::run_in;
 use weft_tests::frames::{self, UDP, ethernet, ip, udp};
 use weft_tests::policy_suite;
@@ -42,7 +42,7 @@ fn passes(mut from: &TcpStream, mut to: &TcpStream, timeout: std::time::Duration
 async fn replies_fragments_and_errors_of_a_service_pass_on_one_host_and_two() {
     for db_host in [0, 1] {
         let fixture = Fixture::on(Testbed::cluster(2).await, db_host).await;
-        let service: ServiceResource =
+        let service: ServiceView =
             weft(fixture.host(), "service create db --network blue --json").json();
         let everything = "isolate: {ingress: all, egress: all}";
         let policy = POLICY.replace("isolate: {ingress: name:db}", everything);

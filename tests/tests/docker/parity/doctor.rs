@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::time::Instant;
 
-use weft_agent_client::views::{Code, ConnectionView, Finding, Views};
+use weft_agent_client::views::{Code, ConnectionView, Finding};
 use weft_tests::testbed::{DoctorWatch, PATIENCE};
 
 use super::check::{Check, Client};
@@ -48,7 +48,7 @@ impl Doctor {
     pub(super) fn false_connection_warnings(weft: &Observer<'_>) -> Vec<String> {
         let client = &weft.deployment.host(0).client;
         let runtime = tokio::runtime::Handle::current();
-        let read = || runtime.block_on(Views(client).connections());
+        let read = || runtime.block_on(client.connections());
         let view = tokio::task::block_in_place(read).expect("the connections");
         let is_false = |client: String, to: String| {
             !FAILED_FLOWS.lock().expect("a lock").contains(&(client, to))

@@ -11,7 +11,8 @@ use std::net::{IpAddr, TcpListener};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use weft_api::control::{CheckStatus, DoctorReport};
+use weft_agent_client::views::NodeReport;
+use weft_api::control::CheckStatus;
 use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::{Machines, Ran, eventually};
 
@@ -184,7 +185,7 @@ impl Site {
 
     /// Returns doctor's findings, except for those that an overloaded test machine causes.
     fn problems(&self) -> Vec<(String, String)> {
-        let report: DoctorReport = self.sh(HOST, "weft doctor --json || true").json();
+        let report: NodeReport = self.sh(HOST, "weft doctor --json || true").json();
         let found = report.checks.into_iter().filter(|check| {
             check.status != CheckStatus::Ok && !["clock", "probes"].contains(&check.check.as_str())
         });

@@ -8,7 +8,7 @@ use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::json;
-use weft_api::control::ServiceResource;
+use weft_agent_client::views::ServiceView;
 use weft_datapath::kernel::sysctl;
 use weft_tests::policy_suite::{Identity, Kind, PORTS, Party, Role, Scene, Service};
 use weft_tests::testbed::policy::Labelled;
@@ -236,7 +236,7 @@ impl<'a> Topology<'a> {
             let publish =
                 PROTOCOLS.map(|it| format!("--publish={port}:{}/{it}", PORTS[1])).join(" ");
             let create = format!("service create {name} --network={network} --json {publish}");
-            let service: ServiceResource = hosts[0].weft(&words(&create)).json();
+            let service: ServiceView = hosts[0].weft(&words(&create)).json();
             Service { name, addresses: service.addresses, published_port: port }
         });
         let gateways = [format!("10.97.{subnet}.1"), format!("fd97:{subnet}::1")];

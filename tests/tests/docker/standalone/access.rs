@@ -117,7 +117,7 @@ async fn publish_expose_and_remove(gateway: Option<&str>) {
     }
     drop(client);
 
-    let service = first.client.services(&ServiceQuery::default()).await.expect("services");
+    let service = first.client.services(&ServiceQuery::default()).await.expect("services").items;
     assert_eq!(service[0].addresses[0], VIRTUAL_IP.parse::<IpAddr>().expect("an address"));
     for host in &docker.testbed.hosts[..2] {
         host.weft(&["expose", NETWORK]).done();

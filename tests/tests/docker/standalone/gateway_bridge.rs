@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::process::Command;
 
-use weft_agent_client::views::TraceStatus;
-use weft_api::control::{Check, CheckStatus};
+use weft_agent_client::views::{Finding, TraceStatus};
+use weft_api::control::CheckStatus;
 use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
 use weft_tests::testbed::{Container, Distribution, Docker, Host, eventually};
 
@@ -51,7 +51,7 @@ impl Fixture {
         &self.docker.testbed.hosts[0]
     }
 
-    fn problems(&self) -> Vec<Check> {
+    fn problems(&self) -> Vec<Finding> {
         let topics = [CHECK, "firewall", "routing", "forwarding"];
         let mut checks = self.host().doctor().checks;
         checks.retain(|check| {
@@ -84,7 +84,11 @@ impl Fixture {
         for to in [self.to.to_string(), self.to.ip().to_string()] {
             let trace = self.host().trace("app", &to);
             let fault = trace.report.fault.as_ref().expect("a fault");
-            assert_eq!((trace.status, &*fault.hop), (TraceStatus::Failed, "way out"), "{trace:#?}");
+            assert_eq!(
+                (trace.status, fault.hop.id()),
+                (TraceStatus::Failed, "way out"),
+                "{trace:#?}"
+            );
             assert!(explains(&fault.detail, &fault.hint), "{trace:#?}");
         }
         self.no_probe_has_left();
@@ -202,7 +206,7 @@ mod tier_long {
         reporter::reaches(fixture.app.sandbox().namespace(), fixture.to).await;
         assert_eq!(fixture.problems(), []);
         let fault = host.trace("app", &lan.to_string()).report.fault.expect("lost pings");
-        assert_eq!(fault.hop, "outside", "{fault:?}");
+        assert_eq!(fault.hop.id(), "outside", "{fault:?}");
         fixture.no_probe_has_left();
     }
 

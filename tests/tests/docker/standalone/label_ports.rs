@@ -75,7 +75,7 @@ fn is_refused(docker: &Docker, node: usize, port: u16) -> bool {
 async fn has_backends(docker: &Docker, count: usize) {
     for host in &docker.testbed.hosts[..2] {
         eventually(&format!("`web` has {count} healthy backends"), async || {
-            let all = host.client.services(&ServiceQuery::default()).await.ok()?;
+            let all = host.client.services(&ServiceQuery::default()).await.ok()?.items;
             all.iter().any(|it| it.name == "web" && it.containers.len() == count).then_some(())
         })
         .await;
@@ -105,7 +105,11 @@ mod tier_long {
             reaches(&docker, node, 9090, &["blog0", "blog1"]).await;
         }
         let virtual_ips = async |docker: &Docker| {
-            let all = docker.testbed.hosts[0].client.services(&ServiceQuery::default()).await;
+            let all = docker.testbed.hosts[0]
+                .client
+                .services(&ServiceQuery::default())
+                .await
+                .map(|listing| listing.items);
             Vec::from_iter(all.expect("the services").into_iter().flat_map(|it| it.addresses))
         };
         let (new, original) = (weft_binary(), virtual_ips(&docker).await);

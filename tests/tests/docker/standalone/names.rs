@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use simple_dns::rdata::{A, RData};
 use simple_dns::{CLASS, Packet, RCODE, ResourceRecord, TYPE};
-use weft_api::control::{AttachRequest, ContainerQuery, ContainerResource};
+use weft_agent_client::views::ContainerView;
+use weft_api::control::{AttachRequest, ContainerQuery};
 use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::{Container, Docker, Host, IMAGE, eventually};
 
-async fn resolved(host: &Host, name: &str) -> Vec<ContainerResource> {
+async fn resolved(host: &Host, name: &str) -> Vec<ContainerView> {
     let query = ContainerQuery { network: None, name: Some(name.to_owned()) };
-    host.client.containers(&query).await.expect("containers")
+    host.client.containers(&query).await.expect("containers").items
 }
 
 /// Waits until `name` resolves to `count` containers on every host.

@@ -47,7 +47,7 @@ impl Fixture {
         for node in &self.docker.testbed.hosts {
             let trace = node.trace("app", to);
             let fault = trace.report.fault.as_ref().unwrap_or_else(|| panic!("{trace:#?}"));
-            let found = (trace.status, &*fault.host, &*fault.hop, fault.detail.contains(words));
+            let found = (trace.status, &*fault.host, fault.hop.id(), fault.detail.contains(words));
             assert_eq!(found, (TraceStatus::Failed, host, hop, true), "{trace:#?}");
         }
     }
@@ -161,7 +161,7 @@ mod tier_long {
         eventually("HTTP is too slow", async || (!fixture.fetches("srv:80")).then_some(())).await;
         let trace = host.trace("app", "srv:80");
         let fault = trace.report.fault.as_ref().unwrap();
-        assert_eq!((&*fault.host, &*fault.hop), ("h1", "uplink"), "{trace:#?}");
+        assert_eq!((&*fault.host, fault.hop.id()), ("h1", "uplink"), "{trace:#?}");
         host.run("tc", &["qdisc", "del", "dev", "eth0", "root"]);
     }
 }

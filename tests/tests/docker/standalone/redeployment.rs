@@ -7,7 +7,8 @@ use std::thread;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use weft_api::control::{ServiceQuery, ServiceResource};
+use weft_agent_client::views::ServiceView;
+use weft_api::control::ServiceQuery;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_tests::testbed::{Docker, IMAGE, PATIENCE, eventually, reporter};
 
@@ -89,9 +90,10 @@ impl Client<'_> {
     }
 }
 
-async fn service(docker: &Docker, port: u16) -> ServiceResource {
+async fn service(docker: &Docker, port: u16) -> ServiceView {
     eventually(&format!("the health check uses port {port}"), async || {
-        let all = docker.testbed.hosts[0].client.services(&ServiceQuery::default()).await.ok()?;
+        let all =
+            docker.testbed.hosts[0].client.services(&ServiceQuery::default()).await.ok()?.items;
         all.into_iter().find(|one| one.name == "web" && one.port == Some(port))
     })
     .await
@@ -217,7 +219,7 @@ mod tier_long {
         published(9090).is_refused().await;
         // The health check ends with the last label, and the service stays.
         let unlabelled = eventually("both containers are backends", async || {
-            let all = host.client.services(&ServiceQuery::default()).await.ok()?;
+            let all = host.client.services(&ServiceQuery::default()).await.ok()?.items;
             all.into_iter().find(|one| one.port.is_none() && one.containers.len() == 2)
         })
         .await;
@@ -228,7 +230,7 @@ mod tier_long {
             let address = "-lweft.service.ip=10.94.0.201";
             let container = docker.engines[0].run(&["--network=shop", &alias, &label, address]);
             eventually(&format!("`{name}` has the address"), async || {
-                let all = host.client.services(&ServiceQuery::default()).await.ok()?;
+                let all = host.client.services(&ServiceQuery::default()).await.ok()?.items;
                 all.into_iter()
                     .find(|it| it.name == name && it.addresses == [IpAddr::from([10, 94, 0, 201])])
             })

@@ -94,7 +94,8 @@ mod tier_long {
         })
         .await;
         for host in &docker.testbed.hosts {
-            let listed = host.client.services(&ServiceQuery::default()).await.expect("services");
+            let listed =
+                host.client.services(&ServiceQuery::default()).await.expect("services").items;
             assert_eq!((listed.len(), listed[0].containers.len()), (1, 2), "{listed:?}");
         }
         let table = docker.testbed.hosts[1].weft(&["service", "ls", NETWORK]).stdout;

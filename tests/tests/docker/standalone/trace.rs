@@ -2,8 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use weft_agent_client::views::{TraceCode, TraceStatus};
-use weft_api::control::{TraceReport, TraceRequest};
+use weft_agent_client::views::{PathReport, TraceCode, TraceStatus};
+use weft_api::control::TraceRequest;
 use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
 use weft_tests::testbed::{Docker, eventually};
 
@@ -80,9 +80,16 @@ mod tier_long {
         let web = docker.engines[0].run(&["--name=web", "--network=blue"]);
         let db = docker.engines[1].run(&["--name=db", "--network=blue"]);
         let short = &db.id[..12];
-        let trace = async |host: usize, from: &str, to: &str| -> TraceReport {
+        let trace = async |host: usize, from: &str, to: &str| -> PathReport {
             let request = TraceRequest { from: from.to_owned(), to: to.to_owned() };
-            let known = async || docker.testbed.hosts[host].client.trace(&request).await.ok();
+            let known = async || {
+                docker.testbed.hosts[host]
+                    .client
+                    .trace(&request)
+                    .await
+                    .ok()
+                    .map(|trace| trace.report)
+            };
             eventually("both names are known", known).await
         };
         for host in [0, 1] {
@@ -97,7 +104,7 @@ mod tier_long {
         );
         for host in [0, 1] {
             let fault = trace(host, "web", "db").await.fault.expect("an interface that is down");
-            assert_eq!((&*fault.host, &*fault.hop), ("h2", "interface"));
+            assert_eq!((&*fault.host, fault.hop.id()), ("h2", "interface"));
         }
         docker.testbed.hosts[1].kill();
         let alone = docker.testbed.hosts[1].weft_there(&["trace", "db", "web"]);

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use serde_json::{Value, json};
-use weft_agent_client::views::Views;
 use weft_tests::testbed::{COMPOSE_5, Docker, Host, IMAGE, eventually};
 
 use super::{AT, scrape};
@@ -72,8 +71,8 @@ async fn all_agree(hosts: &[Host], expected: &[&str]) {
         (BTreeSet::from_iter(down.map(str::to_owned)) == expected).then_some(())
     })
     .await;
-    let for_ui = Views(&hosts[0].client).expected_services().await.expect("a response");
-    let for_ui = for_ui.outages.expect("outages").into_iter().map(|it| it.name);
+    let for_ui = hosts[0].client.expected_services().await.expect("a response");
+    let for_ui = for_ui.outages.into_iter().map(|it| it.name);
     assert_eq!(BTreeSet::from_iter(for_ui), expected);
 }
 

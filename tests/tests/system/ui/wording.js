@@ -1,7 +1,6 @@
 // Rewrites the agent's responses before the page reads them. The query `?wording=` selects how.
 
 const TEXT_FIELDS = ["detail", "hint", "reason", "effects", "summary", "specifics"];
-const NEW_FIELDS = ["code", "subject", "arguments", "outages"];
 
 /** @type {Record<string, (text: string) => string>} */
 const WORDINGS = {
@@ -14,7 +13,6 @@ const wording = new URLSearchParams(location.search).get("wording") ?? "original
 
 /** @type {(key: string, value: any) => any} */
 function rewrite(key, value) {
-  if (wording === "0.5.0") return NEW_FIELDS.includes(key) ? undefined : value;
   if (!TEXT_FIELDS.includes(key)) return value;
   return Array.isArray(value) ? value.map(WORDINGS[wording]) : WORDINGS[wording](value);
 }

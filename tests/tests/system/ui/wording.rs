@@ -32,21 +32,15 @@ async fn reworded_findings_give_the_same_outages_problems_and_tunnels() {
     browser.call("Page.enable", json!({}));
     browser.call("Page.addScriptToEvaluateOnNewDocument", json!({ "source": source }));
 
-    for (wording, proof) in [
-        ("original", "is unreachable at"),
-        ("appended", "today"),
-        ("replaced", "reworded"),
-        // Without codes, a failed peer no longer explains the missing data.
-        ("0.5.0", "its containers are unknown"),
-    ] {
+    for (wording, proof) in
+        [("original", "is unreachable at"), ("appended", "today"), ("replaced", "reworded")]
+    {
         browser.open(&page.address().replacen('#', &format!("?wording={wording}#"), 1));
         lists(browser, "#outages strong", &["db is down"]);
         browser.shows("db is down: it has no backend");
         click(browser, "#problems summary");
         browser.shows(proof);
-        if wording != "0.5.0" {
-            lists(browser, "#problem-list strong", &["peer h3", "tunnel h2"]);
-        }
+        lists(browser, "#problem-list strong", &["peer h3", "tunnel h2"]);
         visit(browser, "hosts");
         browser.shows("Failing tunnels: h1 – h2");
     }

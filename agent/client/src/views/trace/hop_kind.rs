@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 
 macro_rules! hop_kinds {
     ($($(#[$doc:meta])* $kind:ident = $id:literal,)*) => {
-        /// The component that a hop checks. Every release sends it, so the rules that combine the
-        /// findings of several hosts depend on it, and not on the codes that release 0.5.0 lacks.
+        /// The component that a hop checks. The rules that combine the findings of several hosts
+        /// depend on it, so that they also cover the codes of a later release.
         #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(from = "String", into = "String")]
         pub enum HopKind {
@@ -15,7 +15,7 @@ macro_rules! hop_kinds {
         }
 
         impl HopKind {
-            /// Returns the released ID, which is the value of `hop` in JSON.
+            /// Returns the ID, which is the value of `hop` in JSON.
             pub fn id(&self) -> &str {
                 match self {
                     $(Self::$kind => $id,)*

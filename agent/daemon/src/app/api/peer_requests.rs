@@ -6,9 +6,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use serde::Serialize;
 use serde_json::Value;
-use weft_agent_client::error::AgentError;
 use weft_agent_diagnostics::peer_messages::{Call, PeerMessage};
 use weft_api::NodeId;
+use weft_api::control::AgentError;
 use weft_node::Node;
 
 use super::Handlers;

@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use tokio::time::{Instant, sleep, timeout};
-use weft_agent_client::error::AgentError;
 use weft_agent_client::seed::Seed;
 use weft_agent_client::text::listed;
 use weft_agent_client::token::Token;
 use weft_api::ClusterId;
+use weft_api::control::AgentError;
 use weft_api::mesh::{Family, is_global};
 use weft_networkdb::{JoinRefusal, Key, KeyRing};
 use weft_node::mesh::endpoints::Destination;

@@ -9,20 +9,21 @@ use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
-use weft_api::control::{ControlError, ErrorKind};
+use weft_agent_client::client::release;
+use weft_api::control::{AgentError, ErrorKind};
 
-use super::recorder::Behavior;
-use super::{Fixture, ServerLimits, fixture};
+use super::{Behavior, Fixture, ServerLimits, fixture};
 use crate::control::routes;
 
 /// Sends `text` and reads until the server closes. Returns the status code and the error.
-async fn exchange(fixture: &Fixture, text: &str) -> (u16, ControlError) {
+async fn exchange(fixture: &Fixture, text: &str) -> (u16, AgentError) {
     let mut stream = UnixStream::connect(fixture.client.socket()).await.unwrap();
     stream.write_all(text.as_bytes()).await.unwrap();
     let mut answer = String::new();
     let read = stream.read_to_string(&mut answer);
     tokio::time::timeout(Duration::from_secs(20), read).await.unwrap().unwrap();
     let (head, body) = answer.split_once("\r\n\r\n").unwrap_or_else(|| panic!("{answer:?}"));
+    assert!(head.contains(&format!("{}: {}", release::HEADER, release::VERSION)), "{head}");
     let status = head.split(' ').nth(1).unwrap().parse().unwrap();
     (status, serde_json::from_str(body).unwrap_or_else(|_| panic!("{answer}")))
 }
@@ -55,27 +56,37 @@ async fn malformed_requests_are_rejected_before_the_api() {
         (post("/networks", "", "{\"name\":\"a\"}"), 415, "Content-Type"),
         (post("/networks", "Content-Type: text/plain\r\n", "{}"), 415, "`text/plain`"),
         (post("/networks", JSON, &big), 413, "1000 bytes"),
-        (post("/networks/a", JSON, "{}"), 405, "`POST` is not allowed on `/networks/a`"),
+        (post("/members", JSON, "{}"), 405, "`POST` is not allowed on `/members`"),
         (post("/cluster/leave", JSON, "{\"froce\":true}"), 400, "unknown field `froce`"),
         (post("/cluster/forget", JSON, "{}"), 400, "missing field `nodes`"),
         (get("/network"), 404, "`/network` is not a resource"),
         (get("/networks?nmae=a"), 400, "unknown field `nmae`"),
-        (get("/networks/a?verbose=maybe"), 400, "`?verbose=maybe`"),
+        (get("/networks?name=a&name=b"), 400, "`?name=a&name=b`"),
         (get("/members?all=1"), 400, "unknown field `all`"),
-        (get("/networks/%ff"), 400, "UTF-8"),
+        (get("/networks/%ff/endpoints"), 400, "UTF-8"),
         (get("/networks//endpoints"), 400, "a name is missing"),
     ];
     for (request, status, words) in rows {
         let (found, error) = exchange(&fixture, &request).await;
         assert_eq!(found, status, "{request}: {error:?}");
-        assert!(error.error.contains(words), "{request}: {error:?}");
+        assert!(error.message.contains(words), "{request}: {error:?}");
     }
     assert!(fixture.recorder.take_calls().is_empty());
 }
 
+/// A command of 0.6.0 reads no header, and prints the hint.
+#[tokio::test]
+async fn a_request_without_a_route_gets_the_agents_release() {
+    let fixture = fixture(Behavior::Succeeding, ServerLimits::default());
+    for path in ["/cluster/join-mesh", "/members"] {
+        let (_, error) = exchange(&fixture, &post(path, JSON, "{}")).await;
+        assert!(error.hint.unwrap().contains(release::VERSION), "{path}");
+    }
+}
+
 #[tokio::test]
 async fn content_type_may_have_a_charset() {
-    let fixture = fixture(Behavior::Failing(ControlError::not_found("x")), ServerLimits::default());
+    let fixture = fixture(Behavior::Failing(AgentError::not_found("x")), ServerLimits::default());
     let typed = "Content-Type: Application/JSON; charset=utf-8\r\n";
     let (status, _) = exchange(&fixture, &post("/detach", typed, "{\"endpoint\":\"a\"}")).await;
     assert_eq!(status, 404);
@@ -89,7 +100,7 @@ async fn incomplete_body_times_out() {
     let whole = post("/detach", JSON, "{\"endpoint\":\"a\"}");
     let (status, error) = exchange(&fixture, &whole[..whole.len() - 5]).await;
     assert_eq!(status, 408);
-    assert_eq!(error.kind, ErrorKind::Timeout);
+    assert_eq!(error.kind(), ErrorKind::Timeout);
     assert!(fixture.recorder.take_calls().is_empty());
 }
 
@@ -111,7 +122,7 @@ async fn non_http_bytes_do_not_affect_the_next_client() {
     let mut stream = UnixStream::connect(fixture.client.socket()).await.unwrap();
     stream.write_all(&[0xff; 300]).await.unwrap();
     drop(stream);
-    assert!(fixture.client.status().await.is_ok());
+    assert!(fixture.client.members().await.is_ok());
 }
 
 #[tokio::test]
@@ -121,8 +132,9 @@ async fn unauthorized_client_is_rejected_on_every_path() {
         let request = Request::get(path).body(Full::new(Bytes::new())).unwrap();
         let response = router.call(request).await.unwrap();
         assert_eq!(response.status(), 403);
+        assert_eq!(response.headers()[release::HEADER], release::VERSION);
         let body = response.into_body().collect().await.unwrap().to_bytes();
-        let error: ControlError = serde_json::from_slice(&body).unwrap();
-        assert_eq!(error.kind, ErrorKind::Forbidden);
+        let error: AgentError = serde_json::from_slice(&body).unwrap();
+        assert_eq!(error.kind(), ErrorKind::Forbidden);
     }
 }

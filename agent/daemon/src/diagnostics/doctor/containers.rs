@@ -7,13 +7,12 @@ use serde_json::Value;
 use tokio::time::timeout;
 use weft_agent_client::engine::swarm::items;
 use weft_agent_client::engine::tasks::TaskContainer;
-use weft_agent_client::error::AgentError;
-use weft_agent_client::views::Finding;
+use weft_agent_client::views::{ContainerView, Finding};
 use weft_agent_diagnostics::doctor::compose::{self, Volumes};
 use weft_agent_diagnostics::peer_messages::Call;
 use weft_agent_docker::engine::ContainerSummary;
 use weft_agent_docker::labels::is_replica;
-use weft_api::control::ContainerResource;
+use weft_api::control::AgentError;
 use weft_collections::{SortedMap, SortedSet};
 
 use super::Doctor;
@@ -30,7 +29,7 @@ const INSPECTED_MAX: usize = 64;
 
 impl Doctor {
     /// Checks the names that this host's stateful containers share with other hosts' containers.
-    pub(super) async fn stateful_names(&self, all: &[ContainerResource]) -> Answer<Vec<Finding>> {
+    pub(super) async fn stateful_names(&self, all: &[ContainerView]) -> Answer<Vec<Finding>> {
         let catalog = self.core.with_node(|node, _| node.catalog().clone()).await?;
         let mut names = compose::shared_names(all, &catalog);
         // The check `docker names` reports an unreadable engine.

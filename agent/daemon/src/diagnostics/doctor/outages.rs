@@ -10,7 +10,6 @@ use futures_util::{StreamExt, stream};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 use weft_agent_client::client::segment;
-use weft_agent_client::error::AgentError;
 use weft_agent_client::views::{
     Condition, Exit, ExpectedService, ExpectedServices, Finding, ServiceOutage, Severity, Topic,
 };
@@ -21,6 +20,7 @@ use weft_agent_diagnostics::peer_messages::Call;
 use weft_agent_docker::engine::{ContainerSummary, Inspection, Service, Snapshot, Status};
 use weft_agent_docker::swarm::Task;
 use weft_api::NetworkId;
+use weft_api::control::AgentError;
 use weft_collections::{SortedMap, SortedSet};
 use weft_names::TASKS;
 use weft_node::Node;
@@ -76,7 +76,7 @@ impl Doctor {
         let (all, directory) =
             tokio::join!(self.stopped_everywhere(), self.listings.directory(None, None));
         let mut all = all?;
-        all.outages = Some(self.outages(directory?, all.items.clone()).await?);
+        all.outages = self.outages(directory?, all.items.clone()).await?;
         let swarm = self.core.with_node(|node, _| swarm_services_with_replicas(node)).await?;
         all.items.extend(swarm.into_iter().map(|(_, _, service)| service));
         Ok(all)

@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 use weft_agent_client::config::SystemHost;
-use weft_agent_client::error::AgentError;
-use weft_agent_client::views::{HopKind, Port, Protocol, SubjectKind, TraceCode, TraceFinding};
+use weft_agent_client::views::{
+    Finding, HopKind, Port, Protocol, SubjectKind, TraceCode, TraceFinding,
+};
 use weft_agent_diagnostics::doctor::membership::lost_address;
 use weft_agent_diagnostics::doctor::paths;
 use weft_agent_diagnostics::doctor::tunnels::{Outcome, PeerProbe, congestion, lossy};
@@ -20,14 +21,16 @@ use weft_agent_diagnostics::peer_messages::{
 };
 use weft_agent_diagnostics::probe::capture::Flows;
 use weft_agent_diagnostics::probe::observer::Role;
+use weft_api::control::AgentError;
 
+use weft_agent_client::views::ContainerView;
 use weft_agent_diagnostics::trace::known::agent_hint;
 use weft_agent_diagnostics::trace::side::{
     ContainerState, Elsewhere, HostObservation, Kernel, PeerLocation, Underlay, judge,
 };
 use weft_agent_diagnostics::trace::{Hops, HostPath, SideReport};
 use weft_agent_prober::tunnels::{Path, Peer, ends};
-use weft_api::control::{Check, ContainerResource, HopState};
+use weft_api::control::HopState;
 use weft_api::driver::DriverError;
 use weft_api::{Definition, Mac, NetworkId, NodeId};
 use weft_collections::SortedMap;
@@ -89,11 +92,11 @@ pub(super) struct RemoteEndpoint {
 }
 
 /// Replaces the result of the tunnel probes, which is a matter of chance if flows are lost.
-fn note_loss(hops: &mut [TraceFinding], loss: Option<Check>) {
+fn note_loss(hops: &mut [TraceFinding], loss: Option<Finding>) {
     let Some(loss) = loss else { return };
     if let Some(hop) = hops.iter_mut().find(|hop| hop.hop == HopKind::Underlay) {
         let detail = format!("{}: {}", loss.check, loss.detail);
-        (hop.code, hop.state) = (Some(TraceCode::TunnelFlowLoss), HopState::Fault);
+        (hop.code, hop.state) = (TraceCode::TunnelFlowLoss, HopState::Fault);
         (hop.detail, hop.hint) = (detail, loss.hint);
     }
 }
@@ -129,7 +132,7 @@ impl Plan {
 
 /// Returns the container that has each MAC in a network.
 fn mac_owners(node: &Node, network: &Definition) -> SortedMap<Mac, String> {
-    let describe = |one: ContainerResource| {
+    let describe = |one: ContainerView| {
         (one.endpoint.to_string(), format!("`{}` on `{}`", one.name, one.host))
     };
     let mut names: SortedMap<_, _> = containers(node, network).into_iter().map(describe).collect();
@@ -253,9 +256,13 @@ impl Tracer {
     }
 
     /// Returns the problem if the unencrypted tunnel to a host loses some of its flows.
-    async fn flow_loss(&self, network: &Definition, far: Option<&RemoteEndpoint>) -> Option<Check> {
+    async fn flow_loss(
+        &self,
+        network: &Definition,
+        far: Option<&RemoteEndpoint>,
+    ) -> Option<Finding> {
         let far = far.filter(|_| !network.is_encrypted())?;
-        Some(lossy(&far.host, self.prober.lost_flows(far.peer, far.port).await?).into())
+        Some(lossy(&far.host, self.prober.lost_flows(far.peer, far.port).await?))
     }
 
     /// Returns the watches that keep the pings out of both hosts' flow logs. They capture nothing.
@@ -343,7 +350,7 @@ impl Tracer {
     pub(super) async fn host_path(
         &self,
         from: (NodeId, &str),
-        server: &ContainerResource,
+        server: &ContainerView,
         address: IpAddr,
     ) -> HostPath {
         let to = FarEnd { endpoint: server.endpoint, node: server.node };

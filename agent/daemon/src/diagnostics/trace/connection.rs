@@ -8,9 +8,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weft_agent_client::error::AgentError;
 use weft_agent_client::views::{
-    Destination, HopKind, Outcome, Port, Protocol, Trace, TraceCode, TraceFinding, TraceStatus,
+    ContainerView, Destination, HopKind, Outcome, Port, Protocol, Trace, TraceCode, TraceFinding,
+    TraceStatus,
 };
 use weft_agent_diagnostics::peer_messages::{Observations, WatchRequest};
 use weft_agent_diagnostics::probe::capture::{FLOWS_MAX, Flows};
@@ -21,7 +21,7 @@ use weft_agent_diagnostics::probe::path_mtu;
 use weft_agent_diagnostics::trace::report::no_common_network;
 use weft_agent_diagnostics::trace::summary::{Parts, Tested};
 use weft_agent_diagnostics::trace::{loopback, name, outside};
-use weft_api::control::{ContainerResource, TraceEnd};
+use weft_api::control::{AgentError, TraceEnd};
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SharedSort, SortedMap, SortedSet};
 use weft_datapath::kernel::namespace::Namespace;
@@ -202,7 +202,7 @@ impl Tracer {
             trace.report.verdict += &format!(". {}", hop.detail);
             trace.report.hops.insert(0, hop);
         }
-        let cause = trace.report.fault.as_ref().and_then(|fault| fault.code);
+        let cause = trace.report.fault.as_ref().map(|fault| fault.code);
         if cause == Some(TraceCode::ContainerStopped) {
             return Ok(trace);
         }
@@ -210,8 +210,7 @@ impl Tracer {
         if trace.status == TraceStatus::Failed && is_foreign && from.is_some() {
             let mut all = self.listings.directory(None, None).await?;
             all.restrict_for(&dns_name(&text), &client.endpoints);
-            let all = all.containers.iter().map(|one| &one.container);
-            if let Some(to) = matching(all, &text).first() {
+            if let Some(to) = matching(all.containers.iter(), &text).first() {
                 return Ok(Trace {
                     port: Some(port),
                     ..no_common_network(client.end, end(to, &[])).into()
@@ -241,7 +240,7 @@ impl Tracer {
             // The client is a host, whose resolver may not know the names of nodes, services and
             // containers. Look the name up in Weft's own data first.
             let own = targets::services(directory, &[], text);
-            let own = own.iter().flat_map(|one| one.service.addresses.clone()).collect();
+            let own = own.iter().flat_map(|one| one.addresses.clone()).collect();
             let of_host = host.map(|host| vec![host.address]);
             let known = of_host.into_iter().chain([own, expected.addresses.clone()]);
             if let Some(addresses) = known.into_iter().find(|addresses| !addresses.is_empty()) {
@@ -420,7 +419,7 @@ pub(super) struct Client {
     pub(super) node: NodeId,
     pub(super) end: TraceEnd,
     /// The container's endpoints, the one with the default route first. Empty for a host.
-    pub(super) endpoints: Vec<ContainerResource>,
+    pub(super) endpoints: Vec<ContainerView>,
     /// The encrypted networks. A packet capture on a host cannot read their traffic.
     pub(super) encrypted: BTreeSet<NetworkId>,
     pub(super) access: AccessRecords,

@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::time::Duration;
 
-use weft_agent_client::error::AgentError;
 use weft_agent_client::views::{Destination, TraceFinding};
 use weft_agent_diagnostics::probe::expected::ExpectedProbes;
 use weft_agent_diagnostics::probe::processes::{application, read_below};
@@ -13,7 +12,7 @@ use weft_agent_diagnostics::probe::resolver::{
 use weft_agent_diagnostics::trace::name::Expected;
 use weft_agent_diagnostics::trace::proxy;
 use weft_api::EndpointId;
-use weft_api::control::{HopState, TraceEnd};
+use weft_api::control::{AgentError, HopState, TraceEnd};
 use weft_datapath::kernel::namespace::Namespace;
 use weft_node::endpoints::{PlacedBy, Sandbox};
 use weft_policy::{Port, Protocol};

@@ -9,12 +9,11 @@ use std::net::IpAddr;
 use tokio::time::timeout;
 use weft_agent_client::client::segment;
 use weft_agent_client::engine::EngineError;
-use weft_agent_client::error::AgentError;
-use weft_agent_client::views::PathReport;
+use weft_agent_client::views::{ContainerView, PathReport};
 use weft_agent_diagnostics::peer_messages::Call;
 use weft_agent_diagnostics::trace::report::no_common_network;
 use weft_agent_docker::engine::Inspection;
-use weft_api::control::{ContainerResource, TraceEnd, TraceRequest};
+use weft_api::control::{AgentError, TraceEnd, TraceRequest};
 use weft_api::definition::Subnet;
 use weft_api::{Definition, NetworkId};
 use weft_node::Node;
@@ -38,15 +37,16 @@ pub(super) const SHORT_ID: usize = 8;
 /// The resolution of a source or destination argument.
 pub(super) enum Resolved {
     /// One entry per container and network. Several containers may share a name.
-    Containers(Vec<ContainerResource>),
+    Containers(Vec<ContainerView>),
     /// An address outside the overlay networks.
     Outside(IpAddr),
 }
 
 /// A source or destination: a container in a network, or an external address.
 #[derive(Clone)]
+#[expect(clippy::large_enum_variant, reason = "a trace has two ends, and most are containers")]
 pub(super) enum End {
-    Container(ContainerResource),
+    Container(ContainerView),
     Outside(IpAddr),
 }
 
@@ -84,11 +84,11 @@ impl Pair {
 
 /// Returns the containers that have `text` as an address, a name, or the start of an id.
 pub(super) fn matching<'a>(
-    all: impl Iterator<Item = &'a ContainerResource> + Clone,
+    all: impl Iterator<Item = &'a ContainerView> + Clone,
     text: &str,
-) -> Vec<ContainerResource> {
+) -> Vec<ContainerView> {
     let (ip, name) = (text.parse::<IpAddr>().ok(), dns_name(text));
-    let is_meant = |one: &&ContainerResource| {
+    let is_meant = |one: &&ContainerView| {
         ip.map_or_else(|| is_called(one, &name), |ip| one.addresses.contains(&ip))
     };
     let found: Vec<_> = all.clone().filter(is_meant).cloned().collect();
@@ -106,7 +106,7 @@ pub(super) fn dns_name(text: &str) -> String {
 impl Tracer {
     /// Resolves a source or destination argument.
     pub(super) async fn find_end(&self, directory: &Directory, text: &str) -> Answer<Resolved> {
-        let found = matching(directory.containers.iter().map(|one| &one.container), text);
+        let found = matching(directory.containers.iter(), text);
         if !found.is_empty() {
             return Ok(Resolved::Containers(found));
         }
@@ -171,7 +171,7 @@ pub(super) fn pair(request: &TraceRequest, from: Resolved, to: Resolved) -> Answ
         }
         (Resolved::Containers(from), Resolved::Containers(to)) => {
             let pair = from.iter().flat_map(|one| to.iter().map(move |other| (one, other)));
-            let same = |(one, other): &(&ContainerResource, &ContainerResource)| {
+            let same = |(one, other): &(&ContainerView, &ContainerView)| {
                 one.network_id == other.network_id
             };
             let pairs: Vec<_> = pair.filter(same).collect();
@@ -208,8 +208,8 @@ pub(super) fn pair(request: &TraceRequest, from: Resolved, to: Resolved) -> Answ
 }
 
 /// Describes a local endpoint.
-pub(super) fn own(node: &Node, endpoint: &Endpoint) -> ContainerResource {
-    ContainerResource {
+pub(super) fn own(node: &Node, endpoint: &Endpoint) -> ContainerView {
+    ContainerView {
         name: endpoint.called(),
         names: endpoint.hostnames(),
         network: endpoint.network_name.clone(),
@@ -220,6 +220,10 @@ pub(super) fn own(node: &Node, endpoint: &Endpoint) -> ContainerResource {
         addresses: endpoint.addresses().map(|address| address.ip()).collect(),
         since_s: None,
         serves: Vec::new(),
+        reachable: true,
+        membership: Default::default(),
+        rule: None,
+        faults: Default::default(),
     }
 }
 
@@ -247,14 +251,14 @@ const NOT_FOUND_HINT: &str = "\
 /// Returns the only container that `text` matches.
 pub(super) fn single<'c>(
     text: &str,
-    found: impl IntoIterator<Item = &'c ContainerResource>,
-) -> Answer<ContainerResource> {
+    found: impl IntoIterator<Item = &'c ContainerView>,
+) -> Answer<ContainerView> {
     let mut found = found.into_iter();
     let first = found.next().expect("there is at least one match");
     // One container may be in several networks.
     let other = found.find(|other| (other.node, &other.name) != (first.node, &first.name));
     let Some(other) = other else { return Ok(first.clone()) };
-    let shown = |one: &ContainerResource| {
+    let shown = |one: &ContainerView| {
         format!(
             "{} on `{}`",
             one.addresses.first().map_or_else(String::new, ToString::to_string),
@@ -277,7 +281,7 @@ pub(super) fn machine(name: String, host: Option<String>, addresses: Vec<IpAddr>
     TraceEnd { name, addresses, host, network: None, endpoint: None }
 }
 
-pub(super) fn end(one: &ContainerResource, addresses: &[IpAddr]) -> TraceEnd {
+pub(super) fn end(one: &ContainerView, addresses: &[IpAddr]) -> TraceEnd {
     let addresses = if addresses.is_empty() { &one.addresses } else { addresses };
     TraceEnd {
         name: one.name.clone(),
@@ -293,11 +297,11 @@ pub(super) fn end(one: &ContainerResource, addresses: &[IpAddr]) -> TraceEnd {
 pub(super) async fn find(
     this: &Tracer,
     name: &str,
-) -> Answer<(Vec<ContainerResource>, Option<String>)> {
+) -> Answer<(Vec<ContainerView>, Option<String>)> {
     let members = this.cluster.members().await?;
     let calls = members.iter().filter(|member| member.state.is_live()).map(|member| async move {
         let call = Call::SharedEndpoints(name.to_owned());
-        (member, this.peers.call::<Vec<ContainerResource>>(member.id, TIMEOUTS, call).await)
+        (member, this.peers.call::<Vec<ContainerView>>(member.id, TIMEOUTS, call).await)
     });
     let (mut found, mut failed) = (Vec::new(), None);
     for (member, response) in join_all(calls).await {
@@ -310,7 +314,7 @@ pub(super) async fn find(
 }
 
 /// Lists the local endpoints that the container `name` shares.
-pub(crate) async fn local_endpoints(this: &Tracer, name: &str) -> Answer<Vec<ContainerResource>> {
+pub(crate) async fn local_endpoints(this: &Tracer, name: &str) -> Answer<Vec<ContainerView>> {
     let has_containers = this.core.with_endpoints(|all| all.all().any(|it| it.engine.is_some()));
     let (Some(engine), true) = (&this.engine, has_containers.await?) else {
         return Ok(Vec::new());

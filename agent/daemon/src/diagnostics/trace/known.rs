@@ -5,13 +5,12 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::de::DeserializeOwned;
 use weft_agent_client::views::{
-    ExpectedService, Finding, HopKind, Outcome, TraceCode, TraceFinding,
+    ContainerView, ExpectedService, Finding, HopKind, Outcome, TraceCode, TraceFinding,
 };
 use weft_agent_diagnostics::peer_messages::{Call, HostTraffic};
 use weft_agent_diagnostics::trace::known::{self, StoppedContainer, UnusedAddress};
 use weft_agent_diagnostics::trace::summary::Tested;
 use weft_api::NetworkId;
-use weft_api::control::ContainerResource;
 use weft_api::ranking::BackendState;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_datapath::routing::container_bridges::container_bridge_of;
@@ -27,7 +26,7 @@ use crate::control::Answer;
 use crate::peer_calls::Timeouts;
 use crate::runtime::type_erasure::join_all;
 
-/// A node that is silent, or runs release 0.5.0, delays a failed trace by the first timeout.
+/// A node that does not respond delays a failed trace by the first timeout.
 const TIMEOUTS: Timeouts = Timeouts::from_millis(600, 3000);
 /// The maximum number of different failures that one trace explains.
 const FAILURES_MAX: usize = 4;
@@ -71,7 +70,7 @@ impl Tracer {
         hosts: &[Host],
         failure: &Tested,
     ) -> Option<TraceFinding> {
-        let (code, address) = (failure.finding.code?, *failure.end.addresses.first()?);
+        let (code, address) = (failure.finding.code, *failure.end.addresses.first()?);
         if code == TraceCode::NoHealthyBackend {
             return self.explain_service(&failure.finding).await;
         }
@@ -178,11 +177,11 @@ impl Tracer {
 
     /// Adds the reasons to the finding of a service without a healthy backend.
     pub(super) async fn explain_service(&self, unserved: &TraceFinding) -> Option<TraceFinding> {
-        let is_unserved = unserved.code == Some(TraceCode::NoHealthyBackend);
-        let subject = unserved.subject.as_ref().filter(|_| is_unserved)?;
+        let is_unserved = unserved.code == TraceCode::NoHealthyBackend;
+        let subject = is_unserved.then_some(&unserved.subject)?;
         let (name, network) = (subject.name.as_deref()?, subject.network.as_deref()?);
         let directory = self.listings.directory(Some(network.to_owned()), None).await.ok()?;
-        let view = directory.services.iter().find(|it| it.service.name.eq_ignore_ascii_case(name));
+        let view = directory.services.iter().find(|it| it.name.eq_ignore_ascii_case(name));
         match view.and_then(|view| known::with_backends(unserved, view)) {
             Some(explained) => Some(explained),
             None => Some(self.find_stopped(name, &[network]).await?.explain(&unserved.detail)),
@@ -192,7 +191,7 @@ impl Tracer {
     /// Adds the cause to the finding of a stalled listener, if its container is paused.
     async fn explain_pause(
         &self,
-        container: &ContainerResource,
+        container: &ContainerView,
         stalled: &TraceFinding,
     ) -> Option<TraceFinding> {
         let (network, endpoint) = (container.network_id, container.endpoint);
@@ -211,8 +210,8 @@ impl Tracer {
     async fn explain_address(&self, address: IpAddr) -> Option<UnusedAddress> {
         let network = self.core.with_node(move |node, _| unused_in(node, address)).await.ok()??;
         let all = self.listings.directory(Some(network.1.clone()), None).await.ok()?;
-        let is_used = all.containers.iter().any(|it| it.container.addresses.contains(&address))
-            || all.services.iter().any(|it| it.service.addresses.contains(&address));
+        let is_used = all.containers.iter().any(|it| it.addresses.contains(&address))
+            || all.services.iter().any(|it| it.addresses.contains(&address));
         if is_used || !all.unknown.is_empty() {
             return None;
         }

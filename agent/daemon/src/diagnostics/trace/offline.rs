@@ -6,15 +6,14 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use weft_agent_client::error::AgentError;
 use weft_agent_client::runtime_info::RuntimeInfo;
-use weft_agent_client::views::PathReport;
+use weft_agent_client::views::{ContainerView, PathReport};
 use weft_agent_diagnostics::probe::resolver::{
     Files, FilesOrigin, LOCAL_TIMEOUT, QueryIds, resolve,
 };
 use weft_agent_diagnostics::trace::report::{HostResult, report, without_agent};
 use weft_agent_diagnostics::trace::side::{Elsewhere, Kernel, PeerLocation, Underlay};
-use weft_api::control::{ContainerResource, TraceEnd, TraceRequest};
+use weft_api::control::{AgentError, TraceEnd, TraceRequest};
 use weft_api::{Definition, EndpointId, Mac, NetworkId, NodeId};
 use weft_collections::SortedMap;
 use weft_datapath::kernel::namespace::Namespace;
@@ -74,7 +73,7 @@ impl OfflineTracer {
         let (from, to) = match (from.is_empty(), to.is_empty()) {
             (false, false) => {
                 let shares =
-                    |one: &ContainerResource| to.iter().any(|to| to.network_id == one.network_id);
+                    |one: &ContainerView| to.iter().any(|to| to.network_id == one.network_id);
                 // If the local containers with the destination's name share no network with the
                 // source, look for a remote container of that name that does.
                 let remote = if from.iter().any(shares) {
@@ -113,14 +112,14 @@ impl OfflineTracer {
     }
 
     /// Returns the local containers that `text` matches.
-    fn find_local(&self, text: &str) -> Vec<ContainerResource> {
+    fn find_local(&self, text: &str) -> Vec<ContainerView> {
         let endpoints = self.networks.keys().flat_map(|id| self.node.endpoints().of(*id));
         let all: Vec<_> = endpoints.map(|endpoint| own(&self.node, endpoint)).collect();
         matching(all.iter(), text)
     }
 
     /// Resolves `text` as a local container would, to a remote container or an external address.
-    async fn remote(&self, near: &[ContainerResource], text: &str) -> Answer<Resolved> {
+    async fn remote(&self, near: &[ContainerView], text: &str) -> Answer<Resolved> {
         let given = text.parse::<IpAddr>().ok();
         let addresses = match given {
             Some(ip) => vec![ip],
@@ -147,7 +146,7 @@ impl OfflineTracer {
             let host = members.find(|member| Some(member.addr.ip()) == vtep);
             // The container is known only from kernel state, which has no endpoint or node ids, so
             // use default ids.
-            return Ok(Resolved::Containers(vec![ContainerResource {
+            return Ok(Resolved::Containers(vec![ContainerView {
                 name: text.to_owned(),
                 names: Vec::new(),
                 endpoint: EndpointId::default(),
@@ -162,7 +161,7 @@ impl OfflineTracer {
         })
     }
 
-    async fn look_up(&self, near: &[ContainerResource], text: &str) -> Option<Vec<IpAddr>> {
+    async fn look_up(&self, near: &[ContainerView], text: &str) -> Option<Vec<IpAddr>> {
         let namespace = walk::open(self.node.endpoints().get(near.first()?.endpoint)?).ok()?;
         let files = Files::assumed(FilesOrigin::Hidden);
         let found =

@@ -10,10 +10,10 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use weft_agent_client::error::AgentError;
 use weft_agent_client::text::listed;
 use weft_agent_client::views::{
-    Destination, Outcome, Port, Protocol, Subject, SubjectKind, Trace, TraceCode, TraceFinding,
+    ContainerView, Destination, Outcome, Port, Protocol, Subject, SubjectKind, Trace, TraceCode,
+    TraceFinding,
 };
 use weft_agent_diagnostics::peer_messages::{HostTraffic, Observations};
 use weft_agent_diagnostics::probe::capture::Flows;
@@ -23,7 +23,7 @@ use weft_agent_diagnostics::trace::known::start_hint;
 use weft_agent_diagnostics::trace::summary::{Owner, Parts, Tested};
 use weft_agent_diagnostics::trace::{Hops, HostPath};
 use weft_api::access::PortMapping;
-use weft_api::control::{ContainerResource, HopState, TraceEnd};
+use weft_api::control::{AgentError, HopState, TraceEnd};
 use weft_api::ranking::BackendState;
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::SortedMap;
@@ -63,7 +63,7 @@ pub(super) struct Entrance<'a> {
 
 #[derive(Clone, Copy)]
 pub(super) struct Backend<'a> {
-    pub(super) container: &'a ContainerResource,
+    pub(super) container: &'a ContainerView,
     pub(super) address: IpAddr,
     pub(super) state: BackendState,
     /// The entrance sends new connections to the backend.
@@ -146,8 +146,7 @@ impl Tracer {
             let (Some(from), Some(to)) = (seen.request_from, &mut seen.request_out) else {
                 continue;
             };
-            let (network, ends) =
-                (view.service.network_id, (SocketAddr::new(from, source_port), *to));
+            let (network, ends) = (view.network_id, (SocketAddr::new(from, source_port), *to));
             let backend = self.overlay.service_backend(network, protocol, ends).await;
             to.set_ip(backend.unwrap_or(to.ip()));
         }
@@ -330,7 +329,7 @@ impl AccessRecords {
     ) -> Option<TraceFinding> {
         let (id, network) = match target.server {
             Server::Host(host) => return self.explain_port(client, (host, target.address), port),
-            Server::Service(view) => (view.service.network_id, &view.service.network),
+            Server::Service(view) => (view.network_id, &view.network),
             Server::Container { container, .. } if container.node != self.node => {
                 (container.network_id, &container.network)
             }
@@ -346,7 +345,7 @@ impl AccessRecords {
     }
 
     /// Whether this host's programs can send to a container.
-    pub(super) fn reaches(&self, container: &ContainerResource) -> bool {
+    pub(super) fn reaches(&self, container: &ContainerView) -> bool {
         container.node == self.node || self.exposed.contains(&container.network_id)
     }
 
@@ -371,7 +370,7 @@ impl AccessRecords {
         let ((network, _, service), number) = self.published_at(address, port)?;
         let listed = directory.services.iter().flat_map(|view| &view.backends);
         let states: SortedMap<_, _> = listed.map(|one| (one.endpoint, one.state)).collect();
-        let all = directory.containers.iter().map(|one| &one.container);
+        let all = directory.containers.iter();
         let backends = all.filter(|one| one.network_id == *network).filter_map(|container| {
             let address =
                 *container.addresses.iter().find(|ip| ip.is_ipv4() == address.is_ipv4())?;

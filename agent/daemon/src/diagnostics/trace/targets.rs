@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use weft_agent_client::views::ServiceView;
+use weft_agent_client::views::{ContainerView, ServiceView};
 use weft_agent_diagnostics::peer_messages::Call;
 use weft_agent_diagnostics::trace::name::Expected;
-use weft_api::control::{ContainerResource, TraceEnd};
+use weft_api::control::TraceEnd;
 use weft_api::ranking::BackendState;
 use weft_api::{NetworkId, NodeId};
 use weft_collections::{SharedSort, SortedSet};
@@ -52,7 +52,7 @@ impl Host {
 #[derive(Clone, Copy)]
 pub(super) enum Server<'a> {
     Service(&'a ServiceView),
-    Container { container: &'a ContainerResource, state: BackendState },
+    Container { container: &'a ContainerView, state: BackendState },
     Host(&'a Host),
     Outside,
 }
@@ -68,9 +68,7 @@ impl Target<'_> {
     pub(super) fn end(&self) -> TraceEnd {
         let (name, host, network) = match self.server {
             Server::Container { container, .. } => return end(container, &[self.address]),
-            Server::Service(ServiceView { service, .. }) => {
-                (service.name.clone(), None, Some(service.network.clone()))
-            }
+            Server::Service(service) => (service.name.clone(), None, Some(service.network.clone())),
             Server::Host(host) => (host.name.clone(), Some(host.name.clone()), None),
             Server::Outside => (self.address.to_string(), None, None),
         };
@@ -125,27 +123,26 @@ fn hosts(node: &Node) -> Vec<Host> {
 
 /// Returns whether a client may try addresses in `network`. A container may try only its own
 /// networks. A client without endpoints is a host, which may try any network.
-fn is_in_scope(client: &[ContainerResource], network: NetworkId) -> bool {
+fn is_in_scope(client: &[ContainerView], network: NetworkId) -> bool {
     client.is_empty() || client.iter().any(|own| own.network_id == network)
 }
 
 /// Returns the containers in the networks of a client's endpoints.
 pub(super) fn neighbours<'a>(
     directory: &'a Directory,
-    client: &'a [ContainerResource],
-) -> impl Iterator<Item = &'a ContainerResource> + Clone {
-    let all = directory.containers.iter().map(|one| &one.container);
-    all.filter(|one| is_in_scope(client, one.network_id))
+    client: &'a [ContainerView],
+) -> impl Iterator<Item = &'a ContainerView> + Clone {
+    directory.containers.iter().filter(|one| is_in_scope(client, one.network_id))
 }
 
 /// Returns the services in a client's networks that have `text` as their name or address.
 pub(super) fn services<'a>(
     directory: &'a Directory,
-    client: &[ContainerResource],
+    client: &[ContainerView],
     text: &str,
 ) -> Vec<&'a ServiceView> {
     let (ip, name) = (text.parse::<IpAddr>().ok(), dns_name(text));
-    let is_meant = |ServiceView { service, .. }: &&ServiceView| {
+    let is_meant = |service: &&ServiceView| {
         let place = InNetwork { network: service.network_id, name: service.network.clone() };
         let has_name =
             || place.candidates(&name).any(|one| one.eq_ignore_ascii_case(&service.name));
@@ -156,22 +153,16 @@ pub(super) fn services<'a>(
 }
 
 /// Returns a service's backends, each with its state.
-pub(super) fn backends(
-    view: &ServiceView,
-) -> impl Iterator<Item = (&ContainerResource, BackendState)> {
-    let healthy = view.service.containers.iter().map(|one| (one, BackendState::Healthy));
+pub(super) fn backends(view: &ServiceView) -> impl Iterator<Item = (&ContainerView, BackendState)> {
+    let healthy = view.containers.iter().map(|one| (one, BackendState::Healthy));
     healthy.chain(view.unhealthy_states())
 }
 
 /// Returns the addresses that a name may resolve to for a client.
-pub(super) fn expected(
-    directory: &Directory,
-    client: &[ContainerResource],
-    text: &str,
-) -> Expected {
+pub(super) fn expected(directory: &Directory, client: &[ContainerView], text: &str) -> Expected {
     let name = dns_name(text);
     let named = neighbours(directory, client).filter(|one| is_called(one, &name));
-    let of_services = services(directory, client, text).into_iter().map(|one| &one.service);
+    let of_services = services(directory, client, text).into_iter();
     // An alias of a Swarm service is a name of its tasks, and resolves to the virtual address.
     let mut addresses: Vec<IpAddr> = of_services.flat_map(|one| one.addresses.clone()).collect();
     addresses.extend(named.flat_map(|one| one.serves.iter().chain(&one.addresses)));
@@ -185,7 +176,7 @@ pub(super) fn expected(
 pub(super) fn at<'a>(
     addresses: &[IpAddr],
     directory: &'a Directory,
-    client: &'a [ContainerResource],
+    client: &'a [ContainerView],
     hosts: &'a [Host],
 ) -> Vec<Target<'a>> {
     let (mut targets, mut behind) = (Vec::new(), Vec::new());
@@ -221,7 +212,7 @@ pub(super) fn outside_flows<'a>(targets: &[Target<'a>]) -> Vec<Target<'a>> {
 pub(super) fn repetitions<'a>(targets: &[Target<'a>]) -> Vec<Target<'a>> {
     let repeat = |target: &Target<'a>| {
         let Server::Service(view) = target.server else { return Vec::new() };
-        let attempts = (view.service.containers.len() * ATTEMPTS_PER_BACKEND).min(ATTEMPTS_MAX);
+        let attempts = (view.containers.len() * ATTEMPTS_PER_BACKEND).min(ATTEMPTS_MAX);
         vec![*target; attempts.saturating_sub(1)]
     };
     targets.iter().flat_map(repeat).take(TARGETS_MAX).collect()

@@ -132,8 +132,7 @@ impl Walk {
         if let (Destination::Outside, Ok(client), [to]) = (self.destination, &opened, &self.to[..])
         {
             for hop in &mut hops {
-                let Some(code) = hop.code else { continue };
-                if let Some(cause) = explain_bridge((&self.host, client), *to, code).await {
+                if let Some(cause) = explain_bridge((&self.host, client), *to, hop.code).await {
                     *hop = cause;
                 }
             }

@@ -4,13 +4,12 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use weft_agent_client::docker_networks::{GATEWAY_OPTION, SWARM_OPTION, is_provisioned};
-use weft_agent_client::error::AgentError;
 use weft_agent_client::network_options::VXLAN_IDS;
 use weft_agent_docker::engine::FailureKind;
 use weft_agent_docker::provisioning::SwarmRole;
 use weft_agent_docker::swarm::Remnants;
 use weft_api::Definition;
-use weft_api::control::NetworkCreate;
+use weft_api::control::{AgentError, NetworkCreate};
 use weft_networkdb::SWARM_NETWORK_OPTION;
 use weft_node::Node;
 

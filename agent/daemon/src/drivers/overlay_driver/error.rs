@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use weft_agent_client::error::{AgentError, ErrorCode};
+use weft_api::control::{AgentError, ErrorCode};
 use weft_api::driver::DriverError;
 use weft_datapath::kernel::error::NetlinkError;
 

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use weft_agent_client::error::AgentError;
 use weft_agent_client::views::EbpfMaps;
 use weft_api::access::PortMapping;
+use weft_api::control::AgentError;
 use weft_api::driver::DriverError;
 use weft_api::{EndpointId, Mac, NetworkId};
 use weft_collections::{SortedMap, SortedSet};

@@ -11,9 +11,8 @@ use serde::Deserialize;
 use tokio::sync::watch;
 use weft_agent_client::backoff::Backoff;
 use weft_agent_client::engine::EngineError;
-use weft_agent_client::error::AgentError;
 use weft_agent_client::runtimes::{is_allocation, pause_container};
-use weft_api::control::{AttachmentKey, EndpointJoin};
+use weft_api::control::{AgentError, AttachmentKey, EndpointJoin};
 use weft_node::endpoints::Endpoint;
 
 use super::Attachments;

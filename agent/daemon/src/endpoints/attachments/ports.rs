@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use weft_agent_client::error::AgentError;
 use weft_agent_client::ports::PortMapping;
 use weft_api::Definition;
 use weft_api::cidr::unspecified;
+use weft_api::control::AgentError;
 use weft_node::endpoints::{Endpoint, Sandbox};
 use weft_planner::publish::PUBLISHED_MAX;
 

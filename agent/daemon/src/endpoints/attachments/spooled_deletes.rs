@@ -7,9 +7,8 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use weft_agent_client::backoff::Backoff;
-use weft_agent_client::error::AgentError;
 use weft_agent_client::spool::{Listed, Spool};
-use weft_api::control::AttachmentRef;
+use weft_api::control::{AgentError, AttachmentRef};
 use weft_node::endpoints::Endpoint;
 
 use super::directory_watch::DirectoryWatch;

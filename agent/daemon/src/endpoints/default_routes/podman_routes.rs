@@ -4,9 +4,9 @@
 //! of networks. In each address family, the first Weft network by name provides the default route,
 //! which takes precedence over the routes of podman's own networks.
 
-use weft_agent_client::error::AgentError;
 use weft_agent_client::runtimes::PODMAN_PREFIX;
 use weft_api::Definition;
+use weft_api::control::AgentError;
 use weft_collections::SharedSort;
 use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::{link, route};

@@ -8,7 +8,7 @@ use std::time::Duration;
 use ipnetwork::IpNetwork;
 use tokio::sync::watch;
 use tokio::time::timeout;
-use weft_agent_client::Answer;
+use weft_api::control::Answer;
 use weft_api::{Mac, NetworkId};
 use weft_collections::SortedMap;
 use weft_datapath::executor::FlowRecord;

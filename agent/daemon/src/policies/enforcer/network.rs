@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock, Mutex};
 
-use weft_agent_client::Answer;
-use weft_agent_client::error::AgentError;
+use weft_api::control::{AgentError, Answer};
 use weft_api::{EndpointId, Mac, NetworkId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_node::policies::perimeter::{HostAddresses, PerimeterSource};

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 use tokio::sync::Mutex;
-use weft_agent_client::Answer;
 use weft_api::NetworkId;
+use weft_api::control::Answer;
 use weft_datapath::filters::GATEWAY_BRIDGE;
 use weft_datapath::kernel::address;
 use weft_datapath::kernel::connection::Connection;

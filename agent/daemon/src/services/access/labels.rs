@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use weft_agent_client::error::AgentError;
 use weft_agent_client::views::Topic;
 use weft_agent_docker::labels::{Goal, Labels, ROUND_INTERVAL_MIN, Setting};
 use weft_api::Definition;
 use weft_api::access::{PortMapping, Publication};
+use weft_api::control::AgentError;
 use weft_node::access;
 
 use super::HostAccess;

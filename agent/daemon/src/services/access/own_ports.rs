@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 
-use weft_agent_client::error::AgentError;
 use weft_api::access::PortMapping;
+use weft_api::control::AgentError;
 
 use crate::control::Answer;
 use crate::runtime::settings::Settings;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use weft_agent_client::error::AgentError;
 use weft_api::access::PORTS_MAX;
+use weft_api::control::AgentError;
 use weft_node::Node;
 use weft_node::capabilities::{Capability, members_without};
 

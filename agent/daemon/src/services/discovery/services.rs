@@ -4,12 +4,11 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
 use weft_agent_client::access::Locality;
-use weft_agent_client::error::AgentError;
 use weft_agent_client::views::{Finding, ServiceView};
 use weft_agent_diagnostics::health;
 use weft_agent_diagnostics::health::outages::Monitored;
 use weft_agent_docker::labels::check_service_support;
-use weft_api::control::{ServiceCreate, ServiceQuery, ServiceResource};
+use weft_api::control::{AgentError, ServiceCreate, ServiceQuery};
 use weft_api::ranking::BackendState;
 use weft_api::{Definition, NetworkId, Subnet};
 use weft_collections::SharedSort;
@@ -24,7 +23,7 @@ use weft_node::services::scoped::{self, NAMES_BYTES_MAX, Reservation, Scope, Sco
 use crate::control::ErrorKind::NotFound;
 use crate::control::{Answer, NetworkRef};
 use crate::core::CoreHandle;
-use crate::core::containers::container_views;
+use crate::core::containers::containers;
 use crate::core::definitions::Definitions;
 use crate::networks::addresses::Addresses;
 use crate::runtime::errors::record_error;
@@ -46,12 +45,9 @@ pub(crate) struct Services {
 
 impl Services {
     /// Creates a service by allocating one virtual address per address family. A family without
-    /// an address in `fixed` gets the first free one. Labels no longer change the service.
-    pub(crate) async fn create_service_at(
-        &self,
-        request: ServiceCreate,
-        fixed: &[IpAddr],
-    ) -> Answer<ServiceResource> {
+    /// a fixed address gets the first free one. Labels no longer change the service.
+    pub(crate) async fn create_service(&self, request: ServiceCreate) -> Answer<ServiceView> {
+        let fixed = &request.addresses[..];
         let definition = self.definitions.resolve(&NetworkRef::new(request.network)).await?;
         let name = ServiceName { name: request.name.to_ascii_lowercase(), port: request.port };
         if !name.is_valid() {
@@ -88,11 +84,10 @@ impl Services {
         taken_over.await?.map_err(|error| record_error("the service", &error))?;
         let held = Vec::from_iter(existing.iter().flat_map(|one| &one.addresses).copied());
         self.allocate(&definition, (&name, &Scope::Network), fixed, &held).await?;
-        let made: Vec<ServiceResource> = if existing.is_empty() {
+        let made: Vec<ServiceView> = if existing.is_empty() {
             // A new service has no healthy backend yet, so the network's containers are not read.
             let own = self.services_named(&definition, &name.name).await?;
-            let views = health::services::of_network(&definition, &own, None);
-            views.into_iter().map(|view| view.service).collect()
+            health::services::of_network(&definition, &own, None)
         } else {
             self.list_services(ServiceQuery { network: Some(definition.id.to_string()) }).await?
         };
@@ -253,7 +248,7 @@ impl Services {
     }
 
     /// Lists the services of one network, or of all.
-    pub(crate) async fn list_services(&self, query: ServiceQuery) -> Answer<Vec<ServiceResource>> {
+    pub(crate) async fn list_services(&self, query: ServiceQuery) -> Answer<Vec<ServiceView>> {
         let only = match query.network {
             Some(network) => Some(self.definitions.resolve(&NetworkRef::new(network)).await?.id),
             None => None,
@@ -378,12 +373,12 @@ fn no_service(network: &Definition, name: &str) -> AgentError {
 
 /// Prepares a service for the decision whether it is down.
 pub(crate) fn monitored(node: &Node, mut view: ServiceView) -> Monitored {
-    let (network, is_served) = (view.service.network_id, view.is_served());
+    let (network, is_served) = (view.network_id, view.is_served());
     if let Some(unhealthy) = &mut view.unhealthy {
         // Doctor reports these separately. Without a backend, they show that the service is needed.
         unhealthy.retain(|one| !is_served || one.faults.state != BackendState::Standby);
         unhealthy.retain(|one| !is_served || one.faults.state != BackendState::Starting);
-        unhealthy.retain(|one| !stopping::contains(node, network, one.container.endpoint));
+        unhealthy.retain(|one| !stopping::contains(node, network, one.endpoint));
     }
     let settings = declarations::settings(node, network, view.short_name());
     // `docker system prune` removes a stopped database, whose project still needs it.
@@ -402,10 +397,9 @@ pub(crate) fn monitored(node: &Node, mut view: ServiceView) -> Monitored {
 /// Omits the Swarm tasks that are starting or stopping, if their service has a healthy backend.
 /// Every rolling update has such tasks, and the Swarm itself replaces those that fail.
 pub(crate) fn without_pending_tasks(node: &Node, mut view: ServiceView) -> ServiceView {
-    if let Some(unhealthy) = view.unhealthy.as_mut().filter(|_| !view.service.containers.is_empty())
-    {
+    if let Some(unhealthy) = view.unhealthy.as_mut().filter(|_| !view.containers.is_empty()) {
         unhealthy.retain(|one| {
-            let task = node.catalog().container(view.service.network_id, one.container.endpoint);
+            let task = node.catalog().container(view.network_id, one.endpoint);
             !one.reachable || task.is_none_or(|task| task.is_ready != Some(false))
         });
     }
@@ -439,9 +433,8 @@ fn requests<'d>(network: &'d Definition, fixed: &[IpAddr]) -> Answer<Vec<(&'d Su
 }
 
 /// Returns a network's services, including Swarm services, as far as this node's tables show them.
-fn services(node: &Node, network: &Definition) -> Vec<ServiceResource> {
-    let containers = container_views(node, network);
+fn services(node: &Node, network: &Definition) -> Vec<ServiceView> {
+    let containers = containers(node, network);
     let own = scoped::of_network(node, network);
-    let all = health::services::of_network(network, &own, Some(&containers));
-    all.into_iter().map(|view| view.service).collect()
+    health::services::of_network(network, &own, Some(&containers))
 }

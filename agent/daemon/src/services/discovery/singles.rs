@@ -2,14 +2,13 @@
 
 use std::time::Instant;
 
-use weft_agent_client::error::AgentError;
 use weft_agent_client::failed_nodes::abridged;
 use weft_agent_client::single::{Moved, Owner, OwnerState};
 use weft_agent_client::views::{ContainerView, Listing};
 use weft_agent_diagnostics::doctor::singles::owner_of;
 use weft_agent_diagnostics::health::services::swarm_service;
 use weft_agent_docker::labels::check_single_support;
-use weft_api::control::{ContainerResource, MemberResource};
+use weft_api::control::{AgentError, MemberResource};
 use weft_api::ranking::BackendState;
 use weft_api::{Definition, NetworkId, NodeId};
 use weft_collections::SortedSet;
@@ -29,14 +28,14 @@ use crate::runtime::errors::record_error;
 pub(crate) fn first_container(
     (network, name): (&Definition, &str),
     named: Listing<ContainerView>,
-) -> Answer<Option<ContainerResource>> {
+) -> Answer<Option<ContainerView>> {
     check_single_support(network)?;
     if let Some(unknown) = named.unknown.first() {
         let error = format!("cannot find the host that runs `{name}`: {}", unknown.reason);
         return Err(AgentError::unavailable(error));
     }
-    let all = named.items.into_iter().filter(|it| it.faults.state != BackendState::Standby);
-    let all = Vec::from_iter(all.map(|it| it.container));
+    let mut all = named.items;
+    all.retain(|it| it.faults.state != BackendState::Standby);
     if all.iter().any(|it| swarm_service(it).is_some()) {
         let error = format!("`{name}` is a service of a Swarm, which moves its tasks itself");
         let hint = "use `replicas: 1` and a placement constraint";
@@ -65,7 +64,7 @@ pub(crate) async fn check_creation(
 pub(crate) async fn declare(
     core: &CoreHandle,
     (network, name): (Definition, String),
-    first: Option<ContainerResource>,
+    first: Option<ContainerView>,
 ) -> Answer<()> {
     let written = core.with_node(move |node, now| {
         let running = first.as_ref().map(|it| (it.node, &it.names[..]));

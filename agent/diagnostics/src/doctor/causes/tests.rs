@@ -2,7 +2,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use serde_json::json;
 use weft_agent_client::views::{BlockedProtocols, Condition, ServiceView};
-use weft_api::control::{Check, MemberResource, MemberState};
+use weft_api::control::{MemberResource, MemberState};
 use weft_api::{EndpointId, NetworkId, NodeId};
 
 use super::*;
@@ -10,6 +10,7 @@ use crate::doctor::encryption::no_keys;
 use crate::doctor::merge::{merge, missing};
 use crate::doctor::tunnels::{self, Outcome, PeerProbe, ProbeSettings, judge};
 use crate::doctor::{self, PortHolder, membership, peers, probes, rejected_senders};
+use crate::health::outages::Monitored;
 use crate::health::pools::PoolUsage;
 use weft_agent_prober::tunnels::{Fault, Path};
 
@@ -66,7 +67,7 @@ fn service(name: &str, down: &[(&str, bool)]) -> Finding {
         "unhealthy": Vec::from_iter(down.iter().map(backend)),
     });
     let view: ServiceView = serde_json::from_value(view).unwrap();
-    doctor::service_health(&[view]).remove(0)
+    doctor::backends::checks(&[Monitored { view, is_optional: false }]).remove(0)
 }
 
 fn assert_starts(lines: &[String], starts: &[&str]) {
@@ -185,17 +186,19 @@ fn a_local_failure_that_only_one_node_sees_keeps_its_hint() {
 }
 
 #[test]
-fn findings_of_release_0_5_0_are_shown_as_they_are() {
+fn findings_with_codes_of_a_later_release_are_shown_as_they_are() {
     let mut new = peers(&[member("h2", MemberState::Failed)]);
     new.push(capacity());
-    let old = new.iter().map(|finding| Finding::from(Check::from(finding.clone()))).collect();
+    let unknown =
+        |known| Finding { code: None, subject: None, arguments: Default::default(), ..known };
+    let later = new.iter().cloned().map(unknown).collect();
     let expected = [
         "peer h2 [] `h2` is unreachable at 192.0.2.2:7950",
         "effect: failed node `h2` holds",
         "peer h2 [h3] 192.0.2.2:7950 is unreachable",
         "capacity [h3] failed node `h2` holds",
     ];
-    assert_starts(&lines(vec![("h1", new), ("h3", old)]), &expected);
+    assert_starts(&lines(vec![("h1", new), ("h3", later)]), &expected);
 }
 
 /// Returns clusters that need each rule, with their numbers of problems.

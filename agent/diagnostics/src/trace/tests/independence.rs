@@ -1,4 +1,4 @@
-//! A trace's results depend neither on the wording of its findings, nor on the peers' release.
+//! A trace's results depend neither on the wording of its findings, nor on unknown codes.
 
 use weft_agent_client::views::{Destination, Outcome, Protocol, Trace, TraceStatus};
 
@@ -25,7 +25,7 @@ enum Hint {
 struct Decisions {
     hops: Vec<(TraceFinding, Hint)>,
     verdicts: Vec<(TraceStatus, Option<bool>, Option<TraceFinding>)>,
-    backends: Vec<(Outcome, HopState, Option<TraceCode>)>,
+    backends: Vec<(Outcome, HopState, TraceCode)>,
 }
 
 fn without_text(hop: &TraceFinding) -> TraceFinding {
@@ -191,11 +191,9 @@ fn replacing_every_message_changes_no_verdict_or_hint() {
 }
 
 #[test]
-fn findings_of_release_0_5_give_the_same_verdicts() {
-    let released = |hop: &mut TraceFinding| {
-        *hop = weft_api::control::TraceHop::from(hop.clone()).into();
-    };
-    compare(&WITH_AGENT, released, |usual, changed, case| {
+fn codes_of_a_later_release_give_the_same_verdicts() {
+    let later = |hop: &mut TraceFinding| hop.code = TraceCode::Unknown;
+    compare(&WITH_AGENT, later, |usual, changed, case| {
         let verdicts = |decisions: Decisions| {
             let place = |hop: TraceFinding| (hop.host, hop.hop);
             let all = decisions.verdicts.into_iter();

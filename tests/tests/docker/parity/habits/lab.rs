@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use weft_api::control::{Check, CheckStatus};
+use weft_agent_client::views::Finding;
+use weft_api::control::CheckStatus;
 use weft_datapath::kernel::namespace::{Namespace, run_in};
 use weft_tests::testbed::{Container, Distribution, Docker, Engine, Host, IMAGE, Ran, eventually};
 
@@ -110,7 +111,8 @@ impl Lab {
     /// Waits for a warning of the first host's doctor that contains `detail`, and returns its hint.
     pub(super) async fn hint(&self, detail: &str) -> String {
         let find = async || {
-            let is_meant = |it: &Check| it.status != CheckStatus::Ok && it.detail.contains(detail);
+            let is_meant =
+                |it: &Finding| it.status != CheckStatus::Ok && it.detail.contains(detail);
             self.host().doctor().checks.into_iter().find(is_meant)?.hint
         };
         eventually(&format!("doctor warns: {detail}"), find).await

@@ -7,7 +7,6 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use weft_agent_client::quorum::Quorum;
 use weft_api::NodeId;
 use weft_tests::testbed::policy::{Sink, send};
 use weft_tests::testbed::{Clock, Docker, Host, Ran, Testbed, eventually, knows};
@@ -47,7 +46,7 @@ fn now() -> i64 {
 /// Waits until all voters are reachable members, and returns them.
 async fn voters(host: &Host) -> Vec<NodeId> {
     eventually(&format!("{} reaches all voters", host.name), async || {
-        let status = Quorum(&host.client).status().await.ok()?;
+        let status = host.client.quorum_status().await.ok()?;
         let voters = status.nodes.iter().filter(|node| node.voter).map(|node| node.id);
         (status.enabled && status.reachable_voters == status.voters).then(|| voters.collect())
     })
