@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio::time::timeout;
 use weft_agent_client::client::{Client, ClientError};
-use weft_agent_client::policy::{CheckRequest, Policies};
+use weft_agent_client::policy::CheckRequest;
 use weft_agent_daemon::control::{Refusal, Reply};
 use weft_agent_diagnostics::doctor::causes::problems;
 use weft_api::control::{AgentError, EventQuery, ListFilter, Secret, TraceRequest};
@@ -100,14 +100,14 @@ pub fn routes(client: Client, token: &Secret) -> Router {
         get "/networks" () => client.networks(&ListFilter::default());
         get "/traffic" () => client.traffic();
         get "/doctor" () => client.local_doctor();
-        get "/flows" () => Policies(client).flows(&Default::default());
+        get "/flows" () => client.flows(&Default::default());
         get "/exposures" () => client.exposures();
-        get "/policies" () => Policies(client).list();
+        get "/policies" () => client.policies();
         get "/networks/{network}/policies/{name}" (Path((network, name)): Path<(String, String)>)
-            => Policies(client).inspect(&network, &name);
+            => client.policy(&network, &name);
         post "/networks/{network}/policy-check"
             (Path(network): Path<String>, Json(request): Json<CheckRequest>)
-            => Policies(client).check(&network, &request);
+            => client.check_policy(&network, &request);
         get "/cluster/inventory" () => client.inventory();
         get "/cluster/containers" () => client.containers(&Default::default());
         get "/cluster/services" () => client.services(&Default::default());

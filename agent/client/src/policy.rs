@@ -5,10 +5,9 @@ pub mod file;
 
 use hyper::Method;
 use serde::{Deserialize, Serialize};
-use weft_api::control::ErrorKind;
 use weft_policy::{Interfaces, Mode, Policy, Port, Prediction, Reason, Selector, Verdict};
 
-use crate::client::{Called, Client, ClientError, Target, segment};
+use crate::client::{Called, Client, Target, segment};
 use crate::views::{Subject, SubjectKind};
 
 pub use crate::views::MissingNode;
@@ -37,7 +36,7 @@ pub struct Applied {
     pub warnings: Vec<String>,
     /// For a dry run, the live flows that the edit would deny.
     pub cut: Vec<Flow>,
-    /// For a dry run, the effect on the recorded flows. `None` from release 0.5.0.
+    /// For a dry run, the effect on the recorded flows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recorded: Option<RecordedEffect>,
     /// The nodes on which the change is not in force yet.
@@ -81,7 +80,7 @@ pub struct CheckResult {
     /// The ends, the verdict and its reason.
     #[serde(flatten)]
     pub prediction: Prediction,
-    /// The deciding policy, or else the network. `None` from release 0.5.0.
+    /// The deciding policy, or else the network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<Subject>,
 }
@@ -132,10 +131,8 @@ pub struct Learned {
     pub warnings: Vec<String>,
     /// The nodes whose flows are missing.
     pub missing: Vec<MissingNode>,
-    /// The other policies that allow recorded flows for which this one has no rule. `None` from
-    /// release 0.5.0.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub depends_on: Option<Vec<String>>,
+    /// The other policies that allow recorded flows for which this one has no rule.
+    pub depends_on: Vec<String>,
 }
 
 /// The connections from one kind of client to one port, with one verdict.
@@ -186,69 +183,62 @@ pub struct Flows {
     pub missing: Vec<MissingNode>,
 }
 
-/// A wrapper of the client that makes the requests for policies and flows.
-#[derive(Debug, Clone, Copy)]
-pub struct Policies<'a>(pub &'a Client);
-
-impl Policies<'_> {
+impl Client {
     /// Runs a policy's tests, stores it, and waits until all reachable nodes enforce it.
-    pub async fn apply(self, request: &ApplyRequest) -> Called<Applied> {
-        self.0.send(Method::POST, Target::new("/policies"), request).await
+    pub async fn apply_policy(&self, request: &ApplyRequest) -> Called<Applied> {
+        self.send(Method::POST, Target::new("/policies"), request).await
     }
 
     /// Lists the policies of all networks.
-    pub async fn list(self) -> Called<Vec<PolicySummary>> {
-        self.0.get(Target::new("/policies")).await
+    pub async fn policies(&self) -> Called<Vec<PolicySummary>> {
+        self.get(Target::new("/policies")).await
     }
 
     /// Returns one policy.
-    pub async fn inspect(self, network: &str, name: &str) -> Called<Policy> {
-        self.0.get(policy(network, name)).await
+    pub async fn policy(&self, network: &str, name: &str) -> Called<Policy> {
+        self.get(policy(network, name)).await
     }
 
     /// Removes a policy, and waits until all reachable nodes have removed it.
-    pub async fn remove(self, network: &str, name: &str) -> Called<Applied> {
-        self.0.send(Method::DELETE, policy(network, name), &()).await
+    pub async fn remove_policy(&self, network: &str, name: &str) -> Called<Applied> {
+        self.send(Method::DELETE, policy(network, name), &()).await
     }
 
-    /// Lists the flows that the removal of a policy would deny. Returns `None` if the agent is too
-    /// old for that. This is a `GET`, because release 0.5.0 ignores the query of a `DELETE`.
-    pub async fn predict_removal(self, network: &str, name: &str) -> Called<Option<Applied>> {
+    /// Lists the flows that the removal of a policy would deny.
+    pub async fn predict_removal(&self, network: &str, name: &str) -> Called<Applied> {
         let path = format!("/networks/{}/policies/{}/removal", segment(network), segment(name));
-        match self.0.get(Target::new(path)).await {
-            // If the policy exists, the route does not.
-            Err(ClientError::Refused(error)) if error.kind() == ErrorKind::NotFound => {
-                self.inspect(network, name).await.map(|_| None)
-            }
-            result => result.map(Some),
-        }
+        self.get(Target::new(path)).await
     }
 
     /// Evaluates a network's policies for a connection, without sending packets.
-    pub async fn check(self, network: &str, request: &CheckRequest) -> Called<Vec<CheckResult>> {
+    pub async fn check_policy(
+        &self,
+        network: &str,
+        request: &CheckRequest,
+    ) -> Called<Vec<CheckResult>> {
         let target = Target::new(format!("/networks/{}/policy-check", segment(network)));
-        self.0.send(Method::POST, target, request).await
+        self.send(Method::POST, target, request).await
     }
 
     /// Adds a policy without rules, unless the network's flows are already recorded.
-    pub async fn audit(self, network: &str) -> Called<Applied> {
+    pub async fn audit(&self, network: &str) -> Called<Applied> {
         let target = Target::new(format!("/networks/{}/policy-audit", segment(network)));
-        self.0.send(Method::POST, target, &()).await
+        self.send(Method::POST, target, &()).await
     }
 
     /// Writes a policy from a network's recorded flows.
-    pub async fn learn(self, network: &str, request: LearnRequest) -> Called<Learned> {
+    pub async fn learn_policy(&self, network: &str, request: LearnRequest) -> Called<Learned> {
         let target = Target::new(format!("/networks/{}/policy-learn", segment(network)));
-        self.0.send(Method::POST, target, &request).await
+        self.send(Method::POST, target, &request).await
     }
 
     /// Lists the flows that all nodes have recorded.
-    pub async fn flows(self, query: &FlowQuery) -> Called<Flows> {
+    pub async fn flows(&self, query: &FlowQuery) -> Called<Flows> {
         let target = Target::new("/flows")
             .optional("network", &query.network)
             .optional("denied", &query.denied.then(|| "true".to_owned()))
             .optional("within_s", &query.within_s.map(|seconds| seconds.to_string()));
-        self.0.get(target).await
+        self.get(target).await
     }
 }
 

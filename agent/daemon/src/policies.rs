@@ -297,7 +297,7 @@ impl Policies {
         warnings.extend(replaced.and_then(|old| describe_loss(old, &policy)));
         replaced.map_or(LEARNED, |old| &old.name).clone_into(&mut policy.name);
         policy.network = network.name;
-        Ok(Learned { policy, warnings, missing, depends_on: Some(depends_on) })
+        Ok(Learned { policy, warnings, missing, depends_on })
     }
 }
 

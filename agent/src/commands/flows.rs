@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use weft_agent_client::failure::Failure;
-use weft_agent_client::policy::{Flow, FlowQuery, MissingNode, Policies};
+use weft_agent_client::policy::{Flow, FlowQuery, MissingNode};
 use weft_agent_client::progress::with_progress;
 use weft_collections::{SharedSort, SortedMap};
 
@@ -20,7 +20,7 @@ pub(crate) async fn exec(args: FlowsArgs) -> Result<(), Failure> {
     let client = args.connection.client();
     let mut query = FlowQuery { network: args.network, denied: args.denied, within_s: None };
     let mut polled = Instant::now();
-    let mut flows = with_progress("querying all nodes", Policies(&client).flows(&query)).await?;
+    let mut flows = with_progress("querying all nodes", client.flows(&query)).await?;
     warn_of(&flows.missing, "reported no flows");
     if flows.items.is_empty() && !args.denied {
         output::say(
@@ -41,7 +41,7 @@ pub(crate) async fn exec(args: FlowsArgs) -> Result<(), Failure> {
         tokio::time::sleep(FOLLOW_INTERVAL).await;
         query.within_s =
             Some(std::mem::replace(&mut polled, Instant::now()).elapsed().as_secs() + OVERLAP_S);
-        flows = Policies(&client).flows(&query).await?;
+        flows = client.flows(&query).await?;
     }
 }
 

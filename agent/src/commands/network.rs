@@ -14,7 +14,6 @@ use weft_agent_client::docker_networks::{
 use weft_agent_client::failed_nodes::abridged;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::network_options;
-use weft_agent_client::policy::Policies;
 use weft_agent_client::progress::with_progress;
 use weft_api::Definition;
 use weft_api::control::{
@@ -242,7 +241,7 @@ async fn remove(args: NetworkRmArgs) -> Result<(), Failure> {
 
 /// Describes a network's policies and exposures. Omits those that the agent fails to list.
 async fn declared_for(client: &Client, name: &str) -> Vec<String> {
-    let policies = Policies(client).list().await.unwrap_or_default().into_iter();
+    let policies = client.policies().await.unwrap_or_default().into_iter();
     let exposures = client.exposures().await.unwrap_or_default().into_iter();
     let policies =
         policies.filter(|one| one.network == name).map(|one| format!("policy `{}`", one.name));

@@ -9,7 +9,7 @@ use weft_agent_client::client::{Client, Detail};
 use weft_agent_client::failed_nodes::abridged_to;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::policy::{
-    Applied, ApplyRequest, CheckRequest, CheckResult, LearnRequest, Policies, PolicySummary, file,
+    Applied, ApplyRequest, CheckRequest, CheckResult, LearnRequest, PolicySummary, file,
 };
 use weft_agent_client::progress::with_progress;
 use weft_agent_client::text;
@@ -56,7 +56,7 @@ async fn apply(args: PolicyApplyArgs) -> Result<(), Failure> {
     let client = args.connection.client();
     let request =
         ApplyRequest { policy, dry_run: args.dry_run, before_network: args.before_network };
-    let applied = with_progress("waiting for all nodes", Policies(&client).apply(&request)).await?;
+    let applied = with_progress("waiting for all nodes", client.apply_policy(&request)).await?;
     let Policy { name, network, mode, .. } = &request.policy;
     let policy = format!("policy `{name}` of network `{network}`");
     if args.dry_run {
@@ -87,7 +87,7 @@ fn report(applied: &Applied) {
 
 async fn list(args: PolicyLsArgs) -> Result<(), Failure> {
     let client = args.connection.client();
-    let mut all = Policies(&client).list().await?;
+    let mut all = client.policies().await?;
     if let Some(network) = &args.network {
         let is_listed = all.iter().any(|policy| policy.network == *network);
         let name = if is_listed {
@@ -125,7 +125,7 @@ async fn network_of(
     if let Some(network) = given {
         return Ok(network);
     }
-    let all = Policies(client).list().await?.into_iter().filter(matches);
+    let all = client.policies().await?.into_iter().filter(matches);
     let networks: BTreeSet<String> = all.map(|policy| policy.network).collect();
     match &Vec::from_iter(networks)[..] {
         [only] => Ok(only.clone()),
@@ -145,26 +145,21 @@ async fn locate(client: &Client, name: PolicyName) -> Result<(String, String), F
 async fn inspect(args: PolicyInspectArgs) -> Result<(), Failure> {
     let client = args.connection.client();
     let (network, name) = locate(&client, args.name).await?;
-    let policy = Policies(&client).inspect(&network, &name).await?;
+    let policy = client.policy(&network, &name).await?;
     output::text_or_json(&args.output, &policy.to_string(), &policy)
 }
 
 async fn remove(args: PolicyRmArgs) -> Result<(), Failure> {
     let client = args.connection.client();
     let (network, name) = locate(&client, args.name).await?;
-    let (policies, policy) = (Policies(&client), format!("policy `{name}` of network `{network}`"));
+    let policy = format!("policy `{name}` of network `{network}`");
     if args.dry_run {
-        let predicting = policies.predict_removal(&network, &name);
-        let Some(predicted) = with_progress("querying all nodes", predicting).await? else {
-            return Err(Failure::failed(printable(&format!(
-                "cannot predict the removal of {policy}, because this node's agent runs release \
-                 0.5.0 or earlier; nothing was changed"
-            )))
-            .with_hint("upgrade and restart the agent, or run the command on an upgraded node"));
-        };
+        let predicting = client.predict_removal(&network, &name);
+        let predicted = with_progress("querying all nodes", predicting).await?;
         return dry_run::print(&args.output, &format!("removing {policy}"), predicted);
     }
-    let applied = with_progress("waiting for all nodes", policies.remove(&network, &name)).await?;
+    let applied =
+        with_progress("waiting for all nodes", client.remove_policy(&network, &name)).await?;
     if args.output.json {
         return output::json(&applied);
     }
@@ -179,8 +174,7 @@ async fn check(args: PolicyCheckArgs) -> Result<(), Failure> {
     let search = (|one: &PolicySummary| !one.waiting, "no network has a policy".to_owned());
     let network = network_of(&client, args.network, search).await?;
     let request = CheckRequest { from: args.from, to, port };
-    let all =
-        with_progress("querying all nodes", Policies(&client).check(&network, &request)).await?;
+    let all = with_progress("querying all nodes", client.check_policy(&network, &request)).await?;
     let few = |names: &[String]| abridged_to(names, if names.len() > 2 { 1 } else { 2 });
     output::list(&args.output, &all, &["FROM", "TO", "VERDICT", "REASON"], |row: &CheckResult| {
         let doubt = if row.prediction.uncertain.is_some() { " (uncertain)" } else { "" };
@@ -198,10 +192,10 @@ async fn check(args: PolicyCheckArgs) -> Result<(), Failure> {
 async fn audit(args: PolicyAuditArgs) -> Result<(), Failure> {
     let client = args.connection.client();
     let network = client.network(&args.network, Detail::Plain).await?.name;
-    for policy in Policies(&client).list().await?.iter().filter(|it| it.network == network) {
+    for policy in client.policies().await?.iter().filter(|it| it.network == network) {
         output::say(&format!("policy `{}` stays in {} mode", policy.name, policy.mode.name()));
     }
-    let applied = with_progress("waiting for all nodes", Policies(&client).audit(&network)).await?;
+    let applied = with_progress("waiting for all nodes", client.audit(&network)).await?;
     if args.output.json {
         return output::json(&applied);
     }
@@ -212,20 +206,14 @@ async fn audit(args: PolicyAuditArgs) -> Result<(), Failure> {
 
 async fn learn(args: PolicyLearnArgs) -> Result<(), Failure> {
     let client = args.connection.client();
-    let learning = Policies(&client).learn(&args.network, LearnRequest { egress: args.egress });
+    let learning = client.learn_policy(&args.network, LearnRequest { egress: args.egress });
     let learned = with_progress("querying all nodes", learning).await?;
     learned.warnings.iter().for_each(output::warn);
     flows::warn_of(&learned.missing, "reported no flows, so rules may be missing");
-    if learned.depends_on.is_none() {
-        output::warn(
-            "this node's agent runs release 0.5.0 or earlier, which does not report whether the \
-             result depends on other policies",
-        );
-    }
     // The file outlives the warnings.
     let comment = |name: &String| {
         format!("# Depends on policy `{}`, which allows other recorded flows.\n", printable(name))
     };
-    let comments: String = learned.depends_on.iter().flatten().map(comment).collect();
+    let comments: String = learned.depends_on.iter().map(comment).collect();
     output::text_or_json(&args.output, &format!("{comments}{}", learned.policy), &learned.policy)
 }

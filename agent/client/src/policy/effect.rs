@@ -48,8 +48,6 @@ pub enum RecordingGap {
     DockerInterfaces,
     /// The policies in force are not the stored ones.
     TableOutdated,
-    /// The agent runs release 0.5.0 or earlier. Only the command line reports this gap.
-    AgentOutdated,
     /// A reason that a later release has added.
     #[serde(other)]
     Other,
@@ -83,10 +81,6 @@ impl fmt::Display for RecordingGap {
             Self::TableOutdated => f.write_str(
                 "the current policies are not in force, so the comparison with them may be wrong; \
                  `weft policy ls` shows the cause",
-            ),
-            Self::AgentOutdated => f.write_str(
-                "this node's agent runs release 0.5.0 or earlier, which examines only live flows; \
-                 upgrade and restart the agent, or run the command on an upgraded node",
             ),
             Self::Other => f.write_str("some flows were not examined"),
         }

@@ -1,7 +1,7 @@
 //! The output of `weft policy apply --dry-run` and `weft policy rm --dry-run`.
 
 use weft_agent_client::failure::Failure;
-use weft_agent_client::policy::{Applied, Flow, FlowKey, RecordedEffect, RecordingGap};
+use weft_agent_client::policy::{Applied, Flow, FlowKey, RecordedEffect};
 use weft_collections::{SortedMap, SortedSet};
 
 use crate::cli::Output;
@@ -9,10 +9,7 @@ use crate::commands::output::{self, printable};
 use crate::commands::ps;
 
 /// Prints a prediction. `edit` is the subject of the summary, such as "removing policy `a`".
-pub(super) fn print(how: &Output, edit: &str, mut applied: Applied) -> Result<(), Failure> {
-    if applied.recorded.is_none() {
-        applied.add_gap(RecordingGap::AgentOutdated);
-    }
+pub(super) fn print(how: &Output, edit: &str, applied: Applied) -> Result<(), Failure> {
     if how.json {
         return output::json(&applied);
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use tokio::time::{Instant, sleep_until};
-use weft_agent_client::policy::{ApplyRequest, Policies, file};
+use weft_agent_client::policy::{ApplyRequest, file};
 use weft_api::access::Publication;
 use weft_api::control::{AttachmentKey, AttachmentRef, ServiceCreate, ServiceQuery};
 use weft_datapath::kernel::namespace::{Namespace, make_pinned, run_in};
@@ -173,7 +173,7 @@ impl<'a> Workload<'a> {
         }
         let policy = file::parse(&text, Some("scale"))?;
         let request = ApplyRequest { policy, dry_run: false, before_network: false };
-        let applied = Policies(&self.bed.clients[0]).apply(&request).await?;
+        let applied = self.bed.clients[0].apply_policy(&request).await?;
         anyhow::ensure!(applied.pending.is_empty(), "{:?}", applied.pending);
         Ok(())
     }

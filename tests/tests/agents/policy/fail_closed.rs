@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weft_agent_client::policy::{ApplyRequest, Policies, file};
+use weft_agent_client::policy::{ApplyRequest, file};
 use weft_tests::testbed::policy::{Labelled, Sender, Sink, send};
 use weft_tests::testbed::reporter::{self, Reporter};
 use weft_tests::testbed::router::has_fast_path;
@@ -104,8 +104,8 @@ mod tier_ci {
         for (change, variant) in variants.iter().cycle().take(1000).enumerate() {
             let policy = file::parse(&format!("network: blue\n{variant}"), Some("test")).unwrap();
             let client = &fixture.testbed.hosts[change % 2].client;
-            let applied = Policies(client)
-                .apply(&ApplyRequest { policy, dry_run: false, before_network: false })
+            let applied = client
+                .apply_policy(&ApplyRequest { policy, dry_run: false, before_network: false })
                 .await
                 .unwrap();
             assert_eq!(applied.pending, []);

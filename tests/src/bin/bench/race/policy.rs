@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use weft_agent_client::policy::{ApplyRequest, Policies, file};
+use weft_agent_client::policy::{ApplyRequest, file};
 use weft_tests::testbed::policy::{Sender, Sink};
 use weft_tests::testbed::{Host, Testbed, knows};
 
@@ -35,7 +35,7 @@ async fn apply(host: &Host, name: &str, rules: &str) -> anyhow::Result<Duration>
         before_network: false,
     };
     let start = Instant::now();
-    let applied = Policies(&host.client).apply(&request).await?;
+    let applied = host.client.apply_policy(&request).await?;
     anyhow::ensure!(applied.pending.is_empty(), "{:?}", applied.pending);
     Ok(start.elapsed())
 }
