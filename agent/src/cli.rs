@@ -37,31 +37,31 @@ use weft_agent_client::client::{Client, DEFAULT_SOCKET};
 pub(crate) use agent::AgentArgs;
 pub(crate) use bugreport::BugreportArgs;
 pub(crate) use cluster::{
-    DoctorArgs, ForgetArgs, InitArgs, IpamArgs, IpamCommand, IpamLsArgs, JoinArgs, LeaveArgs,
-    MembersArgs, StatusArgs, TokenArgs,
+    DoctorArgs, ForgetArgs, InitArgs, IpamArgs, IpamCommand, JoinArgs, LeaveArgs, MembersArgs,
+    StatusArgs, TokenArgs,
 };
 pub(crate) use cni::{CniCommand, CniInstallArgs};
 pub(crate) use container::{PsArgs, ResolveArgs};
 pub(crate) use endpoint::{
-    AddressArgs, AttachArgs, DetachArgs, EndpointArgs, EndpointCommand, EndpointCreateArgs,
-    EndpointInspectArgs, EndpointJoinArgs, EndpointLeaveArgs, EndpointLsArgs, EndpointRmArgs,
-    SandboxArgs,
+    AttachArgs, DetachArgs, EndpointArgs, EndpointCommand, EndpointCreateArgs, EndpointInspectArgs,
+    EndpointJoinArgs, EndpointLeaveArgs, EndpointLsArgs, EndpointRmArgs, SandboxArgs,
 };
 pub(crate) use event::EventsArgs;
 pub(crate) use evict::EvictArgs;
 pub(crate) use expose::{ExposeArgs, UnexposeArgs};
 pub(crate) use invite::{InviteArgs, InviteCommand};
 pub(crate) use key::{KeyArgs, KeyCommand, KeyLsArgs, KeyRmArgs, KeyRotateArgs};
-pub(crate) use lab::{LabArgs, LabCommand, LabDownArgs, LabRunArgs, LabShape, LabUpArgs};
+pub(crate) use lab::{LabArgs, LabCommand, LabRunArgs, LabShape, LabUpArgs};
 pub(crate) use network::{
     NetworkCommand, NetworkCreateArgs, NetworkEncryptArgs, NetworkInspectArgs, NetworkLsArgs,
     NetworkNamesArgs, NetworkRmArgs,
 };
 pub(crate) use ping::PingArgs;
+#[cfg(test)]
+pub(crate) use pod::{Capabilities, CniPairs};
 pub(crate) use pod::{
-    Capabilities, CniPairs, PodAddArgs, PodArgs, PodCacheArgs, PodCheckArgs, PodCommand,
-    PodDelArgs, PodGcArgs, PodLsArgs, PodNetworkArgs, PodPluginArgs, PodStatusArgs, PodTargetArgs,
-    PodValueArgs, SearchPath,
+    PodAddArgs, PodArgs, PodCacheArgs, PodCheckArgs, PodCommand, PodDelArgs, PodGcArgs, PodLsArgs,
+    PodNetworkArgs, PodPluginArgs, PodStatusArgs, PodTargetArgs, PodValueArgs,
 };
 pub(crate) use policy::{
     FlowsArgs, PolicyApplyArgs, PolicyAuditArgs, PolicyCheckArgs, PolicyCommand, PolicyInspectArgs,

@@ -4,7 +4,7 @@ use std::path::{Component, Path};
 
 use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
-use weft_agent_client::host_ports::{self, WithPorts};
+use weft_agent_client::host_ports::WithPorts;
 use weft_agent_diagnostics::doctor;
 use weft_api::control::{EndpointCreate, EndpointJoin, EndpointResource, ListFilter};
 

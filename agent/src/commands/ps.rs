@@ -3,7 +3,7 @@
 use serde::Serialize;
 use weft_agent_client::client::{Client, Detail};
 use weft_agent_client::failure::Failure;
-use weft_agent_client::host_ports::{self, WithPorts};
+use weft_agent_client::host_ports::WithPorts;
 use weft_agent_client::progress::with_progress;
 use weft_agent_client::text::listed;
 use weft_agent_client::views::ContainerView;
