@@ -166,7 +166,8 @@ async fn the_last_release_keeps_its_features_beside_this_one() {
     }
     let _db = testbed.container(1, "db", "blue");
     weft("service create db --network blue --single -p 9000-9099:9000-9099");
-    old.enforce("network: blue\nallow: [{from: name:web*, to: all, same: label:project}]");
+    let rule = "{from: name:web*, to: all, same: label:project}";
+    old.enforce(&format!("network: blue\nisolate: {{ingress: all}}\nallow: [{rule}]"));
     old.apply_policy("network: later\nisolate: {ingress: all}", &["--before-network"]).done();
     weft("network encrypt --all");
     let needs_upgrade = |check: &&Value| {

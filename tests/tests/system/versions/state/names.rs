@@ -1,14 +1,13 @@
 //! Both modes of DNS names, and the owner of a single service, which 0.6.0 first stored.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
 
 use serde_json::Value;
-use weft_tests::testbed::lookup::{Client, SERVER};
+use weft_tests::testbed::lookup::resolve;
 use weft_tests::testbed::policy::Labelled;
-use weft_tests::testbed::reporter::{self, Reporter};
-use weft_tests::testbed::{Host, PATIENCE, Ran, Recording, Testbed, eventually, knows};
+use weft_tests::testbed::reporter::{self, ATTEMPT, Reporter};
+use weft_tests::testbed::{Host, Ran, Recording, Testbed, eventually, knows};
 
 use super::{HOSTS, restore_hosts, store_hosts};
 
@@ -20,18 +19,6 @@ const PORT: u16 = 80;
 
 fn weft(host: &Host, command: &str) -> Ran {
     host.weft(&Vec::from_iter(command.split(' ')))
-}
-
-/// Attaches a container of a Compose service.
-fn attach(
-    testbed: &Testbed,
-    host: usize,
-    network: &str,
-    [project, service]: [&str; 2],
-) -> Labelled {
-    let label = "-o weft.label.com.docker.compose";
-    let options = format!("{network} {label}.project={project} {label}.service={service}");
-    testbed.container(host, &format!("{network}-{project}-{service}-{host}"), &options)
 }
 
 async fn await_owner(testbed: &Testbed) {
@@ -61,36 +48,42 @@ async fn record(directory: &Path) {
     store_hosts(&mut testbed, directory);
 }
 
-/// Checks that two projects with a `db` each get the answers of the network's mode.
+/// Checks that each host resolves a project's container by the rule of the network's mode.
 async fn check_names(testbed: &Testbed, mode: &str) {
+    let attach = |host: usize, name: &str| {
+        let sandbox = testbed.sandbox(&format!("{mode}-{name}"));
+        let options = format!("{mode} --name {name} -o weft.label.com.docker.compose.project=shop");
+        Labelled::attach(&testbed.hosts[host], sandbox, &options)
+    };
+    let (web, db) = (attach(0, "web"), attach(1, "db"));
+    let resolves = async || resolve(web.namespace(), "db");
+    assert_eq!(eventually("the name resolves", resolves).await, db.addresses[0]);
+    let rule = if mode == "shared" { "shared_names" } else { "own_project" };
     for host in &testbed.hosts {
         let shown: Value = weft(host, &format!("network names {mode} --json")).json();
         assert_eq!(shown["mode"], mode, "{}", host.name);
+        let command = format!("resolve db.{mode} --project shop --json");
+        assert_eq!(weft(host, &command).json::<Value>()[0]["rule"], rule, "{}", host.name);
     }
-    let (own, other) = (["shop", "db"], ["blog", "db"]);
-    let (own, other) = (attach(testbed, 1, mode, own), attach(testbed, 0, mode, other));
-    let web = attach(testbed, 0, mode, ["shop", "web"]);
-    let mut expected = BTreeSet::from([own.addresses[0]]);
-    expected.extend((mode == "shared").then_some(other.addresses[0]));
-    let client = Client::inside(web.namespace(), SERVER, None).expect("a socket");
-    eventually(&format!("`db` resolves to {expected:?}"), async || {
-        let answer = client.ask("db", PATIENCE).ok()??;
-        (BTreeSet::from_iter(answer.addresses) == expected).then_some(())
-    })
-    .await;
 }
 
-/// Checks that the owner gets all clients, although the other host starts its container first.
+/// Checks that only the owner gets clients, although the other host starts its container first.
 async fn check_single_service(testbed: &Testbed) {
-    let [standby, owner] = [0, 1].map(|host| attach(testbed, host, "bank", ["bank", "ledger"]));
-    let _servers = [(&standby, "standby"), (&owner, "owner")]
-        .map(|(container, name)| Reporter::start(container.namespace(), name, PORT));
+    let (client, to) = (testbed.container(0, "client", "bank"), (VIRTUAL_IP, PORT).into());
+    let standby = testbed.container(0, "ledger", "bank");
+    let _standby_server = Reporter::start(standby.namespace(), "standby", PORT);
+    reporter::reaches(client.namespace(), standby.at(PORT)).await;
     await_owner(testbed).await;
-    let client = testbed.container(0, "client", "bank");
-    for _ in 0..20 {
-        let report = reporter::reaches(client.namespace(), (VIRTUAL_IP, PORT).into()).await;
-        assert_eq!(report.server, "owner");
-    }
+    reporter::tcp(client.namespace(), to, ATTEMPT).expect_err("a standby gets no client");
+
+    // An endpoint's name is unique in its network.
+    testbed.hosts[0].detach("ledger").await;
+    let sandbox = testbed.sandbox("owner");
+    let attach = format!("attach bank --name ledger --netns {}", sandbox.text());
+    let attaches = async || (weft(&testbed.hosts[1], &attach).code == 0).then_some(());
+    eventually("the name is free", attaches).await;
+    let _owner_server = Reporter::start(sandbox.namespace(), "owner", PORT);
+    assert_eq!(reporter::reaches(client.namespace(), to).await.server, "owner");
 }
 
 async fn check_restore(recording: &Path) {
