@@ -244,11 +244,16 @@ impl Testbed {
     /// Replaces each host's agent with `program`, one after the other.
     pub async fn upgrade_to(&mut self, program: &Path) {
         for host in 0..self.hosts.len() {
-            self.hosts[host].stop();
-            self.hosts[host].install(program);
-            self.hosts[host].start(&[]);
-            self.settled().await;
+            self.replace_agent(host, program).await;
         }
+    }
+
+    /// Replaces one host's agent with `program`, and waits until the cluster has converged.
+    pub async fn replace_agent(&mut self, host: usize, program: &Path) {
+        self.hosts[host].stop();
+        self.hosts[host].install(program);
+        self.hosts[host].start(&[]);
+        self.settled().await;
     }
 
     /// Creates a network namespace to attach.

@@ -3,25 +3,16 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use super::{Testbed, Underlay, weft_binary};
+use super::{Testbed, Underlay};
 
 /// An earlier release. Its first use on a machine builds it, which takes minutes, so get its paths
 /// before you start anything that expires.
 ///
-/// `make test` may use no release, and `make ci` only [`Release::Last`]. A test of an older release
-/// belongs in a module `tier_long`.
+/// `make test` may use no release, and `make ci` only [`Release::Last`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Release {
     /// The last release in the changelog, or the version or commit in `WEFT_RELEASE`.
     Last,
-    /// For tests of what this version left on a host. It cannot share a cluster with this build.
-    V0_2_0,
-    /// For tests of what this version left on a host. It cannot share a cluster with this build.
-    V0_3_0,
-    /// For tests of what only this version lacks or does.
-    V0_4_0,
-    /// For tests of what only this version lacks or does.
-    V0_5_0,
     /// The newest release that this build refuses as a peer.
     Refused,
 }
@@ -54,10 +45,7 @@ impl Release {
     fn part(self, part: &str) -> PathBuf {
         let name = match self {
             Self::Last => std::env::var("WEFT_RELEASE").unwrap_or_else(|_| "last".to_owned()),
-            Self::V0_2_0 => "0.2.0".to_owned(),
-            Self::V0_3_0 => "0.3.0".to_owned(),
-            Self::V0_4_0 => "0.4.0".to_owned(),
-            Self::V0_5_0 | Self::Refused => "0.5.0".to_owned(),
+            Self::Refused => "0.5.0".to_owned(),
         };
         let mut script =
             Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/released"));
@@ -71,20 +59,7 @@ impl Release {
 impl Testbed {
     /// Creates a converged cluster on IPv4 whose hosts have only ever run the last release.
     pub async fn cluster_of_last_release(hosts: usize) -> Self {
-        Self::cluster_of(Release::Last, hosts).await
-    }
-
-    /// Replaces one host's agent with `program`, and waits until the cluster has converged.
-    pub async fn replace_agent(&mut self, host: usize, program: &Path) {
-        self.hosts[host].stop();
-        self.hosts[host].install(program);
-        self.hosts[host].start(&[]);
-        self.settled().await;
-    }
-
-    /// Creates a converged cluster on IPv4 whose hosts have only ever run `release`.
-    pub async fn cluster_of(release: Release, hosts: usize) -> Self {
-        let program = release.binary();
+        let program = Release::Last.binary();
         let mut testbed = Self::new(Underlay::V4).await;
         for _ in 0..hosts {
             let host = testbed.add_host().await;
@@ -92,26 +67,5 @@ impl Testbed {
         }
         testbed.found(&[]).await;
         testbed
-    }
-
-    /// Upgrades the running agents of `release` to this build, one after the other. If the two
-    /// cannot share a cluster, all agents stop before the first upgraded one starts.
-    pub async fn upgrade_from(&mut self, release: Release) {
-        let running = (0..self.hosts.len()).filter(|host| self.hosts[*host].runs());
-        let running: Vec<usize> = running.collect();
-        let group_size = match release {
-            Release::Last | Release::Refused | Release::V0_5_0 | Release::V0_4_0 => 1,
-            Release::V0_2_0 | Release::V0_3_0 => running.len(),
-        };
-        for group in running.chunks(group_size) {
-            for &host in group {
-                self.hosts[host].stop();
-            }
-            for &host in group {
-                self.hosts[host].install(&weft_binary());
-                self.hosts[host].start(&[]);
-            }
-            self.settled().await;
-        }
     }
 }

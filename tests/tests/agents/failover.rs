@@ -12,9 +12,7 @@ use weft_agent_client::views::TraceStatus;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_tests::failover::{Fault, OUTSIDE, PORT, PUBLISHED, Scenario, VICTIM};
 use weft_tests::testbed::reporter::{self, ATTEMPT};
-use weft_tests::testbed::{
-    Cut, PATIENCE, Release, Testbed, Underlay, eventually, eventually_within,
-};
+use weft_tests::testbed::{Cut, PATIENCE, Testbed, Underlay, eventually, eventually_within};
 
 use crate::port_filter::launcher_without_bpf;
 
@@ -185,62 +183,42 @@ mod tier_long {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_peer_whose_agent_answers_is_avoided_too_and_keeps_its_backend_during_a_stall() {
-        // The kernel answers no probes under release 0.4.0, or without eBPF.
-        for is_released in [true, false] {
-            let mut testbed = Testbed::cluster(3).await;
-            let program =
-                if is_released { Release::V0_4_0.binary() } else { launcher_without_bpf(&testbed) };
-            testbed.hosts[VICTIM].stop();
-            testbed.hosts[VICTIM].install(&program);
-            testbed.hosts[VICTIM].start(&[]);
-            testbed.settled().await;
-            let (client, _) = {
-                testbed.hosts[0].weft(&["network", "create", "blue"]).done();
-                testbed.attach(0, "blue", "client").await
-            };
-            let mut servers = Vec::new();
-            for host in [1, VICTIM] {
-                weft_tests::testbed::knows(&testbed.hosts[host].client, "blue").await;
-                let (sandbox, _) =
-                    weft_tests::failover::attach(&testbed, host, &format!("web{host}"), "web");
-                let server =
-                    reporter::Reporter::start(sandbox.namespace(), &host.to_string(), PORT);
-                servers.push((server, sandbox));
-            }
-            let create = ["service", "create", "web", "--network", "blue", "--json"];
-            let service: weft_agent_client::views::ServiceView =
-                testbed.hosts[0].weft(&create).json();
-            let to = SocketAddr::new(service.addresses[0], PORT);
-            let reaches_victim = || {
-                let server = |_| reporter::tcp(client.namespace(), to, ATTEMPT).map(|it| it.server);
-                let all: Result<Vec<_>, _> = (0..25).map(server).collect();
-                all.ok().map(|all| all.iter().any(|server| server == "2"))
-            };
-            eventually("both answer", async || reaches_victim().filter(|it| *it)).await;
-            testbed.hosts[VICTIM].freeze();
-            tokio::time::sleep(Duration::from_secs(2)).await;
-            assert_eq!(reaches_victim(), Some(true));
-            testbed.hosts[VICTIM].thaw();
-            testbed.cut(&[Cut::Tunnel(VICTIM)]);
-            eventually("one answers", async || reaches_victim().filter(|it| !*it)).await;
-            testbed.cut(&[]);
-            eventually("both answer again", async || reaches_victim().filter(|it| *it)).await;
+        // Without eBPF, the kernel answers no probes.
+        let mut testbed = Testbed::cluster(3).await;
+        let program = launcher_without_bpf(&testbed);
+        testbed.hosts[VICTIM].stop();
+        testbed.hosts[VICTIM].install(&program);
+        testbed.hosts[VICTIM].start(&[]);
+        testbed.settled().await;
+        let (client, _) = {
+            testbed.hosts[0].weft(&["network", "create", "blue"]).done();
+            testbed.attach(0, "blue", "client").await
+        };
+        let mut servers = Vec::new();
+        for host in [1, VICTIM] {
+            weft_tests::testbed::knows(&testbed.hosts[host].client, "blue").await;
+            let (sandbox, _) =
+                weft_tests::failover::attach(&testbed, host, &format!("web{host}"), "web");
+            let server = reporter::Reporter::start(sandbox.namespace(), &host.to_string(), PORT);
+            servers.push((server, sandbox));
         }
-    }
-
-    /// Release 0.4.0 answers probes in its agent, so no filter may keep them from that agent.
-    #[tokio::test(flavor = "multi_thread")]
-    async fn release_0_4_0_receives_probes_after_a_rollback() {
-        let mut scenario = Scenario::new().await;
-        let host = &mut scenario.testbed.hosts[VICTIM];
-        host.stop();
-        host.install(&Release::V0_4_0.binary());
-        host.start(&[]);
-        scenario.testbed.settled().await;
-        let answers =
-            async || (scenario.testbed.hosts[0].weft(&["ping", "h3"]).code == 0).then_some(());
-        eventually("the earlier release answers", answers).await;
-        scenario.reaches(&ALL).await;
+        let create = ["service", "create", "web", "--network", "blue", "--json"];
+        let service: weft_agent_client::views::ServiceView = testbed.hosts[0].weft(&create).json();
+        let to = SocketAddr::new(service.addresses[0], PORT);
+        let reaches_victim = || {
+            let server = |_| reporter::tcp(client.namespace(), to, ATTEMPT).map(|it| it.server);
+            let all: Result<Vec<_>, _> = (0..25).map(server).collect();
+            all.ok().map(|all| all.iter().any(|server| server == "2"))
+        };
+        eventually("both answer", async || reaches_victim().filter(|it| *it)).await;
+        testbed.hosts[VICTIM].freeze();
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        assert_eq!(reaches_victim(), Some(true));
+        testbed.hosts[VICTIM].thaw();
+        testbed.cut(&[Cut::Tunnel(VICTIM)]);
+        eventually("one answers", async || reaches_victim().filter(|it| !*it)).await;
+        testbed.cut(&[]);
+        eventually("both answer again", async || reaches_victim().filter(|it| *it)).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -14,7 +14,7 @@ use weft_datapath::kernel::namespace::{Namespace, run_in};
 use weft_tests::testbed::policy::{Labelled, Sender, Sink, send};
 use weft_tests::testbed::reporter::{self, Reporter};
 use weft_tests::testbed::router::{can_encapsulate, has_fast_path};
-use weft_tests::testbed::{Host, PATIENCE, Ran, Release, Testbed, eventually, knows, weft_binary};
+use weft_tests::testbed::{Host, PATIENCE, Ran, Testbed, eventually, knows, weft_binary};
 
 const PORT: u16 = 5432;
 const POLICY: &str = "\
@@ -303,41 +303,33 @@ async fn a_new_container_is_refused_until_an_enforced_policy_has_loaded() {
     testbed.hosts[0].finds_well("ebpf").await;
 }
 
-async fn upgrade_from(release: Release) {
-    let testbed = Testbed::cluster_of(release, 2).await;
-    let mut fixture = Fixture::on(testbed).await;
-    // Release 0.3.0 lacks the two filters of the gateway's fast path.
-    let missing = if release == Release::V0_3_0 { 2 } else { 0 };
-    let count = programs().map(|(.., count)| count).sum::<usize>() - missing;
-    let is_complete = async || (fixture.filters().len() >= count).then_some(());
-    eventually("the earlier release has its filters", is_complete).await;
-    let (open, flood, before) = (fixture.connect().await, fixture.flood(), fixture.filters());
-    let stream = fixture.web.sandbox.stream_to(fixture.api.ip());
-    fixture.testbed.upgrade_from(release).await;
-    fixture.has_filters(&before.values().copied().collect()).await;
-    stream.lost_nothing().await;
-    assert!(flood.end() > 0);
-    fixture.assert_working(&open).await;
-    let after = fixture.filters();
-    assert!(before.keys().all(|it| after.contains_key(it)), "names, priorities and class ids stay");
-}
-
 mod tier_ci {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn connections_verdicts_and_filters_stay_in_an_upgrade() {
-        upgrade_from(Release::Last).await;
+        let testbed = Testbed::cluster_of_last_release(2).await;
+        let mut fixture = Fixture::on(testbed).await;
+        let count = programs().map(|(.., count)| count).sum::<usize>();
+        let is_complete = async || (fixture.filters().len() >= count).then_some(());
+        eventually("the last release has its filters", is_complete).await;
+        let (open, flood, before) = (fixture.connect().await, fixture.flood(), fixture.filters());
+        let stream = fixture.web.sandbox.stream_to(fixture.api.ip());
+        fixture.testbed.upgrade_to(&weft_binary()).await;
+        fixture.has_filters(&before.values().copied().collect()).await;
+        stream.lost_nothing().await;
+        assert!(flood.end() > 0);
+        fixture.assert_working(&open).await;
+        let after = fixture.filters();
+        assert!(
+            before.keys().all(|it| after.contains_key(it)),
+            "names, priorities and class ids stay"
+        );
     }
 }
 
 mod tier_long {
     use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn connections_verdicts_and_filters_stay_in_an_upgrade_from_0_3_0() {
-        upgrade_from(Release::V0_3_0).await;
-    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn every_program_recovers_from_every_fault() {

@@ -84,7 +84,7 @@ impl Fixture {
             let connect = async || self.try_connect(from, (*address, PORT).into()).ok();
             let client = eventually_within(PATIENCE * 2, "the service accepts", connect).await;
             let source = client.local_addr().ok();
-            // Skip abandoned attempts, and the health checks of earlier releases.
+            // Skip abandoned attempts.
             let mut accepted = self.listener.incoming().flatten();
             let server = accepted.find(|one| one.peer_addr().ok() == source).expect("a stream");
             connections.push(Connection { client, server });

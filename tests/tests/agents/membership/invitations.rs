@@ -189,7 +189,7 @@ mod tier_long {
     #[tokio::test(flavor = "multi_thread")]
     async fn invitations_work_during_an_upgrade_and_survive_a_rollback() {
         let (old, new) = (Release::Last.binary(), weft_binary());
-        let testbed = Testbed::cluster_of(Release::Last, 2).await;
+        let testbed = Testbed::cluster_of_last_release(2).await;
         let mut testbed = with_newcomers(testbed, 2).await;
         testbed.hosts[0].install(&new);
         restart(&mut testbed.hosts[0]).await;

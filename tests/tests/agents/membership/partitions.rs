@@ -101,10 +101,11 @@ mod tier_ci {
 mod tier_long {
     use super::*;
 
-    async fn apply_policy_beside(release: Release) {
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_policy_reaches_the_other_network_of_its_name_on_the_last_release() {
         let mut testbed = Testbed::cluster(2).await;
         testbed.hosts[1].stop();
-        testbed.hosts[1].install(&release.binary());
+        testbed.hosts[1].install(&Release::Last.binary());
         testbed.hosts[1].start(&[]);
         testbed.settled().await;
         let hosts = &testbed.hosts;
@@ -132,16 +133,6 @@ mod tier_long {
             reporter::tcp(client.namespace(), (*db, closed).into(), Duration::from_millis(500))
                 .expect_err("the connection fails");
         }
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_policy_reaches_the_other_network_of_its_name_on_the_last_release() {
-        apply_policy_beside(Release::Last).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_policy_reaches_the_other_network_of_its_name_on_0_4_0() {
-        apply_policy_beside(Release::V0_4_0).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -156,20 +156,21 @@ mod tier_ci {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_member_of_the_last_release_is_named_in_the_refusal() {
-        let (mut testbed, _internet) =
-            Internet::build(&[Site::public(), Site::public(), home()]).await;
-        testbed.hosts[1].install(&Release::Last.binary());
-        testbed.start_agents(&[]).await;
-        testbed.hosts[0].weft(&["init"]).done();
-        testbed.invite_and_join(0, 1, &[]).done();
-        testbed.invite_and_join(0, 2, &["--mesh"]).refuses(&["older release", "`h2`"]);
-        testbed.invite_and_join(1, 2, &["--mesh"]).refuses(&["runs an older release"]);
-        assert_eq!(testbed.hosts[0].client.members().await.unwrap().len(), 2);
-
-        testbed.hosts[1].weft(&["leave"]).done();
-        testbed.invite_and_join(0, 2, &["--mesh"]).done();
-        testbed.invite_and_join(0, 1, &[]).refuses(&["the cluster has mesh nodes"]);
+    async fn a_mesh_node_joins_the_other_release_and_keeps_its_path_when_both_switch() {
+        let programs = [weft_binary(), Release::Last.binary()];
+        for [member, mesh_node] in [[0, 1], [1, 0]] {
+            let (mut testbed, _internet) = Internet::build(&[Site::public(), home()]).await;
+            testbed.hosts[0].install(&programs[member]);
+            testbed.hosts[1].install(&programs[mesh_node]);
+            found(&mut testbed).await;
+            testbed.invite_and_join(0, 1, &[]).done();
+            assert!(is_mesh_node(&testbed.hosts[1]).await);
+            let [public, at_home] = connect(&testbed, [0, 1], "web").await;
+            for (host, program) in [(0, mesh_node), (1, member)] {
+                testbed.replace_agent(host, &programs[program]).await;
+                public.exchanges_with(&at_home).await;
+            }
+        }
     }
 }
 

@@ -90,43 +90,6 @@ async fn restart_agent(docker: &mut Docker, node: usize) {
 mod tier_long {
     use super::*;
 
-    async fn upgrade_and_roll_back(release: Release) {
-        let (old, mut docker) = (release.binary(), cluster().await);
-        let install = async |docker: &mut Docker, node: usize, program| {
-            docker.testbed.hosts[node].install(program);
-            restart_agent(docker, node).await;
-        };
-        for node in 0..2 {
-            install(&mut docker, node, &old).await;
-        }
-        let _servers =
-            [0, 1].map(|it| deploy(&docker, it, "blog", &json!({"weft.publish": "9090:80"})));
-        for node in 0..2 {
-            reaches(&docker, node, 9090, &["blog0", "blog1"]).await;
-        }
-        let virtual_ips = async |docker: &Docker| {
-            let all = docker.testbed.hosts[0]
-                .client
-                .services(&ServiceQuery::default())
-                .await
-                .map(|listing| listing.items);
-            Vec::from_iter(all.expect("the services").into_iter().flat_map(|it| it.addresses))
-        };
-        let (new, original) = (weft_binary(), virtual_ips(&docker).await);
-        for (node, program) in [(0, &new), (1, &new), (1, &old), (0, &old)] {
-            install(&mut docker, node, program).await;
-            for _ in 0..10 {
-                for to in (0..60).map(|attempt| address(&docker, attempt % 2, 9090)) {
-                    let opened = reporter::tcp(&docker.testbed.hosts[2].namespace, to, ATTEMPT);
-                    assert!(opened.is_ok(), "{to} with {program:?} on node {node}: {opened:?}");
-                }
-                tokio::time::sleep(RETRIES / 20).await;
-            }
-            reaches(&docker, node, 9090, &["blog0", "blog1"]).await;
-            assert_eq!(virtual_ips(&docker).await, original, "with {program:?} on node {node}");
-        }
-    }
-
     #[tokio::test(flavor = "multi_thread")]
     async fn a_port_reaches_only_the_project_that_requests_it() {
         publish_beside_other_projects(cluster().await, 1).await;
@@ -193,12 +156,40 @@ mod tier_long {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_port_stays_open_during_an_upgrade_and_a_rollback() {
-        upgrade_and_roll_back(Release::Last).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_port_stays_open_during_an_upgrade_from_0_4_0_and_a_rollback() {
-        upgrade_and_roll_back(Release::V0_4_0).await;
+        let (old, mut docker) = (Release::Last.binary(), cluster().await);
+        let install = async |docker: &mut Docker, node: usize, program| {
+            docker.testbed.hosts[node].install(program);
+            restart_agent(docker, node).await;
+        };
+        for node in 0..2 {
+            install(&mut docker, node, &old).await;
+        }
+        let _servers =
+            [0, 1].map(|it| deploy(&docker, it, "blog", &json!({"weft.publish": "9090:80"})));
+        for node in 0..2 {
+            reaches(&docker, node, 9090, &["blog0", "blog1"]).await;
+        }
+        let virtual_ips = async |docker: &Docker| {
+            let all = docker.testbed.hosts[0]
+                .client
+                .services(&ServiceQuery::default())
+                .await
+                .map(|listing| listing.items);
+            Vec::from_iter(all.expect("the services").into_iter().flat_map(|it| it.addresses))
+        };
+        let (new, original) = (weft_binary(), virtual_ips(&docker).await);
+        for (node, program) in [(0, &new), (1, &new), (1, &old), (0, &old)] {
+            install(&mut docker, node, program).await;
+            for _ in 0..10 {
+                for to in (0..60).map(|attempt| address(&docker, attempt % 2, 9090)) {
+                    let opened = reporter::tcp(&docker.testbed.hosts[2].namespace, to, ATTEMPT);
+                    assert!(opened.is_ok(), "{to} with {program:?} on node {node}: {opened:?}");
+                }
+                tokio::time::sleep(RETRIES / 20).await;
+            }
+            reaches(&docker, node, 9090, &["blog0", "blog1"]).await;
+            assert_eq!(virtual_ips(&docker).await, original, "with {program:?} on node {node}");
+        }
     }
 
     #[tokio::test(flavor = "multi_thread")]
