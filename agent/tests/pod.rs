@@ -396,7 +396,7 @@ fn a_configuration_is_read_in_each_encoding_that_an_editor_saves() {
     }
     std::fs::write(fixture.path("net.d/blue.conflist"), b"{\n\"name\": \"Z\xfcrich\"").unwrap();
     let stderr_text = fixture.fails("status blue", 1, "`blue` is not configured");
-    assert!(stderr_text.contains("line 2 has `Zürich` in Latin-1"), "{stderr_text}");
+    assert!(stderr_text.contains("line 2 is not UTF-8 text"), "{stderr_text}");
 }
 
 #[test]

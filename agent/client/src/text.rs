@@ -27,7 +27,7 @@ pub enum ReadError {
     /// The file cannot be read.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// The file's encoding is not recognised.
+    /// The file is not text.
     #[error(transparent)]
     Encoding(#[from] EncodingError),
 }

@@ -381,7 +381,7 @@ fn a_file_is_read_in_each_encoding_that_an_editor_saves() {
         assert_eq!(load(bytes).unwrap().port, 7951);
     }
     let error = load(b"port = 7951\n# f\xfcr alle\n".to_vec()).unwrap_err().to_string();
-    assert!(error.contains("line 2 has `für` in Latin-1"), "{error}");
+    assert!(error.contains("line 2 is not UTF-8 text"), "{error}");
 }
 
 #[test]

@@ -76,13 +76,8 @@ fn read<T>(
         }
     };
     let text = text::decode(&bytes).map_err(|error| {
-        // Do not show the decoding error, because it quotes a word from the file, which may be
-        // secret.
-        Failure::failed(format!(
-            "no valid token in {name}: line {} is not UTF-8 or UTF-16 text",
-            error.line()
-        ))
-        .with_hint("write it with `weft invite -o FILE` on a member of the cluster")
+        Failure::failed(format!("no valid token in {name}: {error}"))
+            .with_hint("write it with `weft invite -o FILE` on a member of the cluster")
     })?;
     let token = parse(&text.text).map_err(|error| {
         Failure::failed(format!("no valid token in {name}: {error}"))

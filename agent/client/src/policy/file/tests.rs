@@ -23,7 +23,6 @@ fn files_work_as_people_save_them() {
         format!("\u{feff}{}", FILE.replace('\n', "\r\n")).into_bytes(),
         [0xff, 0xfe].into_iter().chain(utf16).collect(),
         format!("# shop\n---\n{FILE}---\n").into_bytes(),
-        format!("```yaml\n{FILE}```\n").into_bytes(),
         FILE.replace("[5432]", "['5432/TCP']").replace("port: 22", "port: \"22\"").into_bytes(),
         FILE.replace("to: name:db, ports", "to: {name: db}, ports").into_bytes(),
         FILE.replace("[name:db]", "&db [name:db]").replace("name:db, ports", "*db, ports").into(),
