@@ -23,8 +23,8 @@ use weft_api::control::{
 
 use crate::views::ServiceView;
 
-pub use transport::{ExchangeError, exchange, segment};
-pub(crate) use transport::{Target, connect};
+pub(crate) use transport::Target;
+pub use transport::segment;
 pub use watch::Lines;
 
 pub use error::ClientError;

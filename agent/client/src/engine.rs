@@ -10,16 +10,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
-use hyper::client::conn::http1::SendRequest;
-use hyper::{Method, Request, Response, StatusCode, header};
+use hyper::{Method, Response, StatusCode, header};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::client::{ExchangeError, connect};
 use crate::failure::Failure;
+use crate::http::{self, Connection, HttpError};
 
 /// Maximum response size, enough for several thousand containers.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
@@ -82,7 +80,6 @@ pub trait ConnectionGate: std::fmt::Debug + Send + Sync {
     fn note_loss(&self);
 }
 
-type Connection = SendRequest<Full<Bytes>>;
 /// A request's `Content-Type` and content.
 type Body<'a> = Option<(&'a str, Bytes)>;
 
@@ -160,8 +157,8 @@ impl Engine {
     /// Sends a GET request on a connection of its own, and returns before the body is read.
     pub async fn get(&self, path: &str) -> Result<Response<Incoming>, EngineError> {
         let request = self.build(Method::GET, path, None)?;
-        let response = self.open().await?.send_request(request).await;
-        let response = response.map_err(|error| self.bad_response(error))?;
+        let response = self.open().await?.send(request).await;
+        let response = response.map_err(|error| self.failed(error))?;
         if response.status().is_success() {
             return Ok(response);
         }
@@ -191,7 +188,7 @@ impl Engine {
     /// Sends a POST request with a JSON body. Returns the decoded response, or `null` if the
     /// response has no body.
     pub async fn send(&self, path: &str, json: &Value) -> Result<Value, EngineError> {
-        let body = ("application/json", Bytes::from(json.to_string()));
+        let body = (http::JSON, Bytes::from(json.to_string()));
         let response = self.request(Method::POST, path, Some(body)).await?;
         Ok(serde_json::from_slice(response.body()).unwrap_or_default())
     }
@@ -229,14 +226,10 @@ impl Engine {
                 None => self.open().await?,
             };
             let request = self.build(method.clone(), path, body.clone())?;
-            let sent = async {
-                connection.ready().await?;
-                connection.send_request(request).await
-            };
-            match (sent.await, pool.filter(|_| is_reused)) {
+            match (connection.send(request).await, pool.filter(|_| is_reused)) {
                 (Ok(response), _) => break (connection, self.collect(response).await?),
                 (Err(_), Some(pool)) => pool.gate.note_loss(),
-                (Err(error), None) => return Err(self.bad_response(error)),
+                (Err(error), None) => return Err(self.failed(error)),
             }
         };
         let is_last = response.headers().get(header::CONNECTION).is_some_and(|it| it == "close");
@@ -250,7 +243,6 @@ impl Engine {
     }
 
     async fn open(&self) -> Result<Connection, EngineError> {
-        let unusable = |source| EngineError::Socket { path: self.socket.clone(), source };
         if let Some(pool) = &self.pool {
             if pool.idle().iter().any(Connection::is_closed) {
                 self.drop_closed_connections();
@@ -258,13 +250,11 @@ impl Engine {
             }
             if !pool.gate.may_connect() {
                 let reason = "the engine is stopped or stopping";
-                return Err(unusable(io::Error::new(io::ErrorKind::NotConnected, reason)));
+                let source = io::Error::new(io::ErrorKind::NotConnected, reason);
+                return Err(EngineError::Socket { path: self.socket.clone(), source });
             }
         }
-        connect(&self.socket).await.map_err(|error| match error {
-            ExchangeError::Socket(source) => unusable(source),
-            ExchangeError::Broken(error) => self.bad_response(error),
-        })
+        Connection::unix(&self.socket).await.map_err(|error| self.failed(error))
     }
 
     fn build(
@@ -272,17 +262,10 @@ impl Engine {
         method: Method,
         path: &str,
         body: Body<'_>,
-    ) -> Result<Request<Full<Bytes>>, EngineError> {
+    ) -> Result<http::Request, EngineError> {
         tracing::debug!(%method, path, "sending a request to the engine");
-        let request = Request::builder().method(method).uri(format!("{}{path}", self.version));
-        let request = request.header(header::HOST, "docker");
-        let request = match body {
-            Some((kind, bytes)) => {
-                request.header(header::CONTENT_TYPE, kind).body(Full::new(bytes))
-            }
-            None => request.body(Full::default()),
-        };
-        request.map_err(|error| self.bad_response(error))
+        let target = format!("{}{path}", self.version);
+        http::request(method, "docker", &target, body).map_err(|error| self.failed(error))
     }
 
     fn refusal(&self, response: &Response<Bytes>) -> EngineError {
@@ -297,9 +280,12 @@ impl Engine {
     }
 
     async fn collect(&self, response: Response<Incoming>) -> Result<Response<Bytes>, EngineError> {
-        let (head, body) = response.into_parts();
-        let read = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
-        Ok(Response::from_parts(head, read.map_err(|error| self.bad_response(error))?.to_bytes()))
+        http::collect(response, RESPONSE_BYTES_MAX).await.map_err(|error| self.failed(error))
+    }
+
+    fn failed(&self, error: HttpError) -> EngineError {
+        let HttpError::Connect(source) = error else { return self.bad_response(error) };
+        EngineError::Socket { path: self.socket.clone(), source }
     }
 }
 

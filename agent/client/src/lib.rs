@@ -15,6 +15,7 @@ pub mod failed_nodes;
 pub mod failure;
 pub mod firewall;
 pub mod host_ports;
+pub mod http;
 pub mod invitations;
 pub mod logging;
 pub mod mesh;

@@ -1,15 +1,16 @@
-//! A blocking client for the agent: one HTTP request per connection, always with a timeout. It
-//! implements only the subset of HTTP/1.1 (RFC 9112) that this needs.
+//! A blocking client for the agent: one HTTP request per connection, always with a timeout.
 
-use std::io::{self, Read, Write};
+use std::io::ErrorKind::{ConnectionRefused, NotFound, WouldBlock};
 use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
+use hyper::{Method, Response};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use socket2::{Domain, SockAddr, Socket, Type};
 use weft_agent_client::client::{attachment_target, segment};
+use weft_agent_client::http::{self, Connection, HttpError};
 use weft_agent_client::ports::PublishedAttachmentAdd;
 use weft_agent_client::runtime_info::{EXPECTED_FOR, is_expected};
 use weft_api::control::{
@@ -17,14 +18,8 @@ use weft_api::control::{
     ErrorKind, NamedAttachmentAdd, NetworkCreate, NetworkResource,
 };
 
-/// Maximum size of the status line and headers, in bytes.
-const HEAD_MAX: usize = 16 << 10;
-/// Maximum number of response headers. The agent sends far fewer.
-const HEADERS_MAX: usize = 32;
 /// Maximum size of a response body, in bytes.
 const BODY_MAX: usize = 8 << 20;
-/// Size of the read buffer, in bytes.
-const CHUNK: usize = 8 << 10;
 
 /// How long to wait for an agent that is not listening and has not written its restart marker file.
 /// Such an agent may be just starting.
@@ -86,7 +81,9 @@ impl Agent {
 
     /// Lists the attachments of all networks.
     pub(super) fn attachments(&self) -> CallResult<Vec<AttachmentResource>> {
-        self.across_restart(|| decode(&self.call("GET", "/attachments", &[], READ_TIMEOUT)?))
+        self.across_restart(|| {
+            decode(&self.call(Method::GET, "/attachments", None, READ_TIMEOUT)?)
+        })
     }
 
     /// Finds or creates the network that an attachment with this request would join.
@@ -135,12 +132,15 @@ impl Agent {
     /// Reads an attachment.
     pub(super) fn attachment(&self, attachment: &AttachmentRef) -> CallResult<AttachmentResource> {
         let target = attachment_target(attachment);
-        self.across_restart(|| decode(&self.call("GET", target.as_str(), &[], READ_TIMEOUT)?))
+        self.across_restart(|| {
+            decode(&self.call(Method::GET, target.as_str(), None, READ_TIMEOUT)?)
+        })
     }
 
     /// Deletes an attachment, if it exists.
     pub(super) fn delete(&self, attachment: &AttachmentRef) -> CallResult<()> {
-        self.call("DELETE", attachment_target(attachment).as_str(), &[], DELETE_TIMEOUT).map(drop)
+        self.call(Method::DELETE, attachment_target(attachment).as_str(), None, DELETE_TIMEOUT)
+            .map(drop)
     }
 
     /// Deletes unused attachments. Does not retry, because the request's list of attachments in use
@@ -152,73 +152,72 @@ impl Agent {
     /// Returns whether the agent is ready for ADD.
     pub(super) fn status(&self, network: &str) -> CallResult<AttachmentStatus> {
         let target = format!("/attachments/status?network={}", segment(network));
-        decode(&self.call("GET", &target, &[], STATUS_TIMEOUT)?)
+        decode(&self.call(Method::GET, &target, None, STATUS_TIMEOUT)?)
     }
 
     fn post<T: DeserializeOwned>(&self, target: &str, request: &impl Serialize) -> CallResult<T> {
         let body = serde_json::to_vec(request)
             .map_err(|error| CallError::Unusable(format!("cannot encode the request: {error}")))?;
-        decode(&self.call("POST", target, &body, OPERATION_TIMEOUT)?)
+        decode(&self.call(Method::POST, target, Some(body.into()), OPERATION_TIMEOUT)?)
     }
 
     /// Makes one call. `within` covers everything from connecting to the response's last byte.
     fn call(
         &self,
-        method: &str,
+        method: Method,
         target: &str,
-        body: &[u8],
+        json: Option<Bytes>,
         within: Duration,
-    ) -> CallResult<Vec<u8>> {
-        let deadline = Instant::now() + within;
-        let mut stream = self.connect(deadline)?;
-        let request = request(method, target, body);
-        let lost = |error: io::Error| CallError::Lost(self.explain(&error));
-        // Read the response even if the write fails, because the agent may reject a request before
-        // it has read the whole request.
-        let sent = stream.write_all(&request);
-        let answer = receive(&mut stream, deadline);
-        match (answer, sent) {
-            (Ok(answer), _) => response_body(&answer),
-            (Err(_), Err(error)) | (Err(error), Ok(())) => Err(lost(error)),
+    ) -> CallResult<Bytes> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = runtime
+            .map_err(|error| CallError::Unusable(format!("cannot start a runtime: {error}")))?;
+        let exchange = self.exchange(method, target, json);
+        let response = runtime
+            .block_on(async { tokio::time::timeout(within, exchange).await })
+            .map_err(|_| CallError::Lost(self.explain("timed out waiting for the response")))?
+            .map_err(|error| self.failed(&error))?;
+        let (status, body) = (response.status(), response.into_body());
+        if status.is_success() {
+            return Ok(body);
+        }
+        let unusable = || format!("HTTP status {} without an error message", status.as_u16());
+        let error = serde_json::from_slice(&body).map_err(|_| CallError::Unusable(unusable()))?;
+        Err(CallError::Refused(error))
+    }
+
+    async fn exchange(
+        &self,
+        method: Method,
+        target: &str,
+        json: Option<Bytes>,
+    ) -> Result<Response<Bytes>, HttpError> {
+        let request = http::request(method, "weft", target, json.map(|it| (http::JSON, it)))?;
+        loop {
+            match Connection::unix(&self.socket).await {
+                // The socket's backlog is full, because the agent is too busy to accept.
+                Err(HttpError::Connect(error)) if error.kind() == WouldBlock => {
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                }
+                connection => return connection?.call(request, BODY_MAX).await,
+            }
         }
     }
 
-    fn connect(&self, deadline: Instant) -> CallResult<Socket> {
-        let left = deadline.saturating_duration_since(Instant::now());
-        let connect = || -> io::Result<Socket> {
-            let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-            // The write timeout also limits `connect`, which blocks if the agent is too busy to
-            // accept.
-            socket.set_write_timeout(Some(left.max(Duration::from_millis(1))))?;
-            socket.connect(&SockAddr::unix(&self.socket)?)?;
-            Ok(socket)
-        };
-        connect().map_err(|error| {
-            let reason = self.explain(&error);
-            let kind = error.kind();
-            if kind == io::ErrorKind::NotFound || kind == io::ErrorKind::ConnectionRefused {
+    fn failed(&self, error: &HttpError) -> CallError {
+        let reason = self.explain(error);
+        match error {
+            HttpError::Connect(cause) if matches!(cause.kind(), NotFound | ConnectionRefused) => {
                 CallError::Absent(reason)
-            } else if kind == io::ErrorKind::WouldBlock {
-                CallError::Lost(reason)
-            } else {
-                CallError::Unusable(reason)
             }
-        })
+            HttpError::Connect(_) | HttpError::Invalid(_) => CallError::Unusable(reason),
+            HttpError::Broken(_) | HttpError::TooLarge(_) => CallError::Lost(reason),
+        }
     }
 
-    fn explain(&self, error: &io::Error) -> String {
-        format!("control socket `{}`: {error}", self.socket.display())
+    fn explain(&self, cause: impl std::fmt::Display) -> String {
+        format!("control socket `{}`: {cause}", self.socket.display())
     }
-}
-
-fn response_body(answer: &Response) -> CallResult<Vec<u8>> {
-    if (200..300).contains(&answer.status) {
-        return Ok(answer.body.clone());
-    }
-    let unusable = || format!("HTTP status {} without an error message", answer.status);
-    let error =
-        serde_json::from_slice(&answer.body).map_err(|_| CallError::Unusable(unusable()))?;
-    Err(CallError::Refused(error))
 }
 
 fn decode<T: DeserializeOwned>(body: &[u8]) -> CallResult<T> {
@@ -226,106 +225,43 @@ fn decode<T: DeserializeOwned>(body: &[u8]) -> CallResult<T> {
         .map_err(|error| CallError::Unusable(format!("invalid response: {error}")))
 }
 
-/// An HTTP response.
-#[derive(Debug, PartialEq, Eq)]
-struct Response {
-    /// The status code.
-    status: u16,
-    /// The body.
-    body: Vec<u8>,
-}
-
-/// Encodes a request. `target` must already be escaped.
-fn request(method: &str, target: &str, body: &[u8]) -> Vec<u8> {
-    let mut head = format!("{method} {target} HTTP/1.1\r\nhost: weft\r\nconnection: close\r\n");
-    if !body.is_empty() {
-        head += &format!("content-type: application/json\r\ncontent-length: {}\r\n", body.len());
-    }
-    [head.as_bytes(), b"\r\n".as_slice(), body].concat()
-}
-
-/// Reads a response.
-fn receive(socket: &mut Socket, deadline: Instant) -> io::Result<Response> {
-    let mut bytes = Vec::new();
-    let mut chunk = [0; CHUNK];
-    loop {
-        let left = deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            return Err(io::Error::new(
-                io::ErrorKind::TimedOut,
-                "timed out waiting for the response",
-            ));
-        }
-        socket.set_read_timeout(Some(left.max(Duration::from_millis(1))))?;
-        let length = match socket.read(&mut chunk) {
-            Ok(length) => length,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
-            Err(error) => return Err(error),
-        };
-        bytes.extend_from_slice(&chunk[..length]);
-        let end = if length == 0 { End::Reached } else { End::MayFollow };
-        if let Some(answer) = parse(&bytes, end).map_err(io::Error::other)? {
-            return Ok(answer);
-        }
-    }
-}
-
-/// Whether more bytes can arrive.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum End {
-    /// The server closed the connection.
-    Reached,
-    /// The connection is still open.
-    MayFollow,
-}
-
-/// Parses a response. Returns `None` while it is incomplete.
-fn parse(bytes: &[u8], end: End) -> Result<Option<Response>, &'static str> {
-    let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
-    let mut response = httparse::Response::new(&mut headers);
-    let parsed = response.parse(bytes).map_err(|_| "the response is not HTTP")?;
-    let httparse::Status::Complete(length) = parsed else {
-        return match end {
-            End::Reached => Err("the response is truncated"),
-            End::MayFollow if bytes.len() > HEAD_MAX => Err("the response headers are too long"),
-            End::MayFollow => Ok(None),
-        };
-    };
-    let body = bytes.get(length..).unwrap_or_default();
-    let status = response.code.filter(|code| (200..600).contains(code));
-    let status = status.ok_or("the response is not HTTP")?;
-    let expected = body_length(response.headers, status)?;
-    match (expected, end) {
-        (Some(expected), _) if expected > BODY_MAX => Err("the response is too long"),
-        (None, _) if body.len() > BODY_MAX => Err("the response is too long"),
-        (Some(expected), _) if body.len() >= expected => {
-            Ok(Some(Response { status, body: body.get(..expected).unwrap_or_default().to_vec() }))
-        }
-        (None, End::Reached) => Ok(Some(Response { status, body: body.to_vec() })),
-        (Some(_), End::Reached) => Err("the response is truncated"),
-        (Some(_) | None, End::MayFollow) => Ok(None),
-    }
-}
-
-/// Returns the length of the response body, or `None` if the body continues until the connection
-/// closes.
-fn body_length(
-    headers: &[httparse::Header<'_>],
-    status: u16,
-) -> Result<Option<usize>, &'static str> {
-    // Responses with status 204 or 304 have no body (RFC 9110, sections 15.3.5 and 15.4.5).
-    let mut length = (status == 204 || status == 304).then_some(0);
-    for header in headers {
-        if header.name.eq_ignore_ascii_case("content-length") {
-            let parsed = String::from_utf8_lossy(header.value).parse();
-            length = Some(parsed.map_err(|_| "the response's Content-Length is not a number")?);
-        } else if header.name.eq_ignore_ascii_case("transfer-encoding") {
-            return Err("the response uses an unsupported Transfer-Encoding");
-        }
-    }
-    Ok(length)
-}
-
 #[cfg(test)]
-mod tests;
+mod tests {
+    use std::assert_matches;
+    use std::os::unix::net::UnixListener;
+
+    use super::*;
+
+    #[test]
+    fn call_to_unresponsive_agent_times_out() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("weft.sock");
+        let _listener = UnixListener::bind(&socket).unwrap();
+        let called = Agent { socket }.call(Method::GET, "/x", None, Duration::from_millis(100));
+        assert_matches!(called, Err(CallError::Lost(_)));
+    }
+
+    #[test]
+    fn call_waits_while_the_backlog_is_full() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("weft.sock");
+        let listener = UnixListener::bind(&socket).unwrap();
+        nix::sys::socket::listen(&listener, nix::sys::socket::Backlog::new(0).unwrap()).unwrap();
+        let _queued = std::os::unix::net::UnixStream::connect(&socket).unwrap();
+        let (began, within) = (Instant::now(), Duration::from_millis(100));
+        let called = Agent { socket }.call(Method::GET, "/x", None, within);
+        assert_matches!(called, Err(CallError::Lost(_)));
+        assert!(began.elapsed() >= within);
+    }
+
+    #[test]
+    fn invalid_socket_path_is_not_an_absent_agent() {
+        let directory = tempfile::tempdir().unwrap();
+        let long = directory.path().join("x".repeat(200));
+        for (path, absent) in [(directory.path().join("none"), true), (long, false)] {
+            let agent = Agent { socket: path };
+            let called = agent.call(Method::GET, "/x", None, Duration::from_secs(1));
+            assert_eq!(matches!(called, Err(CallError::Absent(_))), absent, "{called:?}");
+        }
+    }
+}

@@ -1,22 +1,18 @@
 //! HTTP transport over the control socket.
 
 use std::fmt::Write as _;
-use std::path::Path;
 use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
-use hyper::client::conn::http1;
-use hyper::{Method, Request, Response, header};
-use hyper_util::rt::TokioIo;
+use hyper::{Method, Response};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::net::UnixStream;
 use weft_api::control::{AgentError, ListFilter};
 
 use crate::client::{Called, Client, ClientError, WatchStream, release};
+use crate::http::{self, Connection, HttpError};
 use crate::progress::{REQUEST_PROGRESS, with_progress};
 
 /// Maximum size of a response. A table of 100,000 entries fits.
@@ -69,36 +65,6 @@ pub fn segment(text: &str) -> String {
     })
 }
 
-/// Why a request got no response.
-#[derive(Debug)]
-pub enum ExchangeError {
-    /// No process listens on the socket, or permission was denied.
-    Socket(std::io::Error),
-    /// The connection failed, or the response is not HTTP.
-    Broken(hyper::Error),
-}
-
-/// Sends a request on a new connection. Returns the response before its body is read.
-pub async fn exchange(
-    socket: &Path,
-    request: Request<Full<Bytes>>,
-) -> Result<Response<Incoming>, ExchangeError> {
-    connect(socket).await?.send_request(request).await.map_err(ExchangeError::Broken)
-}
-
-/// Opens a connection.
-pub(crate) async fn connect(
-    socket: &Path,
-) -> Result<http1::SendRequest<Full<Bytes>>, ExchangeError> {
-    let stream = UnixStream::connect(socket).await.map_err(ExchangeError::Socket)?;
-    let (sender, connection) =
-        http1::handshake(TokioIo::new(stream)).await.map_err(ExchangeError::Broken)?;
-    // This task drives the connection, and exits when the response body is read or dropped. Its
-    // result is ignored, because a connection error also reaches the caller through the response.
-    tokio::spawn(connection);
-    Ok(sender)
-}
-
 impl Client {
     pub(crate) async fn get<T: DeserializeOwned>(&self, target: Target) -> Called<T> {
         let body = self.call(Method::GET, target, Bytes::new()).await?;
@@ -142,7 +108,7 @@ impl Client {
     fn call(&self, method: Method, target: Target, body: Bytes) -> Call<'_> {
         Box::pin(self.with_timeout(async move {
             let response = self.request(method, target, body).await?;
-            self.collect(response.into_body()).await
+            self.collect(response).await
         }))
     }
 
@@ -158,38 +124,36 @@ impl Client {
         target: Target,
         body: Bytes,
     ) -> Called<Response<Incoming>> {
-        let mut request =
-            Request::builder().method(method).uri(&target.0).header(header::HOST, "weft");
-        if !body.is_empty() {
-            request = request.header(header::CONTENT_TYPE, "application/json");
-        }
-        let request = request.body(Full::new(body)).map_err(|error| self.broken(error))?;
-        let pending = exchange(self.socket(), request);
+        let pending = async {
+            let body = (!body.is_empty()).then_some((http::JSON, body));
+            let request = http::request(method, "weft", &target.0, body)?;
+            Connection::unix(self.socket()).await?.send(request).await
+        };
         let response = match REQUEST_PROGRESS.try_get() {
             Ok(true) => with_progress("waiting for the agent", pending).await,
             Ok(false) | Err(_) => pending.await,
         };
-        let response = response.map_err(|error| match error {
-            ExchangeError::Socket(source) => {
-                ClientError::Socket { path: self.socket().to_owned(), source }
-            }
-            ExchangeError::Broken(error) => self.broken(error),
-        })?;
+        let response = response.map_err(|error| self.failed(error))?;
         release::check(response.headers());
         let status = response.status();
         if status.is_success() {
             return Ok(response);
         }
-        let body = self.collect(response.into_body()).await?;
+        let body = self.collect(response).await?;
         Err(match serde_json::from_slice::<AgentError>(&body) {
             Ok(error) => ClientError::Refused(error),
             Err(_) => self.broken(format!("status {status} without a reason")),
         })
     }
 
-    async fn collect(&self, body: Incoming) -> Called<Bytes> {
-        let read = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
-        Ok(read.map_err(|error| self.broken(error))?.to_bytes())
+    async fn collect(&self, response: Response<Incoming>) -> Called<Bytes> {
+        let read = http::collect(response, RESPONSE_BYTES_MAX).await;
+        read.map(Response::into_body).map_err(|error| self.failed(error))
+    }
+
+    fn failed(&self, error: HttpError) -> ClientError {
+        let HttpError::Connect(source) = error else { return self.broken(error) };
+        ClientError::Socket { path: self.socket().to_owned(), source }
     }
 
     fn encode(&self, request: &impl Serialize) -> Called<Bytes> {

@@ -18,7 +18,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
-use weft_agent_client::client::exchange;
+use weft_agent_client::http::Connection;
 use weft_api::plugin::MEDIA_TYPE;
 
 /// How long plugin calls wait for the agent, counted from when the agent first became unreachable.
@@ -114,8 +114,9 @@ impl Proxy {
     async fn forward(&self, path: &str, body: Bytes) -> Option<Reply> {
         let request =
             Request::post(path).header(header::HOST, "weft").body(Full::new(body)).ok()?;
-        let (head, body) = exchange(&self.agent, request).await.ok()?.into_parts();
-        let mut response = reply(collect(body).await?);
+        let mut agent = Connection::unix(&self.agent).await.ok()?;
+        let (head, body) = agent.call(request, BODY_BYTES_MAX).await.ok()?.into_parts();
+        let mut response = reply(body);
         *response.status_mut() = head.status;
         Some(response)
     }

@@ -1,15 +1,12 @@
 //! Performs one plugin call: a POST on a new connection, retried while the plugin is unreachable.
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
-use hyper::client::conn::http1;
-use hyper::{Request, StatusCode, header};
-use hyper_util::rt::TokioIo;
+use hyper::header::{ACCEPT, HeaderValue};
+use hyper::{Method, Response, StatusCode};
 use serde_json::Value;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
 use tokio::time::{Instant, timeout};
 use weft_agent_client::backoff::Backoff;
+use weft_agent_client::http::{self, Connection, HttpError};
 use weft_api::Kind;
 use weft_api::error::Error;
 use weft_api::plugin::MEDIA_TYPE;
@@ -74,69 +71,45 @@ impl Call<'_> {
     }
 
     async fn attempt(&self, location: &Location) -> Result<Value, AttemptError> {
-        match location {
-            Location::Unix(path) => {
-                let at = path.display().to_string();
-                let stream = UnixStream::connect(path).await.map_err(|e| self.unreached(&at, e))?;
-                self.exchange(stream, &at, UNIX_HOST).await
-            }
-            Location::Tcp(authority) => {
-                let stream = TcpStream::connect(authority)
-                    .await
-                    .map_err(|e| self.unreached(authority, e))?;
-                self.exchange(stream, authority, authority).await
-            }
-        }
+        let response = self.exchange(location).await.map_err(|it| self.failed(location, &it))?;
+        self.read(response.status(), response.body()).map_err(AttemptError::Permanent)
     }
 
-    async fn exchange(
-        &self,
-        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-        at: &str,
-        host: &str,
-    ) -> Result<Value, AttemptError> {
-        let broken = |error: hyper::Error| {
+    async fn exchange(&self, location: &Location) -> Result<Response<Bytes>, HttpError> {
+        let (mut connection, host) = match location {
+            Location::Unix(path) => (Connection::unix(path).await?, UNIX_HOST),
+            Location::Tcp(authority) => (Connection::tcp(authority).await?, authority.as_str()),
+        };
+        let body =
+            if self.arguments.is_null() { String::new() } else { self.arguments.to_string() };
+        let body = Some((MEDIA_TYPE, body.into()));
+        let mut request = http::request(Method::POST, host, self.path, body)?;
+        request.headers_mut().insert(ACCEPT, HeaderValue::from_static(MEDIA_TYPE));
+        connection.call(request, RESPONSE_BYTES_MAX).await
+    }
+
+    fn failed(&self, location: &Location, error: &HttpError) -> AttemptError {
+        let at = match location {
+            Location::Unix(path) => path.display().to_string(),
+            Location::Tcp(authority) => authority.clone(),
+        };
+        match error {
+            HttpError::Invalid(_) => AttemptError::Permanent(Error::internal(format!(
+                "cannot build plugin request: {error}"
+            ))),
+            HttpError::TooLarge(limit) => AttemptError::Permanent(
+                self.unavailable(format!("returned more than {limit} bytes")),
+            ),
             // A response that is not HTTP will not improve on retry.
-            if error.is_parse() || error.is_user() {
+            HttpError::Broken(cause) if cause.is_parse() || cause.is_user() => {
                 AttemptError::Permanent(
                     self.unavailable(format!("returned invalid HTTP at `{at}`: {error}")),
                 )
-            } else {
-                self.unreached(at, error)
             }
-        };
-        let (mut sender, connection) =
-            http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
-        let request = self.request(host).map_err(AttemptError::Permanent)?;
-        let answered = async {
-            let response = sender.send_request(request).await.map_err(broken)?;
-            let status = response.status();
-            let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
-            match body {
-                Ok(body) => self.read(status, &body.to_bytes()).map_err(AttemptError::Permanent),
-                Err(error) if error.is::<LengthLimitError>() => Err(AttemptError::Permanent(
-                    self.unavailable(format!("returned more than {RESPONSE_BYTES_MAX} bytes")),
-                )),
-                Err(error) => Err(self.unreached(at, error)),
-            }
-        };
-        // Drive the connection here. If it fails, the response future reports the error.
-        tokio::pin!(answered);
-        tokio::select! {
-            answer = &mut answered => answer,
-            _ = connection => answered.await,
+            HttpError::Connect(_) | HttpError::Broken(_) => AttemptError::Unreachable(
+                self.unavailable(format!("cannot be reached at `{at}`: {error}")),
+            ),
         }
-    }
-
-    fn request(&self, host: &str) -> Result<Request<Full<Bytes>>, Error> {
-        let body =
-            if self.arguments.is_null() { String::new() } else { self.arguments.to_string() };
-        Request::post(self.path)
-            .header(header::HOST, host)
-            .header(header::ACCEPT, MEDIA_TYPE)
-            .header(header::CONTENT_TYPE, MEDIA_TYPE)
-            .body(Full::new(Bytes::from(body)))
-            .map_err(|error| Error::internal(format!("cannot build plugin request: {error}")))
     }
 
     /// Parses a response. The plugin's error is in a JSON field, or is the whole body.
@@ -171,10 +144,6 @@ impl Call<'_> {
 
     fn unavailable(&self, what: impl std::fmt::Display) -> Error {
         Error::unavailable(format!("plugin `{}` {what}", self.plugin))
-    }
-
-    fn unreached(&self, at: &str, error: impl std::fmt::Display) -> AttemptError {
-        AttemptError::Unreachable(self.unavailable(format!("cannot be reached at `{at}`: {error}")))
     }
 
     fn timeout_error(&self) -> Error {
