@@ -106,7 +106,7 @@ pub async fn remove(node: &mut LocalNode) -> Result<bool, Failure> {
     relay::check_unused(node).await?;
     let earlier = task_ids(node).await?;
     node.step("uninstalling Weft from every node");
-    // The service may come from release 0.3.0, whose mounts the engine can reject.
+    // The engine can reject the mounts with which the service was created.
     grant_host_access(service.container());
     service.container()["Args"] = task_arguments(&["--remove"]);
     service.container()["Healthcheck"] = json!({"Test": ["NONE"]});

@@ -34,7 +34,7 @@ impl Remnants {
     pub fn of(node: &Node, network: &Definition, moved: &[SwarmNode]) -> Self {
         let swarm = network.options.get(SWARM_OPTION).map(String::as_str);
         let attached = node.db().attached(network.id);
-        // Release 0.3.0 recorded no Swarm for the networks that it created.
+        // A stored network may not name its Swarm.
         let is_user = |member: &Member| {
             member.id == network.stamp.node
                 || (swarm.is_none() && member.state.is_live() && attached.contains(&member.id))
