@@ -11,14 +11,14 @@ use std::thread;
 
 use ipnetwork::IpNetwork;
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage,
+    Emitable, NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage,
     NetlinkPayload,
 };
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{AddressAttribute, AddressMessage, AddressScope};
 use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
-use netlink_sys::protocols::NETLINK_ROUTE;
 use netlink_sys::{Socket, SocketAddr};
+use nix::libc::NETLINK_ROUTE;
 use nix::sched::{CloneFlags, setns};
 use tokio::sync::oneshot;
 
@@ -100,7 +100,7 @@ async fn in_namespace<T: Send + 'static>(
 
 fn open_inside(netns: &Path) -> io::Result<Socket> {
     setns(File::open(netns)?, CloneFlags::CLONE_NEWNET)?;
-    let mut socket = Socket::new(NETLINK_ROUTE)?;
+    let socket = Socket::new(NETLINK_ROUTE)?;
     socket.bind_auto()?;
     socket.connect(&SocketAddr::new(0, 0))?;
     Ok(socket)
@@ -174,11 +174,12 @@ fn send_request(
     message: RouteNetlinkMessage,
     flags: u16,
 ) -> io::Result<Vec<RouteNetlinkMessage>> {
-    let mut packet = NetlinkMessage::new(NetlinkHeader::default(), message.into());
-    packet.header.flags = NLM_F_REQUEST | flags;
-    packet.finalize();
-    let mut bytes = vec![0; packet.buffer_len()];
-    packet.serialize(&mut bytes);
+    let packet = NetlinkMessage::<RouteNetlinkMessage>::new(
+        NetlinkHeader::new(NLM_F_REQUEST | flags, 0, 0),
+        message.into(),
+    );
+    let mut bytes = Vec::new();
+    packet.emit(&mut bytes).map_err(io::Error::other)?;
     socket.send(&bytes, 0)?;
     let (mut answer, mut interrupted) = (Vec::new(), false);
     loop {
@@ -197,7 +198,7 @@ fn send_request(
                     return Err(io::ErrorKind::Interrupted.into());
                 }
                 NetlinkPayload::Done(_) => return Ok(answer),
-                NetlinkPayload::Error(error) if error.code.is_none() => return Ok(answer),
+                NetlinkPayload::Error(error) if error.is_ack() => return Ok(answer),
                 NetlinkPayload::Error(error) => return Err(error.to_io()),
                 NetlinkPayload::InnerMessage(object) => answer.push(object),
                 NetlinkPayload::Noop | NetlinkPayload::Overrun(_) => {}

@@ -6,7 +6,9 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use netlink_packet_route::neighbour::{NeighbourFlags, NeighbourState};
+use netlink_packet_route::AddressFamily;
+use netlink_packet_route::neighbour::NeighbourFlags;
+use rtnetlink::NeighbourMessageBuilder;
 use weft_api::{Mac, Vni};
 use weft_datapath::executor::Executor;
 use weft_datapath::kernel::connection::Connection;
@@ -138,11 +140,11 @@ async fn sequential(network: &Namespace) {
     let index = link::get(&mut own, DEVICE).await.unwrap().index;
     for number in 0..PEERS {
         let (mac, vtep, ip) = peer(number);
-        let fdb = handle.neighbours().add_bridge(index, &mac.octets()).destination(vtep);
-        let fdb = fdb.flags(NeighbourFlags::Own).state(NeighbourState::Permanent).replace();
-        fdb.execute().await.unwrap();
-        let neighbour = handle.neighbours().add(index, ip).link_layer_address(&mac.octets());
-        neighbour.state(NeighbourState::Permanent).replace().execute().await.unwrap();
+        let entry = NeighbourMessageBuilder::new().ifindex(index).link_layer_address(&mac.octets());
+        let fdb = entry.clone().family(AddressFamily::Bridge).flags(NeighbourFlags::Own);
+        for message in [fdb.destination(vtep), entry.destination(ip)] {
+            handle.neighbour().replace(message.build()).execute().await.unwrap();
+        }
     }
     driver.abort();
 }

@@ -7,8 +7,8 @@ use std::fmt::{self, Debug, Formatter};
 pub use drift::Notification;
 pub(crate) use drift::{Monitor, Scope};
 use futures_util::FutureExt;
-use netlink_proto::sys::protocols::NETLINK_ROUTE;
 use netlink_proto::sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
+use nix::libc::NETLINK_ROUTE;
 
 use crate::kernel::error::NetlinkError;
 use crate::kernel::message::DRAIN_MAX;
@@ -43,8 +43,8 @@ impl Changes {
 
     fn of_groups(groups: u32) -> Result<Self, NetlinkError> {
         let failed = |error| NetlinkError::io("subscribe to route changes", error);
-        let mut socket = TokioSocket::new(NETLINK_ROUTE).map_err(failed)?;
-        socket.socket_mut().bind(&SocketAddr::new(0, groups)).map_err(failed)?;
+        let socket = TokioSocket::new(NETLINK_ROUTE).map_err(failed)?;
+        socket.socket_ref().bind(&SocketAddr::new(0, groups)).map_err(failed)?;
         Ok(Self(socket))
     }
 

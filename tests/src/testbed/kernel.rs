@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use ipnetwork::IpNetwork;
-use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
+use netlink_sys::{Socket, SocketAddr};
+use nix::libc::NETLINK_NETFILTER;
 use weft_datapath::executor::Executor;
 use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::namespace::{Namespace, list_pinned, run_in};
@@ -93,7 +94,7 @@ fn nft_tables() -> BTreeSet<String> {
     const REQUEST_DUMP: u16 = 0x301;
     const TABLE_NAME: u16 = 1;
     const DONE: u16 = 3;
-    let mut socket = Socket::new(NETLINK_NETFILTER).expect("a netfilter socket");
+    let socket = Socket::new(NETLINK_NETFILTER).expect("a netfilter socket");
     socket.bind_auto().expect("an address");
     let mut request = Vec::new();
     request.extend(20_u32.to_ne_bytes());

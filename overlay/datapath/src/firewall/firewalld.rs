@@ -3,8 +3,8 @@
 use std::fmt::{self, Debug, Formatter};
 
 use futures_util::FutureExt;
-use netlink_proto::sys::protocols::NETLINK_NETFILTER;
 use netlink_proto::sys::{AsyncSocketExt, TokioSocket};
+use nix::libc::NETLINK_NETFILTER;
 
 use super::{Firewall, table_of};
 use crate::kernel::error::NetlinkError;

@@ -4,7 +4,8 @@
 use std::net::IpAddr;
 
 use netlink_packet_core::{
-    DecodeError, NLM_F_CREATE, NetlinkDeserializable, NetlinkHeader, NetlinkSerializable,
+    DecodeError, EmitWriter, Emitable, EncodeError, NLM_F_CREATE, NetlinkDeserializable,
+    NetlinkHeader, NetlinkMessagePayload,
 };
 
 pub(crate) use crate::kernel::message::{each_attribute as each, find_attribute as find};
@@ -138,6 +139,11 @@ impl NftMessage {
         vec![Family::Any as u8, 0, high, low]
     }
 
+    /// The length in bytes, including the netlink header.
+    pub(super) const fn length(&self) -> usize {
+        NetlinkHeader::LEN + self.bytes.len()
+    }
+
     /// The message's family, if it is `inet`, `ip` or `ip6`.
     pub(crate) fn family(&self) -> Option<Family> {
         Family::from_octet(*self.bytes.first()?)
@@ -159,23 +165,20 @@ impl NftMessage {
     }
 }
 
-impl NetlinkSerializable for NftMessage {
+impl NetlinkMessagePayload for NftMessage {
     fn message_type(&self) -> u16 {
         self.kind
     }
+}
 
-    fn buffer_len(&self) -> usize {
-        self.bytes.len()
-    }
-
-    fn serialize(&self, buffer: &mut [u8]) {
-        buffer.copy_from_slice(&self.bytes);
+impl Emitable for NftMessage {
+    fn emit_value(&self, out: &mut EmitWriter<'_>) -> Result<(), EncodeError> {
+        out.append(&self.bytes);
+        Ok(())
     }
 }
 
 impl NetlinkDeserializable for NftMessage {
-    type Error = DecodeError;
-
     fn deserialize(header: &NetlinkHeader, payload: &[u8]) -> Result<Self, DecodeError> {
         Ok(Self { kind: header.message_type, bytes: payload.to_vec() })
     }

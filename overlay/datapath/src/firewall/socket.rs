@@ -1,8 +1,8 @@
 //! The nftables socket of one namespace, and its transactions.
 
-use netlink_packet_core::{NLM_F_ACK, NetlinkPayload, NetlinkSerializable};
+use netlink_packet_core::{NLM_F_ACK, NetlinkMessagePayload};
 use netlink_proto::ReplyExpectation;
-use netlink_proto::sys::protocols;
+use nix::libc;
 
 use super::installed::Listings;
 use super::message::{Change, NftMessage, Verb};
@@ -20,7 +20,7 @@ pub(crate) struct Firewall {
 
 impl Firewall {
     pub(crate) async fn open(namespace: &Namespace) -> Result<Self, NetlinkError> {
-        let socket = Channel::open_protocol(namespace, protocols::NETLINK_NETFILTER).await?;
+        let socket = Channel::open_protocol(namespace, libc::NETLINK_NETFILTER).await?;
         Ok(Self { socket, listings: Listings::new(), lacks_timeouts: false })
     }
 
@@ -35,7 +35,7 @@ impl Firewall {
 
     /// Whether [`Self::transact`] commits these changes together.
     pub(super) fn is_atomic(&self, changes: &[Change]) -> bool {
-        changes.iter().map(|(message, _)| length(message)).sum::<usize>() <= self.transaction_max()
+        changes.iter().map(|(message, _)| message.length()).sum::<usize>() <= self.transaction_max()
     }
 
     /// Applies changes in order: `nft -f`. They take several transactions only if they exceed the
@@ -47,7 +47,7 @@ impl Firewall {
     ) -> Result<(), NetlinkError> {
         let (mut transaction, mut size) = (Vec::new(), 0);
         for (message, flags) in changes {
-            size += length(&message);
+            size += message.length();
             // A rule's own set needs the rule, and a changed element needs its new value.
             let needs_next = message.text(2).is_some_and(|set| set.starts_with("__"))
                 || message.message_type() == Verb::DelElement.kind();
@@ -87,18 +87,9 @@ impl Firewall {
         // they are already queued.
         let mut answers = Vec::from_iter(self.socket.unexpected_responses());
         answers.extend(last);
-        let refusal = answers.iter().find_map(|answer| match &answer.payload {
-            NetlinkPayload::Error(error) => Refusal::decode(error),
-            _ => None,
-        });
-        match refusal {
+        match answers.iter().find_map(Refusal::decode) {
             Some(refusal) => Err(NetlinkError::Refused { doing: doing.to_owned(), refusal }),
             None => Ok(()),
         }
     }
-}
-
-fn length(message: &NftMessage) -> usize {
-    const NETLINK_HEADER: usize = 16;
-    NETLINK_HEADER + message.buffer_len()
 }

@@ -7,9 +7,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use netlink_packet_core::NLM_F_CREATE;
-use netlink_proto::sys::protocols::NETLINK_NETFILTER;
 use netlink_proto::sys::{AsyncSocketExt, TokioSocket};
 use nix::errno::Errno;
+use nix::libc::NETLINK_NETFILTER;
 use tokio::time::{Instant, timeout_at};
 use weft_planner::publish::Protocol;
 

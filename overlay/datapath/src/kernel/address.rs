@@ -28,8 +28,8 @@ fn message(index: u32, address: IpNetwork) -> AddressMessage {
     if address.is_ipv6() {
         // Skip duplicate address detection. Allocated addresses are already unique, and detection
         // takes a second, during which packets would be dropped.
-        message.header.flags = AddressHeaderFlags::Nodad;
-        message.attributes.push(AddressAttribute::Flags(AddressFlags::Nodad));
+        message.header.flags = AddressHeaderFlags::NoDad;
+        message.attributes.push(AddressAttribute::Flags(AddressFlags::NoDad));
     }
     message
 }

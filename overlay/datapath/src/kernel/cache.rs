@@ -7,7 +7,6 @@
 
 use std::io;
 
-use netlink_sys::protocols::NETLINK_ROUTE;
 use netlink_sys::{Socket, SocketAddr};
 use nix::libc;
 use nix::sys::socket::{setsockopt, sockopt};
@@ -54,8 +53,8 @@ pub(crate) struct Cache {
 impl Cache {
     pub(crate) fn open(namespace: &Namespace) -> Result<Self, NetlinkError> {
         let opened = visit(namespace, || -> io::Result<Self> {
-            let mut socket = Socket::new(NETLINK_ROUTE)?;
-            socket.set_non_blocking(true)?;
+            let socket = Socket::new(libc::NETLINK_ROUTE)?;
+            socket.set_nonblocking(true)?;
             socket.bind(&SocketAddr::new(0, GROUPS))?;
             // Ignore a failure. The default buffer size also works, but overflows more often.
             let _ = setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER);

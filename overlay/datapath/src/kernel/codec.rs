@@ -5,16 +5,17 @@
 
 use std::any::TypeId;
 use std::fmt::Debug;
-use std::io;
 use std::marker::PhantomData;
 
-use bytes::{BufMut, BytesMut};
 use netlink_packet_core::{
-    NetlinkBuffer, NetlinkDeserializable, NetlinkMessage, NetlinkSerializable, NlasIterator,
+    DecodeError, DoneMessage, EncodeError, ErrorMessage, NetlinkBuffer, NetlinkDeserializable,
+    NetlinkHeader, NetlinkMessage, NetlinkMessagePayload, NetlinkPayload,
 };
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_proto::{NetlinkCodec, NetlinkMessageCodec};
+use netlink_proto::{Decoded, NetlinkCodec, NetlinkMessageCodec};
 use nix::libc;
+
+use super::message::{NLMSG_DONE, NLMSG_ERROR, each_attribute, number};
 
 /// The length of `struct nlmsghdr` and `struct ifinfomsg` together.
 const HEADERS_LEN: usize = 32;
@@ -37,73 +38,89 @@ const USED_INFO: [u16; 2] = [libc::IFLA_INFO_KIND, libc::IFLA_INFO_DATA];
 pub(crate) struct Codec<P>(PhantomData<fn() -> P>);
 
 impl<P: 'static> NetlinkMessageCodec for Codec<P> {
-    fn decode<T>(received: &mut BytesMut) -> io::Result<Option<NetlinkMessage<T>>>
+    fn decode<T>(received: &[u8]) -> Result<Option<(Decoded<T>, usize)>, DecodeError>
     where
         T: NetlinkDeserializable + Debug,
     {
         let is_routing = TypeId::of::<P>() == TypeId::of::<RouteNetlinkMessage>();
-        while is_routing && let Some(length) = link_length(received) {
-            let mut message = shorten(&received.split_to(length));
-            // The library logs and skips a message that it cannot decode.
-            if let Some(decoded) = NetlinkCodec::decode(&mut message)? {
-                return Ok(Some(decoded));
-            }
+        if is_routing && let Some(length) = link_length(received) {
+            let decoded = NetlinkCodec::decode(&shorten(&received[..length]))?;
+            let consumed = length.next_multiple_of(4).min(received.len());
+            return Ok(decoded.map(|(message, _)| (message, consumed)));
         }
-        NetlinkCodec::decode(received)
+        let mut decoded = NetlinkCodec::decode(received)?;
+        if let Some((message @ Decoded::Malformed { .. }, _)) = &mut decoded
+            && let Some(outcome) = bare_outcome(*message.header(), received)
+        {
+            *message = Decoded::Message(outcome);
+        }
+        Ok(decoded)
     }
 
-    fn encode<T>(message: NetlinkMessage<T>, buffer: &mut BytesMut) -> io::Result<()>
+    fn encode<T>(message: &NetlinkMessage<T>, buffer: &mut Vec<u8>) -> Result<(), EncodeError>
     where
-        T: NetlinkSerializable + Debug,
+        T: NetlinkMessagePayload + Debug,
     {
         NetlinkCodec::encode(message, buffer)
     }
 }
 
+/// Decodes only the error number of a request's outcome. The library rejects the whole message if
+/// the kernel's text is not UTF-8, and a skipped refusal would pass for a success.
+fn bare_outcome<T>(header: NetlinkHeader, received: &[u8]) -> Option<NetlinkMessage<T>> {
+    let code = number(received, NetlinkHeader::LEN)?.cast_signed();
+    let payload = match header.message_type {
+        NLMSG_ERROR => NetlinkPayload::Error(ErrorMessage::new(code, Vec::new(), Vec::new())),
+        NLMSG_DONE => NetlinkPayload::Done(DoneMessage::new(code)),
+        _ => return None,
+    };
+    Some(NetlinkMessage::new(header, payload))
+}
+
 /// Returns the length of the first message, if it describes a link.
 fn link_length(received: &[u8]) -> Option<usize> {
-    let header = NetlinkBuffer::new_checked(received).ok()?;
+    let header = NetlinkBuffer::new(received).ok()?;
     let length = header.length() as usize;
     (header.message_type() == libc::RTM_NEWLINK && length >= HEADERS_LEN).then_some(length)
 }
 
-fn shorten(message: &[u8]) -> BytesMut {
+fn shorten(message: &[u8]) -> Vec<u8> {
     let (headers, attributes) = message.split_at(HEADERS_LEN);
-    let mut short = BytesMut::with_capacity(message.len());
-    short.put_slice(headers);
-    for attribute in NlasIterator::new(attributes).map_while(Result::ok) {
-        if USED.contains(&attribute.kind()) {
-            put(&mut short, attribute.kind(), attribute.value());
-        } else if attribute.kind() == libc::IFLA_LINKINFO {
-            let mut info = BytesMut::new();
-            let parts = NlasIterator::new(attribute.value()).map_while(Result::ok);
-            for part in parts.filter(|part| USED_INFO.contains(&part.kind())) {
-                put(&mut info, part.kind(), part.value());
+    let mut short = Vec::with_capacity(message.len());
+    short.extend(headers);
+    for (kind, value) in each_attribute(attributes) {
+        if USED.contains(&kind) {
+            put(&mut short, kind, value);
+        } else if kind == libc::IFLA_LINKINFO {
+            let mut info = Vec::new();
+            for (kind, value) in each_attribute(value).filter(|(it, _)| USED_INFO.contains(it)) {
+                put(&mut info, kind, value);
             }
-            put(&mut short, libc::IFLA_LINKINFO, &info);
+            put(&mut short, kind, &info);
         }
     }
     let length = short.len() as u32;
-    NetlinkBuffer::new(&mut short[..]).set_length(length);
+    short[..4].copy_from_slice(&length.to_ne_bytes());
     short
 }
 
 /// Appends an attribute. Its value comes from a received attribute, so the length fits.
-fn put(buffer: &mut BytesMut, kind: u16, value: &[u8]) {
-    buffer.put_u16_ne(4 + value.len() as u16);
-    buffer.put_u16_ne(kind);
-    buffer.put_slice(value);
+fn put(buffer: &mut Vec<u8>, kind: u16, value: &[u8]) {
+    buffer.extend((4 + value.len() as u16).to_ne_bytes());
+    buffer.extend(kind.to_ne_bytes());
+    buffer.extend(value);
     buffer.resize(buffer.len().next_multiple_of(4), 0);
 }
 
 #[cfg(test)]
 mod tests {
-    use netlink_packet_core::NetlinkPayload;
+    use netlink_packet_core::{DefaultNla, ExtendedAckAttribute, NLM_F_CAPPED};
     use netlink_packet_route::link::{
         InfoBridge, InfoData, InfoKind, InfoPortKind, LinkAttribute, LinkInfo, LinkMessage,
     };
 
     use super::*;
+    use crate::kernel::error::Refusal;
 
     fn link(attributes: Vec<LinkAttribute>) -> RouteNetlinkMessage {
         let mut link = LinkMessage::default();
@@ -113,17 +130,52 @@ mod tests {
 
     /// Encodes the messages as one datagram, and decodes it with the codec for protocol `P`.
     fn round_trip<P: 'static>(messages: &[RouteNetlinkMessage]) -> Vec<RouteNetlinkMessage> {
-        let mut datagram = BytesMut::new();
+        let mut datagram = Vec::new();
         for message in messages {
-            let mut message = NetlinkMessage::from(message.clone());
-            message.finalize();
-            NetlinkCodec::encode(message, &mut datagram).unwrap();
+            NetlinkCodec::encode(&NetlinkMessage::from(message.clone()), &mut datagram).unwrap();
         }
-        let decoded = std::iter::from_fn(|| match Codec::<P>::decode(&mut datagram).unwrap()? {
-            NetlinkMessage { payload: NetlinkPayload::InnerMessage(inner), .. } => Some(inner),
+        let mut rest = datagram.as_slice();
+        let decoded = std::iter::from_fn(|| match Codec::<P>::decode(rest).unwrap()? {
+            (
+                Decoded::Message(NetlinkMessage {
+                    payload: NetlinkPayload::InnerMessage(inner),
+                    ..
+                }),
+                length,
+            ) => {
+                rest = &rest[length..];
+                Some(inner)
+            }
             other => panic!("{other:?}"),
         });
         decoded.collect()
+    }
+
+    /// Decodes an `EINVAL` response whose text, `NLMSGERR_ATTR_MSG`, follows another attribute.
+    fn refusal_with(text: &[u8]) -> Option<Refusal> {
+        let text = ExtendedAckAttribute::Other(DefaultNla::new(1, text.to_vec()));
+        let mut request = 16_u32.to_ne_bytes().to_vec();
+        request.resize(NetlinkHeader::LEN, 0);
+        let attributes = vec![ExtendedAckAttribute::Offset(9), text];
+        let error = NetlinkPayload::Error(ErrorMessage::new(-libc::EINVAL, request, attributes));
+        let message = NetlinkMessage::new(NetlinkHeader::new(NLM_F_CAPPED, 1, 0), error);
+        let mut datagram = Vec::new();
+        NetlinkCodec::encode::<RouteNetlinkMessage>(&message, &mut datagram).unwrap();
+        match Codec::<()>::decode::<RouteNetlinkMessage>(&datagram).unwrap()?.0 {
+            Decoded::Message(answer) => Refusal::decode(&answer),
+            _ => None,
+        }
+    }
+
+    #[test]
+    fn kernel_message_is_found_after_other_attributes() {
+        let message = Some("not!".to_owned());
+        assert_eq!(refusal_with(b"not!\0"), Some(Refusal { errno: libc::EINVAL, message }));
+    }
+
+    #[test]
+    fn refusal_with_a_malformed_message_keeps_its_number() {
+        assert_eq!(refusal_with(b"\xff\0"), Some(Refusal { errno: libc::EINVAL, message: None }));
     }
 
     #[test]

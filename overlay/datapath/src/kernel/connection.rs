@@ -9,15 +9,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
-use futures_util::{FutureExt, Stream, StreamExt};
+use futures_util::{FutureExt, StreamExt};
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkDeserializable, NetlinkHeader, NetlinkMessage,
-    NetlinkPayload, NetlinkSerializable,
+    EncodeError, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkDeserializable, NetlinkHeader,
+    NetlinkMessage, NetlinkMessagePayload, NetlinkPayload,
 };
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_proto::ReplyExpectation;
-use netlink_proto::sys::{AsyncSocket, SocketAddr, protocols};
+use netlink_proto::sys::{AsyncSocket, SocketAddr};
+use netlink_proto::{
+    NetlinkProtoError, NetlinkResponseStream, NetlinkUnsolicitedStream, ReplyExpectation,
+};
 use nix::errno::Errno;
+use nix::libc;
 use nix::sys::socket::{getsockopt, setsockopt, sockopt};
 
 use super::cache::Cache;
@@ -56,11 +59,11 @@ pub type Connection = Channel<RouteNetlinkMessage>;
 /// immediately.
 pub struct Channel<T>
 where
-    T: Debug + NetlinkSerializable + NetlinkDeserializable,
+    T: Debug + NetlinkMessagePayload + NetlinkDeserializable,
 {
     driver: netlink_proto::Connection<T, RequestSocket, Codec<T>>,
     handle: netlink_proto::ConnectionHandle<T>,
-    unsolicited: Pin<Box<dyn Stream<Item = (NetlinkMessage<T>, SocketAddr)> + Send>>,
+    unsolicited: NetlinkUnsolicitedStream<T>,
     port_id: u32,
     send_buffer: usize,
     /// Only the long-lived connections to networks' namespaces have a cache.
@@ -81,44 +84,43 @@ impl Channel<RouteNetlinkMessage> {
     /// # Errors
     /// [`NetlinkError::Io`] when the namespace cannot be entered (root is needed).
     pub async fn open(namespace: &Namespace) -> Result<Self, NetlinkError> {
-        Self::open_protocol(namespace, protocols::NETLINK_ROUTE).await
+        Self::open_protocol(namespace, libc::NETLINK_ROUTE).await
     }
 }
 
 impl<T> Channel<T>
 where
-    T: Debug + NetlinkSerializable + NetlinkDeserializable + Unpin + Send + 'static,
+    T: Debug + NetlinkMessagePayload + NetlinkDeserializable + Unpin + Send + 'static,
 {
     /// Opens a socket of a netlink protocol in a namespace.
     pub(crate) async fn open_protocol(
         namespace: &Namespace,
-        protocol: isize,
+        protocol: i32,
     ) -> Result<Self, NetlinkError> {
         yield_if_due().await;
         visit(namespace, || Self::open_here(protocol))?
     }
 
-    fn open_here(protocol: isize) -> Result<Self, NetlinkError> {
+    fn open_here(protocol: i32) -> Result<Self, NetlinkError> {
         let failed = |source| NetlinkError::io("open a netlink socket", source);
+        let socket = RequestSocket::new(protocol).map_err(failed)?;
         let (mut driver, handle, unsolicited) =
-            netlink_proto::new_connection_with_codec::<T, RequestSocket, _>(protocol)
-                .map_err(failed)?;
+            netlink_proto::from_socket_with_codec::<T, _, Codec<T>>(socket);
         driver.set_forward_ack(true);
-        let socket = driver.socket_mut().socket_mut();
+        let socket = driver.socket_ref().socket_ref();
         socket.set_ext_ack(true).map_err(failed)?;
         socket.set_cap_ack(true).map_err(failed)?;
-        if protocol == protocols::NETLINK_ROUTE {
-            ignore_unsupported(socket.set_netlink_get_strict_chk(true)).map_err(failed)?;
+        if protocol == libc::NETLINK_ROUTE {
+            ignore_unsupported(socket.set_netlink_strict_chk(true)).map_err(failed)?;
         }
         // Without permission to exceed the system limit, keep the default buffer sizes.
-        let room = setsockopt(&*socket, sockopt::RcvBufForce, &RECEIVE_BUFFER)
-            .and_then(|()| setsockopt(&*socket, sockopt::SndBufForce, &SEND_BUFFER));
+        let room = setsockopt(socket, sockopt::RcvBufForce, &RECEIVE_BUFFER)
+            .and_then(|()| setsockopt(socket, sockopt::SndBufForce, &SEND_BUFFER));
         if room.is_err() {
             tracing::debug!(fd = socket.as_raw_fd(), "cannot enlarge netlink buffers");
         }
         let port_id = socket.bind_auto().map_err(failed)?.port_number();
-        let send_buffer = getsockopt(&*socket, sockopt::SndBuf).map_err(|it| failed(it.into()))?;
-        let unsolicited = Box::pin(unsolicited);
+        let send_buffer = getsockopt(socket, sockopt::SndBuf).map_err(|it| failed(it.into()))?;
         Ok(Self { driver, handle, unsolicited, port_id, send_buffer, cache: None })
     }
 
@@ -129,9 +131,9 @@ where
 
     #[cfg(test)]
     pub(crate) fn shrink_send_buffer(&mut self, bytes: usize) {
-        let socket = self.driver.socket_mut().socket_mut();
-        setsockopt(&*socket, sockopt::SndBuf, &bytes).unwrap();
-        self.send_buffer = getsockopt(&*socket, sockopt::SndBuf).unwrap();
+        let socket = self.driver.socket_ref().socket_ref();
+        setsockopt(socket, sockopt::SndBuf, &bytes).unwrap();
+        self.send_buffer = getsockopt(socket, sockopt::SndBuf).unwrap();
     }
 
     /// The ID that identifies this socket as the origin of a notification.
@@ -142,7 +144,7 @@ where
     /// Drains the responses that no request was waiting for, such as errors for messages that
     /// requested no acknowledgement.
     pub(crate) fn unexpected_responses(&mut self) -> impl Iterator<Item = NetlinkMessage<T>> {
-        std::iter::from_fn(|| Some(self.unsolicited.next().now_or_never()??.0))
+        std::iter::from_fn(|| Some(self.unsolicited.next().now_or_never()??.ok()?.0))
     }
 
     /// Sends one request and returns the messages received before its acknowledgement.
@@ -180,13 +182,11 @@ where
         };
         let mut received = Vec::new();
         for answer in answers {
+            if let Some(refusal) = Refusal::decode(&answer) {
+                return Err(Box::new(|doing| NetlinkError::Refused { doing, refusal }));
+            }
             match answer.payload {
                 NetlinkPayload::InnerMessage(inner) => received.push(inner),
-                NetlinkPayload::Error(error) => {
-                    if let Some(refusal) = Refusal::decode(&error) {
-                        return Err(Box::new(|doing| NetlinkError::Refused { doing, refusal }));
-                    }
-                }
                 NetlinkPayload::Overrun(_) => {
                     return Err(Box::new(|doing| NetlinkError::Overrun { doing }));
                 }
@@ -202,17 +202,39 @@ where
         messages: Vec<(NetlinkMessage<T>, ReplyExpectation)>,
     ) -> Result<Vec<NetlinkMessage<T>>, Lost> {
         yield_if_due().await;
-        // Discard messages left over from earlier requests.
-        while self.unsolicited.next().now_or_never().flatten().is_some() {}
+        self.discard_leftovers().await;
         let kernel = SocketAddr::new(0, 0);
         let sent = self.handle.request_batch_with_expectation(messages, kernel);
-        let mut answers = sent.map_err(|_| Lost::Closed)?;
+        let mut answers = sent?;
         let mut received = Vec::new();
         while let Some(answer) = self.next(&mut answers).await? {
-            received.push(answer);
+            match answer {
+                // Another program's object must not hide the rest of a dump.
+                Err(error @ NetlinkProtoError::MalformedMessage { .. }) => {
+                    tracing::warn!(%error, "skipping a netlink message");
+                }
+                answer => received.push(answer?),
+            }
         }
         RESPONSES.fetch_add(received.len() as u64, Ordering::Relaxed);
         Ok(received)
+    }
+
+    /// Discards the responses to earlier requests, such as cancelled ones. The kernel refuses a
+    /// dump while another is unread, and the driver reads only a few messages before it sends.
+    async fn discard_leftovers(&mut self) {
+        let driver = &mut self.driver;
+        let drained = poll_fn(|cx| {
+            let is_closed =
+                !driver.socket_ref().is_drained() && Pin::new(&mut *driver).poll(cx).is_ready();
+            if is_closed || driver.socket_ref().is_drained() {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
+            }
+        });
+        drained.await;
+        self.unexpected_responses().for_each(drop);
     }
 
     /// Sends requests as one datagram; only the last is acknowledged. Returns the failures by
@@ -252,31 +274,27 @@ where
     ) -> Option<Vec<(usize, Refusal)>> {
         let last_sequence = last.header.sequence_number;
         let mut refusals = Vec::new();
-        while let Some((answer, _)) = self.unsolicited.next().now_or_never().flatten() {
-            match &answer.payload {
-                NetlinkPayload::Error(error) => {
-                    let before = last_sequence.wrapping_sub(answer.header.sequence_number) as usize;
-                    if let (Some(refusal), true) = (Refusal::decode(error), before < count) {
-                        refusals.push((count - 1 - before, refusal));
-                    }
-                }
-                NetlinkPayload::Overrun(_) => return None,
-                _ => {}
+        for answer in self.unexpected_responses() {
+            if matches!(answer.payload, NetlinkPayload::Overrun(_)) {
+                return None;
+            }
+            let sequence = answer.header.sequence_number;
+            // Sequence numbers skip 0 when they wrap around.
+            let skipped = u32::from(sequence > last_sequence);
+            let before = (last_sequence.wrapping_sub(sequence) - skipped) as usize;
+            if before < count {
+                refusals.extend(Refusal::decode(&answer).map(|it| (count - 1 - before, it)));
             }
         }
-        if let NetlinkPayload::Error(error) = &last.payload
-            && let Some(refusal) = Refusal::decode(error)
-        {
-            refusals.push((count - 1, refusal));
-        }
+        refusals.extend(Refusal::decode(last).map(|refusal| (count - 1, refusal)));
         Some(refusals)
     }
 
     /// Drives the socket until the next response.
-    async fn next<S>(&mut self, answers: &mut S) -> Result<Option<NetlinkMessage<T>>, Lost>
-    where
-        S: Stream<Item = NetlinkMessage<T>> + Unpin,
-    {
+    async fn next(
+        &mut self,
+        answers: &mut NetlinkResponseStream<T>,
+    ) -> Result<Option<Result<NetlinkMessage<T>, NetlinkProtoError>>, Lost> {
         if let Some(queued) = answers.next().now_or_never() {
             return Ok(queued);
         }
@@ -318,8 +336,7 @@ fn ignore_unsupported(set: io::Result<()>) -> io::Result<()> {
 
 /// A message with its header.
 pub(crate) fn message_of<T>(message: T, flags: u16) -> NetlinkMessage<T> {
-    let mut header = NetlinkHeader::default();
-    header.flags = NLM_F_REQUEST | flags;
+    let header = NetlinkHeader::new(NLM_F_REQUEST | flags, 0, 0);
     NetlinkMessage::new(header, NetlinkPayload::InnerMessage(message))
 }
 
@@ -328,6 +345,18 @@ pub(crate) fn message_of<T>(message: T, flags: u16) -> NetlinkMessage<T> {
 pub(crate) enum Lost {
     Closed,
     Timeout,
+    /// A request could not be encoded, so none was sent.
+    Unsent(EncodeError),
+}
+
+impl From<NetlinkProtoError> for Lost {
+    fn from(error: NetlinkProtoError) -> Self {
+        if let NetlinkProtoError::Encode(error) = error {
+            Self::Unsent(error)
+        } else {
+            Self::Closed
+        }
+    }
 }
 
 impl Lost {
@@ -335,13 +364,14 @@ impl Lost {
         match self {
             Self::Closed => NetlinkError::Closed { doing },
             Self::Timeout => NetlinkError::Timeout { doing, seconds: RESPONSE_TIMEOUT.as_secs() },
+            Self::Unsent(error) => NetlinkError::io(doing, io::Error::other(error)),
         }
     }
 }
 
 impl<T> Debug for Channel<T>
 where
-    T: Debug + NetlinkSerializable + NetlinkDeserializable,
+    T: Debug + NetlinkMessagePayload + NetlinkDeserializable,
 {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Channel").finish_non_exhaustive()
@@ -356,7 +386,8 @@ pub(crate) struct Side<'a> {
 
 #[cfg(test)]
 mod tests {
-
+    use netlink_packet_route::AddressFamily;
+    use netlink_packet_route::route::{RouteAttribute, RouteMessage};
     use weft_api::{Mac, Vni};
     use weft_collections::SortedSet;
 
@@ -422,13 +453,62 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn failed_dump_is_refused_as_root() {
+        let namespace = namespace::make_anonymous().unwrap();
+        let mut connection = Connection::open(&namespace).await.unwrap();
+        let mut message = RouteMessage::default();
+        message.header.address_family = AddressFamily::Inet;
+        message.attributes.push(RouteAttribute::Oif(999));
+
+        let found = connection.dump(String::new, RouteNetlinkMessage::GetRoute(message)).await;
+
+        assert!(found.unwrap_err().is(Errno::ENODEV));
+    }
+
+    /// The requests that add `count` neighbours to a link.
+    fn neighbours(index: u32, third: u8, count: u8) -> Vec<Request<RouteNetlinkMessage>> {
+        let mac = Mac::from_bytes([2, 0, 0, 0, 0, 1]);
+        let entry = |last| Neighbour { ip: [10, 0, third, last].into(), mac };
+        (1..=count).map(|last| neigh::replace_request(index, &entry(last))).collect()
+    }
+
+    #[tokio::test]
+    async fn batch_reports_every_refusal_as_root() {
+        let namespace = namespace::make_anonymous().unwrap();
+        let mut connection = Connection::open(&namespace).await.unwrap();
+
+        let refusals = connection.batch(String::new, neighbours(999, 0, 190)).await.unwrap();
+
+        assert!(refusals.iter().map(|(index, _)| *index).eq(0..190));
+        assert!(refusals.iter().all(|(_, refusal)| refusal.errno == libc::ENODEV));
+    }
+
+    #[tokio::test]
+    async fn dump_after_a_cancelled_dump_is_complete_as_root() {
+        let namespace = namespace::make_anonymous().unwrap();
+        let mut connection = Connection::open(&namespace).await.unwrap();
+        bridge::ensure_plain(&mut connection, "br").await.unwrap();
+        let index = link::get(&mut connection, "br").await.unwrap().index;
+        for third in 0..20 {
+            let batch = connection.batch(String::new, neighbours(index, third, 150));
+            assert_eq!(batch.await.unwrap(), []);
+        }
+        let dump = message_of(RouteNetlinkMessage::GetNeighbour(Default::default()), NLM_F_DUMP);
+        let mut cancelled = connection.handle.request(dump, SocketAddr::new(0, 0)).unwrap();
+        assert!(connection.next(&mut cancelled).await.unwrap().is_some());
+        drop(cancelled);
+
+        assert_eq!(neigh::list(&mut connection, index).await.unwrap().len(), 3000);
+    }
+
+    #[tokio::test]
     async fn unfiltered_dumps_give_the_same_results_as_root() {
         let namespace = namespace::make_anonymous().unwrap();
         let indexes = populate(&namespace).await;
         let mut strict = Connection::open(&namespace).await.unwrap();
         let mut lax = Connection::open(&namespace).await.unwrap();
-        let socket = lax.driver.socket_mut().socket_mut();
-        socket.set_netlink_get_strict_chk(false).unwrap();
+        let socket = lax.driver.socket_ref().socket_ref();
+        socket.set_netlink_strict_chk(false).unwrap();
         for index in indexes {
             let mut found = SortedSet::new();
             for connection in [&mut strict, &mut lax] {

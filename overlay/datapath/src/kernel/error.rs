@@ -3,9 +3,7 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use netlink_packet_core::ErrorMessage;
-
-use super::message::find_attribute;
+use netlink_packet_core::{NetlinkMessage, NetlinkPayload};
 
 /// A failed kernel operation. Partial changes are undone only where the function documents it.
 #[derive(Debug, thiserror::Error)]
@@ -132,25 +130,16 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// Attribute number of the text in an extended acknowledgement (NLMSGERR_ATTR_MSG).
-const EXT_ACK_TEXT: u16 = 1;
-/// The length of the request's netlink header, which an error response repeats. The request's
-/// payload is not repeated, because the socket sets `NETLINK_CAP_ACK`.
-const ECHOED_HEADER: usize = 16;
-
 impl Refusal {
-    /// Decodes an error response. The request's payload is dropped, because it could hold a secret.
-    pub(crate) fn decode(answer: &ErrorMessage) -> Option<Self> {
-        let errno = -answer.code?.get();
-        let attributes = answer.header.get(ECHOED_HEADER..).unwrap_or_default();
-        Some(Self { errno, message: ext_ack_text(attributes) })
+    /// Decodes an error response, or the end of a failed dump. `None` for any other message.
+    pub(crate) fn decode<T>(answer: &NetlinkMessage<T>) -> Option<Self> {
+        let (code, message) = match &answer.payload {
+            NetlinkPayload::Error(error) => (error.code, error.extended_ack_message()),
+            NetlinkPayload::Done(done) => (done.code?, done.extended_ack_message()),
+            _ => return None,
+        };
+        (code < 0).then(|| Self { errno: -code, message: message.map(str::to_owned) })
     }
-}
-
-/// Finds the kernel's error text among the attributes of an error response.
-fn ext_ack_text(attributes: &[u8]) -> Option<String> {
-    let text = find_attribute(attributes, EXT_ACK_TEXT)?.split(|byte| *byte == 0).next()?;
-    Some(String::from_utf8_lossy(text).into_owned())
 }
 
 impl NetlinkError {
@@ -221,24 +210,5 @@ impl Tolerate for Result<(), NetlinkError> {
             Err(error) if errnos.iter().any(|errno| error.is(*errno)) => Ok(()),
             other => other,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn kernel_message_is_found_after_other_attributes() {
-        let mut bytes = vec![8, 0, 2, 0, 9, 9, 9, 9];
-        bytes.extend([9, 0, 1, 0, b'n', b'o', b't', b'!', 0, 0, 0, 0]);
-        assert_eq!(ext_ack_text(&bytes).as_deref(), Some("not!"));
-    }
-
-    #[test]
-    fn malformed_attributes_yield_no_message() {
-        assert_eq!(ext_ack_text(&[0, 0, 0, 0, 0, 0]), None);
-        assert_eq!(ext_ack_text(&[200, 0, 1, 0, b'x']), None);
-        assert_eq!(ext_ack_text(&[]), None);
     }
 }

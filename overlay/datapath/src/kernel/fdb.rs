@@ -68,7 +68,7 @@ pub async fn replace_static(
 ) -> Result<(), NetlinkError> {
     let mut message = message(port, mac);
     message.header.flags = NeighbourFlags::Controller;
-    message.header.state = NeighbourState::Noarp;
+    message.header.state = NeighbourState::NoArp;
     let request = RouteNetlinkMessage::NewNeighbour(message);
     let doing = || format!("set the bridge port of MAC address {mac}");
     connection.change(doing, (request, NLM_F_CREATE | NLM_F_REPLACE)).await

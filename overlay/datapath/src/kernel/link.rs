@@ -6,9 +6,9 @@ use std::time::Duration;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{
-    InfoData, LinkAttribute, LinkExtentMask, LinkFlags, LinkInfo, LinkMessage,
+    InfoData, LinkAttribute, LinkExtMask, LinkFlags, LinkInfo, LinkMessage,
 };
-use netlink_packet_route::nsid::{NsidAttribute, NsidMessage};
+use netlink_packet_route::nsid::{NsIdAttribute, NsIdMessage};
 use nix::errno::Errno;
 use rtnetlink::{LinkMessageBuilder, LinkUnspec};
 use weft_api::Mac;
@@ -85,7 +85,7 @@ impl Link {
             peer: None,
             peer_namespace: None,
             group: 0,
-            resolves: !flags.contains(LinkFlags::Noarp),
+            resolves: !flags.contains(LinkFlags::NoArp),
             is_running: flags.contains(LinkFlags::Running),
             data: None,
         };
@@ -182,7 +182,7 @@ pub async fn list(connection: &mut Connection) -> Result<Vec<Link>, NetlinkError
         cache.current();
     }
     let mut message = LinkMessage::default();
-    message.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
+    message.attributes.push(LinkAttribute::ExtMask(LinkExtMask::SkipStats));
     let request = RouteNetlinkMessage::GetLink(message);
     let found = connection.dump(|| "list links".to_owned(), request).await?;
     let links: Vec<Link> = found.into_iter().filter_map(decode).collect();
@@ -239,7 +239,7 @@ pub(crate) async fn find_by_index(
     connection: &mut Connection,
     index: u32,
 ) -> Result<Option<Link>, NetlinkError> {
-    let message = LinkMessageBuilder::<LinkUnspec>::new().index(index).build();
+    let message = LinkMessageBuilder::<LinkUnspec>::new().ifindex(index).build();
     look_up(connection, || format!("look up link {index}"), message).await
 }
 
@@ -344,7 +344,7 @@ pub(crate) async fn peer_of(
     let missing = || NetlinkError::NoLink(format!("peer of {}", near.name));
     let mut message = LinkMessage::default();
     message.header.index = near.peer.ok_or_else(missing)?;
-    message.attributes.extend(near.peer_namespace.map(LinkAttribute::IfNetnsId));
+    message.attributes.extend(near.peer_namespace.map(LinkAttribute::IfNetNsId));
     let doing = || format!("look up the veth peer of `{}`", near.name);
     let found = connection.request(doing, (RouteNetlinkMessage::GetLink(message), 0)).await?;
     let found = found.into_iter().find_map(decode);
@@ -401,15 +401,15 @@ pub(crate) async fn number_of(
     connection: &mut Connection,
     namespace: &Namespace,
 ) -> Result<Option<i32>, NetlinkError> {
-    let mut message = NsidMessage::default();
+    let mut message = NsIdMessage::default();
     let fd = namespace.as_fd().as_raw_fd();
-    message.attributes.push(NsidAttribute::Fd(fd.cast_unsigned()));
+    message.attributes.push(NsIdAttribute::Fd(fd.cast_unsigned()));
     let request = (RouteNetlinkMessage::GetNsId(message), 0);
     let found = connection.request(|| "look up a namespace id".to_owned(), request).await?;
     Ok(found.iter().find_map(|answer| match answer {
         RouteNetlinkMessage::NewNsId(message) => {
             message.attributes.iter().find_map(|attribute| match attribute {
-                NsidAttribute::Id(number) => Some(*number),
+                NsIdAttribute::Id(number) => Some(*number),
                 _ => None,
             })
         }

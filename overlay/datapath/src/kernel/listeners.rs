@@ -4,12 +4,14 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
 
-use netlink_packet_core::{NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR};
+use netlink_packet_core::{NLM_F_DUMP, NLM_F_REQUEST};
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_SOCK_DIAG;
-use nix::libc::{AF_INET, AF_INET6, ENOENT, EPROTONOSUPPORT, IPPROTO_TCP, MSG_DONTWAIT};
+use nix::libc::{
+    AF_INET, AF_INET6, ENOENT, EPROTONOSUPPORT, IPPROTO_TCP, MSG_DONTWAIT, NETLINK_SOCK_DIAG,
+};
 use tokio::net::TcpSocket;
 
+use super::message::{NLMSG_DONE, NLMSG_ERROR};
 use super::namespace::{Namespace, visit};
 
 pub(super) const SOCK_DIAG_BY_FAMILY: u16 = 20;
@@ -154,7 +156,7 @@ pub(super) fn exchange(
     socket.send(request, MSG_DONTWAIT)?;
     let mut buffer = [0; 8192];
     loop {
-        let length = socket.recv(&mut &mut buffer[..], MSG_DONTWAIT)?;
+        let length = socket.recv(&mut buffer, MSG_DONTWAIT)?;
         let mut rest = &buffer[..length];
         while rest.len() > HEADER_LEN {
             let length = word(rest, 0) as usize;

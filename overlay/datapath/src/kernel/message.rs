@@ -2,13 +2,18 @@
 
 use std::io;
 
-use netlink_packet_core::NLA_F_NESTED;
+use netlink_packet_core::{NLA_F_NESTED, NetlinkHeader};
 use netlink_proto::sys::{AsyncSocket, SocketAddr, TokioSocket};
+use nix::libc;
 use nix::sys::socket::{setsockopt, sockopt};
 
 use super::error::NetlinkError;
 use super::namespace::{Namespace, visit};
 
+/// The type of an acknowledgement or a refusal.
+pub(crate) const NLMSG_ERROR: u16 = libc::NLMSG_ERROR as u16;
+/// The type of a dump's last message.
+pub(crate) const NLMSG_DONE: u16 = libc::NLMSG_DONE as u16;
 /// The maximum number of messages per read, so that a flood cannot delay the caller forever.
 pub(crate) const DRAIN_MAX: usize = 1024;
 /// NFNLGRP_NFTABLES, as a bit.
@@ -16,20 +21,18 @@ pub(crate) const NFTABLES_GROUP: u32 = 1 << 6;
 /// The size of the socket's receive buffer in bytes. An overflow only causes one extra full check
 /// of the kernel state.
 const RECEIVE_BUFFER: usize = 1 << 20;
-/// Length of struct nlmsghdr.
-const HEADER_LEN: usize = 16;
 
 /// Opens a socket that receives these multicast groups in a namespace. Needs a tokio runtime.
 pub(crate) fn subscribe(
     namespace: &Namespace,
-    protocol: isize,
+    protocol: i32,
     groups: u32,
 ) -> Result<TokioSocket, NetlinkError> {
     let runtime = tokio::runtime::Handle::current();
     let opened = visit(namespace, || -> io::Result<TokioSocket> {
         let _runtime = runtime.enter();
-        let mut socket = TokioSocket::new(protocol)?;
-        socket.socket_mut().bind(&SocketAddr::new(0, groups))?;
+        let socket = TokioSocket::new(protocol)?;
+        socket.socket_ref().bind(&SocketAddr::new(0, groups))?;
         // Ignore a failure. The default buffer size also works, but overflows more often.
         let _ = setsockopt(socket.socket_ref(), sockopt::RcvBufForce, &RECEIVE_BUFFER);
         Ok(socket)
@@ -41,7 +44,7 @@ pub(crate) fn subscribe(
 pub(crate) fn messages(mut datagram: &[u8]) -> impl Iterator<Item = (u16, u32, &[u8])> {
     std::iter::from_fn(move || {
         let length = number(datagram, 0)? as usize;
-        let body = datagram.get(HEADER_LEN..length)?;
+        let body = datagram.get(NetlinkHeader::LEN..length)?;
         let message = (u16::from_ne_bytes([datagram[4], datagram[5]]), number(datagram, 12)?, body);
         datagram = datagram.get(length.next_multiple_of(4)..).unwrap_or_default();
         Some(message)

@@ -35,8 +35,8 @@ pub(crate) async fn set_retries(
     message.header.family = family(ip);
     message.attributes = vec![
         NeighbourTableAttribute::Name(table.to_owned()),
-        NeighbourTableAttribute::Parms(vec![
-            NeighbourTableParameter::Ifindex(link),
+        NeighbourTableAttribute::Params(vec![
+            NeighbourTableParameter::IfIndex(link),
             NeighbourTableParameter::RetransTime(interval.as_millis() as u64),
             NeighbourTableParameter::McastProbes(count),
         ]),
@@ -45,15 +45,10 @@ pub(crate) async fn set_retries(
     connection.change(|| format!("change the neighbour table `{table}`"), request).await
 }
 
-/// Decodes an address. The packet library leaves the addresses of FDB entries as raw octets.
 fn ip_of(address: &NeighbourAddress) -> Option<IpAddr> {
     match address {
         NeighbourAddress::Inet(ip) => Some(IpAddr::V4(*ip)),
         NeighbourAddress::Inet6(ip) => Some(IpAddr::V6(*ip)),
-        NeighbourAddress::Other(octets) => {
-            let v4 = <[u8; 4]>::try_from(octets.as_slice()).map(IpAddr::from);
-            v4.or_else(|_| <[u8; 16]>::try_from(octets.as_slice()).map(IpAddr::from)).ok()
-        }
         _ => None,
     }
 }

@@ -2,12 +2,12 @@
 
 use std::io;
 
-use netlink_packet_core::{NLA_F_NESTED, NLM_F_ACK, NLM_F_REQUEST, NLMSG_ERROR};
+use netlink_packet_core::{NLA_F_NESTED, NLM_F_ACK, NLM_F_REQUEST};
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_GENERIC;
+use nix::libc::NETLINK_GENERIC;
 
 use super::error::NetlinkError;
-use super::message::{find_attribute, messages, number};
+use super::message::{NLMSG_ERROR, find_attribute, messages, number};
 use super::namespace::{Namespace, visit};
 
 /// The lengths of `struct nlmsghdr` and `struct genlmsghdr`.
@@ -54,7 +54,7 @@ fn disable_here(device: &str, offload: Offload) -> io::Result<()> {
     const BIT: u16 = 1;
     const BIT_NAME: u16 = 2;
     let socket = Socket::new(NETLINK_GENERIC)?;
-    socket.set_non_blocking(true)?;
+    socket.set_nonblocking(true)?;
     let family = ethtool_family(&socket)?;
     // A bit that is listed without a value is cleared. Other bits stay as they are.
     let wanted = nest(WANTED, &nest(BITS, &nest(BIT, &text(BIT_NAME, offload.name()))));

@@ -7,9 +7,9 @@
 use netlink_packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, Nla};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::tc::{
-    TcAction, TcActionAttribute, TcActionMirrorOption, TcActionOption, TcActionType, TcAttribute,
-    TcFilterU32Option, TcHandle, TcMessage, TcMirror, TcMirrorActionType, TcOption, TcU32Key,
-    TcU32Selector, TcU32SelectorFlags,
+    TcAction, TcActionAttribute, TcActionGeneric, TcActionMirrorOption, TcActionOption,
+    TcActionType, TcAttribute, TcFilterU32Option, TcHandle, TcMessage, TcMirror,
+    TcMirrorActionType, TcOption, TcU32Key, TcU32Selector, TcU32SelectorFlags,
 };
 use rtnetlink::LinkIfb;
 use weft_collections::{SortedMap, SortedSet};
@@ -21,6 +21,8 @@ use super::link;
 use super::message::{find_attribute, number};
 use super::tc::{self, Qdisc, header};
 
+/// `TCA_OPTIONS` (linux/rtnetlink.h). The packet library does not decode those of `tbf`.
+const OPTIONS: u16 = 2;
 /// `TCA_TBF_PARMS` (linux/pkt_sched.h): the `tc_tbf_qopt` structure.
 const PARAMETERS: u16 = 1;
 /// `TCA_TBF_RATE64`: the rate in bytes per second.
@@ -80,8 +82,9 @@ async fn shape(
         DefaultNla::new(RATE64, limit.rate_bytes_s.to_ne_bytes().to_vec()),
         DefaultNla::new(BURST, limit.burst_bytes.to_ne_bytes().to_vec()),
     ];
-    let message = tc::with_options(header(index, TcHandle::ROOT), "tbf", &options);
-    let request = (RouteNetlinkMessage::NewQueueDiscipline(message), NLM_F_CREATE | NLM_F_REPLACE);
+    let options = options.map(TcOption::Other).into();
+    let message = tc::with_options(header(index, TcHandle::ROOT), "tbf", options);
+    let request = (RouteNetlinkMessage::NewQdisc(message), NLM_F_CREATE | NLM_F_REPLACE);
     network.change(|| format!("limit `{name}`"), request).await
 }
 
@@ -101,7 +104,7 @@ async fn redirect_to_shaper(
         // filter is attached to it.
         tc::detach(network, index, tc::LIMIT).await?;
         let message = redirect(index, TcMirrorActionType::EgressRedir, shaper);
-        let request = (RouteNetlinkMessage::NewTrafficFilter(message), NLM_F_CREATE | NLM_F_EXCL);
+        let request = (RouteNetlinkMessage::NewFilter(message), NLM_F_CREATE | NLM_F_EXCL);
         network
             .change(|| format!("redirect `{port}` to its bandwidth-limiting device"), request)
             .await?;
@@ -118,48 +121,39 @@ pub(crate) async fn redirect_to_ingress(
     tc::ensure_qdisc(connection, index, Qdisc::Ingress).await?;
     tc::detach(connection, index, tc::LIMIT).await?;
     let message = redirect(index, TcMirrorActionType::IngressRedir, target);
-    let request = (RouteNetlinkMessage::NewTrafficFilter(message), NLM_F_CREATE | NLM_F_EXCL);
+    let request = (RouteNetlinkMessage::NewFilter(message), NLM_F_CREATE | NLM_F_EXCL);
     connection.change(|| format!("redirect link {index} to link {target}"), request).await
 }
 
 /// A filter that redirects every frame to the ingress or egress of `target`.
 fn redirect(index: u32, direction: TcMirrorActionType, target: u32) -> TcMessage {
-    let mut mirror = TcMirror::default();
-    mirror.generic.action = TcActionType::Stolen;
-    mirror.eaction = direction;
-    mirror.ifindex = target;
+    let mut generic = TcActionGeneric::default();
+    generic.action = TcActionType::Stolen;
+    let mirror = TcMirror::new(generic, direction, target);
     let mut action = TcAction::default();
     action.attributes = vec![
         TcActionAttribute::Kind("mirred".to_owned()),
-        TcActionAttribute::Options(vec![TcActionOption::Mirror(TcActionMirrorOption::Parms(
+        TcActionAttribute::Options(vec![TcActionOption::Mirror(TcActionMirrorOption::Params(
             mirror,
         ))]),
     ];
     let mut any = TcU32Selector::default();
     any.flags = TcU32SelectorFlags::Terminal;
-    any.nkeys = 1;
     any.keys = vec![TcU32Key::default()];
     let options = vec![TcFilterU32Option::Selector(any), TcFilterU32Option::Action(vec![action])];
-    let attributes = vec![
-        TcAttribute::Kind("u32".to_owned()),
-        TcAttribute::Options(options.into_iter().map(TcOption::U32).collect()),
-    ];
-    TcMessage::from_parts(tc::filter(index, tc::LIMIT), attributes)
+    let options = options.into_iter().map(TcOption::U32).collect();
+    tc::with_options(tc::filter(index, tc::LIMIT), "u32", options)
 }
 
 fn target_of(filter: &TcMessage) -> Option<u32> {
-    let options = filter.attributes.iter().find_map(|attribute| match attribute {
-        TcAttribute::Options(options) => Some(options),
-        _ => None,
-    })?;
-    let actions = options.iter().find_map(|option| match option {
+    let actions = tc::options(filter).iter().find_map(|option| match option {
         TcOption::U32(TcFilterU32Option::Action(actions)) => Some(actions),
         _ => None,
     })?;
     let attributes = actions.iter().flat_map(|action| &action.attributes);
     attributes.into_iter().find_map(|attribute| match attribute {
         TcActionAttribute::Options(options) => options.iter().find_map(|option| match option {
-            TcActionOption::Mirror(TcActionMirrorOption::Parms(mirror)) => Some(mirror.ifindex),
+            TcActionOption::Mirror(TcActionMirrorOption::Params(mirror)) => Some(mirror.ifindex),
             _ => None,
         }),
         _ => None,
@@ -180,10 +174,10 @@ pub(crate) struct Qdiscs {
 /// # Errors
 /// When the kernel refuses.
 pub(crate) async fn list(network: &mut Connection) -> Result<Qdiscs, NetlinkError> {
-    let request = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
+    let request = RouteNetlinkMessage::GetQdisc(TcMessage::default());
     let mut found = Qdiscs::default();
     for answer in network.dump(|| "list qdiscs".to_owned(), request).await? {
-        let RouteNetlinkMessage::NewQueueDiscipline(message) = answer else { continue };
+        let RouteNetlinkMessage::NewQdisc(message) = answer else { continue };
         let index = message.header.index.cast_unsigned();
         let kind = message.attributes.iter().find_map(|attribute| match attribute {
             TcAttribute::Kind(kind) => Some(kind.as_str()),
@@ -209,13 +203,35 @@ pub(crate) async fn list(network: &mut Connection) -> Result<Qdiscs, NetlinkErro
 
 fn rate_of(message: &TcMessage) -> Option<u64> {
     let options = message.attributes.iter().find_map(|attribute| match attribute {
-        TcAttribute::Options(options) => options.first(),
+        TcAttribute::Other(other) if other.kind_bare() == OPTIONS => Some(other.value()),
         _ => None,
     })?;
-    let mut bytes = vec![0; options.value_len()];
-    options.emit_value(&mut bytes);
-    if let Some(rate) = find_attribute(&bytes, RATE64) {
+    if let Some(rate) = find_attribute(options, RATE64) {
         return rate.try_into().ok().map(u64::from_ne_bytes);
     }
-    number(find_attribute(&bytes, PARAMETERS)?, RATE_AT).map(u64::from)
+    number(find_attribute(options, PARAMETERS)?, RATE_AT).map(u64::from)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kernel::{bridge, namespace};
+
+    #[tokio::test]
+    async fn limits_are_read_back_as_root() {
+        let namespace = namespace::make_anonymous().unwrap();
+        let mut network = Connection::open(&namespace).await.unwrap();
+        bridge::ensure_plain(&mut network, "port").await.unwrap();
+        let limit = |rate_bytes_s| Some(Limit { rate_bytes_s, burst_bytes: 1 << 20 });
+        let limits = Limits { ingress: limit(125_000), egress: limit(5_000_000_000) };
+
+        ensure_limits(&mut network, "port", "shaper", &limits).await.unwrap();
+
+        let port = link::get(&mut network, "port").await.unwrap().index;
+        let shaper = link::get(&mut network, "shaper").await.unwrap().index;
+        let found = list(&mut network).await.unwrap();
+        assert_eq!(found.rates.get(&port), Some(&125_000));
+        assert_eq!(found.rates.get(&shaper), Some(&5_000_000_000));
+        assert_eq!(found.redirects.get(&port), Some(&SortedSet::from_iter([shaper])));
+    }
 }

@@ -9,28 +9,51 @@ use std::io;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
-use bytes::BufMut;
 use netlink_sys::{AsyncSocket, Socket, SocketAddr};
 use tokio::task::coop;
 
 /// How long a series of requests may keep the runtime's other tasks from their thread.
 const TIME_SLICE: Duration = Duration::from_millis(2);
 
-pub(super) struct RequestSocket(Socket);
+pub(super) struct RequestSocket {
+    socket: Socket,
+    is_drained: Cell<bool>,
+}
+
+impl RequestSocket {
+    /// Whether all responses to the requests so far have been received.
+    pub(super) fn is_drained(&self) -> bool {
+        self.is_drained.get()
+    }
+
+    /// Charges the task's budget, so that a long dump yields too.
+    fn receive<T>(
+        &self,
+        cx: &mut Context<'_>,
+        call: impl FnOnce(&Socket) -> io::Result<T>,
+    ) -> Poll<io::Result<T>> {
+        let budget = ready!(coop::poll_proceed(cx));
+        match call(&self.socket) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                self.is_drained.set(true);
+                Poll::Pending
+            }
+            received => {
+                budget.made_progress();
+                Poll::Ready(received)
+            }
+        }
+    }
+}
 
 impl AsyncSocket for RequestSocket {
     fn socket_ref(&self) -> &Socket {
-        &self.0
+        &self.socket
     }
 
-    fn socket_mut(&mut self) -> &mut Socket {
-        &mut self.0
-    }
-
-    fn new(protocol: isize) -> io::Result<Self> {
-        let socket = Socket::new(protocol)?;
-        socket.set_non_blocking(true)?;
-        Ok(Self(socket))
+    fn from_socket(socket: Socket) -> io::Result<Self> {
+        socket.set_nonblocking(true)?;
+        Ok(Self { socket, is_drained: Cell::new(true) })
     }
 
     fn poll_send(&self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
@@ -45,23 +68,24 @@ impl AsyncSocket for RequestSocket {
     ) -> Poll<io::Result<usize>> {
         // Only a send makes the socket readable.
         cx.waker().wake_by_ref();
-        Poll::Ready(self.0.send_to(bytes, to, 0))
+        self.is_drained.set(false);
+        Poll::Ready(self.socket.send_to(bytes, to, 0))
     }
 
-    fn poll_recv<B: BufMut>(&self, cx: &mut Context<'_>, into: &mut B) -> Poll<io::Result<()>> {
-        self.poll_recv_from(cx, into).map_ok(drop)
+    fn poll_recv(&self, cx: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>> {
+        self.receive(cx, |socket| socket.recv(into, 0))
     }
 
-    fn poll_recv_from<B: BufMut>(
+    fn poll_recv_from(
         &self,
         cx: &mut Context<'_>,
-        into: &mut B,
-    ) -> Poll<io::Result<SocketAddr>> {
-        receive(cx, || self.0.recv_from(into, 0)).map_ok(|(_, from)| from)
+        into: &mut [u8],
+    ) -> Poll<io::Result<(usize, SocketAddr)>> {
+        self.receive(cx, |socket| socket.recv_from(into, 0))
     }
 
     fn poll_recv_from_full(&self, cx: &mut Context<'_>) -> Poll<io::Result<(Vec<u8>, SocketAddr)>> {
-        receive(cx, || self.0.recv_from_full())
+        self.receive(cx, Socket::recv_from_full)
     }
 }
 
@@ -71,17 +95,5 @@ pub(super) async fn yield_if_due() {
     if SLICE_START.get().elapsed() >= TIME_SLICE {
         tokio::task::yield_now().await;
         SLICE_START.set(Instant::now());
-    }
-}
-
-/// Charges the task's budget, so that a long dump yields too.
-fn receive<T>(cx: &mut Context<'_>, call: impl FnOnce() -> io::Result<T>) -> Poll<io::Result<T>> {
-    let budget = ready!(coop::poll_proceed(cx));
-    match call() {
-        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Poll::Pending,
-        received => {
-            budget.made_progress();
-            Poll::Ready(received)
-        }
     }
 }

@@ -5,8 +5,7 @@ use std::net::IpAddr;
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST};
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_SOCK_DIAG;
-use nix::libc::{AF_INET, AF_INET6, ENOENT, ESTALE, IPPROTO_TCP};
+use nix::libc::{AF_INET, AF_INET6, ENOENT, ESTALE, IPPROTO_TCP, NETLINK_SOCK_DIAG};
 
 use super::listeners::{HEADER_LEN, REQUEST_LEN, SOCK_DIAG_BY_FAMILY, exchange};
 use super::namespace::{Namespace, visit};

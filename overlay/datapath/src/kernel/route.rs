@@ -85,7 +85,7 @@ pub(crate) fn message(entry: &Entry) -> RouteMessage {
     if let Some(via) = entry.route.via {
         message.attributes.push(RouteAttribute::Gateway(via.into()));
         if entry.onlink == Onlink::Yes {
-            message.header.flags = RouteFlags::Onlink;
+            message.header.flags = RouteFlags::OnLink;
         }
     }
     message.attributes.push(RouteAttribute::Oif(entry.link));
@@ -292,7 +292,7 @@ impl Destination {
         let to = IpNetwork::new(to, header.destination_prefix_length).ok()?;
         let (kind, protocol) = (header.kind, header.protocol);
         let onlink =
-            if header.flags.contains(RouteFlags::Onlink) { Onlink::Yes } else { Onlink::No };
+            if header.flags.contains(RouteFlags::OnLink) { Onlink::Yes } else { Onlink::No };
         Some(Self { to, table, kind, protocol, metric, link, via, source, mtu, onlink })
     }
 }

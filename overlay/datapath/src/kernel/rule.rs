@@ -92,7 +92,7 @@ fn message(policy: &Policy) -> RuleMessage {
     if let Some(length) = rule.suppress {
         message.attributes.push(RuleAttribute::SuppressPrefixLen(length.into()));
     }
-    message.attributes.extend(policy.input.clone().map(RuleAttribute::Iifname));
+    message.attributes.extend(policy.input.clone().map(RuleAttribute::IifName));
     message.attributes.extend(policy.suppress_group.map(RuleAttribute::SuppressIfGroup));
     if policy.is_protected {
         message.attributes.push(RuleAttribute::Protocol(RouteProtocol::Kernel));
@@ -213,7 +213,7 @@ fn decode(message: &RouteNetlinkMessage) -> Option<Policy> {
             RuleAttribute::SuppressIfGroup(group) if *group != u32::MAX => {
                 suppress_group = Some(*group)
             }
-            RuleAttribute::Iifname(name) => input = Some(name.clone()),
+            RuleAttribute::IifName(name) => input = Some(name.clone()),
             RuleAttribute::Protocol(RouteProtocol::Kernel) => is_protected = true,
             _ => {}
         }

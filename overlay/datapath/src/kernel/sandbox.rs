@@ -149,7 +149,7 @@ async fn relocate(
     new_name: &str,
 ) -> Result<(), NetlinkError> {
     let index = link::get(connection, name).await?.index;
-    let base = LinkMessageBuilder::<LinkUnspec>::new().index(index);
+    let base = LinkMessageBuilder::<LinkUnspec>::new().ifindex(index);
     let change = base.name(new_name).setns_by_fd(to.as_fd().as_raw_fd());
     link::set(connection, name, change).await
 }

@@ -7,36 +7,22 @@
 
 use std::os::fd::{AsFd, AsRawFd};
 
-use netlink_packet_core::{
-    DefaultNla, Emitable, NLM_F_CREATE, NLM_F_ECHO, NLM_F_EXCL, NLM_F_REPLACE,
-};
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_ECHO, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::tc::{TcAttribute, TcHandle, TcHeader, TcMessage, TcStats};
+use netlink_packet_route::tc::{
+    TcAttribute, TcBpfFlags, TcFilterBpf, TcFilterBpfOption, TcHandle, TcHeader, TcMessage,
+    TcOption, TcStats,
+};
 use nix::errno::Errno;
 use weft_collections::{SortedMap, SortedSet};
 
 use super::connection::Connection;
 use super::error::{NetlinkError, Tolerate};
-use super::message::{find_attribute, number};
 
-/// TCA_OPTIONS (linux/rtnetlink.h).
-const OPTIONS: u16 = 2;
-/// `TCA_BPF_CLASSID` (linux/pkt_cls.h).
-const CLASS: u16 = 3;
-/// `TCA_BPF_FD`: the program's file descriptor.
-const PROGRAM: u16 = 6;
-/// `TCA_BPF_NAME`.
-const NAME: u16 = 7;
-/// `TCA_BPF_FLAGS`.
-const FLAGS: u16 = 8;
-/// TCA_BPF_ID.
-const PROGRAM_ID: u16 = 11;
-/// TCA_BPF_FLAG_ACT_DIRECT: the program returns the verdict.
-const DIRECT: u32 = 1;
 /// The parent handle of ingress filters. It is the same for the `ingress` and `clsact` qdiscs.
-const FILTERS: TcHandle = TcHandle { major: u16::MAX, minor: TcHandle::MIN_INGRESS };
+const FILTERS: TcHandle = TcHandle::new(u16::MAX, TcHandle::MIN_INGRESS);
 /// The parent of egress filters, which need `clsact`.
-const EGRESS_FILTERS: TcHandle = TcHandle { major: u16::MAX, minor: TcHandle::MIN_EGRESS };
+const EGRESS_FILTERS: TcHandle = TcHandle::new(u16::MAX, TcHandle::MIN_EGRESS);
 /// The errors for a link without a qdisc, a deleted link, and a kernel without filters.
 const NO_FILTERS: [Errno; 3] = [Errno::EINVAL, Errno::ENODEV, Errno::EOPNOTSUPP];
 
@@ -112,10 +98,10 @@ pub(crate) async fn ensure_qdisc(
     if let Some(present) = qdisc(connection, link).await? {
         return Ok(present);
     }
-    let handle = TcHandle { major: u16::MAX, minor: 0 };
-    let header = TcHeader { handle, ..header(link, TcHandle::INGRESS) };
+    let mut header = header(link, TcHandle::INGRESS);
+    header.handle = TcHandle::new(u16::MAX, 0);
     let message = TcMessage::from_parts(header, vec![TcAttribute::Kind(wanted.kind().to_owned())]);
-    let request = (RouteNetlinkMessage::NewQueueDiscipline(message), NLM_F_CREATE | NLM_F_EXCL);
+    let request = (RouteNetlinkMessage::NewQdisc(message), NLM_F_CREATE | NLM_F_EXCL);
     connection.change(|| format!("add qdisc `{}` to link {link}", wanted.kind()), request).await?;
     Ok(wanted)
 }
@@ -129,15 +115,16 @@ pub(crate) async fn attach<F: AsFd>(
     wanted: &Program<'_, F>,
 ) -> Result<(), NetlinkError> {
     let mut options = vec![
-        DefaultNla::new(PROGRAM, wanted.program.as_fd().as_raw_fd().to_ne_bytes().to_vec()),
-        DefaultNla::new(NAME, format!("weft_{}\0", wanted.name).into_bytes()),
-        DefaultNla::new(FLAGS, DIRECT.to_ne_bytes().to_vec()),
+        TcFilterBpfOption::ProgFd(wanted.program.as_fd().as_raw_fd().cast_unsigned()),
+        TcFilterBpfOption::ProgName(format!("weft_{}", wanted.name)),
+        TcFilterBpfOption::Flags(TcBpfFlags::DirectAction),
     ];
     if wanted.class != 0 {
-        options.push(DefaultNla::new(CLASS, u32::from(wanted.class).to_ne_bytes().to_vec()));
+        options.push(TcFilterBpfOption::ClassId(TcHandle::new(0, wanted.class)));
     }
-    let message = with_options(filter(link, slot), "bpf", &options);
-    let request = (RouteNetlinkMessage::NewTrafficFilter(message), NLM_F_CREATE | NLM_F_REPLACE);
+    let options = options.into_iter().map(TcOption::Bpf).collect();
+    let message = with_options(filter(link, slot), TcFilterBpf::KIND, options);
+    let request = (RouteNetlinkMessage::NewFilter(message), NLM_F_CREATE | NLM_F_REPLACE);
     connection.change(|| format!("attach `{}` to link {link}", wanted.name), request).await
 }
 
@@ -155,13 +142,13 @@ async fn filters_below(
     parent: TcHandle,
 ) -> Result<Vec<TcMessage>, NetlinkError> {
     let message = TcMessage::from_parts(header(link, parent), Vec::new());
-    let request = RouteNetlinkMessage::GetTrafficFilter(message);
+    let request = RouteNetlinkMessage::GetFilter(message);
     let found = match connection.dump(|| "list traffic filters".to_owned(), request).await {
         Err(error) if NO_FILTERS.iter().any(|errno| error.is(*errno)) => Vec::new(),
         found => found?,
     };
     let filters = found.into_iter().filter_map(|answer| match answer {
-        RouteNetlinkMessage::NewTrafficFilter(filter) => Some(filter),
+        RouteNetlinkMessage::NewFilter(filter) => Some(filter),
         _ => None,
     });
     Ok(filters.collect())
@@ -220,14 +207,17 @@ pub(crate) async fn programs_beside(
 }
 
 fn program_of(filter: &TcMessage) -> Option<((u16, u16), Attached)> {
-    let attributes = filter.attributes.as_slice();
-    let mut bytes = vec![0; attributes.buffer_len()];
-    attributes.emit(&mut bytes);
-    let is_bpf = attributes.contains(&TcAttribute::Kind("bpf".to_owned()));
-    let options = find_attribute(&bytes, OPTIONS).filter(|_| is_bpf)?;
-    let value = |kind| find_attribute(options, kind).and_then(|it| number(it, 0)).unwrap_or(0);
-    let attached = Attached { id: value(PROGRAM_ID), class: value(CLASS).try_into().unwrap_or(0) };
-    Some((((filter.header.info >> 16) as u16, filter.header.handle.minor), attached))
+    let mut attached = None;
+    for option in options(filter) {
+        let TcOption::Bpf(option) = option else { return None };
+        let attached = attached.get_or_insert(Attached { id: 0, class: 0 });
+        match option {
+            TcFilterBpfOption::ProgId(id) => attached.id = *id,
+            TcFilterBpfOption::ClassId(class) if class.major == 0 => attached.class = class.minor,
+            _ => {}
+        }
+    }
+    Some((((filter.header.info >> 16) as u16, filter.header.handle.minor), attached?))
 }
 
 /// `tc filter del dev LINK ingress prio PRIORITY handle HANDLE`, if the filter exists.
@@ -237,14 +227,14 @@ pub(crate) async fn detach(
     slot: Slot,
 ) -> Result<(), NetlinkError> {
     let message = TcMessage::from_parts(filter(link, slot), Vec::new());
-    let request = (RouteNetlinkMessage::DelTrafficFilter(message), 0);
+    let request = (RouteNetlinkMessage::DelFilter(message), 0);
     let removed = connection.change(|| format!("remove a filter of link {link}"), request).await;
     removed.tolerate(&[Errno::ENOENT, Errno::EINVAL, Errno::ENODEV])
 }
 
 /// The links that have a `clsact` qdisc: `tc qdisc show | grep clsact`.
 pub(crate) async fn hooked(connection: &mut Connection) -> Result<SortedSet<u32>, NetlinkError> {
-    let request = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
+    let request = RouteNetlinkMessage::GetQdisc(TcMessage::default());
     let found = connection.dump(|| "list qdiscs".to_owned(), request).await?;
     let found = found.iter().filter(|answer| kind(answer) == Some(Qdisc::Clsact));
     Ok(found.filter_map(index).collect())
@@ -256,10 +246,10 @@ pub(crate) async fn root_stats(
     link: u32,
 ) -> Result<Option<TcStats>, NetlinkError> {
     let message = TcMessage::from_parts(header(link, TcHandle::ROOT), vec![]);
-    let request = (RouteNetlinkMessage::GetQueueDiscipline(message), NLM_F_ECHO);
+    let request = (RouteNetlinkMessage::GetQdisc(message), NLM_F_ECHO);
     let found = connection.request(|| format!("read the qdisc of link {link}"), request).await?;
     let attributes = found.into_iter().flat_map(|answer| {
-        let RouteNetlinkMessage::NewQueueDiscipline(message) = answer else { return Vec::new() };
+        let RouteNetlinkMessage::NewQdisc(message) = answer else { return Vec::new() };
         message.attributes
     });
     let mut stats = attributes.filter_map(|attribute| {
@@ -275,7 +265,7 @@ pub(crate) async fn qdisc(
     link: u32,
 ) -> Result<Option<Qdisc>, NetlinkError> {
     let header = header(link, TcHandle::INGRESS);
-    let request = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::from_parts(header, vec![]));
+    let request = RouteNetlinkMessage::GetQdisc(TcMessage::from_parts(header, vec![]));
     let doing = || format!("read the ingress qdisc of link {link}");
     // The kernel responds with a notification, which the requester receives only with NLM_F_ECHO.
     match connection.request(doing, (request, NLM_F_ECHO)).await {
@@ -285,7 +275,7 @@ pub(crate) async fn qdisc(
 }
 
 fn kind(answer: &RouteNetlinkMessage) -> Option<Qdisc> {
-    let RouteNetlinkMessage::NewQueueDiscipline(message) = answer else { return None };
+    let RouteNetlinkMessage::NewQdisc(message) = answer else { return None };
     message.attributes.iter().find_map(|attribute| match attribute {
         TcAttribute::Kind(kind) => {
             [Qdisc::Clsact, Qdisc::Ingress].into_iter().find(|q| q.kind() == kind.as_str())
@@ -295,25 +285,36 @@ fn kind(answer: &RouteNetlinkMessage) -> Option<Qdisc> {
 }
 
 fn index(answer: &RouteNetlinkMessage) -> Option<u32> {
-    let RouteNetlinkMessage::NewQueueDiscipline(message) = answer else { return None };
+    let RouteNetlinkMessage::NewQdisc(message) = answer else { return None };
     Some(message.header.index.cast_unsigned())
 }
 
-/// A message for a kind of qdisc or filter whose options the packet library cannot encode.
-pub(super) fn with_options(header: TcHeader, kind: &str, options: &[DefaultNla]) -> TcMessage {
-    let mut bytes = vec![0; options.buffer_len()];
-    options.emit(&mut bytes);
-    let options = TcAttribute::Other(DefaultNla::new(OPTIONS, bytes));
-    TcMessage::from_parts(header, vec![TcAttribute::Kind(kind.to_owned()), options])
+/// A message for a kind of qdisc or filter.
+pub(super) fn with_options(header: TcHeader, kind: &str, options: Vec<TcOption>) -> TcMessage {
+    let attributes = vec![TcAttribute::Kind(kind.to_owned()), TcAttribute::Options(options)];
+    TcMessage::from_parts(header, attributes)
+}
+
+/// The options of a qdisc or filter. Empty for a kind that the packet library does not decode.
+pub(super) fn options(message: &TcMessage) -> &[TcOption] {
+    let found = message.attributes.iter().find_map(|attribute| match attribute {
+        TcAttribute::Options(options) => Some(options.as_slice()),
+        _ => None,
+    });
+    found.unwrap_or_default()
 }
 
 /// The header of a filter for all protocols.
 pub(crate) fn filter(link: u32, slot: Slot) -> TcHeader {
-    let info = u32::from(slot.priority) << 16 | u32::from(3_u16.to_be());
-    let handle = TcHandle { major: 0, minor: slot.handle };
-    TcHeader { handle, info, ..header(link, slot.parent) }
+    let mut header = header(link, slot.parent);
+    header.handle = TcHandle::new(0, slot.handle);
+    header.info = u32::from(slot.priority) << 16 | u32::from(3_u16.to_be());
+    header
 }
 
 pub(crate) fn header(link: u32, parent: TcHandle) -> TcHeader {
-    TcHeader { index: link.cast_signed(), parent, ..TcHeader::default() }
+    let mut header = TcHeader::default();
+    header.index = link.cast_signed();
+    header.parent = parent;
+    header
 }

@@ -55,7 +55,7 @@ pub async fn create(
     let peer = far.builder(LinkUnspec::new_with_name(&far.name), mtu);
     let peer = peer.setns_by_fd(std::os::fd::AsFd::as_fd(far_namespace).as_raw_fd());
     let pair = near.builder(LinkVeth::new(&near.name, &far.name), mtu);
-    let message = pair.set_info_data(InfoData::Veth(InfoVeth::Peer(peer.build()))).build();
+    let message = pair.set_info_data(InfoData::Veth(vec![InfoVeth::Peer(peer.build())])).build();
     let doing = || format!("create veth pair `{}` and `{}`", near.name, far.name);
     link::create(connection, doing, message).await
 }

@@ -124,12 +124,12 @@ fn ranges_without(ports: &BTreeSet<u16>) -> impl Iterator<Item = RulePortRange> 
     starts
         .zip(ends)
         .filter(|(start, end)| start <= end)
-        .map(|(start, end)| RulePortRange { start, end })
+        .map(|(start, end)| RulePortRange::new(start, end))
 }
 
 fn selectors(address: IpAddr, wanted: &ReplyRoutes) -> impl Iterator<Item = Vec<RuleAttribute>> {
     let udp = |selector| vec![RuleAttribute::IpProtocol(IpProtocol::Udp), selector];
-    let ports = wanted.udp_ports.iter().map(|port| RulePortRange { start: *port, end: *port });
+    let ports = wanted.udp_ports.iter().map(|port| RulePortRange::new(*port, *port));
     let hosts = wanted.hosts.iter().filter(move |host| host.is_ipv4() == address.is_ipv4());
     let hosts = hosts.flat_map(move |host| {
         let to_host = udp(RuleAttribute::Destination(*host));

@@ -3,9 +3,8 @@
 use std::fmt::{self, Debug, Formatter};
 use std::task::{Context, Poll, ready};
 
-use netlink_proto::sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE, NETLINK_XFRM};
 use netlink_proto::sys::{AsyncSocket, TokioSocket};
-use nix::libc;
+use nix::libc::{self, NETLINK_NETFILTER, NETLINK_ROUTE, NETLINK_XFRM};
 use weft_planner::names;
 
 use super::{DRAIN_MAX, GROUPS};

@@ -48,7 +48,7 @@ impl ThirdPartyRule {
                 }
                 RuleAttribute::FwMask(mask) => rule.mask = *mask,
                 RuleAttribute::UidRange(users) => rule.includes_root = users.start == 0,
-                RuleAttribute::Oifname(_)
+                RuleAttribute::OifName(_)
                 | RuleAttribute::TunId(_)
                 | RuleAttribute::IpProtocol(_)
                 | RuleAttribute::SourcePortRange(_)
@@ -63,7 +63,7 @@ impl ThirdPartyRule {
     pub(crate) fn blocks(&self) -> bool {
         matches!(
             self.action,
-            RuleAction::Blackhole | RuleAction::Unreachable | RuleAction::Prohibit
+            RuleAction::BlackHole | RuleAction::Unreachable | RuleAction::Prohibit
         )
     }
 
@@ -93,7 +93,7 @@ impl ThirdPartyRule {
     /// The action in the notation of `ip rule`.
     pub(crate) fn action_text(&self) -> String {
         match (self.action, self.lookup.table) {
-            (RuleAction::Blackhole, _) => "blackhole".to_owned(),
+            (RuleAction::BlackHole, _) => "blackhole".to_owned(),
             (RuleAction::Unreachable, _) => "unreachable".to_owned(),
             (RuleAction::Prohibit, _) => "prohibit".to_owned(),
             (_, MAIN) => "lookup main".to_owned(),

@@ -3,16 +3,20 @@
 use std::fmt;
 
 use ipnetwork::IpNetwork;
-use netlink_packet_core::{DecodeError, Emitable, NLM_F_DUMP, ParseableParametrized};
-use netlink_packet_generic::ctrl::nlas::GenlCtrlAttrs;
-use netlink_packet_generic::ctrl::{GenlCtrl, GenlCtrlCmd};
-use netlink_packet_generic::{GenlFamily, GenlHeader, GenlMessage};
+use netlink_packet_core::{
+    DecodeError, EmitWriter, Emitable, EncodeError, NLM_F_DUMP, ParseableParametrized,
+};
+use netlink_packet_generic::{
+    GenlCtrlAttr, GenlCtrlCmd, GenlCtrlMessage, GenlFamily, GenlHeader, GenlMessage,
+};
 use netlink_packet_wireguard::{
     WireguardAddressFamily, WireguardAllowedIp, WireguardAllowedIpAttr, WireguardAttribute,
     WireguardCmd, WireguardMessage, WireguardPeer, WireguardPeerAttribute, WireguardPeerFlags,
 };
-use netlink_proto::sys::protocols::NETLINK_GENERIC;
+use nix::libc::NETLINK_GENERIC;
 use weft_planner::wireguard::{PublicKey, Secret};
+use wireguard_packet_core::{Emitable as _, ParseableParametrized as _};
+use wireguard_packet_generic::GenlFamily as _;
 
 use super::config::{Configured, ConfiguredPeer, PeerChange, PeerUpdate, Setting};
 use crate::kernel::connection::Channel;
@@ -20,6 +24,7 @@ use crate::kernel::error::NetlinkError;
 use crate::kernel::namespace::Namespace;
 
 /// A message that contains keys. Its `Debug` output, which the netlink library logs, hides them.
+/// It also adapts the WireGuard library, which implements the traits of older netlink crates.
 #[derive(Clone)]
 struct Redacted(WireguardMessage);
 
@@ -38,24 +43,28 @@ impl GenlFamily for Redacted {
         self.0.command()
     }
 
-    fn version(&self) -> u8 {
-        self.0.version()
+    fn outbound_version() -> u8 {
+        // `WG_GENL_VERSION` (linux/wireguard.h).
+        1
     }
 }
 
 impl Emitable for Redacted {
-    fn buffer_len(&self) -> usize {
-        self.0.buffer_len()
-    }
-
-    fn emit(&self, buffer: &mut [u8]) {
-        self.0.emit(buffer);
+    fn emit_value(&self, out: &mut EmitWriter<'_>) -> Result<(), EncodeError> {
+        let mut bytes = vec![0; self.0.buffer_len()];
+        self.0.emit(&mut bytes);
+        out.append(&bytes);
+        Ok(())
     }
 }
 
 impl ParseableParametrized<[u8], GenlHeader> for Redacted {
     fn parse_with_param(bytes: &[u8], header: GenlHeader) -> Result<Self, DecodeError> {
-        WireguardMessage::parse_with_param(bytes, header).map(Self)
+        let GenlHeader { cmd, version } = header;
+        let header = wireguard_packet_generic::GenlHeader { cmd, version };
+        // The library's error can quote an attribute's bytes, and so a key.
+        let parsed = WireguardMessage::parse_with_param(bytes, header);
+        parsed.map(Self).map_err(|_| "malformed WireGuard message".into())
     }
 }
 
@@ -73,19 +82,14 @@ impl Client {
     pub(super) async fn open(namespace: &Namespace, device: &str) -> Result<Self, NetlinkError> {
         let generic = NETLINK_GENERIC;
         let mut control =
-            Channel::<GenlMessage<GenlCtrl>>::open_protocol(namespace, generic).await?;
+            Channel::<GenlMessage<GenlCtrlMessage>>::open_protocol(namespace, generic).await?;
         let name = WireguardMessage::family_name().to_owned();
-        let request = GenlMessage::from_payload(GenlCtrl {
-            cmd: GenlCtrlCmd::GetFamily,
-            nlas: vec![GenlCtrlAttrs::FamilyName(name)],
-        });
+        let request =
+            GenlCtrlMessage::new(GenlCtrlCmd::GetFamily, vec![GenlCtrlAttr::FamilyName(name)]);
+        let request = GenlMessage::from_payload(request);
         let doing = || "look up the WireGuard netlink family".to_owned();
         let answers = control.request(doing, (request, 0)).await?;
-        let mut attributes = answers.into_iter().flat_map(|answer| answer.payload.nlas);
-        let family = attributes.find_map(|attribute| match attribute {
-            GenlCtrlAttrs::FamilyId(id) => Some(id),
-            _ => None,
-        });
+        let family = answers.iter().find_map(|answer| answer.payload.target_family_id());
         let family = family.ok_or(NetlinkError::NoWireguard)?;
         let channel = Channel::open_protocol(namespace, generic).await?;
         Ok(Self { channel, family, device: device.to_owned() })

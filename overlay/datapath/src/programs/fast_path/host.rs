@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use netlink_sys::{Socket, SocketAddr};
 use nix::errno::Errno;
+use nix::libc::NETLINK_XFRM;
 
 use super::Obstacle;
 use super::maps::{self, Use};
@@ -14,8 +15,6 @@ use crate::kernel::namespace::{Namespace, visit};
 use crate::kernel::{link, rule};
 use crate::routing::uplink;
 
-/// NETLINK_XFRM (linux/netlink.h).
-const NETLINK_XFRM: isize = 6;
 /// `XFRM_MSG_NEWSPDINFO` (linux/xfrm.h): the response that holds the IPsec policy counts.
 const XFRM_MSG_NEWSPDINFO: u16 = 0x24;
 /// `XFRM_MSG_GETSPDINFO` (linux/xfrm.h): the request for the IPsec policy counts.

@@ -6,21 +6,14 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 
-use netlink_packet_core::DefaultNla;
-use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, RouteType};
+use netlink_packet_route::{IpProtocol, RouteNetlinkMessage};
 
 use super::LocalVtep;
 use crate::kernel::address::family;
 use crate::kernel::connection::Connection;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::namespace::{Namespace, visit};
-
-/// `RTA_IP_PROTO` (linux/rtnetlink.h).
-const IP_PROTOCOL: u16 = 27;
-/// `RTA_DPORT` (linux/rtnetlink.h).
-const DESTINATION_PORT: u16 = 29;
-const UDP: u8 = 17;
 
 /// Returns the index of the link through which the host routes tunnel packets to a peer:
 /// `ip route get PEER from OWN ipproto udp dport PORT`. `None` if there is no route, or if the
@@ -37,8 +30,8 @@ pub(super) async fn link_to(
     message.attributes = vec![
         RouteAttribute::Destination(peer.into()),
         RouteAttribute::Source(own.address.into()),
-        RouteAttribute::Other(DefaultNla::new(IP_PROTOCOL, vec![UDP])),
-        RouteAttribute::Other(DefaultNla::new(DESTINATION_PORT, own.port.to_be_bytes().to_vec())),
+        RouteAttribute::IpProtocol(IpProtocol::Udp),
+        RouteAttribute::Dport(own.port),
     ];
     let request = (RouteNetlinkMessage::GetRoute(message), 0);
     match host.request(|| format!("look up the route to {peer}"), request).await {
