@@ -14,6 +14,7 @@ mod lockout;
 mod mesh;
 mod networks;
 mod parts;
+mod snapshot;
 mod source_addresses;
 mod streams;
 mod tables;
@@ -31,6 +32,7 @@ pub use flapping::Symptoms;
 pub use history::History;
 pub use keys::{KeyRole, KeyStatus, RetireError};
 pub use lockout::{is_own_record, readmission_key, report_rejected_keys};
+pub use snapshot::Snapshot;
 
 use crate::config::Config;
 use crate::db::admission::Admission;
@@ -43,7 +45,7 @@ use crate::db::source_addresses::SourceAddresses;
 use crate::keys::{Keyring, RING_SUBJECT, RingJoin, UseJoin};
 use crate::membership::Membership;
 use crate::membership::dialer::{Dialer, Target};
-use crate::membership::identity::{FIRST_RENEWAL_SINCE_0_6, Identity, NAME_MAX};
+use crate::membership::identity::{FIRST_RENEWAL, Identity, NAME_MAX};
 use crate::membership::probing::Probing;
 use crate::membership::removed_nodes::Gone;
 use crate::membership::roster::Roster;
@@ -469,7 +471,7 @@ fn own_identity(config: &Config) -> Identity {
     while name.len() > NAME_MAX {
         name.pop();
     }
-    let renewal = FIRST_RENEWAL_SINCE_0_6;
+    let renewal = FIRST_RENEWAL;
     Identity { node: config.node, boot: config.boot, renewal, addr: config.advertise, name }
 }
 

@@ -74,14 +74,14 @@ mod wire;
 pub use config::{Config, Limits, Timing};
 pub use db::History;
 pub use db::Symptoms;
-pub use db::{KeyRole, KeyStatus, NetworkDb, RetireError};
+pub use db::{KeyRole, KeyStatus, NetworkDb, RetireError, Snapshot};
 pub use db::{is_own_record, readmission_key, report_rejected_keys};
 pub use keys::{Fingerprint, Key, KeyRing};
 pub use membership::eviction::{Eviction, EvictionStep};
-pub use membership::identity::{FIRST_RENEWAL, FIRST_RENEWAL_SINCE_0_6};
+pub use membership::identity::FIRST_RENEWAL;
 pub use membership::markers::{Markers, ProbeReply};
 pub use membership::probing::Probing;
-pub use membership::roster::{stored_member, stored_members};
+pub use membership::roster::stored_member;
 pub use output::{
     Bound, Counters, JoinRefusal, Member, MemberEvent, MemberState, Outdated, Output, Reason,
     RestoreError, RolledBackBy, StreamId, StreamInput,
@@ -99,6 +99,3 @@ pub const SWARM_NETWORK_OPTION: &str = "weft.swarm.network";
 
 /// The option that marks a network that is created and deleted on behalf of container engines.
 pub const MADE_BY_OPTION: &str = "weft.made_by";
-
-/// The `what` of the [`ProposalError::Invalid`] that refuses a network in a full cluster.
-pub const RECORDS_FULL: &str = "the cluster has reached its limit of cluster-wide records";

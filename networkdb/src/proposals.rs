@@ -34,8 +34,8 @@ use record::{Meta, Record};
 
 pub(crate) use crate::sync::MemberChange;
 pub(crate) use definition_record::{
-    Change as DefinitionsChange, DefinitionJoin, Definitions, DeletedJoin, GoneJoin, TOMBSTONE,
-    encrypted_record,
+    Change as DefinitionsChange, DefinitionJoin, Definitions, DeletedJoin, GoneJoin, Networks,
+    TOMBSTONE, encrypted_record,
 };
 pub(crate) use message::Message;
 pub(crate) use message::Subject;
@@ -246,14 +246,17 @@ impl Proposals {
         self.outputs.pop_front()
     }
 
-    /// Returns whether a proposal to delete `network` is pending, from this node or from a peer.
-    /// Such a proposal blocks attachments and allocations in the network.
+    /// Returns whether this node has proposed or accepted a network's deletion.
     pub(crate) fn is_barred(&self, network: NetworkId) -> bool {
+        self.barred().any(|barred| barred == network)
+    }
+
+    pub(crate) fn barred(&self) -> impl Iterator<Item = NetworkId> {
         let held = self.held.values().map(|held| &held.record.body);
-        self.open_proposals()
-            .map(|(_, body)| body)
-            .chain(held)
-            .any(|body| body.subject() == Subject::Delete(network))
+        let bodies = self.open_proposals().map(|(_, body)| body).chain(held);
+        bodies.filter_map(|body| {
+            if let Subject::Delete(network) = body.subject() { Some(network) } else { None }
+        })
     }
 
     fn bar(&mut self, body: &ProposalBody) {

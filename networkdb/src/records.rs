@@ -1,6 +1,7 @@
 //! Records: durable, rarely changing records that every node stores.
 
 pub mod archive;
+pub(crate) mod removals;
 pub(crate) mod removed_nodes;
 pub(crate) mod store;
 
@@ -130,6 +131,14 @@ pub enum RecordError {
     /// The merge function rejected the bytes.
     #[error("record is malformed: {0}")]
     Malformed(#[from] JoinError),
+    /// The cluster has no room for a record that a command has requested.
+    #[error("the number of cluster-wide records {size} exceeds the limit of {bound}")]
+    ClusterFull {
+        /// The number of records, including the new one.
+        size: usize,
+        /// The limit.
+        bound: usize,
+    },
     /// A limit in `Limits` would be exceeded.
     #[error("{what} {size} exceeds the limit of {bound}")]
     TooLarge {

@@ -41,7 +41,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Instant;
 
 use weft_api::{NetworkId, NodeId, Space};
-use weft_collections::SortedMap;
+use weft_collections::{Shared, SortedMap};
 
 use crate::records::store::Store;
 use crate::table::Cause;
@@ -69,18 +69,18 @@ pub struct Sync {
     node: NodeId,
     pub(crate) limits: Limits,
     timing: Timing,
-    peers: Peers,
+    pub(crate) peers: Peers,
     /// The logs that this node stores, by network: all nodes' attachment logs, all logs of attached
     /// networks, and this node's own logs of networks that it has detached from.
     replicas: SortedMap<NetworkId, Replica>,
-    attached: SortedMap<NetworkId, BTreeSet<NodeId>>,
+    pub(crate) attached: Shared<SortedMap<NetworkId, BTreeSet<NodeId>>>,
     pub(crate) records: Store,
     archiver: archiving::Archiver,
     watches: Watches,
     queue: push::Queue,
     /// The networks whose logs are being compared with a peer. Each has that peer, and the time
     /// until which no other peer is asked.
-    exchanges: SortedMap<NetworkId, (NodeId, Instant)>,
+    pub(crate) exchanges: Shared<SortedMap<NetworkId, (NodeId, Instant)>>,
     /// The networks whose logs have been compared with a peer's since this process started.
     compared: BTreeSet<NetworkId>,
     record_exchange: Option<(NodeId, Instant)>,
@@ -121,12 +121,12 @@ impl Sync {
             node,
             peers: Peers::new(seed),
             replicas: SortedMap::from([(ATTACHMENTS, Replica::new(ATTACHMENTS))]),
-            attached: SortedMap::new(),
+            attached: Shared::default(),
             records: Store::new(joins),
             archiver: archiving::Archiver::default(),
             watches: Watches::default(),
             queue: push::Queue::default(),
-            exchanges: SortedMap::new(),
+            exchanges: Shared::default(),
             compared: BTreeSet::new(),
             record_exchange: None,
             pulls: SortedMap::new(),

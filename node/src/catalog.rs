@@ -6,7 +6,6 @@
 
 mod container;
 mod duplicates;
-mod older_nodes;
 mod projects;
 mod replaced;
 mod replaced_tasks;
@@ -30,7 +29,7 @@ use weft_names::{
 };
 
 use crate::peers::HostState;
-use crate::services::scoped::{Scope, ScopedService};
+use crate::service::{Scope, ScopedService};
 
 pub use container::Container;
 pub use singles::Single;
@@ -51,11 +50,6 @@ pub struct Network {
 impl Network {
     /// Lists the containers, including those of unreachable nodes, which keep running.
     pub fn containers(&self) -> impl Iterator<Item = (EndpointId, &Container)> + Clone {
-        self.records().filter(|(_, container)| !container.is_partial)
-    }
-
-    /// Like [`Self::containers`], with the partial records from before an upgrade.
-    pub fn records(&self) -> impl Iterator<Item = (EndpointId, &Container)> + Clone {
         self.containers.iter().map(|(endpoint, container)| (*endpoint, &**container))
     }
 
@@ -277,7 +271,7 @@ impl Catalog {
 
     /// Returns the container records for a resolver that has those of an earlier snapshot.
     pub fn dns_updates(&self, earlier: &Self) -> Vec<Update> {
-        let is_named = |one: &&Container| !one.names.is_empty() && !one.is_partial;
+        let is_named = |one: &&Container| !one.names.is_empty();
         let mut updates = Vec::new();
         for (network, endpoint, container) in self.changes_since(earlier) {
             if let Some(container) = container.filter(is_named) {
@@ -360,8 +354,7 @@ impl Catalog {
     }
 
     fn set(&mut self, network: NetworkId, endpoint: EndpointId, container: Option<Container>) {
-        let container =
-            container.map(|it| self.with_standby_mark(network, self.completed(network, it)));
+        let container = container.map(|it| self.with_standby_mark(network, it));
         if self.container(network, endpoint) != container.as_ref() {
             self.edit(network, |network| match container {
                 Some(container) => {

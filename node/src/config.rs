@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use weft_api::{Boot, ClusterId, NodeId};
-use weft_networkdb::KeyRing;
+use weft_networkdb::{Config, KeyRing, Limits, Timing};
 
 /// A node's identity and settings.
 #[derive(Debug)]
@@ -41,4 +41,21 @@ pub enum RestoreError {
     /// reservation cannot be decoded.
     #[error("cannot decode a stored endpoint record: {0}")]
     Endpoints(#[from] serde_json::Error),
+}
+
+pub(crate) fn db_config(config: NodeConfig) -> Config {
+    let mut limits = Limits::default();
+    limits.sync.cluster_records = crate::limits::STORED_MAX;
+    Config {
+        cluster: config.cluster,
+        node: config.node,
+        boot: config.boot,
+        name: config.name,
+        advertise: config.advertise,
+        keys: config.keys,
+        seed: config.seed,
+        joins: crate::records::all_joins(),
+        limits,
+        timing: Timing::default(),
+    }
 }

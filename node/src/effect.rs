@@ -12,7 +12,6 @@ use crate::endpoints::{Answer, Call, Operation, OperationId};
 /// An action or event that a node emits.
 #[derive(Debug, Clone, PartialEq)]
 #[must_use]
-#[non_exhaustive]
 pub enum Effect {
     /// Commit this write before acting on any other effect of the same batch from `poll_effect`.
     Persist(Write),
@@ -71,7 +70,7 @@ pub enum Effect {
         result: Result<weft_ipam::Granted, weft_ipam::Error>,
     },
     /// The peers of encrypted tunnels may have changed; see
-    /// [`encrypted_peers`](crate::tunnel_ends::encrypted_peers).
+    /// [`Node::encrypted_peers`](crate::Node::encrypted_peers).
     TunnelEnds,
     /// A network became active, whether it was created here or on a peer, or became encrypted.
     Defined(Definition),

@@ -2,8 +2,8 @@
 //! such as Docker use on this node.
 //!
 //! An endpoint moves up from [`Stage`] to [`Stage`] when it is created, and down when it is deleted
-//! or a step fails. The steps for endpoints are in `steps.rs`, and those for networks in
-//! `usage.rs`.
+//! or a step fails. The steps for endpoints are in `node/steps.rs`, and those for networks in
+//! `node/usage.rs`.
 
 mod addresses;
 mod container;
@@ -13,13 +13,11 @@ mod network;
 mod operation;
 mod record;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::time::Instant;
 
 use weft_api::{EndpointId, Mac, NetworkId};
-use weft_collections::{SortedMap, SortedSet};
-use weft_ipam::Ticket;
+use weft_collections::{Shared, SortedMap, SortedSet};
 
 pub use addresses::{AddressPlan, AddressRequest, FamilyPolicy};
 pub use container::Container;
@@ -36,72 +34,34 @@ pub use record::{Endpoint, PlacedBy, Sandbox};
 pub(crate) use lifecycle::{JoinTarget, Lifecycle, Step, Transition, Wait};
 pub(crate) use network::{DriverState, Usage, User};
 
-use crate::address_reuse::{self, UsedAddresses};
-use crate::definitions::BlockRequest;
-use crate::reservations::Pending;
-use crate::restart::Resuming;
+/// The key prefix of a network's [`UsedAddresses`].
+pub(crate) const USED_ADDRESSES: &[u8] = b"used-addresses/";
 
-/// The lowest request id that this state machine uses for its own requests to the address
-/// allocator. Callers outside this crate use lower ids.
-const TICKETS: u64 = 1 << 63;
+/// The addresses that this node has assigned automatically to an engine, in the order of their
+/// first use. Each has the name of its last container, if the engine sent one.
+pub(crate) type UsedAddresses = Vec<(IpAddr, Option<String>)>;
 
-/// The object of a driver operation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Subject {
-    Endpoint(EndpointId),
-    Network(NetworkId),
-}
-
-/// Who asked the address allocator for an address, a subnet pool or a VNI, and gets the response.
-#[derive(Debug)]
-pub(crate) enum Requester {
-    Endpoint(EndpointId),
-    Engine(Box<Pending>),
-    Block(Box<BlockRequest>),
-}
-
-/// A timer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Due {
-    /// When this timer fires, an endpoint that is being created checks again whether another
-    /// endpoint uses its MAC or address.
-    Endpoint(EndpointId),
-    /// When this timer fires, the grace period for which a network stays set up after a container
-    /// exits is over.
-    Network(NetworkId),
-    /// The failed restore of an endpoint is retried.
-    RetryRestore(EndpointId),
-}
-
-/// This node's endpoints, the addresses and networks that container engines have reserved, and the
-/// operations in progress.
-#[derive(Debug, Default)]
+/// This node's endpoints, the addresses and networks that container engines have reserved. A
+/// clone is a snapshot.
+#[derive(Debug, Clone, Default)]
 pub struct Endpoints {
-    by_id: SortedMap<EndpointId, Lifecycle>,
+    by_id: Shared<SortedMap<EndpointId, Shared<Lifecycle>>>,
     /// The network and name of every endpoint.
-    names: SortedSet<(NetworkId, String, EndpointId)>,
+    names: Shared<SortedSet<(NetworkId, String, EndpointId)>>,
     /// The cluster networks that local container engines use, keyed by the engine's own network id.
-    holds: SortedMap<String, Hold>,
-    bookings: SortedMap<(NetworkId, IpAddr), Reservation>,
-    pub(crate) used_addresses: SortedMap<NetworkId, UsedAddresses>,
-    pub(crate) usages: SortedMap<NetworkId, Usage>,
+    holds: Shared<SortedMap<String, Hold>>,
+    bookings: Shared<SortedMap<(NetworkId, IpAddr), Reservation>>,
+    pub(crate) used_addresses: Shared<SortedMap<NetworkId, UsedAddresses>>,
+    pub(crate) usages: Shared<SortedMap<NetworkId, Usage>>,
     /// The networks that this host forwards traffic into. The set is derived from the replicated
     /// records of exposed networks and published services.
-    pub(crate) forwarded: BTreeSet<NetworkId>,
-    /// Endpoints that can take their next lifecycle step.
-    pub(crate) runnable: VecDeque<EndpointId>,
-    pub(crate) due: SortedSet<(Instant, Due)>,
-    pub(crate) operations: SortedMap<OperationId, Subject>,
-    pub(crate) asked: SortedMap<Ticket, Requester>,
-    serial: u64,
+    pub(crate) forwarded: Shared<BTreeSet<NetworkId>>,
     /// The highest revision of any endpoint so far.
     revision: u64,
     /// This node is leaving its cluster, so no endpoint can be created.
     pub(crate) is_closed: bool,
     /// State from a previous run has not been restored yet.
     pub(crate) is_from_before: bool,
-    /// The restore in progress.
-    pub(crate) resuming: Option<Resuming>,
 }
 
 impl Endpoints {
@@ -126,7 +86,7 @@ impl Endpoints {
                 endpoints.put_hold(serde_json::from_slice(value)?);
             } else if Reservation::is_key(key) {
                 endpoints.put_reservation(serde_json::from_slice(value)?);
-            } else if key.starts_with(address_reuse::KEY_PREFIX) {
+            } else if key.starts_with(USED_ADDRESSES) {
                 let (network, used) = serde_json::from_slice(value)?;
                 endpoints.used_addresses.insert(network, used);
             }
@@ -241,7 +201,7 @@ impl Endpoints {
             life.endpoint.has(address) || had.into_iter().any(|one| one.ip() == address)
         };
         self.booking(network, address).is_some()
-            || self.of_network(network).any(|id| self.by_id.get(&id).is_some_and(has))
+            || self.of_network(network).any(|id| self.by_id.get(&id).is_some_and(|life| has(life)))
     }
 
     /// Whether this node is leaving its cluster, so that no endpoint can be created.
@@ -251,11 +211,10 @@ impl Endpoints {
 
     /// Whether all endpoints and networks have reached their target state, with nothing in
     /// progress.
-    pub fn is_at_rest(&self) -> bool {
+    pub(crate) fn is_at_rest(&self) -> bool {
         let is_idle = |life: &Lifecycle| life.transition.is_none() && life.next.is_empty();
-        self.by_id.values().all(is_idle)
+        self.by_id.values().all(|life| is_idle(life))
             && self.usages.values().all(|usage| usage.known == DriverState::Created)
-            && self.asked.is_empty()
     }
 
     /// Looks up a container engine's own network id, and returns the record of which cluster
@@ -282,7 +241,7 @@ impl Endpoints {
     // The remaining methods are used only by this crate's state machine.
 
     pub(crate) fn life(&self, id: EndpointId) -> Option<&Lifecycle> {
-        self.by_id.get(&id)
+        self.by_id.get(&id).map(|life| &**life)
     }
 
     pub(crate) fn life_mut(&mut self, id: EndpointId) -> Option<&mut Lifecycle> {
@@ -301,10 +260,10 @@ impl Endpoints {
         life.revision = self.revision;
         let Endpoint { network, name, id, .. } = &life.endpoint;
         self.names.insert((*network, name.clone(), *id));
-        self.by_id.insert(*id, life);
+        self.by_id.insert(*id, life.into());
     }
 
-    pub(crate) fn remove(&mut self, id: EndpointId) -> Option<Lifecycle> {
+    pub(crate) fn remove(&mut self, id: EndpointId) -> Option<Shared<Lifecycle>> {
         let life = self.by_id.remove(&id)?;
         self.names.remove(&(life.endpoint.network, life.endpoint.name.clone(), id));
         Some(life)
@@ -349,20 +308,6 @@ impl Endpoints {
         self.bookings.remove(&(network, address))
     }
 
-    /// Allocates a ticket (request id) for a request to the address allocator, and records who gets
-    /// the response.
-    pub(crate) fn next_ticket(&mut self, requester: Requester) -> Ticket {
-        self.serial += 1;
-        let ticket = Ticket(TICKETS | self.serial);
-        self.asked.insert(ticket, requester);
-        ticket
-    }
-
-    pub(crate) const fn next_id(&mut self) -> OperationId {
-        self.serial += 1;
-        OperationId(self.serial)
-    }
-
     /// Looks at the endpoints that are already in a sandbox (network namespace). Returns the
     /// sandbox's id if there are any, and whether the sandbox still lacks default routes.
     ///
@@ -394,10 +339,4 @@ impl Endpoints {
 
 fn is_engines(endpoint: &Endpoint, engine_endpoint: &str) -> bool {
     endpoint.engine.as_ref().is_some_and(|of| of.engine_endpoint == engine_endpoint)
-}
-
-/// Whether a request to the address allocator was made by this state machine, rather than by a
-/// caller outside this crate.
-pub(crate) const fn is_own(ticket: Ticket) -> bool {
-    ticket.0 & TICKETS != 0
 }

@@ -1,19 +1,12 @@
 //! The per-network table of endpoints' DNS names.
 
 use std::net::IpAddr;
-use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
-use weft_api::EndpointId;
-use weft_api::driver::TableEntry;
 use weft_names::Membership;
-use weft_networkdb::TableError;
 use weft_policy::{LabelHashes, Labels};
 
-use crate::backend_reports::{self, Report};
-use crate::endpoints::{Endpoint, Sandbox};
-use crate::node::Node;
-use crate::{policies, projects};
+use crate::backend_reports::Report;
 
 /// The table of host names. Key: the endpoint's id as text. Value: [`Hostnames`] as JSON. An entry
 /// exists while its endpoint is in a sandbox.
@@ -22,8 +15,6 @@ pub const HOSTNAMES_TABLE: &str = "hostnames";
 /// The maximum number of names per endpoint. One further name is kept, by which policies recognise
 /// that others may have been dropped.
 pub(crate) const NAMES_MAX: usize = 64;
-/// With more labels, the entry has no room for both their hashes and their extensions.
-const EXTENDED_LABELS_MAX: usize = Labels::MAX / 2;
 /// The maximum number of virtual IPs per endpoint. Further addresses are dropped.
 pub const SERVES_MAX: usize = 64;
 /// The maximum length of a name in bytes (RFC 1035, section 3.1, without the length octets).
@@ -46,27 +37,25 @@ pub struct Hostnames {
     pub serves: Vec<IpAddr>,
 }
 
-/// The value of an entry in the table of host names. Earlier releases neither write nor read
-/// the fields after `hostnames`.
+/// The value of an entry in the table of host names.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Value {
     #[serde(flatten)]
     pub(crate) hostnames: Hostnames,
-    sandbox: Option<String>,
+    pub(crate) sandbox: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) host_boot: Option<u16>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) labels: Option<Labels>,
     /// Apart from `labels`, so that earlier releases see no change when this node is upgraded.
     #[serde(skip_serializing_if = "Option::is_none")]
-    extensions: Option<Labels>,
+    pub(crate) extensions: Option<Labels>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    hashes: Option<LabelHashes>,
+    pub(crate) hashes: Option<LabelHashes>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) is_ready: Option<bool>,
     #[serde(default, skip_serializing_if = "Report::is_empty")]
     pub(crate) report: Report,
-    /// If this is missing, readers infer the membership from the names and labels.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) membership: Option<Membership>,
 }
@@ -136,93 +125,6 @@ pub fn is_hostname(name: &str) -> bool {
             && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
     };
     name.len() <= NAME_BYTES_MAX && name.split('.').all(fits)
-}
-
-impl Node {
-    /// The table entry of an endpoint in a sandbox. `None` if it has no names.
-    pub(crate) fn hostnames_entry(
-        &self,
-        endpoint: &Endpoint,
-        sandbox: &Sandbox,
-        report: Report,
-    ) -> Option<TableEntry> {
-        let names = projects::names_of(self, endpoint);
-        if names.is_empty() {
-            return None;
-        }
-        let addresses: Vec<IpAddr> = endpoint.addresses().map(|address| address.ip()).collect();
-        let mut serves = sandbox.serves.clone();
-        // A ready Swarm task without a virtual IP serves its own address.
-        let is_ready = weft_names::service_of_task(&names).map(|_| !serves.is_empty());
-        serves.retain(|address| is_ready.is_none() || !addresses.contains(address));
-        let hostnames = Hostnames { names, addresses, since_s: sandbox.since_s, serves };
-        let labels = policies::labels_of(endpoint).filter(|_| self.can_enforce);
-        let (labels, hashes) = labels.map(Labels::without_hashes).unzip();
-        let hashes = hashes.flatten();
-        let has_room = hashes.as_ref().is_none_or(|it| it.count() <= EXTENDED_LABELS_MAX);
-        let membership = projects::published_membership(endpoint, labels.as_ref());
-        let (labels, extensions) = labels.as_ref().map(Labels::split).unzip();
-        let extensions = extensions.filter(|it| has_room && *it != Labels::default());
-        let host_boot = sandbox.boot.as_deref().map(crate::release::host_boot_hash);
-        let value = Value {
-            hostnames,
-            sandbox: Some(sandbox.id.clone()),
-            host_boot,
-            labels,
-            extensions,
-            hashes,
-            is_ready,
-            report,
-            membership,
-        };
-        let value = serde_json::to_vec(&value).expect("names and numbers are JSON");
-        Some(TableEntry { table: HOSTNAMES_TABLE.to_owned(), key: endpoint.id.to_string(), value })
-    }
-
-    /// Replaces an endpoint's names, and publishes them if it is in a sandbox.
-    pub(crate) fn rename(&mut self, id: EndpointId, names: Vec<String>, now: Instant) {
-        let Some(life) = self.endpoints.life_mut(id) else { return };
-        life.endpoint.hostnames = usable(names);
-        self.publish_hostnames(id, now);
-    }
-
-    /// Sets the virtual IPs for which an endpoint in a sandbox is a backend.
-    pub(crate) fn serve(&mut self, id: EndpointId, addresses: Vec<IpAddr>, now: Instant) {
-        let Some(life) = self.endpoints.life_mut(id) else { return };
-        let Some(sandbox) = &mut life.endpoint.sandbox else { return };
-        sandbox.serves = addresses;
-        sandbox.serves.truncate(SERVES_MAX);
-        self.publish_hostnames(id, now);
-    }
-
-    pub(crate) fn publish_hostnames(&mut self, id: EndpointId, now: Instant) {
-        let Some(life) = self.endpoints.life_mut(id) else { return };
-        let (endpoint, report) = (life.endpoint.clone(), life.next_report.take());
-        let Some(mut sandbox) = endpoint.sandbox.clone() else {
-            return self.persist(endpoint.to_write());
-        };
-        let (network, key) = (endpoint.network, id.to_string());
-        let report = report.unwrap_or_else(|| backend_reports::published(self, &endpoint));
-        let published = match self.hostnames_entry(&endpoint, &sandbox, report) {
-            Some(entry) => self.publish(network, &mut sandbox, entry, now),
-            None => {
-                let its = (HOSTNAMES_TABLE.to_owned(), key);
-                sandbox.entries.retain(|entry| *entry != its);
-                self.unpublish(network, vec![its], now);
-                Ok(())
-            }
-        };
-        // After the other errors, the network or this node's id is gone, and needs no DNS names.
-        if let Err(error @ TableError::TooLarge { .. }) = published {
-            let text = format!("cannot publish the names of `{}`: {error}", endpoint.called());
-            self.outputs.push_back(crate::Effect::Alarm(text));
-        }
-        let endpoint = Endpoint { sandbox: Some(sandbox), ..endpoint };
-        self.persist(endpoint.to_write());
-        if let Some(life) = self.endpoints.life_mut(id) {
-            life.endpoint = endpoint;
-        }
-    }
 }
 
 #[cfg(test)]

@@ -5,6 +5,9 @@
 //! [`Node::poll_effect`] until it returns `None`, commit every [`Effect::Persist`] of the drain in
 //! one transaction, then act on the other effects. A call's changes to all three parts therefore
 //! become durable atomically.
+//!
+//! The node decodes the replicated [`records`] into its [`State`]. The features, such as [`access`]
+//! and [`policies`], are functions that read this state and return writes.
 
 // A refused write must not pass as a success. `clippy.toml` also disallows `drop`.
 #![cfg_attr(
@@ -13,52 +16,45 @@
 )]
 
 pub mod access;
-pub mod address_reuse;
 pub mod backend_reports;
-pub mod capabilities;
+pub mod boot;
 pub mod catalog;
 mod codec;
 mod config;
 pub mod conflicts;
-mod counters;
-mod definitions;
-mod descriptions;
+mod declaration;
 mod effect;
 pub mod encryption;
 pub mod endpoints;
-pub mod holders;
 pub mod host_routes;
 mod hostnames;
-mod joins;
+pub mod labels;
 pub mod limits;
 pub mod mesh;
 mod node;
-mod orphans;
+pub mod origin;
 pub mod paths;
 pub mod peers;
 pub mod policies;
 pub mod projects;
 pub mod reachability;
-pub mod readmission;
+pub mod records;
 pub mod release;
-mod reservations;
-mod restart;
+mod service;
 pub mod services;
-mod steps;
+mod state;
 pub mod swarm;
 pub mod tunnel_ends;
-mod usage;
-pub mod voting;
 
 use weft_api::Definition;
 
 pub use config::{NodeConfig, RestoreError};
-pub use definitions::first_host;
+pub use declaration::{DECLARATIONS_TABLE, STOPPING_TABLE};
 pub use effect::Effect;
 pub use hostnames::is_hostname;
 pub use hostnames::{HOSTNAMES_TABLE, Hostnames, SERVES_MAX};
-pub use node::{AGENTS_CHANNEL, Node};
-pub use reservations::{Expired, ReservationRequest};
+pub use node::{AGENTS_CHANNEL, Expired, Node, ReservationRequest, first_host};
+pub use state::{QuorumStatus, State};
 
 /// The built-in driver's name, which is the type of the networks whose data path Weft itself sets
 /// up.

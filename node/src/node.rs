@@ -1,71 +1,94 @@
 //! Connects the replicated database (networkdb), the address allocator (ipam) and the local
 //! endpoints. The records, messages and responses that they exchange never leave this crate.
 
+mod address_reuse;
+mod counters;
+mod definitions;
+mod derived;
+mod encryption;
+mod entries;
+mod holders;
+mod in_flight;
+mod orphans;
+mod queries;
+mod readmission;
+mod reservations;
+mod restart;
+mod steps;
+mod swarm;
+mod tunnels;
+mod usage;
+mod voting;
+
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
+use std::ops::Deref;
 use std::time::Instant;
 
+use weft_api::mesh::is_mesh_address;
 use weft_api::{EndpointId, NetworkId, NodeId, Space};
-use weft_collections::{SortedMap, SortedSet};
+use weft_collections::{Shared, SortedMap};
 use weft_ipam::{ClusterPools, Ipam};
-use weft_networkdb::{
-    Entry, Member, MemberEvent, MemberState, NetworkDb, ProposalId, RecordKind, StreamInput,
-};
+use weft_networkdb::{Key, MemberEvent, NetworkDb, ProposalId, RecordError, Snapshot, StreamInput};
 
+use self::definitions::Draft;
+pub use self::definitions::first_host;
+use self::derived::Outdated;
+use self::encryption::Encryption;
+use self::in_flight::{Due, InFlight, Requester, is_own};
+use self::readmission::Readmission;
+pub use self::reservations::{Expired, ReservationRequest};
+use self::voting::Voting;
 use crate::catalog::{Catalog, Tracker};
-use crate::config::{NodeConfig, RestoreError};
-use crate::definitions::Draft;
+use crate::config::{NodeConfig, RestoreError, db_config};
 use crate::effect::Effect;
-use crate::encryption::{self, Encryption};
-use crate::endpoints::{Due, Endpoints, Requester, is_own};
-use crate::limits::{self, RecordLimit};
-use crate::peers::{PeerTable, Verdicts};
-use crate::readmission::{self, Readmission};
-use crate::voting::{self, Voting};
-use crate::{address_reuse, counters, descriptions, joins, mesh, policies, projects};
-use crate::{services, tunnel_ends};
+use crate::endpoints::Endpoints;
+use crate::peers::Verdicts;
+use crate::records::{self, RecordWrite, Records, Writes};
+use crate::state::entries::Entries;
+use crate::state::{State, descriptions};
+use crate::{limits, projects, release};
 
 /// The channel number that marks messages between the address allocators of different nodes.
 const IPAM_CHANNEL: u8 = 1;
 /// The channel for messages between agents, which the node does not interpret.
 pub const AGENTS_CHANNEL: u8 = 2;
 
-/// The state machine of one node.
+/// The state machine of one node. It dereferences to its [`State`], which is all that features get.
 #[derive(Debug)]
 pub struct Node {
-    pub(crate) id: NodeId,
-    pub(crate) db: NetworkDb,
-    pub(crate) ipam: Ipam,
-    pub(crate) endpoints: Endpoints,
+    id: NodeId,
+    db: NetworkDb,
+    ipam: Ipam,
+    state: State,
+    outdated: Outdated,
+    in_flight: InFlight,
     /// The new networks that this node has proposed to the cluster and that await a decision, by
     /// proposal id.
-    pub(crate) drafts: SortedMap<ProposalId, Box<Draft>>,
-    pub(crate) outputs: VecDeque<Effect>,
+    drafts: SortedMap<ProposalId, Box<Draft>>,
+    outputs: VecDeque<Effect>,
     /// False once this host is known to lack eBPF, which network policies need.
-    pub(crate) can_enforce: bool,
-    pub(crate) tracker: Tracker,
-    pub(crate) voting: Voting,
-    pub(crate) mesh: mesh::Mesh,
-    pub(crate) encryption: Encryption,
-    /// See [`tunnel_ends::report_swarm_nodes_down`].
-    pub(crate) swarm_nodes_down: Vec<String>,
-    pub(crate) readmission: Option<Readmission>,
+    can_enforce: bool,
+    voting: Voting,
+    encryption: Encryption,
+    /// See [`Self::lend_key`].
+    lent_key: Option<Key>,
+    /// See [`Self::report_swarm_nodes_down`].
+    swarm_nodes_down: Vec<String>,
+    readmission: Option<Readmission>,
     /// The stored endpoints may be from the time when this node was locked out.
-    pub(crate) is_readmitted: bool,
-    pub(crate) record_limit: RecordLimit,
-    /// The networks whose reserved addresses have changed since their services were read.
-    outdated_services: SortedSet<NetworkId>,
-    /// See [`crate::access::revision`].
-    pub(crate) records_revision: u64,
-    is_locality_outdated: bool,
-    pub(crate) outdated_projects: projects::follower::Outdated,
-    /// A policy, network or member has changed since the policies were compared with their copies.
-    are_policies_outdated: bool,
-    /// False during [`Node::new`], whose caller may still have to report a rollback.
-    can_repair_policies: bool,
+    is_readmitted: bool,
     /// The local endpoints that lost their sandbox while the agent was down, and whose table
     /// entries are not deleted yet.
-    pub(crate) lost: SortedMap<NetworkId, BTreeSet<EndpointId>>,
+    lost: SortedMap<NetworkId, BTreeSet<EndpointId>>,
+}
+
+impl Deref for Node {
+    type Target = State;
+
+    fn deref(&self) -> &State {
+        &self.state
+    }
 }
 
 impl Node {
@@ -89,55 +112,49 @@ impl Node {
         let quorum = voting::restore(id, &restored)?;
         let is_readmitted = of(Space::Node).any(|(_, key, _)| key == readmission::UNCHECKED);
         let encryption = Encryption::restore(config.boot, &restored);
-        let mut mesh = mesh::Mesh::restore(&restored);
-        let mut db = NetworkDb::new(joins::db_config(config), restored, now)?;
+        let mesh_names = tunnels::restore_names(&restored);
+        let mut db = NetworkDb::new(db_config(config), restored, now)?;
         db.history().enable();
-        crate::release::require_archive(&mut db);
-        encryption::add_rules(&mut db);
-        crate::release::require_mesh_support(&mut db);
-        mesh.read_own_record(&db, id);
-        let voting = Voting::new(id, quorum, &mut db, now);
-        let records: Vec<_> = joins::IPAM_KINDS
-            .into_iter()
-            .flat_map(|(kind, ours)| {
-                db.records(kind)
-                    .map(move |(subject, bytes)| (ours, subject.to_vec(), bytes.to_vec()))
-            })
-            .collect();
-        let ipam = Ipam::new(ipam_config, records, allocations, now)?;
-        let (drafts, outputs) = (SortedMap::new(), VecDeque::new());
-        let tracker = Tracker::new(&db, id, now);
-        let swarm_nodes_down = tunnel_ends::swarm_nodes_down(&db, id);
-        let outdated_services = db.definitions().map(|network| network.id).collect();
+        db.exclude_peers(release::is_unsupported, release::REFUSAL);
+        db.forbid_definitions(records::violates_encryption);
+        let records = Records::load(&db);
+        let voting = Voting::new(quorum, records.declaration(id), &mut db, now);
+        let ipam = Ipam::new(ipam_config, records::ipam_records(&db), allocations, now)?;
+        let state = State {
+            cluster: Snapshot::default(),
+            entries: Entries::default(),
+            tracker: Tracker::new(&db, &records, id, now),
+            endpoints,
+            mesh: tunnels::restore_mesh(mesh_names, &records, id).into(),
+            virtual_ips: Shared::default(),
+            quorum: Shared::default(),
+            records_max: limits::RECORDS_MAX,
+            revision: 0,
+            records: records.into(),
+        };
         let mut node = Self {
             id,
+            outdated: Outdated::everything(db.definitions().map(|network| network.id).collect()),
+            swarm_nodes_down: state.records.swarm_nodes_down(id),
             db,
             ipam,
-            endpoints,
-            drafts,
-            outputs,
+            state,
+            in_flight: InFlight::default(),
+            drafts: SortedMap::new(),
+            outputs: VecDeque::new(),
             can_enforce: true,
-            tracker,
             voting,
-            mesh,
             encryption,
-            swarm_nodes_down,
+            lent_key: None,
             readmission: None,
             is_readmitted,
-            record_limit: RecordLimit::DEFAULT,
-            outdated_services,
-            records_revision: 0,
-            is_locality_outdated: true,
-            outdated_projects: projects::follower::Outdated::default(),
-            are_policies_outdated: true,
-            can_repair_policies: false,
             lost: SortedMap::new(),
         };
+        node.update_snapshot();
         for definition in node.db.definitions() {
             node.ipam.on_definition(definition, now);
         }
-        let deleted = node.db.records(RecordKind::DELETED).filter_map(|(id, _)| id.try_into().ok());
-        for network in deleted.map(NetworkId::from_bytes) {
+        for network in records::recently_deleted(&node.db) {
             node.ipam.forget_network(network, now);
         }
         node.update_ipam_members(now);
@@ -145,7 +162,6 @@ impl Node {
             node.ipam.on_ready(now);
         }
         node.settle(now);
-        node.can_repair_policies = true;
         Ok(node)
     }
 
@@ -153,7 +169,8 @@ impl Node {
     /// just created a new cluster with `weft init`.
     pub fn found_cluster(&mut self, pools: &ClusterPools, now: Instant) {
         self.ipam.found_cluster(pools, now);
-        projects::follower::write_modes(self, projects::mode::of_new_cluster(self), now);
+        let default = vec![projects::mode::default_to_projects(&self.state, 0)];
+        self.store_or_alarm("cannot store the default mode of names", default, now);
         self.settle(now);
     }
 
@@ -162,46 +179,54 @@ impl Node {
         self.id
     }
 
-    /// Read access to networkdb.
+    /// Returns the typed state. It is current after each call of the node.
+    pub const fn state(&self) -> &State {
+        &self.state
+    }
+
+    /// Stores a feature's writes in order, up to the first one that is refused.
+    ///
+    /// # Errors
+    /// The cluster is full, or the replicated database refused a record.
+    pub fn write(&mut self, writes: Writes, now: Instant) -> Result<(), RecordError> {
+        if writes.is_empty() {
+            return Ok(());
+        }
+        let result = self.store(writes, now);
+        self.settle(now);
+        result
+    }
+
+    /// Lowers the limit on cluster-wide records, for tests.
+    pub const fn set_records_max(&mut self, max: usize) {
+        self.state.records_max = max;
+    }
+
+    /// Whether all endpoints and networks have reached their target state, with nothing in
+    /// progress.
+    pub fn is_at_rest(&self) -> bool {
+        self.state.endpoints.is_at_rest() && self.in_flight.asked.is_empty()
+    }
+
+    /// Read access to networkdb, for the simulator's invariants. The agent reads [`Self::state`].
     pub const fn db(&self) -> &NetworkDb {
         &self.db
     }
 
-    /// Returns the decoded containers and services.
-    pub const fn catalog(&self) -> &Catalog {
-        &self.tracker.catalog
-    }
-
-    /// Returns a table as a network driver needs it: with the entries of failed nodes, and with
-    /// those from the stored catalog. [`Effect::Table`] reports the changes to all of them.
-    pub fn driver_entries(&self, network: NetworkId, table: &str) -> Vec<Entry> {
-        self.tracker.entries(&self.db, network, table)
-    }
-
     /// Adds the peers' containers from the previous run's catalog. Call it before the first input.
     pub fn restore_catalog(&mut self, stored: &Catalog, now: Instant) {
-        self.tracker.restore(&self.db, self.id, stored, now);
+        self.state.tracker.restore(&self.db, &self.state.records, self.id, stored, now);
         self.settle(now);
-    }
-
-    /// Returns the table of peers.
-    pub const fn peers(&self) -> &PeerTable {
-        &self.tracker.peers
     }
 
     /// Steers new connections by the verdicts of the tunnel probes.
     pub fn set_verdicts(&mut self, verdicts: &Verdicts, now: Instant) {
-        self.tracker.set_verdicts(&self.db, verdicts, now);
+        self.state.tracker.set_verdicts(&self.db, verdicts, now);
     }
 
     /// Read access to the address allocator.
     pub const fn ipam(&self) -> &Ipam {
         &self.ipam
-    }
-
-    /// Returns the counters of the replicated database and of the address allocator, by name.
-    pub fn counters(&self) -> std::collections::BTreeMap<String, u64> {
-        counters::of(&self.db, &self.ipam)
     }
 
     /// Runs `change` on the replicated database, and processes the outputs that the change causes.
@@ -218,30 +243,12 @@ impl Node {
         result
     }
 
-    /// Whether at least one peer is unreachable, and no peer is available to take over this node's
-    /// data. If this node left in that state, the data that only it has would be lost.
-    pub fn is_cut_off(&self) -> bool {
-        let others = || self.db.members().filter(|member| member.id != self.id());
-        let is_unreachable = |member: &Member| match member.state {
-            MemberState::Suspect | MemberState::Failed => true,
-            MemberState::Alive | MemberState::Left | MemberState::Forgotten => false,
-        };
-        // A peer cannot take over this node's data if the peer is leaving too, or has not synced
-        // the cluster-wide records since it became reachable again.
-        let is_available = |member: &Member| {
-            member.state == MemberState::Alive
-                && self.db.records_synced(member.id)
-                && !self.ipam.leaves(member.id)
-        };
-        others().any(is_unreachable) && !others().any(is_available)
-    }
-
     /// Starts leaving the cluster.
     ///
     /// The node stops admitting members, releases its unused address reservations, and hands over
     /// all its address ranges. [`Effect::HandedOver`] signals when to call [`NetworkDb::leave`].
     pub fn leave(&mut self, now: Instant) {
-        self.endpoints.is_closed = true;
+        self.state.endpoints.is_closed = true;
         self.drop_reservations(now);
         self.db.shut();
         self.voting.start_leaving(now);
@@ -263,7 +270,7 @@ impl Node {
     /// Handles all expired timers.
     pub fn handle_timeout(&mut self, now: Instant) {
         readmission::handle_timeout(self, now);
-        mesh::handle_timeout(self, now);
+        self.expire_introductions(now);
         if self.db.poll_timeout().is_some_and(|(due, _)| due <= now) {
             self.db.handle_timeout(now);
         }
@@ -274,15 +281,15 @@ impl Node {
             self.exchange(now);
             self.drive_voting(now);
         }
-        while self.endpoints.due.first().is_some_and(|(at, _)| *at <= now) {
-            let Some((_, due)) = self.endpoints.due.pop_first() else { break };
+        while self.in_flight.due.first().is_some_and(|(at, _)| *at <= now) {
+            let Some((_, due)) = self.in_flight.due.pop_first() else { break };
             match due {
-                Due::Endpoint(id) => self.endpoints.runnable.push_back(id),
+                Due::Endpoint(id) => self.in_flight.runnable.push_back(id),
                 Due::Network(network) => self.end_lingering(network, now),
                 Due::RetryRestore(id) => self.retry_restore(id),
             }
         }
-        encryption::advance(self, now);
+        self.advance_encryption(now);
         self.settle(now);
     }
 
@@ -290,11 +297,13 @@ impl Node {
     pub fn poll_timeout(&self) -> Option<Instant> {
         let db = self.db.poll_timeout().map(|(due, _)| due);
         let ipam = self.ipam.poll_timeout().map(|(due, _)| due);
-        let endpoints = self.endpoints.due.first().map(|(due, _)| *due);
-        let (tracker, voting) = (self.tracker.poll_timeout(), self.voting.poll_timeout());
+        let endpoints = self.in_flight.due.first().map(|(due, _)| *due);
+        let (tracker, voting) = (self.state.tracker.poll_timeout(), self.voting.poll_timeout());
         let readmission = self.readmission.as_ref().and_then(|one| one.deadline);
-        let (encryption, mesh) = (self.encryption.poll_timeout(), self.mesh.poll_timeout());
-        let all = [db, ipam, endpoints, tracker, voting, readmission, encryption, mesh];
+        let (encryption, mesh) =
+            (self.encryption.commands.poll_timeout(), self.introductions_due());
+        let vacancy = self.outdated.vacancy_retry;
+        let all = [db, ipam, endpoints, tracker, voting, readmission, encryption, mesh, vacancy];
         all.into_iter().flatten().min()
     }
 
@@ -303,142 +312,98 @@ impl Node {
         self.outputs.pop_front()
     }
 
-    /// Passes outputs between networkdb and ipam, and advances the endpoints, until nothing is left
-    /// to do.
-    pub(crate) fn settle(&mut self, now: Instant) {
+    /// Passes outputs between networkdb and ipam, advances the endpoints and updates the state,
+    /// until nothing is left to do.
+    fn settle(&mut self, now: Instant) {
         loop {
             self.exchange(now);
-            if encryption::follow_records(self, now) {
+            if self.encrypt_definitions(now) {
                 continue;
             }
-            if let Some(id) = self.endpoints.runnable.pop_front() {
+            if let Some(id) = self.in_flight.runnable.pop_front() {
                 self.advance(id, now);
-            } else if !self.withdraw_lost(now)
-                && !self.repair_policies(now)
-                && !self.follow_projects(now)
-                && !limits::maintain(self, now)
-            {
-                break;
+                continue;
+            }
+            if self.withdraw_lost(now) || self.update_projects(now) || self.repair_records(now) {
+                continue;
+            }
+            self.update_catalog(now);
+            if !self.take_vacancy(now) {
+                return self.update_quorum_status();
             }
         }
-        let deletions = self.tracker.advance(&self.db, self.id, now);
-        self.outputs.extend(deletions.into_iter().map(Effect::Table));
-        let outdated = std::mem::take(&mut self.outdated_services);
-        self.resolve_duplicates(!outdated.is_empty());
-        self.tracker.singles.observe_services(!outdated.is_empty());
-        for network in outdated.into_iter().filter_map(|id| self.db.definition(id)) {
-            let services = services::scoped::of_network(self, network);
-            self.tracker.set_services(network.id, services);
-        }
-        if std::mem::take(&mut self.is_locality_outdated) {
-            self.tracker.set_local_first(crate::access::locality::all(self));
-        }
-        services::single::follow(self, now);
     }
 
-    /// Updates what depends on the projects, and returns whether that may have caused output.
-    fn follow_projects(&mut self, now: Instant) -> bool {
-        let switched = projects::follower::update_catalog(self, now);
-        self.outdated_services.extend(switched.iter().copied());
-        let can_write =
-            self.can_repair_policies && self.readmission.is_none() && self.db.is_ready();
-        !switched.is_empty() || (can_write && projects::follower::repair_modes(self, now))
-    }
-
-    /// Updates the policies' copies, and returns whether it wrote a record.
-    fn repair_policies(&mut self, now: Instant) -> bool {
-        if !self.can_repair_policies
-            || self.readmission.is_some()
-            || !self.db.is_ready()
-            || !std::mem::take(&mut self.are_policies_outdated)
-        {
-            return false;
-        }
-        let mut is_written = false;
-        for (kind, subject, state) in policies::waiting::repairs(self) {
-            match self.db.put_record(kind, &subject, &state, now) {
-                Ok(()) => is_written = true,
-                Err(error) => {
-                    self.outputs.push_back(Effect::Alarm(format!("cannot copy a policy: {error}")));
-                }
+    /// Like [`Self::write`]. The state has the writes after the next [`Self::exchange`].
+    fn store(&mut self, writes: Writes, now: Instant) -> Result<(), RecordError> {
+        let mut result = Ok(());
+        for write in writes {
+            if write.needs_room(&self.db) {
+                limits::check_room(&self.state)?;
             }
+            if let Err(error) = write.store(&mut self.db, now) {
+                write.fallback().ok_or_else(|| error.clone())?.store(&mut self.db, now)?;
+                result = Err(error);
+            }
+            self.outputs.extend(write.exceeded_limit.map(|it| Effect::Overflow(it.to_owned())));
         }
-        is_written
+        result
+    }
+
+    /// Stores writes that no caller waits for. Returns whether there were any, and all succeeded.
+    fn store_or_alarm(&mut self, failure: &str, writes: Writes, now: Instant) -> bool {
+        let has_writes = !writes.is_empty();
+        let Err(error) = self.store(writes, now) else { return has_writes };
+        self.outputs.push_back(Effect::Alarm(format!("{failure}: {error}")));
+        false
+    }
+
+    fn update_snapshot(&mut self) {
+        self.db.update_snapshot(&mut self.state.cluster);
+        self.validate_introductions();
     }
 
     /// Passes cluster-wide records and messages between the replicated database and the address
     /// allocator, until neither has more output.
-    pub(crate) fn exchange(&mut self, now: Instant) {
+    fn exchange(&mut self, now: Instant) {
         loop {
             let mut idle = true;
             while let Some(output) = self.db.poll_output() {
                 idle = false;
+                self.follow_db(&output);
                 let Some(output) = readmission::filter(self, output) else { continue };
-                self.update_catalog(&output, now);
+                self.update_derived(&output, now);
                 self.update_voting(&output, now);
-                self.record_limit.observe(&output);
-                encryption::observe(self, &output);
+                self.update_encryption(&output);
                 self.handle_db_output(output, now);
             }
+            self.update_snapshot();
             while let Some(output) = self.ipam.poll_output() {
                 idle = false;
                 self.handle_ipam_output(output, now);
             }
             if idle {
-                return;
+                return self.finish_exchange();
             }
         }
     }
 
-    fn update_catalog(&mut self, output: &weft_networkdb::Output, now: Instant) {
+    /// Updates the state before an output is handled. The database emits its writes first, so the
+    /// handler of an event sees all records.
+    fn follow_db(&mut self, output: &weft_networkdb::Output) {
         use weft_networkdb::Output as Db;
-        self.records_revision += u64::from(crate::access::is_affected_by(output));
-        self.outdated_projects.observe(output);
-        self.tracker.singles.observe(output);
-        self.is_locality_outdated |= matches!(
-            output,
-            Db::Defined(_) | Db::Deleted(_) | Db::Record { kind: RecordKind::ACCESS, .. }
-        );
-        if let Db::Member(
-            MemberEvent::Up(Member { id, .. })
-            | MemberEvent::Renamed(Member { id, .. })
-            | MemberEvent::Failed(id)
-            | MemberEvent::Left(id)
-            | MemberEvent::Forgotten(id),
-        ) = output
-        {
-            self.tracker.update_replaced(&self.db, *id);
-        }
-        if let Db::Table(event) = output {
-            self.is_locality_outdated |= crate::access::locality::depends_on(&self.db, event);
-            self.tracker.handle_table_event(&self.db, event, now);
-        } else if let Db::Record { kind: RecordKind::TUNNEL_END, subject, .. } = output
-            && let Some(id) = subject.first_chunk().copied()
-        {
-            self.tracker.peers.handle_record_change(NodeId::from_bytes(id));
-        } else if let Db::Deleted(network) = output {
-            self.tracker.set_services(*network, Vec::new());
-        } else if let Db::Defined(network) = output {
-            self.outdated_services.insert(network.id);
-        } else if let Db::Record {
-            kind: RecordKind::ALLOCATION | RecordKind::RANGES,
-            subject,
-            ..
-        } = output
-        {
-            self.outdated_services.extend(weft_ipam::Space::network_of(subject));
-        } else if let Db::Record { kind: RecordKind::ACCESS, subject, .. } = output {
-            self.outdated_services
-                .extend(subject.first_chunk().copied().map(NetworkId::from_bytes));
+        if let Db::Persist(write) = output {
+            let change = Records::follow_write(&mut self.state.records, &self.db, write);
+            if let Some(change) = change.filter(|_| self.readmission.is_none()) {
+                self.on_change(&change);
+            }
+        } else if !matches!(output, Db::Datagram { .. } | Db::StreamFrame { .. } | Db::Table(_)) {
+            self.update_snapshot();
         }
     }
 
     fn handle_db_output(&mut self, output: weft_networkdb::Output, now: Instant) {
         use weft_networkdb::Output as Db;
-        self.are_policies_outdated |=
-            matches!(output, Db::Defined(_) | Db::Deleted(_) | Db::Member(_))
-                || matches!(&output, Db::Record { kind, subject, .. }
-            if policies::waiting::depends_on(*kind, subject));
         let output = match output {
             Db::Persist(write) => Effect::Persist(write),
             Db::Datagram { to, bytes } => Effect::Datagram { to, bytes },
@@ -456,14 +421,8 @@ impl Node {
                 Effect::Member(event)
             }
             Db::Record { kind, subject, value } => {
-                if let Some(kind) = joins::ipam_kind(kind) {
+                if let Some(kind) = records::for_ipam(kind) {
                     self.ipam.handle_record(kind, &subject, &value, now);
-                }
-                // Records of exposed networks and published services also affect which peers need
-                // an encrypted tunnel. The effect also makes the agent read the policies again.
-                if [RecordKind::TUNNEL_END, RecordKind::ACCESS, RecordKind::POLICY].contains(&kind)
-                {
-                    self.outputs.push_back(Effect::TunnelEnds);
                 }
                 return;
             }
@@ -471,7 +430,7 @@ impl Node {
                 match channel {
                     IPAM_CHANNEL => self.ipam.handle_message(from, &bytes, now),
                     AGENTS_CHANNEL => self.outputs.push_back(Effect::PeerMessage { from, bytes }),
-                    encryption::CHANNEL => encryption::handle_message(self, from, &bytes, now),
+                    encryption::CHANNEL => self.handle_encryption_message(from, &bytes, now),
                     voting::CHANNEL => self.handle_voting_message(from, &bytes, now),
                     _ => {}
                 }
@@ -496,13 +455,8 @@ impl Node {
                 for subnet in &definition.subnets {
                     let (network, pool) = (definition.id, subnet.pool);
                     let subject = weft_ipam::Space::Subnet { network, pool }.subject();
-                    if let Some(ranges) = self.db.record(RecordKind::RANGES, &subject) {
-                        self.ipam.handle_record(
-                            weft_ipam::RecordKind::Ranges,
-                            &subject,
-                            ranges,
-                            now,
-                        );
+                    if let Some((kind, ranges)) = records::ipam_ranges(&self.db, &subject) {
+                        self.ipam.handle_record(kind, &subject, ranges, now);
                     }
                 }
                 self.ipam.on_definition(&definition, now);
@@ -524,8 +478,8 @@ impl Node {
                 self.outputs.push_back(Effect::TunnelEnds);
                 Effect::Keys(ring)
             }
-            Db::Outdated(who) => Effect::Alarm(self.outdated(who)),
-            Db::Alarm(alarm) => Effect::Alarm(self.alarm(&alarm)),
+            Db::Outdated(who) => Effect::Alarm(self.state.outdated(who)),
+            Db::Alarm(alarm) => Effect::Alarm(self.state.alarm(&alarm)),
             Db::Overflow(bound) => Effect::Overflow(descriptions::bound_name(bound).to_owned()),
         };
         self.outputs.push_back(output);
@@ -541,9 +495,7 @@ impl Node {
                 if let Some(network) = network.filter(|it| self.db.is_deleted(*it)) {
                     return self.ipam.forget_network(network, now);
                 }
-                let kind = RecordKind(kind as u8);
-                self.outdated_services.extend(network);
-                match self.db.put_record(kind, &subject, &delta, now) {
+                match RecordWrite::of_ipam(kind, subject, delta).store(&mut self.db, now) {
                     Ok(()) => return,
                     Err(error) => Effect::Alarm(format!("ipam record refused: {error}")),
                 }
@@ -553,7 +505,7 @@ impl Node {
                 return;
             }
             Ip::Done { ticket, result } if is_own(ticket) => {
-                match self.endpoints.asked.remove(&ticket) {
+                match self.in_flight.asked.remove(&ticket) {
                     Some(Requester::Endpoint(id)) => {
                         address_reuse::forget_granted(self, &result);
                         self.address_granted(id, result, now);
@@ -572,7 +524,7 @@ impl Node {
                 if let weft_ipam::Alarm::TakenOver { .. } = alarm {
                     self.release_lost_addresses(now);
                 }
-                Effect::Alarm(self.allocation_alarm(&alarm))
+                Effect::Alarm(self.state.allocation_alarm(&alarm))
             }
             Ip::LeaveDone { unacknowledged } => return self.handed_over(unacknowledged, now),
         };
@@ -582,7 +534,9 @@ impl Node {
     fn update_ipam_members(&mut self, now: Instant) {
         let live = self.db.members().filter(|member| member.state.is_live());
         let alive: Vec<_> = live.map(|member| member.id).collect();
-        let mesh_nodes = crate::mesh::members(self).map(|member| member.id).collect();
+        let mesh_nodes =
+            self.db.members().filter(|it| is_mesh_address(it.addr.ip()) && !it.state.is_gone());
+        let mesh_nodes = mesh_nodes.map(|member| member.id).collect();
         self.ipam.set_unreliable(mesh_nodes);
         self.ipam.on_members(&alive, now);
     }

@@ -6,13 +6,11 @@
 //!
 //! After each input, call [`Paths::handle_timeout`], and execute the outputs in order.
 
-mod announcement;
 mod mtu;
 mod pair;
 mod path;
 mod relays;
 mod search;
-mod status;
 mod topology;
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -24,15 +22,14 @@ use weft_collections::{SortedMap, SortedSet};
 use weft_planner::mesh::{Change, Observation};
 use weft_planner::wireguard::PublicKey;
 
-use crate::Node;
 use crate::mesh::MeshPeer;
+pub use crate::mesh::endpoints::RelayOffer;
+pub use crate::peers::path_status::{Obstacle, PathStatus, Selected};
 use crate::reachability::{FAST_TUNNELS_MAX, INTERVAL, REPLY_AGE_MAX};
-pub use announcement::{Announcement, announce};
+pub use crate::records::Announcement;
 use pair::{Context, Pair};
-pub use relays::RelayOffer;
 use relays::{Reach, Relays};
 use search::Sightings;
-pub use status::{Obstacle, PathStatus, Selected};
 pub use topology::Topology;
 
 /// The interval at which the caller passes an [`Observation`]. WireGuard has no notifications.
@@ -91,11 +88,6 @@ pub enum Output {
         /// The message.
         message: Message,
     },
-}
-
-/// Stores the results of [`Paths::statuses`] in a node's table of peers.
-pub fn set_statuses(node: &mut Node, statuses: SortedMap<NodeId, PathStatus>) {
-    node.tracker.set_mesh_paths(statuses);
 }
 
 /// The paths of one node's mesh pairs.

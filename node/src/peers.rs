@@ -3,6 +3,7 @@
 //! Gossip, the tunnel probes and the Swarm's managers each know one aspect of a peer. This table
 //! combines them. The catalog copies a peer's [`HostState`] to each of its containers.
 
+pub(crate) mod path_status;
 #[cfg(test)]
 mod tests;
 
@@ -11,12 +12,12 @@ use std::time::{Duration, Instant};
 
 use weft_api::mesh::is_mesh_pair;
 use weft_api::{Boot, Definition, NodeId};
-use weft_collections::{SortedMap, SortedSet};
+use weft_collections::{Shared, SortedMap, SortedSet};
 use weft_networkdb::{Member, MemberState, NetworkDb};
 use weft_planner::FailedHosts;
 
-use crate::paths::PathStatus;
-use crate::tunnel_ends;
+use self::path_status::PathStatus;
+use crate::records::Records;
 
 /// How long gossip must miss an agent before it counts as silent. Gossip misses an agent after 1 s
 /// at the earliest, and rarely after more than 5 s. So a restart may take 10 s, and a frozen host
@@ -200,9 +201,11 @@ impl Peer {
     }
 
     /// Reads the peer's tunnel record. A path keeps its transport's verdict until it is probed.
-    fn read_record(&mut self, db: &NetworkDb, id: NodeId, own: NodeId) {
+    fn read_record(&mut self, db: &NetworkDb, records: &Records, id: NodeId, own: NodeId) {
         let is_mesh = db.member(own).is_some_and(|own| is_mesh_pair(own.addr.ip(), self.address));
-        let ports = tunnel_ends::ports_of(db, id).into_iter();
+        let vxlan = records.tunnel(id).map(|it| (Transport::Vxlan, it.port));
+        let wireguard = records.encrypted_end(id).map(|it| (Transport::WireGuard, it.port));
+        let ports = vxlan.into_iter().chain(wireguard);
         let ports = ports.filter(|(it, _)| id != own && (!is_mesh || *it == Transport::WireGuard));
         let paths = ports.map(|(transport, port)| Path {
             transport,
@@ -210,7 +213,7 @@ impl Peer {
             verdict: self.selected_path(transport).and_then(|path| path.verdict),
         });
         self.paths = paths.collect();
-        self.reported_down = tunnel_ends::swarm_nodes_down(db, id);
+        self.reported_down = records.swarm_nodes_down(id);
     }
 
     fn set_verdict(&mut self, transport: Transport, verdict: Option<Verdict>) {
@@ -222,12 +225,12 @@ impl Peer {
 }
 
 /// The peers of one node.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct PeerTable {
     own: NodeId,
-    peers: SortedMap<NodeId, Peer>,
+    peers: Shared<SortedMap<NodeId, Peer>>,
     /// The results of path selection, also for introduced peers that are no members yet.
-    mesh_paths: SortedMap<NodeId, PathStatus>,
+    mesh_paths: Shared<SortedMap<NodeId, PathStatus>>,
     /// The revision of the member list at the last update.
     members_revision: Option<u64>,
     /// The members whose tunnel records have changed since the last update.
@@ -237,9 +240,9 @@ pub struct PeerTable {
 }
 
 impl PeerTable {
-    pub(crate) fn new(db: &NetworkDb, own: NodeId, now: Instant) -> Self {
+    pub(crate) fn new(db: &NetworkDb, records: &Records, own: NodeId, now: Instant) -> Self {
         let mut table = Self { own, ..Self::default() };
-        table.update(db, now);
+        table.update(db, records, now);
         table
     }
 
@@ -254,7 +257,7 @@ impl PeerTable {
     }
 
     pub(crate) fn set_mesh_paths(&mut self, paths: SortedMap<NodeId, PathStatus>) {
-        self.mesh_paths = paths;
+        self.mesh_paths = paths.into();
     }
 
     /// Like [`Peer::state`]. A node that is not a member yet, or no longer, has no known fault.
@@ -293,7 +296,7 @@ impl PeerTable {
     /// Stores the probes' results. Returns the peers that have changed.
     pub(crate) fn set_verdicts(&mut self, verdicts: &Verdicts) -> SortedSet<NodeId> {
         let mut changed = SortedSet::new();
-        for (&node, peer) in &mut self.peers {
+        for (&node, peer) in self.peers.iter_mut() {
             let before = peer.clone();
             for transport in [Transport::Vxlan, Transport::WireGuard] {
                 peer.set_verdict(
@@ -312,7 +315,12 @@ impl PeerTable {
 
     /// Follows the members, their records and the time. Returns the peers that have changed. It
     /// takes constant time if nothing is new, so call it after each input of the node.
-    pub(crate) fn update(&mut self, db: &NetworkDb, now: Instant) -> SortedSet<NodeId> {
+    pub(crate) fn update(
+        &mut self,
+        db: &NetworkDb,
+        records: &Records,
+        now: Instant,
+    ) -> SortedSet<NodeId> {
         let mut changed = SortedSet::new();
         let revision = Some(db.members_revision());
         if std::mem::replace(&mut self.members_revision, revision) == revision
@@ -321,7 +329,7 @@ impl PeerTable {
         {
             return changed;
         }
-        let (earlier, records) = (std::mem::take(&mut self.peers), &self.changed_records);
+        let (earlier, outdated) = (std::mem::take(&mut self.peers), &self.changed_records);
         for member in db.members().filter(|member| !member.state.is_gone()) {
             let (address, known) = (member.addr.ip(), earlier.get(&member.id));
             let mut peer = known.cloned().unwrap_or_else(|| Peer {
@@ -336,8 +344,8 @@ impl PeerTable {
             });
             (peer.address, peer.boot) = (address, member.boot);
             peer.agent = peer.agent.next(member, now);
-            if known.is_none_or(|known| known.address != address) || records.contains(&member.id) {
-                peer.read_record(db, member.id, self.own);
+            if known.is_none_or(|known| known.address != address) || outdated.contains(&member.id) {
+                peer.read_record(db, records, member.id, self.own);
             }
             self.peers.insert(member.id, peer);
         }
@@ -353,7 +361,7 @@ impl PeerTable {
     fn apply_swarm_reports(&mut self) {
         let managers = self.peers.values().filter(|peer| peer.has_live_agent());
         let down: SortedSet<String> = managers.flat_map(|it| it.reported_down.clone()).collect();
-        for (id, peer) in &mut self.peers {
+        for (id, peer) in self.peers.iter_mut() {
             peer.is_swarm_node_down = !down.is_empty() && down.contains(&id.short());
         }
     }

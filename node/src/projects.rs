@@ -1,17 +1,16 @@
 //! The projects of containers, and the networks whose names belong to projects (ADR 93).
 
-pub(crate) mod follower;
 pub mod mode;
 pub mod names;
 
 use weft_api::Definition;
-use weft_names::{Membership, NameMode, service_of_task};
+use weft_names::{Membership, NameMode};
 use weft_policy::Labels;
 
-use crate::Node;
 use crate::endpoints::Endpoint;
 use crate::hostnames::{NAMES_MAX, is_hostname};
-use crate::policies::unhashed_labels_of;
+use crate::labels::{MEMBERSHIP_OPTION, unhashed_labels_of};
+use crate::state::State;
 
 /// The label with a container's Compose project.
 pub const COMPOSE_PROJECT: &str = "com.docker.compose.project";
@@ -21,8 +20,6 @@ pub const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 pub const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 /// The label with the stack of a Swarm service or task.
 pub const STACK: &str = "com.docker.stack.namespace";
-/// The endpoint option that stores the [`Membership`] that a container engine reported, as JSON.
-pub(crate) const MEMBERSHIP_OPTION: &str = "weft.endpoint.project";
 
 /// Returns the membership of a local endpoint.
 pub fn membership_of(endpoint: &Endpoint) -> Membership {
@@ -41,8 +38,8 @@ pub fn is_membership_unknown(endpoint: &Endpoint) -> bool {
     !endpoint.options.contains_key(MEMBERSHIP_OPTION) && unhashed_labels_of(endpoint).is_some()
 }
 
-/// Returns the membership to publish with a local endpoint's `labels`. With `None`, readers
-/// [infer] it.
+/// Returns the membership to publish with a local endpoint's `labels`. Release 0.6.0 guesses a
+/// missing one from the labels, so an empty one is published if they name a project.
 pub(crate) fn published_membership(
     endpoint: &Endpoint,
     labels: Option<&Labels>,
@@ -55,29 +52,16 @@ pub(crate) fn published_membership(
 }
 
 /// Returns a local endpoint's DNS names, with the unique name of its Compose service.
-pub fn names_of(node: &Node, endpoint: &Endpoint) -> Vec<String> {
+pub fn names_of(state: &State, endpoint: &Endpoint) -> Vec<String> {
     let mut names = endpoint.hostnames();
-    let has_project_names = |it: &Definition| mode::of(node, it) == NameMode::Project;
+    let has_project_names = |it: &Definition| mode::of(state, it) == NameMode::Project;
     if let Some(unique) = membership_of(endpoint).unique_name()
         && is_hostname(&unique)
         && (1..=NAMES_MAX).contains(&names.len())
         && !names.iter().any(|name| name.eq_ignore_ascii_case(&unique))
-        && node.db().definition(endpoint.network).is_some_and(has_project_names)
+        && state.definition(endpoint.network).is_some_and(has_project_names)
     {
         names.push(unique);
     }
     names
-}
-
-/// Guesses the membership of a container whose node runs release 0.5.0, which publishes none.
-/// Labels are replicated as digests, so they can only confirm a prefix of the container's name.
-pub fn infer(names: &[String], labels: Option<&Labels>) -> Membership {
-    let Some((name, labels)) = names.first().zip(labels) else { return Membership::default() };
-    let is_task = service_of_task(names).is_some();
-    let key = if is_task { STACK } else { COMPOSE_PROJECT };
-    let mut prefixes = name.match_indices(['-', '_']).map(|(end, _)| &name[..end]);
-    let project = prefixes.find(|it| labels.has_trusted(key, it)).and_then(|it| it.parse().ok());
-    let mut services = names.iter().filter(|_| !is_task && project.is_some());
-    let service = services.find(|it| labels.has_trusted(COMPOSE_SERVICE, it)).cloned();
-    Membership { project, service }
 }

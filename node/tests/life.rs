@@ -13,7 +13,7 @@ use weft_node::endpoints::{
     AddressPlan, AllocatedBy, Answer, Call, Container, CreateEndpoint, Done, End, EndpointCommand,
     EngineEndpoint, FamilyPolicy, Leave, Operation, Place, PlacedBy, Refusal, Reply,
 };
-use weft_node::policies::EngineLabels;
+use weft_node::labels::EngineLabels;
 use weft_node::projects::COMPOSE_PROJECT;
 use weft_node::{Effect, HOSTNAMES_TABLE, Hostnames, Node, NodeConfig, ReservationRequest};
 use weft_policy::Labels;
@@ -277,7 +277,7 @@ fn deletion_undoes_each_step_of_creation() {
     );
     assert_eq!(host.operations, ["leave", "end", "end network"]);
     assert_eq!(host.free(), free);
-    assert!(host.node.endpoints().is_empty() && host.node.endpoints().is_at_rest());
+    assert!(host.node.endpoints().is_empty() && host.node.is_at_rest());
 }
 
 #[test]
@@ -588,6 +588,8 @@ fn swarm_services_are_read_as_they_were_written() {
     let written = Vec::from_iter(labels.into_iter().enumerate().map(|(number, label_digests)| {
         SwarmService { name: format!("s{number}"), label_digests, ..SwarmService::default() }
     }));
-    swarm_services::replace(&mut host.node, network, written.clone(), host.now).unwrap();
+    host.node
+        .write(swarm_services::replace(&host.node, network, written.clone()), host.now)
+        .unwrap();
     assert_eq!(Vec::from_iter(swarm_services::all(&host.node).into_values()), written);
 }

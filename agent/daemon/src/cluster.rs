@@ -19,9 +19,9 @@ use weft_api::{ClusterId, EndpointId};
 use weft_collections::{SharedSort, SortedMap};
 use weft_ipam::{BlockPool, ClusterPools, Holding, Space};
 use weft_networkdb::{Key, KeyRing};
-use weft_node::Node;
 use weft_node::endpoints::{End, EndpointCommand};
 use weft_node::release::{UNSUPPORTED, UPGRADE_PATH};
+use weft_node::{Node, State};
 
 use crate::control::{Answer, ErrorKind};
 use crate::core::cluster::{MembershipError, is_connected};
@@ -147,7 +147,7 @@ impl Cluster {
     ) -> Answer<Result<(), OneWay>> {
         let key = Key::from_bytes(token.key);
         if self.has_joined(token.cluster, seeds.clone()).await?
-            && self.core.with_node(move |node, _| node.db().key_ring().contains(&key)).await?
+            && self.core.with_node(move |node, _| node.key_ring().contains(&key)).await?
         {
             return Ok(Ok(()));
         }
@@ -182,7 +182,7 @@ impl Cluster {
     }
 
     pub(crate) async fn leave(&self, request: LeaveRequest, peers: &PeerCalls) -> Answer<()> {
-        let names = self.core.with_endpoints(|all| container_names(all.all())).await?;
+        let names = self.core.read_endpoints(|all| container_names(all.all())).await?;
         if !names.is_empty() && !request.force {
             return Err(AgentError::forbidden(format!("this node has containers: {names}"))
                 .with_hint(
@@ -229,7 +229,7 @@ impl Cluster {
                 let token = Token { cluster: identity.cluster, key: identity.key };
                 let mut seeds: Vec<SocketAddr> = vec![outer_address(core)];
                 if let Some(node) = core.node() {
-                    let others = node.db().members().filter(|member| member.id != node.id());
+                    let others = node.members().filter(|member| member.id != node.id());
                     let live = others.filter(|m| m.state.is_live()).map(|m| m.addr);
                     seeds.extend(live.filter(|address| !is_mesh_address(address.ip())).take(4));
                 }
@@ -241,17 +241,17 @@ impl Cluster {
 
     pub(crate) async fn members(&self) -> Answer<Vec<MemberResource>> {
         self.core
-            .with_node(|node, _| {
-                let known = node.db().members().map(|member| MemberResource {
+            .read(|cluster| {
+                let known = cluster.members().map(|member| MemberResource {
                     id: member.id,
                     name: member.name.clone(),
                     address: member.addr,
                     state: member.state,
                     boot: member.boot.counter,
-                    this: member.id == node.id(),
+                    this: member.id == cluster.id(),
                     encrypted: None,
                 });
-                let gone = node.db().gone().filter(|(id, _)| node.db().member(*id).is_none());
+                let gone = cluster.gone().filter(|(id, _)| cluster.member(*id).is_none());
                 let by_id_alone = gone.map(|(id, state)| MemberResource {
                     id,
                     name: String::new(),
@@ -286,7 +286,7 @@ impl Cluster {
                 let (mut networks, mut endpoints) = (0, 0);
                 let mut counters = core.counters().clone();
                 if let Some(node) = core.node() {
-                    for member in node.db().members() {
+                    for member in node.members() {
                         match member.state {
                             MemberState::Alive => members.alive += 1,
                             MemberState::Suspect => members.suspect += 1,
@@ -294,7 +294,7 @@ impl Cluster {
                             MemberState::Left | MemberState::Forgotten => {}
                         }
                     }
-                    networks = node.db().definitions().count() as u64;
+                    networks = node.definitions().count() as u64;
                     endpoints = node.endpoints().all().count() as u64;
                     counters.extend(node.counters());
                 }
@@ -353,17 +353,17 @@ impl Cluster {
     /// If this node started at a new address, waits until a probe of its previous address shows
     /// whether the node moved or was cloned. The probe's timeout bounds the wait.
     pub(crate) async fn move_verified(&self) {
-        drop(self.core.wait_until(Duration::MAX, |node, _| !node.db().is_verifying_move()).await);
+        drop(self.core.wait_until_node(Duration::MAX, |node| !node.is_verifying_move()).await);
     }
 
     pub(crate) async fn quorum_status(&self) -> Answer<QuorumStatus> {
-        self.core.with_node(|node, _| quorum::status(node)).await
+        self.core.read(quorum::status).await
     }
 
     pub(crate) async fn enable_quorum(&self) -> Answer<QuorumStatus> {
         self.definitions.wait_for_sync().await?;
         self.core.with_node(propose).await??;
-        if self.core.wait_until(ENABLE_TIMEOUT, |node, _| quorum::status(node).enabled).await? {
+        if self.core.wait_until(ENABLE_TIMEOUT, |state| quorum::status(state).enabled).await? {
             return self.quorum_status().await;
         }
         Err(AgentError::unavailable(
@@ -373,9 +373,9 @@ impl Cluster {
     }
 }
 
-fn add_holding(node: &Node, pool: &mut IpamPool, holding: &Holding) {
+fn add_holding(state: &State, pool: &mut IpamPool, holding: &Holding) {
     let count = |number: u128| u64::try_from(number).unwrap_or(u64::MAX);
-    if holding.owner == node.id() {
+    if holding.owner == state.id() {
         let local = holding.local;
         pool.used = count(local.map_or(0, |local| local.used));
         pool.free = count(local.map_or(0, |local| local.free));
@@ -384,12 +384,12 @@ fn add_holding(node: &Node, pool: &mut IpamPool, holding: &Holding) {
     pool.size = pool.size.saturating_add(count(holding.owned));
     pool.shares.push(IpamShare {
         node: holding.owner,
-        name: node.db().member(holding.owner).map(|member| member.name.clone()),
+        name: state.member(holding.owner).map(|member| member.name.clone()),
         addresses: count(holding.owned),
     });
 }
 
-fn empty_pool(node: &Node, space: &Space) -> IpamPool {
+fn empty_pool(state: &State, space: &Space) -> IpamPool {
     let (name, network, pool) = match space {
         Space::Subnet { network, pool } => (GLOBAL_SPACE, Some(*network), pool.to_string()),
         Space::Vni => ("vni", None, "VNIs".to_owned()),
@@ -400,7 +400,7 @@ fn empty_pool(node: &Node, space: &Space) -> IpamPool {
     IpamPool {
         space: name.to_owned(),
         network,
-        network_name: network.and_then(|id| Some(node.db().definition(id)?.name.clone())),
+        network_name: network.and_then(|id| Some(state.definition(id)?.name.clone())),
         pool,
         size: 0,
         used: 0,
@@ -415,7 +415,7 @@ pub(crate) fn state_of(core: &Core) -> ClusterState {
         (None, _) => ClusterState::None,
         (Some(_), (true, _)) => ClusterState::Joining,
         (Some(_), (_, true)) => ClusterState::Leaving,
-        (Some(node), _) if node.db().is_ready() => ClusterState::Ready,
+        (Some(node), _) if node.is_ready() => ClusterState::Ready,
         (Some(_), _) => ClusterState::Syncing,
     }
 }

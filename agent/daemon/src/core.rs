@@ -4,6 +4,9 @@
 //! [`Node`], drains the node's outputs, and commits all their writes in one fsynced transaction.
 //! Only then does it send packets, events and responses, so nothing is visible before it is on
 //! disk. Inputs that arrive during a commit share the next one.
+//!
+//! Other tasks read the snapshot that the core publishes after each commit. They call the core only
+//! to change something, or for what a snapshot lacks.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -12,14 +15,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use tokio::net::UdpSocket;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use weft_api::access::PortMapping;
 use weft_api::{Definition, NetworkId, NodeId, Space, Write};
 use weft_collections::SortedMap;
 use weft_networkdb::{MemberEvent, ProposalId, StreamId, StreamInput, TableEvent, WatchId};
 use weft_node::endpoints::Call;
-use weft_node::voting::note_wall_clock;
 use weft_node::{Effect, Node};
 
 use crate::core::catalog::{CatalogHandle, Publisher};
@@ -51,6 +53,7 @@ pub(crate) mod quorum;
 mod rate_limit;
 mod readmission;
 pub(crate) mod release_check;
+mod snapshot;
 pub(crate) mod state_guard;
 pub mod store;
 pub(crate) mod subscriptions;
@@ -60,6 +63,7 @@ pub mod tunnel_keys;
 
 pub use handle::{CoreHandle, Stopped};
 pub use operations::Task;
+pub(crate) use snapshot::{Revision, Snapshot};
 
 /// Maximum number of calls queued for the core.
 const CALLS_QUEUED_MAX: usize = 1024;
@@ -105,7 +109,7 @@ pub enum CoreEvent {
 /// A closure that runs on the core's state. Its result is sent after the commit.
 type Job = Box<dyn FnOnce(&mut Core, Instant) + Send>;
 /// A caller's condition. It returns `true` once the caller no longer waits.
-type Waiter = Box<dyn FnMut(&Core, Instant) -> bool + Send>;
+type Waiter = Box<dyn FnMut(&Core) -> bool + Send>;
 /// An action that runs after the commit.
 type Deferred = Box<dyn FnOnce() + Send>;
 
@@ -126,7 +130,7 @@ pub struct Core {
     settings: Settings,
     /// `None` until [`quorum::configure`].
     declared: Option<quorum::Declared>,
-    pub(crate) mesh: mesh::State,
+    pub(crate) mesh: mesh::MeshState,
     journal: Journal,
     store: Store,
     udp: Arc<UdpSocket>,
@@ -162,6 +166,8 @@ pub struct Core {
     watches: SortedMap<WatchId, mpsc::Sender<TableEvent>>,
     /// `None` until [`Core::open_catalog`].
     catalog: Option<Publisher>,
+    /// `None` while readers must wait.
+    snapshots: watch::Sender<Option<Snapshot>>,
     /// Forwards messages from peer agents to their subscriber.
     peer_message_sender: Option<mpsc::Sender<(NodeId, Vec<u8>)>>,
     joining: Option<oneshot::Sender<Result<(), cluster::MembershipError>>>,
@@ -179,11 +185,6 @@ pub struct Core {
     counters: BTreeMap<String, u64>,
     alarms: BTreeMap<String, u64>,
 }
-
-/// A value that changes with the local endpoints, the tables, the members and the cluster-wide
-/// records. It can lag behind a change until the core has committed that change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Revision([u64; 5]);
 
 /// The other components' ends of the core's channels.
 #[derive(Debug)]
@@ -230,7 +231,7 @@ impl Core {
         let mut core = Self {
             settings,
             declared: None,
-            mesh: mesh::State::default(),
+            mesh: mesh::MeshState::default(),
             journal: Journal::default(),
             store,
             udp: Arc::new(udp),
@@ -258,6 +259,7 @@ impl Core {
             membership: 0,
             watches: SortedMap::new(),
             catalog: None,
+            snapshots: watch::Sender::new(None),
             peer_message_sender: None,
             joining: None,
             other_seeds: Vec::new(),
@@ -270,7 +272,8 @@ impl Core {
         };
         core.resume(now)?;
         core.invitations = Ledger::restore(core.store.load(Space::Node)?);
-        let channels = Channels { handle: CoreHandle::new(call_sender), events, operations };
+        let handle = CoreHandle::new(call_sender, core.snapshots.subscribe());
+        let channels = Channels { handle, events, operations };
         Ok((core, Inputs { calls, streams, incoming }, channels))
     }
 
@@ -296,6 +299,7 @@ impl Core {
     ) -> Result<(), StoreError> {
         let mut buffer = vec![0; 65_536];
         let udp = self.udp.clone();
+        self.drain()?;
         loop {
             let held = self.limit.held_until(Instant::now());
             let due = self.node.as_ref().and_then(Node::poll_timeout).into_iter().chain(held).min();
@@ -314,7 +318,7 @@ impl Core {
             }
             // If the host was suspended meanwhile, no input may use the old allocation lease.
             if let Some(node) = &mut self.node {
-                note_wall_clock(node, UNIX_EPOCH.elapsed().unwrap_or_default(), Instant::now());
+                node.note_wall_clock(UNIX_EPOCH.elapsed().unwrap_or_default(), Instant::now());
             }
             if let Some(input) = stream {
                 self.take_stream(input, Instant::now());
@@ -340,14 +344,6 @@ impl Core {
         Ok(())
     }
 
-    /// Returns the current revision, or `None` outside a cluster.
-    pub(crate) fn revision(&self) -> Option<Revision> {
-        let db = self.node.as_ref()?.db();
-        let catalog = self.catalog.as_ref().map_or(0, Publisher::revision);
-        let records = db.sync_counters().records_in;
-        Some(Revision([self.commits, self.batches, db.lamport(), records, catalog]))
-    }
-
     fn take_datagrams(&mut self, buffer: &mut [u8], clock: impl Fn() -> Instant) {
         for _ in 0..INPUTS_PER_ROUND {
             let now = clock();
@@ -356,9 +352,9 @@ impl Core {
             }
             let Ok((length, from)) = self.udp.try_recv_from(buffer) else { return };
             let wrong = self.node.as_mut().map_or(1, |node| {
-                let before = refused(node.db().counters());
+                let before = refused(node.gossip_counters());
                 node.handle_datagram(from, &buffer[..length], now);
-                refused(node.db().counters()) - before
+                refused(node.gossip_counters()) - before
             });
             if self.limit.refuse(wrong, now) {
                 self.count("datagrams_held");
@@ -416,8 +412,8 @@ impl Core {
         if readmission::is_running(self) {
             return Ok(());
         }
-        let (mut waiters, now) = (std::mem::take(&mut self.waiters), Instant::now());
-        waiters.retain_mut(|is_done| !is_done(self, now));
+        let mut waiters = std::mem::take(&mut self.waiters);
+        waiters.retain_mut(|is_done| !is_done(self));
         self.waiters = waiters;
         Ok(())
     }
@@ -438,6 +434,8 @@ impl Core {
         self.mark_joined(&effects);
         self.keep_keys(&effects);
         self.commit()?;
+        // A task that receives an output must find a snapshot that has its cause.
+        self.publish();
         let any = !effects.is_empty();
         // Apply the outputs that end the cluster membership last, because they may replace the
         // `Node`. The other outputs belong to the old `Node`. If one of them opened a stream after
@@ -449,10 +447,8 @@ impl Core {
         // If the cluster membership ended, commit the removal of its records before callers and
         // subscribers are notified.
         self.commit()?;
-        if !readmission::is_running(self)
-            && let Some(catalog) = &mut self.catalog
-        {
-            catalog.publish(self.node.as_ref());
+        if any {
+            self.publish();
         }
         for answer in std::mem::take(&mut self.deferred) {
             answer();

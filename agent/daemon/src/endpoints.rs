@@ -91,7 +91,7 @@ impl Endpoints {
             only.is_none_or(|network| endpoint.network == network)
                 && filter.matches(&endpoint.id.to_string(), &endpoint.name)
         };
-        let listed = self.core.with_endpoints(move |all| {
+        let listed = self.core.read_endpoints(move |all| {
             all.all().filter(is_listed).map(Endpoint::resource).collect::<Vec<_>>()
         });
         let mut endpoints = listed.await?;
@@ -114,7 +114,7 @@ impl Endpoints {
         };
         let (name, network) = (name.to_owned(), network.cloned().or(in_text));
         self.core
-            .with_endpoints(move |all| {
+            .read_endpoints(move |all| {
                 let here = || all.all().filter(|e| only.is_none_or(|network| e.network == network));
                 let named =
                     resolve("endpoint", &name, here(), |e| (e.id.to_string(), e.name.clone()));
@@ -289,7 +289,7 @@ impl Endpoints {
     async fn leave_vanished(&self, request: &EndpointJoin) -> Answer<()> {
         let Some(ifname) = request.ifname.clone() else { return Ok(()) };
         let netns = request.netns.clone();
-        let here = self.core.with_endpoints(move |all| {
+        let here = self.core.read_endpoints(move |all| {
             let here = all.in_sandbox(&netns).filter(|(_, sandbox)| {
                 sandbox.ifname == ifname && sandbox.placed_by == PlacedBy::Driver
             });

@@ -13,11 +13,11 @@ use weft_api::NodeId;
 use weft_api::mesh::is_mesh_pair;
 use weft_collections::SortedMap;
 use weft_networkdb::{Member, MemberState};
-use weft_node::Node;
+use weft_node::State;
 use weft_node::reachability::Targets;
 use weft_planner::FailedHosts;
 
-use crate::core::{Core, CoreHandle, Revision};
+use crate::core::{CoreHandle, Revision, Snapshot};
 use crate::drivers::overlay_driver::OverlayDriver;
 use crate::host::MeshPaths;
 use crate::runtime::settings::Settings;
@@ -59,7 +59,9 @@ impl Failover {
     /// A node outside a cluster responds to no probes. A stopping agent keeps its peers, because
     /// the kernel goes on answering them.
     async fn refresh_targets(&self) -> Option<Revision> {
-        let read = self.core.with_core(|core, _| (core.node().map(Targets::of), core.revision()));
+        let read = self
+            .core
+            .read_snapshot(|snapshot| (snapshot.state().map(Targets::of), snapshot.revision()));
         let (targets, revision) = read.await.ok()?;
         let targets = targets.unwrap_or_default();
         let used = targets.tunnels.iter().filter(|(_, target)| target.is_used);
@@ -92,14 +94,15 @@ impl Failover {
         let mut suspects: SortedMap<NodeId, HostProbe> = SortedMap::new();
         loop {
             if suspects.is_empty() {
-                let exists =
-                    |core: &Core| core.node().is_some_and(|it| it.db().members().any(is_suspect));
-                drop(self.core.wait_until_core(Duration::MAX, exists).await);
+                let exists = |snapshot: &Snapshot| {
+                    snapshot.state().is_some_and(|it| it.members().any(is_suspect))
+                };
+                drop(self.core.wait_for_snapshot(Duration::MAX, exists).await);
             }
             let pause = sleep(GOSSIP_PROBE_INTERVAL);
-            let failed = self.core.with_node(|node, _| {
-                let failed = node.db().members().filter(|one| is_suspect(one));
-                let target = |one: &Member| (one.id, one.name.clone(), HostCheck::of(node, one));
+            let failed = self.core.read(|state| {
+                let failed = state.members().filter(|one| is_suspect(one));
+                let target = |one: &Member| (one.id, one.name.clone(), HostCheck::of(state, one));
                 failed.map(target).collect::<Vec<_>>()
             });
             let Self { tunnels, settings, .. } = &*self;
@@ -137,12 +140,14 @@ enum HostCheck {
 }
 
 impl HostCheck {
-    fn of(node: &Node, peer: &Member) -> Self {
-        let own = node.db().member(node.id());
+    fn of(state: &State, peer: &Member) -> Self {
+        let own = state.member(state.id());
         if !own.is_some_and(|own| is_mesh_pair(own.addr.ip(), peer.addr.ip())) {
             return Self::GossipPort(peer.addr);
         }
-        Self::Paths { are_silent: node.peers().mesh_path(peer.id).is_some_and(|it| !it.has_path()) }
+        Self::Paths {
+            are_silent: state.peers().mesh_path(peer.id).is_some_and(|it| !it.has_path()),
+        }
     }
 }
 

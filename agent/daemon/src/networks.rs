@@ -16,8 +16,8 @@ use weft_api::control::{
 use weft_api::driver::Scope;
 use weft_api::{Definition, NetworkId, Vni};
 use weft_collections::SharedSort;
-use weft_names::NameMode;
 use weft_networkdb::ProposalError;
+use weft_node::State;
 use weft_node::encryption::Plaintext;
 use weft_node::endpoints::{Endpoint, Reply};
 use weft_node::policies::{self, ICC_OPTION};
@@ -61,11 +61,11 @@ pub(crate) struct Networks {
 
 impl Networks {
     pub(crate) async fn list(&self, filter: ListFilter) -> Answer<Vec<NetworkResource>> {
-        let listed = self.core.with_node(move |node, _| {
-            let definitions = node.db().definitions();
+        let listed = self.core.read(move |state| {
+            let definitions = state.definitions();
             let matching = definitions
                 .filter(|definition| filter.matches(&definition.id.to_string(), &definition.name));
-            matching.map(|definition| resource(node, definition)).collect::<Vec<_>>()
+            matching.map(|definition| resource(state, definition)).collect::<Vec<_>>()
         });
         let mut networks = listed.await?;
         networks.shared_sort_by(|one, other| one.name.cmp(&other.name));
@@ -160,11 +160,6 @@ impl Networks {
         if Definition::is_built_in(&request.driver) && bridge::disables_icc(&request.options) {
             request.options.insert(ICC_OPTION.to_owned(), "false".to_owned());
         }
-        let mode = request.options.get(NameMode::OPTION).and_then(|it| it.parse().ok());
-        if mode == Some(NameMode::Project) {
-            let name = request.name.clone();
-            self.core.with_node(move |node, _| name_modes::check_option(node, &name)).await??;
-        }
         // An existing network gains `--docker` once its other settings have matched.
         let existing = self.definitions.named(&request.name).await?;
         let adds_docker = is_provisioned(&request.options)
@@ -185,10 +180,10 @@ impl Networks {
         }
         if adds_docker {
             let id = definition.id;
-            let added = self.core.with_node(move |node, now| access::add_docker(node, id, now));
+            let added = self.core.write(move |state| access::add_docker(state, id));
             added.await?.map_err(|error| record_error("the flag --docker", &error))?;
         }
-        self.core.with_node(move |node, _| resource(node, &definition)).await
+        self.core.read(move |state| resource(state, &definition)).await
     }
 
     fn check_mtu(&self, request: &NetworkCreate) -> Answer<()> {
@@ -234,16 +229,16 @@ impl Networks {
     async fn check_not_accessed(&self, network: &Definition) -> Answer<()> {
         let (id, name) = (network.id, network.name.clone());
         self.core
-            .with_node(move |node, _| {
-                if let Some((_, service)) = access::by_service(node).keys().find(|key| key.0 == id)
+            .read(move |state| {
+                if let Some((_, service)) = access::by_service(state).keys().find(|key| key.0 == id)
                 {
                     let error = format!("network `{name}` has the published service `{service}`");
                     let hint = format!("run `weft service rm {service} --network {name}` first");
                     return Err(AgentError::forbidden(error).with_hint(hint));
                 }
-                if let Some((_, host)) = access::exposures(node).keys().find(|key| key.0 == id) {
+                if let Some((_, host)) = access::exposures(state).keys().find(|key| key.0 == id) {
                     let error =
-                        format!("network `{name}` is exposed on `{}`", node.member_name(*host));
+                        format!("network `{name}` is exposed on `{}`", state.member_name(*host));
                     let hint = format!("run `weft unexpose {name}` on that node first");
                     return Err(AgentError::forbidden(error).with_hint(hint));
                 }
@@ -295,22 +290,22 @@ impl Networks {
     /// network, only live nodes count.
     pub(crate) async fn delete_if_unused(&self, network: NetworkId) -> Answer<bool> {
         // Give the hosts that expose the network time to detach, once no engine uses it.
-        let is_done = move |node: &Node, _| !access::waiting::is_being_released(node, network);
+        let is_done = move |state: &State| !access::waiting::is_being_released(state, network);
         self.core.wait_until(RELEASE_TIMEOUT, is_done).await?;
-        if self.core.with_endpoints(move |all| all.in_use(network)).await? {
+        if self.core.read_endpoints(move |all| all.in_use(network)).await? {
             return Ok(false);
         }
         // Do not propose the deletion while a peer is attached. The peer would refuse the proposal,
         // and while the proposal was pending, nothing new could attach to the network.
-        let has_peers = move |node: &mut Node, _| {
-            let db = node.db();
-            let is_swarms = db.definition(network).and_then(swarm_network_id).is_some();
-            let is_failed = |id| db.member(id).is_some_and(|member| !member.state.is_live());
-            db.attached(network)
+        let has_peers = move |state: &State| {
+            let is_swarms = state.definition(network).and_then(swarm_network_id).is_some();
+            let is_failed = |id| state.member(id).is_some_and(|member| !member.state.is_live());
+            state
+                .attached(network)
                 .into_iter()
-                .any(|id| id != node.id() && !(is_swarms && is_failed(id)))
+                .any(|id| id != state.id() && !(is_swarms && is_failed(id)))
         };
-        if self.core.with_node(has_peers).await? {
+        if self.core.read(has_peers).await? {
             return Ok(false);
         }
         let deletion = async {
@@ -368,9 +363,9 @@ impl Networks {
     /// Removes what would wait for the next network of this name.
     pub(crate) async fn remove_waiting(&self, name: &str) -> Answer<()> {
         let network = name.to_owned();
-        let removed = self.core.with_node(move |node, now| {
-            policies::waiting::remove_all(node, &network, now)?;
-            access::waiting::remove(node, &network, |_| true, now).map(drop)
+        let removed = self.core.write(move |state| {
+            let policies = policies::waiting::remove_all(state, &network);
+            [policies, access::waiting::remove(state, &network, |_| true)].concat()
         });
         removed.await?.map_err(|error| {
             AgentError::internal(format!(
@@ -434,11 +429,11 @@ fn explicit_vnis(options: &BTreeMap<String, String>) -> Answer<Vec<Vni>> {
 }
 
 /// Builds the API resource for a network, with its local endpoints.
-fn resource(node: &Node, definition: &Definition) -> NetworkResource {
-    let definition = with_docker_flag(node, definition);
+fn resource(state: &State, definition: &Definition) -> NetworkResource {
+    let definition = with_docker_flag(state, definition);
     NetworkResource {
-        frozen: node.db().is_frozen(definition.id),
-        endpoints: node.endpoints().of(definition.id).map(Endpoint::resource).collect(),
+        frozen: state.is_frozen(definition.id),
+        endpoints: state.endpoints().of(definition.id).map(Endpoint::resource).collect(),
         name: definition.name,
         id: definition.id,
         driver: definition.driver,
@@ -453,21 +448,20 @@ fn resource(node: &Node, definition: &Definition) -> NetworkResource {
 }
 
 fn network_detail(node: &Node, id: NetworkId) -> NetworkDetail {
-    let db = node.db();
-    let nodes = db
+    let nodes = node
         .attached(id)
         .into_iter()
-        .map(|node| {
-            let member = db.member(node);
+        .map(|id| {
+            let member = node.member(id);
             AttachedNode {
-                id: node,
+                id,
                 name: member.map(|member| member.name.clone()).unwrap_or_default(),
                 address: member.map(|member| member.addr.ip()),
                 encrypted: None,
             }
         })
         .collect();
-    let peers = db
+    let peers = node
         .walk(id, PEER_TABLE)
         .filter_map(|entry| {
             let record = PeerRecord::decode(&entry.value).ok()?;

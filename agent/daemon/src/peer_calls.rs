@@ -167,9 +167,9 @@ impl PeerCalls {
 
     /// Returns the peers that are alive.
     pub(crate) async fn others(&self) -> Vec<NodeId> {
-        let others = self.core.with_node(|node, _| {
-            let own = node.id();
-            let there = node.db().members().filter(|member| member.state == MemberState::Alive);
+        let others = self.core.read(|state| {
+            let own = state.id();
+            let there = state.members().filter(|member| member.state == MemberState::Alive);
             there.map(|member| member.id).filter(|id| *id != own).collect()
         });
         others.await.unwrap_or_default()
@@ -177,11 +177,11 @@ impl PeerCalls {
 
     /// Runs a call on all live nodes, including this one.
     pub(crate) async fn call_all<T: DeserializeOwned>(&self, call: Call) -> Answer<Responses<T>> {
-        let members = self.core.with_node(|node, _| {
-            let all = node.db().members().filter(|member| !member.state.is_gone());
-            let is_remote = |id| id != node.id() && weft_node::mesh::is_mesh_member(node, id);
+        let members = self.core.read(|state| {
+            let all = state.members().filter(|member| !member.state.is_gone());
+            let is_remote = |id| id != state.id() && weft_node::mesh::is_mesh_member(state, id);
             all.map(|one| {
-                (node.member_name(one.id), one.id, one.state.is_live(), is_remote(one.id))
+                (state.member_name(one.id), one.id, one.state.is_live(), is_remote(one.id))
             })
             .collect::<Vec<_>>()
         });
@@ -216,7 +216,7 @@ impl PeerCalls {
         timeouts: Timeouts,
         call: Call,
     ) -> Answer<T> {
-        if self.core.with_node(move |own, _| own.id() == node).await? {
+        if self.core.read(move |own| own.id() == node).await? {
             let handler = self.handler.upgrade().ok_or_else(stopping)?;
             let response = serde_json::from_value(handler.serve_call(call).await?);
             return response.map_err(|error| AgentError::internal(error.to_string()));

@@ -25,10 +25,10 @@ use weft_agent_diagnostics::peer_messages::SurveyDepth;
 use weft_api::control::AgentError;
 use weft_api::{Definition, NetworkId};
 use weft_collections::{SharedSort, SortedSet};
-use weft_node::Node;
-use weft_node::access::BY_NAME;
+use weft_node::State;
 use weft_node::policies::waiting::{self, Unbound};
 use weft_node::policies::{self, Version};
+use weft_node::records::BY_NAME;
 use weft_node::release::{UNSUPPORTED, unsupported_members};
 use weft_policy::{
     Interfaces, Isolation, Mode, Perimeter, Policy, PolicySet, Port, Predictor, Selector, Site,
@@ -67,18 +67,18 @@ impl Policies {
     pub(crate) async fn list(&self) -> Answer<Vec<PolicySummary>> {
         self.enforcer.update().await;
         let networks = self.enforcer.networks();
-        let summaries = self.core.with_node(move |node, _| {
-            let versions = policies::versions(node);
+        let summaries = self.core.read(move |state| {
+            let versions = policies::versions(state);
             let all = networks.iter().flat_map(|(id, it)| it.policies().map(move |p| (id, p)));
             let summaries = all.filter_map(|(id, policy)| {
                 let version = versions.get(id)?.get(&policy.name)?;
                 let error = networks[id].error.clone();
-                Some(PolicySummary { error, ..summary(node, policy, version) })
+                Some(PolicySummary { error, ..summary(state, policy, version) })
             });
-            let unbound = policies::waiting::unbound(node);
+            let unbound = policies::waiting::unbound(state);
             let waiting = unbound.iter().filter(|one| !one.is_lost).filter_map(|one| {
                 let policy = decode(one).ok()?;
-                Some(PolicySummary { waiting: true, ..summary(node, &policy, &one.version) })
+                Some(PolicySummary { waiting: true, ..summary(state, &policy, &one.version) })
             });
             summaries.chain(waiting).collect::<Vec<_>>()
         });
@@ -141,7 +141,7 @@ impl Policies {
 
     /// Lists the waiting and the lost policies of a network name.
     async fn unbound(&self, network: &str) -> Answer<Vec<Unbound>> {
-        let mut all = self.core.with_node(|node, _| waiting::unbound(node)).await?;
+        let mut all = self.core.read(waiting::unbound).await?;
         all.retain(|one| one.network == network);
         Ok(all)
     }
@@ -157,9 +157,8 @@ impl Policies {
         check_name(name)?;
         // Beside such a member, releases 0.4.0 and 0.5.0 mark every waiting policy as lost. Any
         // peer can be rolled back to them.
-        let unsupported = self
-            .core
-            .with_node(|node, _| unsupported_members(node).next().map(|one| one.name.clone()));
+        let unsupported =
+            self.core.read(|state| unsupported_members(state).next().map(|one| one.name.clone()));
         if let Some(member) = unsupported.await? {
             return Err(AgentError::forbidden(format!(
                 "policy `{name}` cannot wait for network `{network}`, because node `{member}` last \
@@ -301,7 +300,7 @@ impl Policies {
     }
 }
 
-fn summary(node: &Node, policy: &Policy, version: &Version) -> PolicySummary {
+fn summary(state: &State, policy: &Policy, version: &Version) -> PolicySummary {
     PolicySummary {
         name: policy.name.clone(),
         network: policy.network.clone(),
@@ -309,8 +308,8 @@ fn summary(node: &Node, policy: &Policy, version: &Version) -> PolicySummary {
         interfaces: policy.interfaces,
         allow_rules: policy.allow.len(),
         deny_rules: policy.deny.len(),
-        applied_on: node.member_name(version.stamp.node),
-        overruled: version.overruled.iter().map(|id| node.member_name(*id)).collect(),
+        applied_on: state.member_name(version.stamp.node),
+        overruled: version.overruled.iter().map(|id| state.member_name(*id)).collect(),
         error: None,
         waiting: false,
     }

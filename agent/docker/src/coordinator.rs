@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use weft_agent_client::docker_names::is_swarm_network;
 use weft_api::{NetworkId, NodeId};
-use weft_node::Node;
 use weft_node::access::swarm_services::SwarmServices;
 use weft_node::swarm::swarm_network_id;
+use weft_node::{Node, State};
 
 use crate::engine::Status;
 use crate::orphans::Orphans;
@@ -24,12 +24,12 @@ const RELEASE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Returns whether the agent must follow the engine without waiting for a plugin call, which an
 /// idle engine never makes. `node` is `None` outside a cluster.
-pub fn needs_engine(node: Option<&Node>, joins_through_swarm: bool) -> bool {
-    let Some(node) = node else { return joins_through_swarm };
-    let mut networks = node.db().definitions();
-    node.endpoints().holds().next().is_some()
-        || networks.any(|one| has_docker_flag(node, one) || swarm_network_id(one).is_some())
-        || node.declaration_of(node.id()).swarm.is_some()
+pub fn needs_engine(state: Option<&State>, joins_through_swarm: bool) -> bool {
+    let Some(state) = state else { return joins_through_swarm };
+    let mut networks = state.definitions();
+    state.endpoints().holds().next().is_some()
+        || networks.any(|one| has_docker_flag(state, one) || swarm_network_id(one).is_some())
+        || state.declaration_of(state.id()).swarm.is_some()
 }
 
 /// The memory of the decisions. None of it has to survive the agent.
@@ -82,7 +82,7 @@ impl Coordinator {
         self.networks.decide(node, engine, &mut plan, now);
         self.allocations.decide(node, inputs, &mut plan, now);
         // Deleting an endpoint writes to this node's tables, which must wait for the sync.
-        if node.db().is_ready() {
+        if node.is_ready() {
             orphans.decide(node, &mut plan, now);
             self.release_deleted(node, &mut plan, now);
             self.request_reserves(node, now);
@@ -98,7 +98,7 @@ impl Coordinator {
     /// Prepares the engine's local networks for their first container.
     fn request_reserves(&mut self, node: &mut Node, now: Instant) {
         let local = node.endpoints().holds().filter(|it| !is_swarm_network(&it.engine_network));
-        let live = node.db().members().filter(|member| member.state.is_live()).count();
+        let live = node.members().filter(|member| member.state.is_live()).count();
         let current = (Vec::from_iter(local.map(|hold| hold.network)), live);
         if self.reserves != current {
             node.with_ipam(now, |ipam| {
@@ -108,9 +108,9 @@ impl Coordinator {
         }
     }
 
-    fn release_deleted(&mut self, node: &Node, plan: &mut Plan, now: Instant) {
-        let networks: Vec<_> = node.db().definitions().map(|one| one.id).collect();
-        let has_leftovers = deleted_swarm_networks(node).next().is_some();
+    fn release_deleted(&mut self, state: &State, plan: &mut Plan, now: Instant) {
+        let networks: Vec<_> = state.definitions().map(|one| one.id).collect();
+        let has_leftovers = deleted_swarm_networks(state).next().is_some();
         let is_due = self.released.as_ref().is_none_or(|(known, at)| {
             *known != networks || (has_leftovers && plan.is_due(*at + RELEASE_INTERVAL, now))
         });
@@ -126,9 +126,9 @@ impl Coordinator {
 
 /// Lists the deleted Swarm networks that still have a hold or an endpoint here, with the engine's
 /// ids. A network may appear several times.
-pub fn deleted_swarm_networks(node: &Node) -> impl Iterator<Item = (NetworkId, &String)> {
-    let all = node.endpoints();
+pub fn deleted_swarm_networks(state: &State) -> impl Iterator<Item = (NetworkId, &String)> {
+    let all = state.endpoints();
     let held = all.holds().map(|hold| (hold.network, &hold.engine_network));
     let used = all.all().filter_map(|it| Some((it.network, &it.engine.as_ref()?.engine_network)));
-    held.chain(used).filter(|(network, id)| node.db().is_deleted(*network) && is_swarm_network(id))
+    held.chain(used).filter(|(network, id)| state.is_deleted(*network) && is_swarm_network(id))
 }

@@ -2,9 +2,9 @@
 
 use weft_api::NetworkId;
 use weft_names::service_of_task;
-use weft_node::Node;
+use weft_node::State;
 use weft_node::access::swarm_services::SwarmServices;
-use weft_node::policies::EngineLabels;
+use weft_node::labels::EngineLabels;
 use weft_policy::{Labels, Policy, Selector};
 
 use crate::engine::{
@@ -42,11 +42,11 @@ pub(crate) fn labels_of(
 }
 
 /// Lists the containers on Weft networks whose images cannot be read, each with the reason.
-pub fn unreadable_images(node: &Node, containers: &Containers) -> Vec<(String, String)> {
+pub fn unreadable_images(state: &State, containers: &Containers) -> Vec<(String, String)> {
     let unreadable = containers.inspected().filter(|(_, container)| {
         let mut places = container.places.iter();
         container.image.needs_retry()
-            && places.any(|place| node.endpoints().of_engine(&place.endpoint).is_some())
+            && places.any(|place| state.endpoints().of_engine(&place.endpoint).is_some())
     });
     unreadable.filter_map(|(name, it)| Some((name.to_owned(), it.image.error.clone()?))).collect()
 }
@@ -54,7 +54,7 @@ pub fn unreadable_images(node: &Node, containers: &Containers) -> Vec<(String, S
 /// On an upgraded host, lists the containers that `trust_image_labels = false` would affect, each
 /// with a label or host name on which it relies. `policies` has each policy's network.
 pub fn affected_by_distrust(
-    node: &Node,
+    state: &State,
     containers: &Containers,
     policies: &[(NetworkId, &Policy)],
 ) -> Vec<(String, String)> {
@@ -63,13 +63,13 @@ pub fn affected_by_distrust(
     let affected = inherited.filter_map(|(name, container)| {
         let labels = &container.image.labels;
         let cause = container.places.iter().find_map(|place| {
-            let network = node.endpoints().of_engine(&place.endpoint)?.network;
+            let network = state.endpoints().of_engine(&place.endpoint)?.network;
             if container.image.error.is_some() {
                 return Some("unreadable image".to_owned());
             }
             let own = weft_labels(labels.clone()).into_keys().find(|key| key != RESTRICTION);
             let own = own.or_else(|| labels.contains_key(SERVICE).then(|| SERVICE.to_owned()));
-            let suffix = format!(".{}", node.network_name(network).to_ascii_lowercase());
+            let suffix = format!(".{}", state.network_name(network).to_ascii_lowercase());
             let policies = policies.iter().filter(|(of, _)| *of == network);
             let mut selectors = policies.flat_map(|(_, policy)| granting_selectors(policy));
             let selected = selectors.find(|selector| {

@@ -152,7 +152,11 @@ impl Labels {
                 error.message
             ))
             .with_hint(format!("{advice}; to try again, restart or redeploy the container"));
-            if goal.deployment.as_ref().is_none_or(|it| it.refuse(node, error, now).is_ok()) {
+            if goal
+                .deployment
+                .as_ref()
+                .is_none_or(|it| node.write(it.refuse(node, error), now).is_ok())
+            {
                 *refusals = 0;
             }
         }

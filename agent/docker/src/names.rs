@@ -2,9 +2,9 @@
 
 use std::cell::LazyCell;
 
-use weft_node::Node;
+use weft_node::State;
 use weft_node::access::swarm_services::{self, task_names};
-use weft_node::policies::EngineLabels;
+use weft_node::labels::EngineLabels;
 
 use crate::engine::Containers;
 use crate::identity::labels_of;
@@ -24,8 +24,8 @@ pub struct Rename {
 ///
 /// Apply them before DNS gets the new containers, so that policies know a container before its
 /// first query is answered.
-pub fn renames(node: &Node, containers: &Containers, earlier: &Containers) -> Vec<Rename> {
-    let records = LazyCell::new(|| swarm_services::all(node));
+pub fn renames(state: &State, containers: &Containers, earlier: &Containers) -> Vec<Rename> {
+    let records = LazyCell::new(|| swarm_services::all(state));
     let mut all = Vec::new();
     for (container, old) in containers.changed_since(earlier) {
         let old = old
@@ -33,7 +33,7 @@ pub fn renames(node: &Node, containers: &Containers, earlier: &Containers) -> Ve
         for place in &container.places {
             let mut known = old.iter().flat_map(|old| &old.places);
             let is_known = known.any(|it| it.endpoint == place.endpoint && it.names == place.names);
-            let Some(endpoint) = node.endpoints().of_engine(&place.endpoint) else { continue };
+            let Some(endpoint) = state.endpoints().of_engine(&place.endpoint) else { continue };
             if is_known && !endpoint.hostnames.is_empty() {
                 continue;
             }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use weft_agent_client::docker_names::is_swarm_network;
 use weft_api::EndpointId;
 use weft_collections::SortedMap;
-use weft_node::Node;
+use weft_node::State;
 use weft_node::endpoints::Endpoint;
 
 use crate::plan::{Plan, Step};
@@ -47,8 +47,8 @@ enum FoundAt {
     EngineCall,
 }
 
-fn unjoined(node: &Node) -> impl Iterator<Item = &Endpoint> {
-    node.endpoints().all().filter(|one| one.engine.is_some() && one.sandbox.is_none())
+fn unjoined(state: &State) -> impl Iterator<Item = &Endpoint> {
+    state.endpoints().all().filter(|one| one.engine.is_some() && one.sandbox.is_none())
 }
 
 impl Orphans {
@@ -93,13 +93,13 @@ impl Orphans {
         }
     }
 
-    pub(crate) fn decide(&mut self, node: &Node, plan: &mut Plan, now: Instant) {
+    pub(crate) fn decide(&mut self, state: &State, plan: &mut Plan, now: Instant) {
         // A call that makes an endpoint leave is recorded while the endpoint still has its sandbox.
         self.unjoined.retain(|id, known| {
             let is_leaving = now < known.since + JOIN_TIMEOUT;
-            node.endpoints().get(*id).is_some_and(|it| it.sandbox.is_none() || is_leaving)
+            state.endpoints().get(*id).is_some_and(|it| it.sandbox.is_none() || is_leaving)
         });
-        for endpoint in unjoined(node) {
+        for endpoint in unjoined(state) {
             if !self.unjoined.contains_key(&endpoint.id) {
                 self.insert(endpoint.id, FoundAt::Runtime, now);
             }

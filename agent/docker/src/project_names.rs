@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use weft_collections::{SortedMap, SortedSet};
 use weft_names::{NameKind, Project, ProjectNames};
 use weft_node::Node;
+use weft_node::State;
 use weft_node::projects::STACK;
 use weft_node::projects::names::{self, Source};
 
@@ -46,13 +47,13 @@ struct Inputs {
 }
 
 impl Inputs {
-    fn of(node: &Node, engine: &Snapshot) -> Self {
-        let projects = node.catalog().project_names().count();
+    fn of(state: &State, engine: &Snapshot) -> Self {
+        let projects = state.catalog().project_names().count();
         Self {
             containers: engine.project_containers.clone(),
             services: engine.services.get().cloned(),
             networks: engine.networks.get().cloned(),
-            counts: [node.db().definitions().count(), projects, node.endpoints().holds().count()],
+            counts: [state.definitions().count(), projects, state.endpoints().holds().count()],
         }
     }
 
@@ -76,7 +77,7 @@ impl ProjectNamesWriter {
         let is_current = self.last.as_ref().is_some_and(|(last, due)| {
             last.is_same(&inputs) && due.is_none_or(|due| !plan.is_due(due, now))
         });
-        if is_current || !node.db().is_ready() {
+        if is_current || !node.is_ready() {
             return;
         }
         let stored = names::all(node);
@@ -85,12 +86,12 @@ impl ProjectNamesWriter {
         complete.extend(inputs.containers.is_complete().then(|| Source::Engine(node.id())));
         self.keep_missing(&stored, &mut wanted, &complete, now);
         let check = (!wanted.is_empty()).then_some(now + CHECK_INTERVAL);
-        let gone = stored.keys().filter(|(source, _)| source.is_gone(node));
+        let gone = stored.keys().filter(|(source, _)| names::is_gone(node, *source));
         wanted.extend(gone.map(|key| (key.clone(), ProjectNames::default())));
         for (key, new) in wanted {
             let new = truncated(new);
             if stored.get(&key) != Some(&new)
-                && let Err(error) = names::set(node, (key.0, &key.1), &new, now)
+                && let Err(error) = node.write(names::set(node, (key.0, &key.1), &new), now)
             {
                 let project = key.1.as_str();
                 tracing::warn!(project, %error, "cannot store a project's names; will retry");
@@ -157,17 +158,17 @@ fn truncated(mut names: ProjectNames) -> ProjectNames {
 }
 
 /// Collects the names of the projects that have a container in a Weft network, on any host.
-fn of_containers(node: &Node, engine: &Snapshot, stored: &Records) -> Records {
-    let held = |id: &String| node.endpoints().hold(id).map(|hold| hold.network);
+fn of_containers(state: &State, engine: &Snapshot, stored: &Records) -> Records {
+    let held = |id: &String| state.endpoints().hold(id).map(|hold| hold.network);
     let listed = engine.networks.get().into_iter().flat_map(|all| all.iter());
     let by_name: SortedMap<_, _> =
         listed.filter_map(|it| Some((&it.name, held(&it.id)?))).collect();
     let weft_network = |(name, id): &(String, String)| {
         // A Swarm's worker drops a network with its last running container.
-        let named = || node.db().definition_by_name(name).map(|network| network.id);
+        let named = || state.definition_by_name(name).map(|network| network.id);
         held(id).or_else(|| by_name.get(name).copied()).or_else(named)
     };
-    let (source, mut all) = (Source::Engine(node.id()), Records::new());
+    let (source, mut all) = (Source::Engine(state.id()), Records::new());
     for container in engine.project_containers.iter() {
         let networks = container.networks.iter().filter_map(weft_network);
         let networks = networks.map(|network| (network, container.unique.clone())).collect();
@@ -176,7 +177,7 @@ fn of_containers(node: &Node, engine: &Snapshot, stored: &Records) -> Records {
     }
     for ((_, project), names) in &mut all {
         // A single service outlasts its containers, as during a move to another host.
-        for network in names.networks.keys().map(|id| node.catalog().network(*id)) {
+        for network in names.networks.keys().map(|id| state.catalog().network(*id)) {
             let own =
                 network.singles().iter().filter(|it| it.declared_in.project() == Some(project));
             names.all.extend(own.map(|single| single.name.clone()));
@@ -190,9 +191,9 @@ fn of_containers(node: &Node, engine: &Snapshot, stored: &Records) -> Records {
 
 /// On a manager, returns a record for each Weft network of each stack, and the sources of this
 /// Swarm. Another Swarm can be in the same cluster.
-fn of_swarm(node: &Node, engine: &Snapshot) -> (Records, SortedSet<Source>) {
+fn of_swarm(state: &State, engine: &Snapshot) -> (Records, SortedSet<Source>) {
     let Some(services) = engine.services.get() else { return Default::default() };
-    let networks = crate::swarm::networks(node, engine);
+    let networks = crate::swarm::networks(state, engine);
     let source = |id: &str| networks.get(id).copied().map(Source::Swarm);
     let (mut all, mut of_stacks) = (Records::new(), SortedMap::<Project, Vec<String>>::new());
     for Service { spec, .. } in services.values().map(Arc::as_ref) {

@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use weft_api::NodeId;
 use weft_api::mesh::{is_global, is_mesh_address};
-use weft_collections::SortedMap;
+use weft_collections::{Shared, SortedMap};
 
 use crate::db::NetworkDb;
 use crate::membership::dialer::Target;
@@ -60,15 +60,11 @@ pub(super) struct Admission {
     /// nor admits peers.
     unverified: bool,
     dial_back: bool,
-    rules: Vec<HandshakeRule>,
     /// The members whose last handshake was refused for their release, with the reasons.
-    refused: SortedMap<NodeId, &'static str>,
+    pub(super) refused: Shared<SortedMap<NodeId, &'static str>>,
     /// The name of the last node that failed the dial-back, and the cause.
     unreachable: Option<(String, String)>,
 }
-
-/// Returns the text of the refusal if a peer's release does not suit the cluster.
-type HandshakeRule = fn(&NetworkDb, Markers) -> Option<&'static str>;
 
 impl JoinRefusal {
     /// Returns the reason if the node at a join address answered but could not connect back to the
@@ -100,12 +96,6 @@ impl NetworkDb {
         self.admission.unreachable.is_some()
     }
 
-    /// Completes no handshake with a peer for which `rule` returns a text. The peer receives that
-    /// text, which every release can display.
-    pub fn add_handshake_rule(&mut self, rule: HandshakeRule) {
-        self.admission.rules.push(rule);
-    }
-
     /// Refuses the selected peers with `reason`, and drops their datagrams. Those that are members
     /// count as failed, whatever other peers report. Call it before the first input.
     pub fn exclude_peers(&mut self, is_excluded: fn(Markers) -> bool, reason: &'static str) {
@@ -114,9 +104,7 @@ impl NetworkDb {
 
     /// Returns why a peer's release is too old for this cluster.
     pub(super) fn refuses_release(&self, peer: &Identity) -> Option<&'static str> {
-        let markers = Markers::of(peer);
-        let by_rule = || self.admission.rules.iter().find_map(|rule| rule(self, markers));
-        self.membership.exclusion_of(markers).or_else(by_rule)
+        self.membership.exclusion_of(Markers::of(peer))
     }
 
     /// Like [`Self::refuses_release`], and records that a member runs an excluded release. A
@@ -124,20 +112,15 @@ impl NetworkDb {
     pub(super) fn check_release(&mut self, peer: &Identity) -> Option<&'static str> {
         let member = self.membership.roster().get(peer.node);
         let is_member = member.is_some_and(|member| member.addr == peer.addr);
-        if is_member && self.membership.exclusion_of(Markers::of(peer)).is_some() {
+        let refusal = self.refuses_release(peer);
+        if is_member && refusal.is_some() {
             self.membership.note_excluded(peer);
         }
-        let refusal = self.refuses_release(peer);
         match refusal.filter(|_| is_member) {
             Some(reason) => self.admission.refused.insert(peer.node, reason),
             None => self.admission.refused.remove(&peer.node),
         };
         refusal
-    }
-
-    /// Returns why a member's last handshake was refused, if its release was the cause.
-    pub fn release_refusal(&self, member: NodeId) -> Option<&'static str> {
-        self.admission.refused.get(&member).copied()
     }
 
     /// Returns whether this node started at a new address and has not ruled out being a clone.

@@ -66,7 +66,7 @@ impl NetworkDb {
 
     /// Returns the existing network with this name.
     pub fn definition_by_name(&self, name: &str) -> Option<&Definition> {
-        self.definitions.by_name(name)
+        self.definitions.networks.by_name(name)
     }
 
     /// Returns whether a network was deleted.
@@ -77,13 +77,13 @@ impl NetworkDb {
     /// Returns whether a network refuses new hosts, because the other side of a partition
     /// defined a network with the same name or pool.
     pub fn is_frozen(&self, network: NetworkId) -> bool {
-        self.definitions.is_frozen(network)
+        self.definitions.networks.frozen_by(network).is_some()
     }
 
     /// If `network` is frozen (refuses new hosts), returns the conflicting network that has
     /// priority for the name or pool.
     pub fn frozen_by(&self, network: NetworkId) -> Option<&Definition> {
-        self.definitions.frozen_by(network)
+        self.definitions.networks.frozen_by(network)
     }
 
     /// Returns whether a pending deletion blocks attachments and allocations in a network.

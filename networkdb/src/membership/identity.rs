@@ -8,12 +8,9 @@ use weft_api::{Boot, NodeId};
 /// Maximum length of a node's name, in bytes.
 pub(crate) const NAME_MAX: usize = 128;
 
-/// The `renewal` of a new process of release 0.5.0, which refuses a lower number in a cluster with
-/// an archive (ADR 74).
-pub const FIRST_RENEWAL: u32 = 1 << 30;
-/// The `renewal` of a new process. A lower number is refused once `weft network encrypt --all` has
-/// run (ADR 99).
-pub const FIRST_RENEWAL_SINCE_0_6: u32 = 3 << 29;
+/// The `renewal` of a new process. Releases before 0.6.0 start lower, which identifies them in the
+/// handshake (ADR 85).
+pub const FIRST_RENEWAL: u32 = 3 << 29;
 
 /// Identifies one run of a node's process in the SWIM protocol. `renewal` is a counter that
 /// increases each time the node learns that it was declared down, because an identity that is

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 use weft_api::{Boot, NodeId, Space, Write};
-use weft_collections::{SortedMap, SortedSet};
+use weft_collections::{Shared, SortedMap, SortedSet};
 
 use crate::membership::identity::{Identity, Record, Standing};
 use crate::membership::removed_nodes::Gone;
@@ -56,10 +56,10 @@ struct Stored {
 /// most recently removed ones keep their records.
 #[derive(Debug)]
 pub(crate) struct Roster {
-    members: SortedMap<NodeId, Member>,
+    pub(crate) members: Shared<SortedMap<NodeId, Member>>,
     /// All removed nodes, whether or not their name and address are still kept. The removals are
     /// also stored as cluster-wide records.
-    gone: SortedMap<NodeId, Gone>,
+    pub(crate) gone: Shared<SortedMap<NodeId, Gone>>,
     /// Removed nodes that still have a record, oldest first.
     last_gone: VecDeque<NodeId>,
     /// The maximum number of nodes. The same limit applies separately to the records of removed
@@ -94,8 +94,8 @@ impl Roster {
             .collect();
         let last_gone = gone.keys().copied().collect();
         let former = SortedMap::new();
-        let mut roster =
-            Self { members: restored, gone, last_gone, limit, unheard, former, revision: 0 };
+        let (members, gone) = (restored.into(), gone.into());
+        let mut roster = Self { members, gone, last_gone, limit, unheard, former, revision: 0 };
         roster.set_own(own);
         roster
     }
@@ -201,13 +201,12 @@ impl Roster {
     /// Stores this node's current identity.
     pub(crate) fn set_own(&mut self, own: &Identity) -> Vec<Change> {
         let member = member_of(own.clone(), MemberState::Alive);
-        match self.members.insert(own.node, member.clone()) {
-            Some(old) if old == member => Vec::new(),
-            Some(_) | None => {
-                self.revision += 1;
-                vec![Change::Own(own.node)]
-            }
+        if self.members.get(&own.node) == Some(&member) {
+            return Vec::new();
         }
+        self.members.insert(own.node, member);
+        self.revision += 1;
+        vec![Change::Own(own.node)]
     }
 
     /// Returns whether a node's entry in the member table matches the record that foca (the SWIM
@@ -343,16 +342,6 @@ pub fn stored_member(
     let record = records.into_iter().find(|(key, _)| key == node.as_bytes());
     let record = record.map(|(key, value)| (Space::Members, key, value));
     Ok(Roster::restore(record.as_slice())?.remove(&node))
-}
-
-/// Reads all members from the stored records of [`Space::Members`].
-///
-/// # Errors
-/// A record is damaged.
-pub fn stored_members(records: Vec<(Vec<u8>, Vec<u8>)>) -> Result<Vec<Member>, RestoreError> {
-    let records: Vec<_> =
-        records.into_iter().map(|(key, value)| (Space::Members, key, value)).collect();
-    Ok(Roster::restore(&records)?.into_values().collect())
 }
 
 #[cfg(test)]

@@ -1,8 +1,10 @@
 //! The cluster-wide records that define and delete networks: their merge rules, and conflicts after
 //! a partition.
 
+use std::sync::Arc;
+
 use weft_api::{Definition, NetworkId, Vni};
-use weft_collections::{SortedMap, SortedSet};
+use weft_collections::{Shared, SortedMap, SortedSet};
 
 use super::{conflict, record};
 use crate::records::{Join, JoinError, Joined, RecordKind, archive};
@@ -111,7 +113,7 @@ fn decode(bytes: &[u8]) -> Result<Definition, JoinError> {
 /// The networks of the cluster, read from the cluster-wide records.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Definitions {
-    defined: SortedMap<NetworkId, Definition>,
+    pub(crate) networks: Networks,
     /// The deleted networks that are not archived yet. Only their VNIs are kept.
     deleted: SortedMap<NetworkId, SortedSet<Vni>>,
     /// The VNIs of all deleted networks.
@@ -152,75 +154,17 @@ pub(crate) enum Change {
     None,
 }
 
-impl Definitions {
-    /// Applies the merged value of a cluster-wide record. A network definition that arrives after
-    /// the network's deletion is ignored, because a deleted id is never reused.
-    pub(crate) fn on_record(&mut self, kind: RecordKind, subject: &[u8], value: &[u8]) -> Change {
-        if kind == RecordKind::ARCHIVED_NETWORKS {
-            for (id, vni) in archive::networks(value) {
-                self.deleted.remove(&id);
-                vni.into_iter().for_each(|vni| self.spent.insert(vni));
-            }
-        }
-        let Ok(id) = subject.try_into().map(NetworkId::from_bytes) else { return Change::None };
-        if kind == RecordKind::DELETED {
-            let is_new = !self.is_deleted(id);
-            let known = self.defined.remove(&id).into_iter().flat_map(|known| known.subnets);
-            let vnis = self.deleted.entry(id).or_default();
-            vnis.extend(known.map(|subnet| subnet.vni));
-            vnis.extend(vnis_of(value).into_iter().flatten());
-            vnis.iter().for_each(|vni| self.spent.insert(*vni));
-            return if is_new { Change::Deleted(id) } else { Change::None };
-        }
-        if kind != RecordKind::DEFINITION {
-            return Change::None;
-        }
-        match decode(value) {
-            Ok(definition) if definition.id == id && !self.is_deleted(id) => {
-                self.defined.insert(id, with_original_stamp(definition));
-                Change::Defined(id)
-            }
-            Ok(_) | Err(_) => Change::None,
-        }
-    }
+/// The existing networks. A clone is a snapshot.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Networks(Shared<SortedMap<NetworkId, Arc<Definition>>>);
 
-    /// Lists the existing networks.
+impl Networks {
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Definition> {
-        self.defined.values()
+        self.0.values().map(Arc::as_ref)
     }
 
-    /// Lists the VNIs of all known networks, including deleted ones.
-    pub(crate) fn vnis(&self) -> impl Iterator<Item = Vni> + '_ {
-        let subnets = self.defined.values().flat_map(|definition| &definition.subnets);
-        subnets.map(|subnet| subnet.vni).chain(self.spent.iter())
-    }
-
-    /// Returns whether a deleted network had the VNI.
-    pub(crate) fn was_deleted_with(&self, vni: Vni) -> bool {
-        self.spent.contains(vni)
-    }
-
-    /// Returns the record that marks a network as deleted, which lists all the network's known
-    /// VNIs.
-    pub(crate) fn tombstone(&self, id: NetworkId) -> Vec<u8> {
-        let defined = self.defined.get(&id).into_iter().flat_map(|known| &known.subnets);
-        let deleted = self.deleted.get(&id).into_iter().flatten().copied();
-        tombstone(&defined.map(|subnet| subnet.vni).chain(deleted).collect())
-    }
-
-    /// Finds an existing network.
     pub(crate) fn get(&self, id: NetworkId) -> Option<&Definition> {
-        self.defined.get(&id)
-    }
-
-    /// Returns whether the network exists, or is deleted and not archived yet.
-    pub(crate) fn is_defined(&self, id: NetworkId) -> bool {
-        self.defined.contains_key(&id) || self.is_deleted(id)
-    }
-
-    /// Returns whether the network is deleted and not archived yet.
-    pub(crate) fn is_deleted(&self, id: NetworkId) -> bool {
-        self.deleted.contains_key(&id)
+        self.0.get(&id).map(Arc::as_ref)
     }
 
     /// Finds a network by name. If both sides of a partition defined the name, the network with the
@@ -241,10 +185,76 @@ impl Definitions {
             .filter(|other| (other.stamp, other.id) < (mine.stamp, mine.id))
             .find(|other| conflict::clash(mine, other).is_some())
     }
+}
 
-    /// Returns whether the network refuses new hosts, because the other side of a partition
-    /// created a network with the same name or pool at an earlier Lamport time.
-    pub(crate) fn is_frozen(&self, id: NetworkId) -> bool {
-        self.frozen_by(id).is_some()
+impl Definitions {
+    /// Applies the merged value of a cluster-wide record. A network definition that arrives after
+    /// the network's deletion is ignored, because a deleted id is never reused.
+    pub(crate) fn on_record(&mut self, kind: RecordKind, subject: &[u8], value: &[u8]) -> Change {
+        if kind == RecordKind::ARCHIVED_NETWORKS {
+            for (id, vni) in archive::networks(value) {
+                self.deleted.remove(&id);
+                vni.into_iter().for_each(|vni| self.spent.insert(vni));
+            }
+        }
+        let Ok(id) = subject.try_into().map(NetworkId::from_bytes) else { return Change::None };
+        if kind == RecordKind::DELETED {
+            let is_new = !self.is_deleted(id);
+            let known = self.networks.0.remove(&id).into_iter().flat_map(|it| it.subnets.clone());
+            let vnis = self.deleted.entry(id).or_default();
+            vnis.extend(known.map(|subnet| subnet.vni));
+            vnis.extend(vnis_of(value).into_iter().flatten());
+            vnis.iter().for_each(|vni| self.spent.insert(*vni));
+            return if is_new { Change::Deleted(id) } else { Change::None };
+        }
+        if kind != RecordKind::DEFINITION {
+            return Change::None;
+        }
+        match decode(value) {
+            Ok(definition) if definition.id == id && !self.is_deleted(id) => {
+                self.networks.0.insert(id, with_original_stamp(definition).into());
+                Change::Defined(id)
+            }
+            Ok(_) | Err(_) => Change::None,
+        }
+    }
+
+    /// Lists the existing networks.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Definition> {
+        self.networks.iter()
+    }
+
+    /// Lists the VNIs of all known networks, including deleted ones.
+    pub(crate) fn vnis(&self) -> impl Iterator<Item = Vni> + '_ {
+        let subnets = self.networks.iter().flat_map(|definition| &definition.subnets);
+        subnets.map(|subnet| subnet.vni).chain(self.spent.iter())
+    }
+
+    /// Returns whether a deleted network had the VNI.
+    pub(crate) fn was_deleted_with(&self, vni: Vni) -> bool {
+        self.spent.contains(vni)
+    }
+
+    /// Returns the record that marks a network as deleted, which lists all the network's known
+    /// VNIs.
+    pub(crate) fn tombstone(&self, id: NetworkId) -> Vec<u8> {
+        let defined = self.networks.get(id).into_iter().flat_map(|known| &known.subnets);
+        let deleted = self.deleted.get(&id).into_iter().flatten().copied();
+        tombstone(&defined.map(|subnet| subnet.vni).chain(deleted).collect())
+    }
+
+    /// Finds an existing network.
+    pub(crate) fn get(&self, id: NetworkId) -> Option<&Definition> {
+        self.networks.get(id)
+    }
+
+    /// Returns whether the network exists, or is deleted and not archived yet.
+    pub(crate) fn is_defined(&self, id: NetworkId) -> bool {
+        self.get(id).is_some() || self.is_deleted(id)
+    }
+
+    /// Returns whether the network is deleted and not archived yet.
+    pub(crate) fn is_deleted(&self, id: NetworkId) -> bool {
+        self.deleted.contains_key(&id)
     }
 }

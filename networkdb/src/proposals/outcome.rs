@@ -129,6 +129,15 @@ pub enum ProposalError {
     /// A rotation requested on this node is in progress.
     #[error("a key rotation is already in progress on this node")]
     Rotating,
+    /// The cluster has no room for the network's records.
+    #[error(
+        "cannot create network `{name}`: the cluster has reached its limit of \
+             cluster-wide records"
+    )]
+    ClusterFull {
+        /// The network's name.
+        name: String,
+    },
     /// Too many proposals are in progress on this node or a peer.
     #[error("too many cluster-wide operations are in progress")]
     Full,
@@ -140,12 +149,4 @@ pub enum ProposalError {
 fn list(nodes: &[NodeId]) -> String {
     let names: Vec<String> = nodes.iter().map(NodeId::short).collect();
     if names.is_empty() { "no node".to_owned() } else { names.join(", ") }
-}
-
-impl ProposalError {
-    /// Returns whether the cluster had no room for another record. This released enum cannot gain a
-    /// variant for that refusal.
-    pub fn is_cluster_full(&self) -> bool {
-        matches!(self, Self::Invalid { what: crate::RECORDS_FULL, .. })
-    }
 }

@@ -152,8 +152,9 @@ impl Proposals {
         }
         match body {
             ProposalBody::Define { definition, .. } => {
-                let is_full = (!view.has_room()).then_some(crate::RECORDS_FULL);
-                conflict::violated_rule(body).or(is_full).map(|what| invalid(definition, what))
+                let violation = conflict::violated_rule(body).map(|what| invalid(definition, what));
+                let name = definition.name.clone();
+                violation.or((!view.has_room()).then_some(ProposalError::ClusterFull { name }))
             }
             ProposalBody::Delete(id) if view.is_defined(*id) && !view.is_deleted(*id) => None,
             ProposalBody::Delete(id) => Some(ProposalError::NoSuchNetwork(*id)),

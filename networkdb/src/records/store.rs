@@ -1,11 +1,13 @@
 //! A node's copy of the cluster-wide records, and their hashes.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use weft_api::{NetworkId, Space, Write};
-use weft_collections::SortedMap;
+use weft_collections::{Shared, SortedMap};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+use super::removals::Removals;
 use super::removed_nodes::{GONE_MAX, Gone};
 use super::{Join, Joined, RecordError, RecordKind, archive};
 use crate::proposals::TOMBSTONE;
@@ -20,7 +22,8 @@ type Key = (RecordKind, Box<[u8]>);
 /// All cluster-wide records, with incrementally updated hashes.
 pub struct Store {
     joins: BTreeMap<RecordKind, Box<dyn Join>>,
-    records: SortedMap<Key, Box<[u8]>>,
+    records: SortedMap<Key, Arc<[u8]>>,
+    pub(crate) removals: Shared<Removals>,
     /// The number of `records` that are removal markers or of an unlimited kind.
     unlimited: usize,
     gone: Gone,
@@ -34,6 +37,7 @@ impl Store {
         Self {
             joins,
             records: SortedMap::new(),
+            removals: Shared::default(),
             unlimited: 0,
             gone: Gone::default(),
             has_new_removal: false,
@@ -41,12 +45,12 @@ impl Store {
         }
     }
 
-    /// Returns whether the cluster has switched to the archive, which release 0.4.0 cannot read.
+    /// Returns whether the cluster has switched to the archive.
     pub fn is_archiving(&self) -> bool {
         self.get(RecordKind::ARCHIVING, &[]).is_some()
     }
 
-    /// Returns the number of records that count against the limit. Release 0.4.0 counts all.
+    /// Returns the number of records that count against the limit. Without the archive, all do.
     pub fn counted(&self) -> usize {
         self.records.len() - if self.is_archiving() { self.unlimited } else { 0 }
     }
@@ -56,11 +60,20 @@ impl Store {
         (self.gone.len(), GONE_MAX)
     }
 
+    /// Returns whether a disk write changes the record that switches the cluster to the archive.
+    pub fn changes_archiving(write: &Write) -> bool {
+        Self::changed_by(write) == Some((RecordKind::ARCHIVING, &[]))
+    }
+
+    /// Returns the kind and the subject of the record that a disk write changes, if it changes one.
+    pub fn changed_by(write: &Write) -> Option<(RecordKind, &[u8])> {
+        let (kind, subject) = write.key.split_first().filter(|_| write.space == Space::Records)?;
+        Some((RecordKind(*kind), subject))
+    }
+
     /// Returns the version of a record's latest archived removal. An edit needs a higher version.
     pub fn removed_version(&self, kind: RecordKind, subject: &[u8]) -> Option<u64> {
-        let (network, key) = (self.network_of(kind, subject)?, key_hash(kind, subject));
-        let page = self.get(RecordKind::ARCHIVED_RECORDS, &archive::record_page(network, key))?;
-        archive::removed_version(page, key)
+        self.removals.removed_version(self.network_of(kind, subject)?, kind, subject)
     }
 
     /// Returns whether a record exists, and is no removal marker.
@@ -163,16 +176,11 @@ impl Store {
     /// Returns whether the archive has this removal marker, or a later removal of the record.
     fn is_archived(&self, kind: RecordKind, subject: &[u8], state: &[u8]) -> bool {
         if let Some((network, vnis)) = deletion(kind, subject, state) {
-            return self.has_archived_network(network, vnis);
+            return self.removals.has_archived_network(network, vnis);
         }
         let Some(removed) = self.removed_version(kind, subject) else { return false };
         let version = self.joins.get(&kind).and_then(|join| join.version(state));
         version.is_some_and(|it| it < removed || (it == removed && self.is_removal(kind, state)))
-    }
-
-    fn has_archived_network(&self, network: NetworkId, vnis: &[[u8; 4]]) -> bool {
-        let page = self.get(RecordKind::ARCHIVED_NETWORKS, &archive::network_page(network));
-        page.is_some_and(|page| archive::has_network(page, network, vnis))
     }
 
     /// Returns the archive's entries for the current removal markers, sorted.
@@ -232,8 +240,7 @@ impl Store {
     }
 
     pub(crate) fn is_deleted(&self, network: NetworkId) -> bool {
-        self.get(RecordKind::DELETED, network.as_bytes()).is_some()
-            || self.has_archived_network(network, &[])
+        self.removals.is_deleted(network)
     }
 
     fn network_of(&self, kind: RecordKind, subject: &[u8]) -> Option<NetworkId> {
@@ -268,6 +275,9 @@ impl Store {
     fn remove(&mut self, kind: RecordKind, subject: Box<[u8]>) -> Write {
         let key = key_hash(kind, &subject);
         let write = Write { space: Space::Records, key: disk_key(kind, &subject), value: None };
+        if Removals::KINDS.contains(&kind) {
+            self.removals.set(kind, &subject, None);
+        }
         if let Some(state) = self.records.remove(&(kind, subject)) {
             let sum = &mut self.buckets[usize::from(bucket(key))];
             *sum = sum.wrapping_sub(term(key, &state));
@@ -325,7 +335,11 @@ impl Store {
             return self.gone.insert(kind, subject);
         }
         self.unlimited += usize::from(self.is_unlimited(kind, state));
-        if let Some(old) = self.records.insert((kind, subject.into()), state.into()) {
+        let state = Arc::<[u8]>::from(state);
+        if Removals::KINDS.contains(&kind) {
+            self.removals.set(kind, subject, Some(state.clone()));
+        }
+        if let Some(old) = self.records.insert((kind, subject.into()), state) {
             self.unlimited -= usize::from(self.is_unlimited(kind, &old));
         }
     }
@@ -384,7 +398,7 @@ fn disk_key(kind: RecordKind, subject: &[u8]) -> Vec<u8> {
     [[kind.0].as_slice(), subject].concat()
 }
 
-fn key_hash(kind: RecordKind, subject: &[u8]) -> u64 {
+pub(super) fn key_hash(kind: RecordKind, subject: &[u8]) -> u64 {
     xxh3_64_with_seed(subject, u64::from(kind.0))
 }
 

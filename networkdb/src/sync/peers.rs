@@ -87,6 +87,10 @@ impl Peers {
         self.known.iter().filter(|(_, peer)| peer.is_up).map(|(node, _)| *node)
     }
 
+    pub(crate) fn synced(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.known.iter().filter(|(_, peer)| peer.records_synced).map(|(node, _)| *node)
+    }
+
     pub(crate) fn unsynced(&self) -> Vec<NodeId> {
         self.up().filter(|node| !self.known[node].records_synced).collect()
     }

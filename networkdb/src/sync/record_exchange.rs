@@ -120,7 +120,9 @@ impl Sync {
                         self.relay_record(record, now);
                     }
                 }
-                Err(RecordError::TooLarge { .. }) => self.overflow(Bound::ClusterRecords),
+                Err(RecordError::TooLarge { .. } | RecordError::ClusterFull { .. }) => {
+                    self.overflow(Bound::ClusterRecords)
+                }
                 Err(RecordError::Kind(_) | RecordError::Malformed(_)) => {
                     self.counters.malformed_fact += 1;
                 }

@@ -18,7 +18,8 @@ use super::port_conflicts::remove_losers;
 use super::requesters::{Origin, Requesters};
 use super::{Published, Revision, exposures, lost_ports, published, revision, service_of};
 use crate::catalog::{Catalog, Container, select_backends};
-use crate::{Node, conflicts, mesh};
+use crate::state::State;
+use crate::{conflicts, mesh};
 
 /// The state from which [`desired`] has derived its result.
 #[derive(Debug)]
@@ -31,14 +32,14 @@ pub struct Source {
 
 impl Source {
     /// Takes a snapshot.
-    pub fn of(node: &Node) -> Self {
-        let (catalog, attachments) = (node.catalog().clone(), node.db().own_attachments());
-        Self { revision: (revision(node), node.tracker.restored_count()), catalog, attachments }
+    pub fn of(state: &State) -> Self {
+        let (catalog, attachments) = (state.catalog().clone(), state.own_attachments());
+        Self { revision: (revision(state), state.tracker.restored_count()), catalog, attachments }
     }
 
     /// Returns a new snapshot, unless a change since this one may affect the result `derived`.
-    pub fn advance(self, node: &Node, derived: &Access) -> Option<Self> {
-        let new = Self::of(node);
+    pub fn advance(self, state: &State, derived: &Access) -> Option<Self> {
+        let new = Self::of(state);
         let is_affected = |id: NetworkId| {
             let Some(access) = derived.networks.get(&id).filter(|it| it.forwards()) else {
                 return false;
@@ -57,18 +58,18 @@ impl Source {
         };
         let is_same = (self.revision, &self.attachments) == (new.revision, &new.attachments)
             && self.catalog.is_complete() == new.catalog.is_complete()
-            && !super::waiting::follows_attachments(node)
+            && !super::waiting::follows_attachments(state)
             && !new.catalog.changed_networks(&self.catalog).into_iter().any(is_affected);
         is_same.then_some(new)
     }
 }
 
 /// Returns the forwarding state that the data path planner must set up on this host.
-pub fn desired(node: &Node) -> Access {
+pub fn desired(state: &State) -> Access {
     let mut networks: BTreeMap<NetworkId, NetworkAccess> = BTreeMap::new();
-    let peers = node.db().members().filter(|one| one.id != node.id() && !one.state.is_gone());
+    let peers = state.members().filter(|one| one.id != state.id() && !one.state.is_gone());
     let peers: BTreeMap<_, _> = peers.map(|member| (member.id, member.addr.ip())).collect();
-    for ((network, host), exposure) in exposures(node) {
+    for ((network, host), exposure) in exposures(state) {
         let access = networks.entry(network).or_default();
         if let Some(address) = peers.get(&host) {
             access.hosts.insert(host, *address);
@@ -77,13 +78,13 @@ pub fn desired(node: &Node) -> Access {
             (access.is_exposed, access.is_kubernetes) = (true, exposure.kubernetes);
         }
     }
-    let mut services = published(node);
+    let mut services = published(state);
     let exposed = networks.iter().filter(|(_, access)| access.is_exposed).map(|(id, _)| *id);
     let wanted: SortedSet<_> = exposed.chain(services.keys().map(|(id, _)| *id)).collect();
     for network in &wanted {
-        let definition = node.db().definition(*network);
-        if !conflicts::can_forward(node, *network, |id| wanted.contains(&id))
-            || definition.is_some_and(|it| mesh::is_unusable(node, it))
+        let definition = state.definition(*network);
+        if !conflicts::can_forward(state, *network, |id| wanted.contains(&id))
+            || definition.is_some_and(|it| mesh::is_unusable(state, it))
         {
             networks.remove(network);
             services.retain(|(id, _), _| id != network);
@@ -93,29 +94,29 @@ pub fn desired(node: &Node) -> Access {
     for (key, record) in &services {
         let access = networks.entry(key.0).or_default();
         access.hosts.clone_from(&peers);
-        let closed = lost_ports::closed(node, key, record);
+        let closed = lost_ports::closed(state, key, record);
         let service = access.published.entry(key.1.clone()).or_default();
         service.publication.clone_from(&record.publication);
         service.publication.ports.retain(|port| !closed.contains(port));
     }
     for (id, access) in networks.iter_mut().filter(|(_, access)| access.forwards()) {
-        if node.db().definition(*id).is_some_and(|it| !mesh::can_carry(it)) {
+        if state.definition(*id).is_some_and(|it| !mesh::can_carry(it)) {
             access.hosts.retain(|_, address| !is_mesh_address(*address));
         }
-        add_backends(node, *id, &services, access);
+        add_backends(state, *id, &services, access);
     }
     let mut access = Access::default();
-    (access.node, access.networks) = (node.id(), networks);
+    (access.node, access.networks) = (state.id(), networks);
     access
 }
 
 fn add_backends(
-    node: &Node,
+    state: &State,
     id: NetworkId,
     records: &SortedMap<(NetworkId, String), Published>,
     access: &mut NetworkAccess,
 ) {
-    let (network, declarers) = (node.catalog().network(id), declarations::of_network(node, id));
+    let (network, declarers) = (state.catalog().network(id), declarations::of_network(state, id));
     let mut virtual_ips: SortedMap<String, BTreeSet<IpAddr>> = SortedMap::new();
     let published: SortedSet<_> = access.published.keys().map(|key| service_of(key)).collect();
     for service in published.into_iter().flat_map(|name| network.services_named(name)) {
@@ -123,7 +124,7 @@ fn add_backends(
     }
     let names = access.published.keys().map(|key| (service_of(key).to_owned(), Vec::new()));
     let mut named: SortedMap<String, Vec<(EndpointId, &Container, Origin)>> = names.collect();
-    for (endpoint, container @ Container { names, .. }) in network.records() {
+    for (endpoint, container @ Container { names, .. }) in network.containers() {
         let mut is_forwarded = access.is_exposed;
         for name in names {
             let Some(all) = named.get_mut(&name.to_ascii_lowercase()) else { continue };
@@ -142,7 +143,7 @@ fn add_backends(
     }
     for (key, service) in &mut access.published {
         let (name, record) = (service_of(key), &records[&(id, key.clone())]);
-        let requesters = Requesters::of(node, (id, name), record, &declarers);
+        let requesters = Requesters::of(state, (id, name), record, &declarers);
         let mut allowed = Vec::new();
         for &(endpoint, container, origin) in named[name].iter().filter(|it| !it.1.is_standby()) {
             let is_allowed =
@@ -156,7 +157,7 @@ fn add_backends(
         }
         let addresses = virtual_ips.get(name).into_iter().flatten();
         retain_best(&mut allowed, &addresses.clone().copied().collect());
-        let backends = backends_by_virtual_ip(node.id(), allowed.into_iter());
+        let backends = backends_by_virtual_ip(state.id(), allowed.into_iter());
         service.backends.extend(addresses.filter_map(|ip| backends.get(ip)).flatten());
         let own = Vec::from_iter(declarers.iter().filter(|one| one.declaration.service == name));
         let requested = own.iter().flat_map(|one| &one.declaration.publication);
@@ -166,12 +167,12 @@ fn add_backends(
             let ips = named[name].iter().flat_map(|(_, container, _)| &container.addresses);
             service.checked_ports.extend(ips.map(|&ip| (at(ip), (ip, port.target).into())));
         }
-        let labels = match_targets(node, id, &own, service);
+        let labels = match_targets(state, id, &own, service);
         // A rollback can leave only backends with other targets. Policies check those too.
         use_common_targets(&mut service.publication, &requesters.and(labels).unwrap_or_default());
     }
     if access.is_exposed {
-        let backends = backends_by_virtual_ip(node.id(), network.records().map(|(_, one)| one));
+        let backends = backends_by_virtual_ip(state.id(), network.containers().map(|(_, one)| one));
         let addresses = |(ip, all): (_, BTreeMap<_, _>)| (ip, all.into_keys().collect());
         access.virtual_ips = backends.into_iter().map(addresses).collect();
     }
@@ -189,14 +190,14 @@ fn retain_best(containers: &mut Vec<&Container>, virtual_ips: &BTreeSet<IpAddr>)
 /// Holds back, as replacements, the backends whose labels name none of the published target ports,
 /// unless no backend would remain. Returns the remaining backends' labels, if each has one.
 fn match_targets<'d>(
-    node: &Node,
+    state: &State,
     network: NetworkId,
     declarers: &[&'d Declarer],
     PublishedService { publication, backends, awaits_replacement, .. }: &mut PublishedService,
 ) -> Option<Vec<&'d Publication>> {
     let mut labels = BTreeMap::new();
     for one in declarers.iter().rev() {
-        let container = node.catalog().container(network, one.endpoint);
+        let container = state.catalog().container(network, one.endpoint);
         let ips = container.into_iter().flat_map(|it| &it.addresses);
         labels.extend(ips.filter_map(|ip| Some(*ip).zip(one.declaration.publication.as_ref())));
     }

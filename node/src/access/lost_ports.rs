@@ -2,41 +2,16 @@
 //! while the program restarts, so the records last until the next deployment.
 
 use std::collections::BTreeSet;
-use std::time::Instant;
 
-use serde::{Deserialize, Serialize};
+use weft_api::NetworkId;
 use weft_api::access::{PortMapping, PortRange};
 use weft_api::control::AgentError;
-use weft_api::{EndpointId, NetworkId};
-use weft_networkdb::RecordError;
 
 use super::declarations::{self, Declarer};
 use super::requesters::Origin;
-use super::{Published, published, read, records, service_of, write};
-use crate::Node;
-
-/// The tag of a [`Refusal`]. Its key is the service's name and its containers' [`Origin`].
-const REFUSAL: u8 = b'u';
-/// The tag of [`Closed`]. Its key is the node's id and the key of the published ports.
-pub(super) const CLOSED: u8 = b'c';
-
-/// A node has refused a label's ports, so they are published on no node.
-#[derive(Serialize, Deserialize)]
-struct Refusal {
-    /// The highest rank of the declarations that were refused.
-    rank: u64,
-    error: AgentError,
-    /// Tells apart two Compose services whose keys are equal.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    origin: Option<Vec<u8>>,
-}
-
-/// Published ports that one node could not open.
-#[derive(Default, Serialize, Deserialize)]
-struct Closed {
-    labels_of: Option<EndpointId>,
-    ports: Vec<PortRange>,
-}
+use super::{Published, published, service_of};
+use crate::records::{ClosedPorts, PortRefusal, Writes};
+use crate::state::State;
 
 /// The containers of one origin that request ports for a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,56 +41,43 @@ impl Deployment {
     }
 
     /// Returns why a node has refused the ports of this deployment.
-    pub fn refusal(&self, node: &Node) -> Option<AgentError> {
-        let refusal: Refusal = read(node, (self.network, REFUSAL, self.key.as_bytes()))?;
+    pub fn refusal(&self, state: &State) -> Option<AgentError> {
+        let refusal = state.records.port_refusals.get(&(self.network, self.key.clone()))?;
         let origins = self.origin.as_ref().zip(refusal.origin.as_ref());
         let is_own = origins.is_none_or(|(own, refused)| own == refused);
-        (is_own && self.rank <= refusal.rank).then_some(refusal.error)
+        (is_own && self.rank <= refusal.rank).then(|| refusal.error.clone())
     }
 
     /// Records that a node has refused the ports, and removes the refusals of past services.
-    ///
-    /// # Errors
-    /// The replicated database refused the record.
-    pub fn refuse(
-        &self,
-        node: &mut Node,
-        error: AgentError,
-        now: Instant,
-    ) -> Result<(), RecordError> {
-        let declarers = declarations::of_network(node, self.network);
-        let past = records::<Refusal>(node, REFUSAL).filter_map(|(network, key, _)| {
-            let service = service_of(std::str::from_utf8(key).ok()?);
-            let is_declared = declarers.iter().any(|one| one.declaration.service == service);
-            (network == self.network && !is_declared).then(|| key.to_vec())
+    pub fn refuse(&self, state: &State, error: AgentError) -> Writes {
+        let declarers = declarations::of_network(state, self.network);
+        let refusals = &state.records.port_refusals;
+        let past = refusals.iter(state).filter(|((network, key), _)| {
+            let is_declared = declarers.iter().any(|it| it.declaration.service == service_of(key));
+            *network == self.network && !is_declared
         });
-        for key in past.collect::<Vec<_>>() {
-            write(node, (self.network, REFUSAL, &key), None::<Refusal>, now)?;
-        }
-        let refusal = Refusal { rank: self.rank, error, origin: self.origin.clone() };
-        write(node, (self.network, REFUSAL, self.key.as_bytes()), Some(refusal), now)
+        let mut writes = Writes::from_iter(past.map(|(key, _)| refusals.put(key, None)));
+        let refusal = PortRefusal { rank: self.rank, error, origin: self.origin.clone() };
+        writes.push(refusals.put(&(self.network, self.key.clone()), Some(&refusal)));
+        writes
     }
-}
-
-fn own_key(node: &Node, key: &str) -> Vec<u8> {
-    [node.id().as_bytes(), key.as_bytes()].concat()
 }
 
 /// Returns the ports of a record that stay closed on this node, until another container's labels
 /// replace the record.
-pub fn closed(node: &Node, key: &(NetworkId, String), record: &Published) -> Vec<PortMapping> {
-    let stored = read::<Closed>(node, (key.0, CLOSED, &own_key(node, &key.1)));
-    let lost = stored.filter(|it| it.labels_of == record.labels_of).unwrap_or_default().ports;
-    let lost = PortRange::expand(&lost);
+pub fn closed(state: &State, key: &(NetworkId, String), record: &Published) -> Vec<PortMapping> {
+    let stored = state.records.closed_ports.get(&(key.0, state.id(), key.1.clone()));
+    let lost = stored.filter(|it| it.labels_of == record.labels_of);
+    let lost = lost.map(|it| PortRange::expand(&it.ports)).unwrap_or_default();
     let ports = record.publication.ports.iter().copied();
     ports.filter(|port| lost.iter().any(|one| one.overlaps(port))).collect()
 }
 
 /// Lists the published ports that this node has not lost.
-pub fn remaining(node: &Node) -> Vec<PortMapping> {
+pub fn remaining(state: &State) -> Vec<PortMapping> {
     let mut all = Vec::new();
-    for (key, record) in published(node) {
-        let lost = closed(node, &key, &record);
+    for (key, record) in published(state) {
+        let lost = closed(state, &key, &record);
         all.extend(record.publication.ports.into_iter().filter(|port| !lost.contains(port)));
     }
     all
@@ -123,25 +85,18 @@ pub fn remaining(node: &Node) -> Vec<PortMapping> {
 
 /// Records the ports of labels that this host's programs use, and deletes the records that a
 /// redeployment has ended.
-///
-/// # Errors
-/// The replicated database refused a record.
-pub fn close(
-    node: &mut Node,
-    busy: &BTreeSet<PortMapping>,
-    now: Instant,
-) -> Result<(), RecordError> {
-    for (key, record) in published(node).iter().filter(|(_, it)| it.labels_of.is_some()) {
-        let before = closed(node, key, record);
+pub fn close(state: &State, busy: &BTreeSet<PortMapping>) -> Writes {
+    let (table, mut writes) = (&state.records.closed_ports, Writes::new());
+    for (key, record) in published(state).iter().filter(|(_, it)| it.labels_of.is_some()) {
+        let before = closed(state, key, record);
         let mut ports = record.publication.ports.clone();
         ports.retain(|port| busy.contains(port) || before.contains(port));
-        let (own, labels_of) = (own_key(node, &key.1), record.labels_of);
-        let stored = read::<Closed>(node, (key.0, CLOSED, &own));
-        if ports != before || stored.is_some_and(|it| it.labels_of != labels_of) {
+        let (own, labels_of) = ((key.0, state.id(), key.1.clone()), record.labels_of);
+        if ports != before || table.get(&own).is_some_and(|it| it.labels_of != labels_of) {
             let ports = PortRange::for_peers(&ports);
-            let closed = (!ports.is_empty()).then_some(Closed { labels_of, ports });
-            write(node, (key.0, CLOSED, &own), closed, now)?;
+            let closed = (!ports.is_empty()).then_some(ClosedPorts { labels_of, ports });
+            writes.push(table.put(&own, closed.as_ref()));
         }
     }
-    Ok(())
+    writes
 }

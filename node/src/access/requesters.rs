@@ -8,8 +8,8 @@ use weft_policy::{LabelValue, Labels};
 
 use super::Published;
 use super::declarations::Declarer;
-use crate::Node;
 use crate::catalog::Container;
+use crate::state::State;
 
 const SWARM_SERVICE: &str = "com.docker.swarm.service.name";
 const COMPOSE_PROJECT: &str = "com.docker.compose.project";
@@ -70,7 +70,7 @@ pub fn requests(declarer: &Declarer, published: &Publication) -> bool {
 /// The containers that request a record's ports, and the others of their Compose or Swarm services.
 #[derive(Debug)]
 pub struct Requesters<'a> {
-    node: &'a Node,
+    state: &'a State,
     network: NetworkId,
     /// The container whose labels the record has.
     holder: Option<&'a Container>,
@@ -82,13 +82,13 @@ pub struct Requesters<'a> {
 impl<'a> Requesters<'a> {
     /// Returns `None` for the ports of a command, which reach all containers with the name.
     pub fn of(
-        node: &'a Node,
+        state: &'a State,
         (network, service): (NetworkId, &str),
         record: &Published,
         declarers: &[Declarer],
     ) -> Option<Self> {
         let holder_id = record.labels_of?;
-        let holder = node.catalog().container(network, holder_id);
+        let holder = state.catalog().container(network, holder_id);
         let own = declarers.iter().filter(|one| one.declaration.service == service);
         let requesting = own.filter(|one| requests(one, &record.publication));
         // Another project's label that requests more than the record has is refused as a whole.
@@ -101,7 +101,7 @@ impl<'a> Requesters<'a> {
         let all = all.chain(origin.map(|origin| (holder_id, origin)));
         let (endpoints, mut origins): (SortedSet<_>, SortedSet<_>) = all.unzip();
         origins.remove(&Origin::Other);
-        Some(Self { node, network, holder, holders_origin: origin, endpoints, origins })
+        Some(Self { state, network, holder, holders_origin: origin, endpoints, origins })
     }
 
     /// Whether the ports may reach a container that has the service's name. The caller derives the
@@ -109,7 +109,6 @@ impl<'a> Requesters<'a> {
     pub fn contains(&self, id: EndpointId, container: &Container, origin: &Origin) -> bool {
         self.endpoints.contains(&id)
             || self.origins.iter().any(|it| it.matches(origin))
-            || container.is_partial
             || (self.lacks_declaration(container) && self.has_holders_labels(container))
     }
 
@@ -120,7 +119,7 @@ impl<'a> Requesters<'a> {
 
     /// The stored catalog has no declarations.
     fn lacks_declaration(&self, container: &Container) -> bool {
-        self.node.tracker.is_restored(self.network, container.node)
+        self.state.tracker.is_restored(self.network, container.node)
     }
 
     fn has_holders_labels(&self, container: &Container) -> bool {

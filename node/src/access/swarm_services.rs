@@ -2,79 +2,65 @@
 //! (ADR 52).
 //!
 //! A network's services are spread over a fixed number of records by the hash of their names, so
-//! removed services do not accumulate. The records are dropped with the network.
+//! removed services do not accumulate. The records are dropped with the network. Each has a second
+//! record for the hashes of its services' labels (ADR 95), for which the first may have no room.
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
-use std::time::Instant;
-
-use serde::{Deserialize, Serialize};
 use weft_api::NetworkId;
 use weft_collections::{SharedSort, SortedMap};
 use weft_names::{TASKS, service_of_task};
-use weft_networkdb::RecordError;
-use weft_policy::{Binding, Labels};
+use weft_policy::{LabelHashes, Labels};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{read, records, service_hashes, write};
-use crate::Node;
 use crate::endpoints::Endpoint;
 use crate::hostnames::usable;
+pub use crate::records::SwarmService;
+use crate::records::{ServiceHashes, Table, Writes};
+use crate::state::State;
 
-/// A record's key is the network's id, this byte, and the bucket's number.
-const TAG: u8 = b'v';
 const BUCKETS: u8 = 64;
-
-/// A Swarm service in one network.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct SwarmService {
-    /// The Swarm's id, which distinguishes the service from an earlier one of the same name.
-    pub id: String,
-    /// The name, including the stack's prefix.
-    pub name: String,
-    /// The virtual IPs that the Swarm has assigned.
-    pub addresses: Vec<IpAddr>,
-    /// The aliases in this network.
-    pub aliases: Vec<String>,
-    /// Whether the endpoint mode is DNS round robin.
-    pub is_dnsrr: bool,
-    /// The desired number of tasks, or 0 unless the service is replicated.
-    pub replicas: u64,
-    /// Whether the service runs one task on each node. False from a manager of release 0.4.0.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_global: bool,
-    /// The `weft.*` keys of `deploy.labels`.
-    pub labels: BTreeMap<String, String>,
-    /// All of `deploy.labels`, for policies. `None` from a manager of release 0.4.0, and until the
-    /// labels' hashes have arrived.
-    pub label_digests: Option<Labels>,
-    /// Another record has the hashes of `label_digests`. [`replace`] sets this, and [`all`] clears
-    /// it once they have arrived, so that a service is read as it was written.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub has_label_hashes: bool,
-    /// The ports in the routing mesh.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub mesh_ports: Vec<Binding>,
-}
 
 /// Services by network and name.
 pub type SwarmServices = SortedMap<(NetworkId, String), SwarmService>;
 
 /// Lists the services as a manager last published them.
-pub fn all(node: &Node) -> SwarmServices {
-    let services =
-        records::<Vec<SwarmService>>(node, TAG).flat_map(|(network, key, mut services)| {
-            service_hashes::join(node, network, key, &mut services);
-            services.into_iter().map(move |service| ((network, service.name.clone()), service))
-        });
-    services.collect()
+pub fn all(state: &State) -> SwarmServices {
+    let mut all = SwarmServices::new();
+    for (key, services) in state.records.swarm_services.iter(state) {
+        let hashes = state.records.swarm_label_hashes.get(key).map_or(&[][..], Vec::as_slice);
+        all.extend(services.iter().map(|it| ((key.0, it.name.clone()), with_hashes(it, hashes))));
+    }
+    all
 }
 
-/// Lists the services of one network.
-pub(crate) fn of_network(node: &Node, network: NetworkId) -> Vec<SwarmService> {
-    let bucket = |number| read::<Vec<SwarmService>>(node, (network, TAG, &[number]));
-    (0..BUCKETS).filter_map(bucket).flatten().collect()
+/// What [`all`] has read.
+#[derive(Debug)]
+pub struct Source {
+    services: Table<(NetworkId, u8), Vec<SwarmService>>,
+    hashes: Table<(NetworkId, u8), ServiceHashes>,
+    networks: Vec<NetworkId>,
+}
+
+impl Source {
+    /// Takes a snapshot.
+    pub fn of(state: &State) -> Self {
+        Self {
+            services: state.records.swarm_services.clone(),
+            hashes: state.records.swarm_label_hashes.clone(),
+            networks: state.definitions().map(|it| it.id).collect(),
+        }
+    }
+
+    /// Returns whether [`all`] still has the same result.
+    pub fn is_current(&self, state: &State) -> bool {
+        state.records.swarm_services.is_unchanged_since(&self.services)
+            && state.records.swarm_label_hashes.is_unchanged_since(&self.hashes)
+            && state.definitions().map(|it| it.id).eq(self.networks.iter().copied())
+    }
+}
+
+/// Lists the services of one network, without their labels' hashes.
+pub(crate) fn of_network(state: &State, network: NetworkId) -> impl Iterator<Item = &SwarmService> {
+    (0..BUCKETS).filter_map(move |it| state.records.swarm_services.get(&(network, it))).flatten()
 }
 
 /// Adds a service's aliases to the `names` that the engine reports for one of its tasks, so that
@@ -97,39 +83,55 @@ pub fn task_names(
     usable(names)
 }
 
-/// Replaces a network's services. Writes only the records that change.
-///
-/// # Errors
-/// A record was refused, for example for its size. That record is emptied, so that it does not
-/// become stale, and the others are still written.
-pub fn replace(
-    node: &mut Node,
-    network: NetworkId,
-    mut services: Vec<SwarmService>,
-    now: Instant,
-) -> Result<(), RecordError> {
+/// Replaces a network's services. Writes only the records that change. A record that is refused,
+/// for example for its size, is emptied, and the others are still written.
+pub fn replace(state: &State, network: NetworkId, mut services: Vec<SwarmService>) -> Writes {
     services.shared_sort_by(|one, other| one.name.cmp(&other.name));
     let mut wanted = SortedMap::<u8, Vec<SwarmService>>::new();
     for service in services {
         let bucket = xxh3_64(service.name.as_bytes()).to_le_bytes()[0] % BUCKETS;
         wanted.entry(bucket).or_default().push(service);
     }
-    let stored = records(node, TAG).filter(|(of, ..)| *of == network);
-    let stored: SortedMap<u8, Vec<SwarmService>> =
-        stored.filter_map(|(_, key, services)| Some((*key.first()?, services))).collect();
-    let mut result = Ok(());
+    let (records, mut writes) = (&*state.records, Writes::new());
     for bucket in 0..BUCKETS {
-        let services = wanted.get_mut(&bucket).map(Vec::as_mut_slice).unwrap_or_default();
-        result = result.and(service_hashes::split_off(node, network, &[bucket], services, now));
+        let hashes = wanted.get_mut(&bucket).map(|it| split_off_hashes(it));
+        let hashes = hashes.filter(|it| !it.is_empty());
+        writes.extend(records.swarm_label_hashes.update(&(network, bucket), hashes.as_ref()));
+        writes.extend(records.swarm_services.update(&(network, bucket), wanted.get(&bucket)));
     }
-    for bucket in (0..BUCKETS).filter(|bucket| wanted.get(bucket) != stored.get(bucket)) {
-        let key = (network, TAG, &[bucket][..]);
-        if let Err(error) = write(node, key, wanted.get(&bucket), now) {
-            result = Err(error);
-            if stored.contains_key(&bucket) {
-                write(node, key, None::<()>, now)?;
-            }
-        }
+    writes.into_iter().map(|write| write.or_removed()).collect()
+}
+
+/// The two records can arrive separately, so the checksum shows whether they belong together.
+fn checksum(service_id: &str, digests: &Labels) -> u64 {
+    xxh3_64(format!("{service_id} {digests}").as_bytes())
+}
+
+/// Moves the hashes out of the services of one record.
+fn split_off_hashes(services: &mut [SwarmService]) -> ServiceHashes {
+    let mut record = ServiceHashes::new();
+    for service in services {
+        let Some((digests, hashes)) = service.label_digests.take().map(Labels::without_hashes)
+        else {
+            continue;
+        };
+        service.has_label_hashes = hashes.is_some();
+        record.extend(hashes.map(|hashes| (checksum(&service.id, &digests), hashes)));
+        service.label_digests = Some(digests);
     }
-    result
+    record
+}
+
+/// Reverses [`split_off_hashes`]. Removes the labels whose hashes are missing.
+fn with_hashes(service: &SwarmService, record: &[(u64, LabelHashes)]) -> SwarmService {
+    let mut service = service.clone();
+    if service.has_label_hashes {
+        service.label_digests = service.label_digests.take().and_then(|digests| {
+            let own = checksum(&service.id, &digests);
+            let (_, hashes) = record.iter().find(|(of, _)| *of == own)?;
+            Some(digests.with_hashes(Some(hashes.clone())))
+        });
+        service.has_label_hashes = service.label_digests.is_none();
+    }
+    service
 }

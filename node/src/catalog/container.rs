@@ -26,8 +26,7 @@ pub struct Container {
     pub names: Vec<String>,
     /// The virtual IPs for which its agent reports it as a backend. See [`Self::virtual_ips`].
     pub serves: Vec<IpAddr>,
-    /// Whether a Swarm task is healthy and not stopping. `None` for other containers, and in the
-    /// entries that release 0.3.0 wrote.
+    /// Whether a Swarm task is healthy and not stopping. `None` for other containers.
     pub is_ready: Option<bool>,
     /// When the container was attached, in seconds since 1970.
     pub since_s: Option<u64>,
@@ -38,12 +37,6 @@ pub struct Container {
     /// The container's Compose project or stack.
     #[serde(skip_serializing_if = "Membership::is_empty")]
     pub membership: Membership,
-    /// The container's node has not published `membership`, so this node has guessed it.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(super) is_membership_inferred: bool,
-    /// Those of `serves` that belong to other projects. The catalog sets this.
-    #[serde(skip)]
-    pub(super) foreign_ips: Vec<IpAddr>,
     /// The faults that the container's agent reports.
     #[serde(skip_serializing_if = "Report::is_empty")]
     pub report: Report,
@@ -70,9 +63,6 @@ pub struct Container {
     /// A copy of the node's log that is complete up to this sequence number is at least as recent
     /// as this record.
     pub(super) seq: u64,
-    /// The record comes from a file of release 0.3.0, which has only the fields for policies, or
-    /// only those for host access.
-    pub(crate) is_partial: bool,
 }
 
 impl Container {
@@ -113,13 +103,7 @@ impl Container {
     /// Lists the virtual IPs for which the container is a backend of any rank.
     pub fn virtual_ips(&self) -> impl Iterator<Item = IpAddr> {
         let last_resort = self.report.last_resort_for.iter().filter(|ip| !self.serves.contains(ip));
-        self.serves.iter().chain(last_resort).filter(|ip| !self.foreign_ips.contains(ip)).copied()
-    }
-
-    /// Whether a node of release 0.5.0 has made the container a backend only of other projects'
-    /// services. That node then creates none for the container's own project.
-    pub fn serves_only_other_projects(&self) -> bool {
-        !self.foreign_ips.is_empty() && self.virtual_ips().next().is_none()
+        self.serves.iter().chain(last_resort).copied()
     }
 
     /// Whether existing UDP flows must stay with the container even if it receives no new ones.

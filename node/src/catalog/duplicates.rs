@@ -10,13 +10,13 @@ use std::net::IpAddr;
 
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::SortedMap;
-use weft_networkdb::{Cause, Change, Entry, SWARM_NETWORK_OPTION, TableEvent};
+use weft_ipam::{Ipam, Space};
+use weft_networkdb::{Cause, Change, Entry, NetworkDb, SWARM_NETWORK_OPTION, TableEvent};
 use weft_planner::{PEER_TABLE, PeerRecord, conflict_winner};
 
-use super::{Container, Network};
-use crate::{Effect, Node};
+use super::{Container, Network, Tracker};
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Duplicates {
     /// The records that are kept out of the catalog.
     pub(super) excluded: SortedMap<NetworkId, Vec<(EndpointId, Container)>>,
@@ -55,51 +55,72 @@ impl Network {
     }
 }
 
-impl Node {
-    /// Call this after each input, before the catalog or the effects are read.
-    pub(crate) fn resolve_duplicates(&mut self, have_owners_changed: bool) {
+impl Tracker {
+    /// Call this after each input, before the catalog is read. `ipam` is `None` without the quorum,
+    /// because its ownership then decides nothing. Returns the changes to the forwarding entries.
+    pub(crate) fn resolve_duplicates(
+        &mut self,
+        (db, ipam): (&NetworkDb, Option<&Ipam>),
+        own: NodeId,
+        have_owners_changed: bool,
+    ) -> Vec<TableEvent> {
+        let mut events = Vec::new();
         if have_owners_changed {
-            for network in Vec::from_iter(self.tracker.duplicates.excluded.keys().copied()) {
-                self.tracker.reinstate(&self.db, network);
+            for network in Vec::from_iter(self.duplicates.excluded.keys().copied()) {
+                self.reinstate(db, network);
             }
         }
-        for network in self.tracker.replaced_tasks.update(&mut self.tracker.catalog) {
-            self.tracker.reinstate(&self.db, network);
-            self.tracker.duplicates.check_later(network, &[]);
+        for network in self.replaced_tasks.update(&mut self.catalog) {
+            self.reinstate(db, network);
+            self.duplicates.check_later(network, &[]);
         }
-        for (network, addresses) in std::mem::take(&mut self.tracker.duplicates.unchecked) {
-            let losers = self.find_losers(network, &addresses);
+        for (network, addresses) in std::mem::take(&mut self.duplicates.unchecked) {
+            let losers = self.find_losers((db, ipam), network, &addresses);
             let mut withheld = losers.clone();
-            let known = self.catalog().network(network);
-            let replaced =
-                known.containers().filter(|(_, it)| it.is_replaced && it.node != self.id);
+            let known = self.catalog.network(network);
+            let replaced = known.containers().filter(|(_, it)| it.is_replaced && it.node != own);
             withheld.extend(replaced.map(|(id, _)| id));
-            let before = self.tracker.duplicates.withheld.remove(&network).unwrap_or_default();
+            let before = self.duplicates.withheld.remove(&network).unwrap_or_default();
             for &id in withheld.difference(&before) {
-                self.emit_forwarding_event(network, id, Change::Delete);
+                events.extend(self.forwarding_event(own, (network, id), Change::Delete));
             }
             for &id in before.difference(&withheld) {
-                self.emit_forwarding_event(network, id, Change::Create);
+                events.extend(self.forwarding_event(own, (network, id), Change::Create));
             }
             if !withheld.is_empty() {
                 self.exclude(network, &losers, withheld);
             }
         }
+        events
     }
 
-    fn find_losers(&self, network: NetworkId, among: &BTreeSet<IpAddr>) -> BTreeSet<EndpointId> {
-        let known = self.catalog().network(network);
+    /// Whether the network driver must not receive an event.
+    pub(crate) fn withholds(&self, event: &TableEvent) -> bool {
+        event.change != Change::Delete
+            && self.duplicates.withholds(event.network, &event.table, &event.key)
+    }
+
+    /// Whether [`Self::withholds`] can be true.
+    pub(crate) fn withholds_any(&self) -> bool {
+        !self.duplicates.withheld.is_empty()
+    }
+
+    fn find_losers(
+        &self,
+        (db, ipam): (&NetworkDb, Option<&Ipam>),
+        network: NetworkId,
+        among: &BTreeSet<IpAddr>,
+    ) -> BTreeSet<EndpointId> {
+        let known = self.catalog.network(network);
         let (replaced, others): (Vec<_>, Vec<_>) =
-            known.containers().partition(|(_, one)| self.tracker.replaced.contains(one.node));
+            known.containers().partition(|(_, one)| self.replaced.contains(one.node));
         let mut losers: BTreeSet<EndpointId> = replaced.into_iter().map(|(id, _)| id).collect();
         // A Swarm's leader assigns its addresses to tasks on any node, and may fail before the
         // record of such an allocation has reached this node.
-        let has_owners = self.db.definition(network).is_some_and(|one| {
+        let has_owners = db.definition(network).is_some_and(|one| {
             one.ipam == crate::IPAM && !one.options.contains_key(SWARM_NETWORK_OPTION)
         });
-        if !has_owners || !self.voting.is_enabled() {
-            return losers;
-        }
+        let Some(ipam) = ipam.filter(|_| has_owners) else { return losers };
         let mut holders: SortedMap<IpAddr, Vec<(EndpointId, NodeId)>> = SortedMap::new();
         for (id, container) in others {
             for address in container.addresses.iter().filter(|one| among.contains(one)) {
@@ -109,24 +130,27 @@ impl Node {
         holders.retain(|_, all| all.iter().any(|(_, node)| *node != all[0].1));
         for (address, all) in holders {
             // A Swarm can also use a network that it did not create.
-            let space = self.space_of(network, address);
-            if let Some(space) = space.filter(|one| self.ipam.allocation(*one, address).is_none()) {
-                let owner = self.ipam.owner(space, address);
+            let mut pools = db.definition(network).into_iter().flat_map(|it| &it.subnets);
+            let subnet = pools.find(|subnet| subnet.pool.contains(address));
+            let space = subnet.map(|subnet| Space::Subnet { network, pool: subnet.pool });
+            if let Some(space) = space.filter(|one| ipam.allocation(*one, address).is_none()) {
+                let owner = ipam.owner(space, address);
                 losers.extend(all.iter().filter(|(_, node)| Some(*node) != owner).map(|one| one.0));
             }
         }
         losers
     }
 
-    fn emit_forwarding_event(&mut self, network: NetworkId, id: EndpointId, change: Change) {
-        let container = self.catalog().container(network, id).filter(|one| one.node != self.id);
-        let Some(entry) = container.and_then(|one| one.forwarding_entry(network, id)) else {
-            return;
-        };
-        let Entry { table, key, value, owner, .. } = entry;
+    fn forwarding_event(
+        &self,
+        own: NodeId,
+        (network, id): (NetworkId, EndpointId),
+        change: Change,
+    ) -> Option<TableEvent> {
+        let container = self.catalog.container(network, id).filter(|one| one.node != own);
+        let Entry { table, key, value, owner, .. } = container?.forwarding_entry(network, id)?;
         let (cause, prev) = (Cause::Superseded, (change == Change::Delete).then(|| value.clone()));
-        let event = TableEvent { network, table, key, change, cause, owner, value, prev };
-        self.outputs.push_back(Effect::Table(event));
+        Some(TableEvent { network, table, key, change, cause, owner, value, prev })
     }
 
     fn exclude(
@@ -135,16 +159,12 @@ impl Node {
         losers: &BTreeSet<EndpointId>,
         withheld: BTreeSet<EndpointId>,
     ) {
-        let (catalog, duplicates) = (&mut self.tracker.catalog, &mut self.tracker.duplicates);
+        let (catalog, duplicates) = (&mut self.catalog, &mut self.duplicates);
         for &id in losers {
             let record = catalog.container(network, id).cloned();
             duplicates.excluded.entry(network).or_default().extend(record.map(|one| (id, one)));
             catalog.set(network, id, None);
         }
         duplicates.withheld.insert(network, withheld);
-        self.outputs.retain(|effect| {
-            !matches!(effect, Effect::Table(event) if event.change != Change::Delete
-                && duplicates.withholds(event.network, &event.table, &event.key))
-        });
     }
 }

@@ -8,7 +8,7 @@ use weft_networkdb::NetworkDb;
 
 /// The failed nodes whose address a live node has used since. A node stays in the set if its
 /// successor fails too.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct ReplacedNodes(SortedSet<NodeId>);
 
 impl ReplacedNodes {

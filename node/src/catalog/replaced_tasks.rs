@@ -12,7 +12,7 @@ use weft_names::service_of_task;
 use super::{Catalog, Container, Network};
 
 /// The state of the search for replaced tasks.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct ReplacedTasks {
     /// The catalog at the last search. `None` while no task is down or marked.
     searched: Option<Catalog>,

@@ -8,7 +8,7 @@ use weft_collections::SortedMap;
 use weft_names::{Project, TASKS, Update};
 
 use super::{Catalog, Container, Network};
-use crate::services::scoped::Scope;
+use crate::service::Scope;
 
 /// A service that belongs to one host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -132,7 +132,7 @@ impl Catalog {
             let before = self.network(id);
             if *before.singles != singles {
                 self.edit(id, |network| network.singles = singles.into());
-                for (endpoint, container) in before.records() {
+                for (endpoint, container) in before.containers() {
                     self.set(id, endpoint, Some(container.clone()));
                 }
             }

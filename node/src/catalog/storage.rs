@@ -4,12 +4,9 @@
 use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
-use weft_api::{EndpointId, NetworkId, NodeId};
-use weft_collections::SortedMap;
-use weft_policy::Member;
+use weft_api::{EndpointId, NetworkId};
 
 use super::{Catalog, Container};
-use crate::Hostnames;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -19,15 +16,7 @@ enum Line<'c> {
     Complete(bool),
 }
 
-/// An item of `backends.json`.
-#[derive(Deserialize)]
-struct LegacyBackend {
-    network: NetworkId,
-    node: NodeId,
-    hostnames: Hostnames,
-}
-
-/// Stores a [`HostState`](crate::peers::HostState) in the two keys that release 0.5.0 reads.
+/// Stores a [`HostState`](crate::peers::HostState) in two keys.
 pub(super) mod host_state {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -86,32 +75,6 @@ impl Catalog {
                 Ok(Line::Complete(is_complete)) => catalog.is_complete = is_complete,
                 Err(_) => return Self { is_complete: false, ..catalog },
             }
-        }
-        catalog
-    }
-
-    /// Reads the contents of `policy-members.json` and `backends.json`, which release 0.3.0 wrote.
-    /// A damaged file counts as empty.
-    pub fn decode_legacy(members: &[u8], backends: &[u8]) -> Self {
-        let mut catalog = Self::default();
-        let partial = |node| Container { node, seq: 1, is_partial: true, ..Container::default() };
-        let members: SortedMap<NetworkId, Vec<Member>> =
-            serde_json::from_slice(members).unwrap_or_default();
-        for (network, members) in members {
-            for Member { endpoint, node, name, mac, addresses, identity } in members {
-                let (names, labels) =
-                    identity.map_or((vec![name], None), |one| (one.names, Some(one.labels)));
-                let member =
-                    Container { mac: Some(mac), addresses, names, labels, ..partial(node) };
-                catalog.set(network, endpoint, Some(member));
-            }
-        }
-        let backends: Vec<LegacyBackend> = serde_json::from_slice(backends).unwrap_or_default();
-        // The file has no endpoint ids. Real ids are random, so small numbers are free.
-        for (number, LegacyBackend { network, node, hostnames }) in (0_u128..).zip(backends) {
-            let Hostnames { names, addresses, serves, .. } = hostnames;
-            let backend = Container { addresses, names, serves, ..partial(node) };
-            catalog.set(network, EndpointId::from_bytes(number.to_be_bytes()), Some(backend));
         }
         catalog
     }

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use weft_names::Directory;
 
 use super::*;
-use crate::services::{Service, ServiceName};
+use crate::service::{Service, ServiceName};
 
 const BLUE: NetworkId = NetworkId::from_bytes([1; 16]);
 

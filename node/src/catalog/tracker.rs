@@ -13,19 +13,18 @@ use super::replaced::ReplacedNodes;
 use super::replaced_tasks::ReplacedTasks;
 use super::udp_flows::UdpFlowDelays;
 use super::{Catalog, Container};
-use crate::hostnames::Value;
-use crate::paths::PathStatus;
+use crate::hostnames::{HOSTNAMES_TABLE, Hostnames, Value};
+use crate::peers::path_status::PathStatus;
 use crate::peers::{HostState, Peer, PeerTable, Transport, Verdict, Verdicts};
-use crate::services::scoped::ScopedService;
-use crate::services::single;
-use crate::{HOSTNAMES_TABLE, Hostnames};
+use crate::records::Records;
+use crate::service::ScopedService;
 
 const TABLES: [&str; 2] = [PEER_TABLE, HOSTNAMES_TABLE];
 /// How long a ready node without a stored catalog waits for its peers' tables.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The catalog, and the state that only its updates need.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Tracker {
     pub(crate) catalog: Catalog,
     pub(super) duplicates: Duplicates,
@@ -35,15 +34,14 @@ pub(crate) struct Tracker {
     /// which its log must arrive to replace them.
     restored: SortedMap<(NetworkId, NodeId), u64>,
     pub(crate) peers: PeerTable,
-    pub(crate) singles: single::Follower,
     udp_flows: UdpFlowDelays,
     sync_deadline: Option<Instant>,
 }
 
 impl Tracker {
     /// Starts with this node's own entries, which are the only ones in the state file.
-    pub(crate) fn new(db: &NetworkDb, own: NodeId, now: Instant) -> Self {
-        let mut tracker = Self { peers: PeerTable::new(db, own, now), ..Self::default() };
+    pub(crate) fn new(db: &NetworkDb, records: &Records, own: NodeId, now: Instant) -> Self {
+        let mut tracker = Self { peers: PeerTable::new(db, records, own, now), ..Self::default() };
         for network in db.own_attachments() {
             tracker.reload(db, network, |_, node| node == own);
         }
@@ -51,20 +49,27 @@ impl Tracker {
     }
 
     /// Adds the peers' containers from the previous run's catalog.
-    pub(crate) fn restore(&mut self, db: &NetworkDb, own: NodeId, stored: &Catalog, now: Instant) {
+    pub(crate) fn restore(
+        &mut self,
+        db: &NetworkDb,
+        records: &Records,
+        own: NodeId,
+        stored: &Catalog,
+        now: Instant,
+    ) {
         self.catalog.is_complete |= stored.is_complete;
-        let records = stored.networks().flat_map(|(id, network)| {
-            let of_peers = network.records().filter(|(_, one)| one.node != own);
+        let containers = stored.networks().flat_map(|(id, network)| {
+            let of_peers = network.containers().filter(|(_, one)| one.node != own);
             of_peers.map(move |(endpoint, container)| (id, endpoint, container))
         });
-        let records: Vec<_> = records.collect();
-        for (id, _, container) in records.iter().filter(|(.., one)| !one.is_of_earlier_boot(db)) {
-            let member = db.member(container.node).filter(|_| !container.is_partial);
+        let containers: Vec<_> = containers.collect();
+        for (id, _, container) in containers.iter().filter(|(.., it)| !it.is_of_earlier_boot(db)) {
+            let member = db.member(container.node);
             let peer = (container.node, member.map(|member| member.boot));
             self.peers.restore(peer, transport_of(db, *id), container.host);
         }
-        self.update_peers(db, now);
-        for (id, endpoint, container) in records {
+        self.update_peers(db, records, now);
+        for (id, endpoint, container) in containers {
             let seq = self.restored.entry((id, container.node)).or_default();
             *seq = container.seq.max(*seq);
             let container = Container { udp_flows_until: None, ..container.clone() };
@@ -89,7 +94,7 @@ impl Tracker {
         if table == PEER_TABLE && !self.restored.is_empty() {
             let keys: SortedSet<_> = entries.iter().map(|entry| entry.key.clone()).collect();
             let known = self.catalog.network(network);
-            let stored = known.records().filter(|(_, one)| self.is_restored(network, one.node));
+            let stored = known.containers().filter(|(_, one)| self.is_restored(network, one.node));
             let stored = stored.filter_map(|(id, one)| one.forwarding_entry(network, id));
             entries.extend(stored.filter(|entry| !keys.contains(&entry.key)));
         }
@@ -125,7 +130,7 @@ impl Tracker {
     ) {
         self.reinstate(db, network);
         let known = self.catalog.network(network);
-        let known = known.records().filter(|(endpoint, one)| selects(*endpoint, one.node));
+        let known = known.containers().filter(|(endpoint, one)| selects(*endpoint, one.node));
         let mut all: SortedMap<_, _> = known.map(|(id, _)| (id, Container::default())).collect();
         for entry in TABLES.into_iter().flat_map(|table| db.walk_counting(network, table)) {
             if let Some(id) = entry.key.parse().ok().filter(|id| selects(*id, entry.owner)) {
@@ -178,7 +183,6 @@ impl Tracker {
     pub(crate) fn set_services(&mut self, network: NetworkId, services: Vec<ScopedService>) {
         if self.catalog.network(network).services() != services {
             self.catalog.edit(network, |network| network.services = services.into());
-            self.catalog.complete_again(network);
         }
     }
 
@@ -253,8 +257,8 @@ impl Tracker {
         }
     }
 
-    fn update_peers(&mut self, db: &NetworkDb, now: Instant) {
-        let changed = self.peers.update(db, now);
+    fn update_peers(&mut self, db: &NetworkDb, records: &Records, now: Instant) {
+        let changed = self.peers.update(db, records, now);
         self.mark_containers(db, &changed, now);
     }
 
@@ -265,7 +269,7 @@ impl Tracker {
         }
         let before = self.catalog.clone();
         for (network, known) in before.networks() {
-            for (id, container) in known.records().filter(|(_, one)| nodes.contains(&one.node)) {
+            for (id, container) in known.containers().filter(|(_, one)| nodes.contains(&one.node)) {
                 let container = self.updated(db, (network, id), container.clone(), now);
                 self.catalog.set(network, id, Some(container));
             }
@@ -279,8 +283,14 @@ impl Tracker {
 
     /// Handles the changes that cause no table event. Call it after each input of the node.
     /// Returns the deletions of the stored forwarding entries that turned out to be withdrawn.
-    pub(crate) fn advance(&mut self, db: &NetworkDb, own: NodeId, now: Instant) -> Vec<TableEvent> {
-        self.update_peers(db, now);
+    pub(crate) fn advance(
+        &mut self,
+        db: &NetworkDb,
+        records: &Records,
+        own: NodeId,
+        now: Instant,
+    ) -> Vec<TableEvent> {
+        self.update_peers(db, records, now);
         if !self.catalog.is_complete && (db.is_ready() || self.sync_deadline.is_some()) {
             let has_arrived = |network| {
                 let has_log = |peer| peer == own || db.log_progress(network, peer).0 > 0;
@@ -311,7 +321,7 @@ impl Tracker {
         for (network, nodes) in replaced {
             let before = self.catalog.network(network);
             self.reload(db, network, |_, node| nodes.contains(&node));
-            let withdrawn = before.records().filter(|(id, _)| {
+            let withdrawn = before.containers().filter(|(id, _)| {
                 self.catalog.container(network, *id).is_none_or(|one| one.mac.is_none())
             });
             let entries = withdrawn.filter_map(|(id, one)| one.forwarding_entry(network, id));
@@ -331,7 +341,7 @@ fn transport_of(db: &NetworkDb, network: NetworkId) -> Option<Transport> {
 impl Container {
     /// Whether the host has rebooted since the container started, so that it no longer exists.
     fn is_of_earlier_boot(&self, db: &NetworkDb) -> bool {
-        let current = db.member(self.node).and_then(crate::release::host_boot_of);
+        let current = db.member(self.node).and_then(crate::boot::host_boot_of);
         self.host_boot.zip(current).is_some_and(|(then, current)| then != current)
     }
 
@@ -361,9 +371,7 @@ impl Container {
             let Hostnames { names, addresses, since_s, serves } = value.hostnames;
             (self.names, self.addresses) = (names, addresses);
             (self.since_s, self.serves) = (since_s, serves);
-            let inferred = || crate::projects::infer(&self.names, self.labels.as_ref());
-            self.is_membership_inferred = value.membership.is_none();
-            self.membership = value.membership.unwrap_or_else(inferred);
+            self.membership = value.membership.unwrap_or_default();
         }
     }
 }

@@ -15,7 +15,7 @@ const DELAY: Duration = Duration::from_secs(3);
 const EXTENSION: Duration = Duration::from_millis(500);
 
 /// Maintains [`Container::keeps_udp_flows`].
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct UdpFlowDelays {
     deadlines: SortedSet<(Instant, NetworkId, EndpointId)>,
     /// The networks with unchecked backends: their last snapshot, and the unchecked backends that

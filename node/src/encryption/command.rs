@@ -5,13 +5,14 @@ use std::time::{Duration, Instant};
 
 use weft_api::{Boot, Definition, NodeId};
 use weft_collections::{SortedMap, SortedSet};
-use weft_networkdb::{Member, MemberState, RecordError, RecordKind};
+use weft_networkdb::{Member, MemberState, RecordError};
 
 use super::member::is_unencrypted_in;
 use super::messages::{Message, Obstacle, Report, Request, Scope, Step, hash_of_members};
-use super::{records, send};
-use crate::capabilities::{self, Capability};
-use crate::{Node, limits, release};
+use super::records;
+use crate::records::Writes;
+use crate::state::State;
+use crate::{limits, release};
 
 /// The interval at which a request is repeated.
 const REPEAT_INTERVAL: Duration = Duration::from_millis(200);
@@ -69,12 +70,22 @@ pub enum Failure {
 }
 
 #[derive(Debug)]
-pub(super) struct Commands {
-    /// The last id of a command or round. It starts at random, so that a report to an earlier
-    /// process matches no round.
-    serial: u64,
+pub(crate) struct Commands {
+    rounds: Rounds,
     running: SortedMap<CommandId, Command>,
     outcomes: SortedMap<CommandId, Outcome>,
+}
+
+/// The last id of a command or round. It starts at random, so that a report to an earlier process
+/// matches no round.
+#[derive(Debug)]
+struct Rounds(u64);
+
+impl Rounds {
+    const fn next_id(&mut self) -> u64 {
+        self.0 = self.0.wrapping_add(1);
+        self.0
+    }
 }
 
 #[derive(Debug)]
@@ -94,17 +105,25 @@ struct Command {
     due: Instant,
 }
 
+/// What one step of a command asks of the node. The requests follow the writes.
+#[derive(Debug, Default)]
+#[must_use]
+pub(crate) struct Actions {
+    pub(crate) writes: Writes,
+    pub(crate) requests: Vec<(NodeId, Message)>,
+}
+
 impl Commands {
-    pub(super) const fn new(boot: Boot) -> Self {
-        let serial = boot.nonce.rotate_left(u32::BITS) ^ boot.counter;
-        Self { serial, running: SortedMap::new(), outcomes: SortedMap::new() }
+    pub(crate) const fn new(boot: Boot) -> Self {
+        let rounds = Rounds(boot.nonce.rotate_left(u32::BITS) ^ boot.counter);
+        Self { rounds, running: SortedMap::new(), outcomes: SortedMap::new() }
     }
 
-    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         self.running.values().map(|command| command.due).min()
     }
 
-    pub(super) fn handle_report(&mut self, from: NodeId, report: Report, now: Instant) {
+    pub(crate) fn handle_report(&mut self, from: NodeId, report: Report, now: Instant) {
         let mut all = self.running.values_mut();
         if let Some(command) = all.find(|it| it.request.round == report.round) {
             let count = command.reports.get(&from).map_or(0, |it| it.1);
@@ -113,111 +132,116 @@ impl Commands {
         }
     }
 
-    const fn next_serial(&mut self) -> u64 {
-        self.serial = self.serial.wrapping_add(1);
-        self.serial
-    }
-}
-
-/// Starts a command. Its outcome must be collected with [`take_outcome`].
-///
-/// # Errors
-/// [`StartError`]. Nothing has changed.
-pub fn start(node: &mut Node, scope: Scope, now: Instant) -> Result<CommandId, StartError> {
-    if !records::is_committed(node, &scope) {
-        limits::check_room(node)?;
-    }
-    let checked = unencrypted_names(node, &scope);
-    let commands = &mut node.encryption.commands;
-    if commands.running.len() + commands.outcomes.len() >= COMMANDS_MAX {
-        return Err(StartError::Busy);
-    }
-    let round = commands.next_serial();
-    let (step, committed) = (Step::Check, Vec::new());
-    let command = Command {
-        request: Request { round, scope, step, committed, is_partial: false },
-        reports: SortedMap::new(),
-        checked,
-        encrypted: SortedSet::new(),
-        step_deadline: now + STEP_TIMEOUT,
-        deadline: now + COMMAND_TIMEOUT,
-        blocked_since: None,
-        repeat_at: now,
-        due: now,
-    };
-    commands.running.insert(CommandId(round), command);
-    Ok(CommandId(round))
-}
-
-/// Returns whether a command has ended.
-pub fn has_outcome(node: &Node, id: CommandId) -> bool {
-    !node.encryption.commands.running.contains_key(&id)
-}
-
-/// Takes the outcome of a command that has ended. Commit the node's writes before reporting it.
-pub fn take_outcome(node: &mut Node, id: CommandId) -> Option<Outcome> {
-    node.encryption.commands.outcomes.remove(&id)
-}
-
-/// Advances the commands that are due.
-pub(crate) fn advance(node: &mut Node, now: Instant) {
-    let running = &mut node.encryption.commands.running;
-    let due: Vec<_> = running.extract_if(.., |_, command| command.due <= now).collect();
-    for (id, mut command) in due {
-        if let Some(outcome) = command.advance(node, now).transpose() {
-            let outcome = command.finish(node, outcome, now);
-            node.encryption.commands.outcomes.insert(id, outcome);
-        } else {
-            node.encryption.commands.running.insert(id, command);
+    pub(crate) fn start(
+        &mut self,
+        state: &State,
+        scope: Scope,
+        now: Instant,
+    ) -> Result<CommandId, StartError> {
+        if !records::is_committed(state, &scope) {
+            limits::check_room(state)?;
         }
+        if self.running.len() + self.outcomes.len() >= COMMANDS_MAX {
+            return Err(StartError::Busy);
+        }
+        let (round, checked) = (self.rounds.next_id(), unencrypted_names(state, &scope));
+        let (step, committed) = (Step::Check, Vec::new());
+        let command = Command {
+            request: Request { round, scope, step, committed, is_partial: false },
+            reports: SortedMap::new(),
+            checked,
+            encrypted: SortedSet::new(),
+            step_deadline: now + STEP_TIMEOUT,
+            deadline: now + COMMAND_TIMEOUT,
+            blocked_since: None,
+            repeat_at: now,
+            due: now,
+        };
+        self.running.insert(CommandId(round), command);
+        Ok(CommandId(round))
+    }
+
+    pub(crate) fn is_running(&self, id: CommandId) -> bool {
+        self.running.contains_key(&id)
+    }
+
+    pub(crate) fn take_outcome(&mut self, id: CommandId) -> Option<Outcome> {
+        self.outcomes.remove(&id)
+    }
+
+    /// Advances one command that is due. If its writes are refused, call [`Self::fail`].
+    pub(crate) fn advance(&mut self, state: &State, now: Instant) -> Option<(CommandId, Actions)> {
+        let (&id, command) = self.running.iter_mut().find(|(_, it)| it.due <= now)?;
+        let mut actions = Actions::default();
+        if let Some(outcome) = command.advance(state, &mut self.rounds, &mut actions, now) {
+            actions.writes = self.finish(state, id, outcome);
+        }
+        Some((id, actions))
+    }
+
+    /// Ends a command whose writes were refused, and returns its last writes.
+    pub(crate) fn fail(&mut self, state: &State, id: CommandId, error: RecordError) -> Writes {
+        self.finish(state, id, Err(Failure::Record(error)))
+    }
+
+    fn finish(&mut self, state: &State, id: CommandId, outcome: Outcome) -> Writes {
+        let writes = self.running.remove(&id).map(|command| command.finish(state, &outcome));
+        self.outcomes.insert(id, outcome);
+        writes.unwrap_or_default()
     }
 }
 
 impl Command {
-    /// Returns the names of the encrypted networks once the command has succeeded.
-    fn advance(&mut self, node: &mut Node, now: Instant) -> Result<Option<Vec<String>>, Failure> {
-        let mut obstacles = self.obstacles(node);
-        if self.has_missed_network(node) {
+    /// Returns the outcome once the command has ended.
+    fn advance(
+        &mut self,
+        state: &State,
+        rounds: &mut Rounds,
+        actions: &mut Actions,
+        now: Instant,
+    ) -> Option<Outcome> {
+        let mut obstacles = self.obstacles(state);
+        if self.has_missed_network(state) {
             if self.deadline <= now {
-                return Err(Failure::TimeLimit);
+                return Some(Err(Failure::TimeLimit));
             }
-            self.checked = unencrypted_names(node, &self.request.scope);
-            self.begin(node, Step::Check, now);
+            self.checked = unencrypted_names(state, &self.request.scope);
+            self.begin(rounds, Step::Check, now);
         } else if obstacles.is_empty() {
             match self.request.step {
-                Step::Check => self.begin(node, Step::Start, now),
-                Step::Start => self.begin(node, Step::Connect, now),
-                Step::Connect => self.begin(node, Step::ConnectBack, now),
-                Step::ConnectBack => self.commit(node, now).map_err(Failure::Record)?,
+                Step::Check => self.begin(rounds, Step::Start, now),
+                Step::Start => self.begin(rounds, Step::Connect, now),
+                Step::Connect => self.begin(rounds, Step::ConnectBack, now),
+                Step::ConnectBack => self.commit(state, rounds, actions, now),
                 Step::Switch if self.request.is_partial => {
-                    self.commit(node, now).map_err(Failure::Record)?;
+                    self.commit(state, rounds, actions, now);
                 }
-                Step::Switch => return Ok(Some(self.encrypted.iter().cloned().collect())),
+                Step::Switch => return Some(Ok(self.encrypted.iter().cloned().collect())),
             }
         } else if self.has_timed_out(&obstacles, now) {
             if now < self.step_deadline && obstacles.iter().all(|it| it.1 == Obstacle::Silent) {
-                return Err(Failure::TimeLimit);
+                return Some(Err(Failure::TimeLimit));
             }
             // The members that only lag behind would hide the cause.
             if obstacles.iter().any(|it| it.1.is_lasting()) {
                 obstacles.retain(|it| it.1.is_lasting());
             }
-            let is_committed = records::is_committed(node, &self.request.scope);
-            return Err(Failure::Members { is_committed, obstacles });
+            let is_committed = records::is_committed(state, &self.request.scope);
+            return Some(Err(Failure::Members { is_committed, obstacles }));
         }
         if self.repeat_at <= now {
-            self.send_requests(node, now).map_err(Failure::Record)?;
+            self.send_requests(state, actions, now);
         }
         self.due = self.repeat_at;
-        Ok(None)
+        None
     }
 
     /// Returns whether `--all` must repeat its steps for a network that appeared after its check.
-    fn has_missed_network(&self, node: &Node) -> bool {
+    fn has_missed_network(&self, state: &State) -> bool {
         let is_missed = |it: &Definition| {
-            is_unencrypted_in(&self.request.scope, it) && !records::is_required(node, &it.name)
+            is_unencrypted_in(&self.request.scope, it) && !records::is_required(state, &it.name)
         };
-        self.is_last_step() && node.db.definitions().any(is_missed)
+        self.is_last_step() && state.definitions().any(is_missed)
     }
 
     fn is_last_step(&self) -> bool {
@@ -237,8 +261,8 @@ impl Command {
             || self.step_deadline.min(self.deadline) <= now
     }
 
-    fn begin(&mut self, node: &mut Node, step: Step, now: Instant) {
-        self.request.round = node.encryption.commands.next_serial();
+    fn begin(&mut self, rounds: &mut Rounds, step: Step, now: Instant) {
+        self.request.round = rounds.next_id();
         self.request.step = step;
         self.request.committed.clear();
         self.request.is_partial = false;
@@ -248,52 +272,45 @@ impl Command {
     }
 
     /// Writes the records that cannot be removed, for the scope and for the next batch of networks.
-    fn commit(&mut self, node: &mut Node, now: Instant) -> Result<(), RecordError> {
+    fn commit(&mut self, state: &State, rounds: &mut Rounds, actions: &mut Actions, now: Instant) {
         let scope = self.request.scope.clone();
-        let encrypted = node.db.definitions().filter(|it| it.is_encrypted());
+        let encrypted = state.definitions().filter(|it| it.is_encrypted());
         let encrypted = encrypted.map(|it| it.name.clone()).filter(|it| scope.includes(it));
         let batch: Vec<String> = self.checked.iter().take(BATCH_MAX).cloned().collect();
         let mut keys = vec![scope.key().to_owned()];
         keys.extend(batch.iter().cloned().chain(encrypted).filter(|it| it != scope.key()));
-        records::set_unfinished(node, &scope, true, now)?;
-        for key in &keys {
-            let (subject, state) = records::requirement(key);
-            node.db.put_record(RecordKind::ACCESS, &subject, &state, now)?;
-        }
+        actions.writes.extend(records::start(state, &scope));
+        actions.writes.extend(keys.iter().map(|key| records::require(state, key)));
         self.checked.retain(|name| !batch.contains(name));
         self.encrypted.extend(batch);
-        self.begin(node, Step::Switch, now);
+        self.begin(rounds, Step::Switch, now);
         self.request.is_partial = !self.checked.is_empty();
         keys.truncate(COMMITTED_MAX);
         self.request.committed = keys;
-        Ok(())
     }
 
-    fn send_requests(&mut self, node: &mut Node, now: Instant) -> Result<(), RecordError> {
+    fn send_requests(&mut self, state: &State, actions: &mut Actions, now: Instant) {
         self.repeat_at = now + REPEAT_INTERVAL;
         if self.request.step != Step::Check {
             // Another command of the same scope removes the record when it ends.
-            records::set_unfinished(node, &self.request.scope, true, now)?;
+            actions.writes.extend(records::start(state, &self.request.scope));
         }
-        let members = hash_of_members(node);
-        let live = node.db.members().filter(|member| member.state.is_live());
-        let waiting = live.filter(|member| !self.obstacles_of(node, member, members).is_empty());
-        for member in waiting.map(|member| member.id).collect::<Vec<_>>() {
-            send(node, member, Message::Request(self.request.clone()), now);
-        }
-        Ok(())
+        let members = hash_of_members(state);
+        let live = state.members().filter(|member| member.state.is_live());
+        let waiting = live.filter(|member| !self.obstacles_of(state, member, members).is_empty());
+        actions.requests.extend(waiting.map(|it| (it.id, Message::Request(self.request.clone()))));
     }
 
-    fn obstacles(&self, node: &Node) -> Vec<(NodeId, Obstacle)> {
-        let (members, mut all) = (hash_of_members(node), Vec::new());
-        for member in node.db.members().filter(|member| !member.state.is_gone()) {
-            let obstacles = self.obstacles_of(node, member, members);
+    fn obstacles(&self, state: &State) -> Vec<(NodeId, Obstacle)> {
+        let (members, mut all) = (hash_of_members(state), Vec::new());
+        for member in state.members().filter(|member| !member.state.is_gone()) {
+            let obstacles = self.obstacles_of(state, member, members);
             all.extend(obstacles.into_iter().map(|obstacle| (member.id, obstacle)));
         }
         all
     }
 
-    fn obstacles_of(&self, node: &Node, member: &Member, members: u64) -> Vec<Obstacle> {
+    fn obstacles_of(&self, state: &State, member: &Member, members: u64) -> Vec<Obstacle> {
         let report = self.reports.get(&member.id).map(|it| &it.0);
         let is_complete = report.is_some_and(|it| it.members == members && it.obstacles.is_empty());
         // A member that fails after its switch stays encrypted. One that fails before a commit
@@ -301,10 +318,7 @@ impl Command {
         if is_complete && (self.is_last_step() || member.state.is_live()) {
             return Vec::new();
         }
-        if release::is_unsupported_member(node, member)
-            || (member.state != MemberState::Failed
-                && capabilities::lacks(node, member, Capability::LiveEncryption))
-        {
+        if release::is_unsupported_member(state, member) {
             return vec![Obstacle::OldRelease];
         }
         match report {
@@ -316,26 +330,23 @@ impl Command {
     }
 
     /// Removes the records of the commands that no longer need to be repeated.
-    fn finish(&self, node: &mut Node, outcome: Outcome, now: Instant) -> Outcome {
+    fn finish(&self, state: &State, outcome: &Outcome) -> Writes {
         let own = &self.request.scope;
-        let finished = match &outcome {
+        let finished = match outcome {
             Ok(_) if *own == Scope::All => {
                 let is_finished = |it: &Scope| {
-                    records::is_committed(node, it) || unencrypted_names(node, it).is_empty()
+                    records::is_committed(state, it) || unencrypted_names(state, it).is_empty()
                 };
-                records::unfinished(node).into_iter().filter(is_finished).collect()
+                records::unfinished(state).into_iter().filter(is_finished).collect()
             }
-            Err(_) if records::is_committed(node, own) => Vec::new(),
+            Err(_) if records::is_committed(state, own) => Vec::new(),
             Ok(_) | Err(_) => vec![own.clone()],
         };
-        for scope in finished {
-            records::set_unfinished(node, &scope, false, now).map_err(Failure::Record)?;
-        }
-        outcome
+        finished.iter().filter_map(|scope| records::finish(state, scope)).collect()
     }
 }
 
-fn unencrypted_names(node: &Node, scope: &Scope) -> SortedSet<String> {
-    let networks = node.db.definitions().filter(|it| is_unencrypted_in(scope, it));
+fn unencrypted_names(state: &State, scope: &Scope) -> SortedSet<String> {
+    let networks = state.definitions().filter(|it| is_unencrypted_in(scope, it));
     networks.map(|it| it.name.clone()).collect()
 }

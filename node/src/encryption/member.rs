@@ -1,15 +1,13 @@
 //! A member's part in a command: the tasks for its data path, and its reports.
 
-use std::time::Instant;
-
 use weft_api::{Definition, NetworkId, NodeId};
 use weft_collections::{SortedMap, SortedSet};
-use weft_networkdb::RecordKind;
 use weft_planner::EncryptionPlan;
 
 use super::messages::{Message, Obstacle, Report, Request, Scope, Step, hash_of_members};
-use super::{records, send};
-use crate::{Effect, Node};
+use super::records;
+use crate::records::Writes;
+use crate::state::State;
 
 /// The most requests that wait for the data path. Further ones are dropped, and repeated.
 const REQUESTS_MAX: usize = 64;
@@ -17,9 +15,9 @@ const REQUESTS_MAX: usize = 64;
 const OBSTACLES_MAX: usize = 32;
 
 #[derive(Debug)]
-pub(super) struct Member {
+pub(crate) struct Member {
     /// The data path may lack the current [`EncryptionPlan`].
-    pub(super) is_outdated: bool,
+    pub(crate) is_outdated: bool,
     /// The requests for the next task, by their sender and round.
     requests: SortedMap<(NodeId, u64), Request>,
 }
@@ -36,7 +34,7 @@ impl Default for Member {
 pub struct Task {
     /// The desired state.
     pub plan: EncryptionPlan,
-    /// Pass the result of each to [`finish_inspection`].
+    /// Pass the result of each to [`Node::finish_inspection`](crate::Node::finish_inspection).
     pub inspections: Vec<Inspection>,
 }
 
@@ -56,86 +54,86 @@ pub struct Inspection {
     pub peers: Vec<NodeId>,
 }
 
-pub(super) fn handle_request(node: &mut Node, from: NodeId, request: Request, now: Instant) {
-    for key in &request.committed {
-        let (subject, state) = records::requirement(key);
-        if let Err(error) = node.db.keep_record(RecordKind::ACCESS, &subject, &state, now) {
-            let alarm = format!("cannot store the encryption of a network: {error}");
-            node.outputs.push_back(Effect::Alarm(alarm));
+impl Member {
+    /// Queues a request, and returns the writes of the records that its command has committed.
+    pub(crate) fn handle_request(
+        &mut self,
+        state: &State,
+        from: NodeId,
+        request: Request,
+    ) -> Writes {
+        let committed = request.committed.iter();
+        let writes = committed.map(|key| records::require(state, key).without_push()).collect();
+        if self.requests.len() < REQUESTS_MAX {
+            self.requests.insert((from, request.round), request);
         }
+        writes
     }
-    let requests = &mut node.encryption.member.requests;
-    if requests.len() < REQUESTS_MAX {
-        requests.insert((from, request.round), request);
-    }
-}
 
-/// Returns whether [`poll_task`] has a task.
-pub fn has_task(node: &Node) -> bool {
-    let member = &node.encryption.member;
-    member.is_outdated || !member.requests.is_empty()
-}
-
-/// Takes the next task. Commit the node's writes before running it, and run one task at a time.
-pub fn poll_task(node: &mut Node, now: Instant) -> Option<Task> {
-    if !has_task(node) {
-        return None;
+    pub(crate) fn has_task(&self) -> bool {
+        self.is_outdated || !self.requests.is_empty()
     }
-    node.encryption.member.is_outdated = false;
-    let mut inspections = Vec::new();
-    for ((requester, round), request) in std::mem::take(&mut node.encryption.member.requests) {
-        match obstacle_in_records(node, &request) {
-            Some(obstacle) => report(node, (requester, round), vec![obstacle], now),
-            None => inspections.push(inspection(node, requester, &request)),
+
+    /// Takes the next task, and the reports that need no inspection. `proposed` has the networks
+    /// that this node is creating.
+    pub(crate) fn take_task(
+        &mut self,
+        state: &State,
+        proposed: &[&Definition],
+    ) -> (Task, Vec<(NodeId, Message)>) {
+        self.is_outdated = false;
+        let (mut inspections, mut reports) = (Vec::new(), Vec::new());
+        for ((requester, round), request) in std::mem::take(&mut self.requests) {
+            match obstacle_in_records(state, &request, proposed) {
+                Some(obstacle) => reports.push((requester, report(state, round, vec![obstacle]))),
+                None => inspections.push(inspection(state, requester, &request)),
+            }
         }
+        (Task { plan: plan(state), inspections }, reports)
     }
-    node.settle(now);
-    Some(Task { plan: plan(node), inspections })
 }
 
-/// Reports what an inspection has found.
-pub fn finish_inspection(
-    node: &mut Node,
-    inspection: &Inspection,
-    obstacles: Vec<Obstacle>,
-    now: Instant,
-) {
-    report(node, (inspection.requester, inspection.round), obstacles, now);
-    node.settle(now);
+impl Inspection {
+    /// Returns the report of what the inspection has found, and its receiver.
+    pub(crate) fn report(&self, state: &State, obstacles: Vec<Obstacle>) -> (NodeId, Message) {
+        (self.requester, report(state, self.round, obstacles))
+    }
 }
 
-fn report(node: &mut Node, (to, round): (NodeId, u64), mut obstacles: Vec<Obstacle>, now: Instant) {
+fn report(state: &State, round: u64, mut obstacles: Vec<Obstacle>) -> Message {
     obstacles.truncate(OBSTACLES_MAX);
-    let members = hash_of_members(node);
-    send(node, to, Message::Report(Report { round, members, obstacles }), now);
+    Message::Report(Report { round, members: hash_of_members(state), obstacles })
 }
 
-fn plan(node: &Node) -> EncryptionPlan {
-    let includes_deleted = records::is_default(node) && records::is_unfinished(node, &Scope::All);
-    let is_encrypted = |id: &NetworkId| match node.db.definition(*id) {
+fn plan(state: &State) -> EncryptionPlan {
+    let includes_deleted = records::is_default(state) && records::is_unfinished(state, &Scope::All);
+    let is_encrypted = |id: &NetworkId| match state.definition(*id) {
         Some(definition) => definition.is_encrypted(),
-        None => includes_deleted || records::is_required(node, &node.network_name(*id)),
+        None => includes_deleted || records::is_required(state, &state.network_name(*id)),
     };
     EncryptionPlan {
-        is_preparing: !records::unfinished(node).is_empty(),
-        networks: node.endpoints.usages.keys().copied().filter(is_encrypted).collect(),
+        is_preparing: !records::unfinished(state).is_empty(),
+        networks: state.endpoints.usages.keys().copied().filter(is_encrypted).collect(),
     }
 }
 
 /// Finds what the node's own state lacks for a step.
-fn obstacle_in_records(node: &Node, request: &Request) -> Option<Obstacle> {
+fn obstacle_in_records(
+    state: &State,
+    request: &Request,
+    proposed: &[&Definition],
+) -> Option<Obstacle> {
     let Request { scope, step, is_partial, .. } = request;
     match step {
         Step::Check => None,
         Step::Start | Step::Connect | Step::ConnectBack => {
-            (!records::is_unfinished(node, scope)).then_some(Obstacle::MissingRecord)
+            (!records::is_unfinished(state, scope)).then_some(Obstacle::MissingRecord)
         }
-        Step::Switch if !records::is_committed(node, scope) => Some(Obstacle::MissingRecord),
+        Step::Switch if !records::is_committed(state, scope) => Some(Obstacle::MissingRecord),
         Step::Switch if *is_partial => None,
         Step::Switch => {
             // A pending proposal could still become an unencrypted network after the report.
-            let proposed = node.drafts.values().map(|draft| draft.definition());
-            let mut all = node.db.definitions().chain(proposed);
+            let mut all = state.definitions().chain(proposed.iter().copied());
             let plain = all.find(|it| is_unencrypted_in(scope, it))?;
             Some(Obstacle::Plaintext(plain.name.clone()))
         }
@@ -146,26 +144,25 @@ pub(super) fn is_unencrypted_in(scope: &Scope, network: &Definition) -> bool {
     network.driver == Definition::OVERLAY && scope.includes(&network.name)
 }
 
-fn inspection(node: &Node, requester: NodeId, request: &Request) -> Inspection {
+fn inspection(state: &State, requester: NodeId, request: &Request) -> Inspection {
     let Request { round, step, ref scope, ref committed, is_partial } = *request;
     let is_included =
         |name: &String| if is_partial { committed.contains(name) } else { scope.includes(name) };
-    let built_in = node.db.definitions().filter(|it| Definition::is_built_in(&it.driver));
-    let deleted = node.endpoints.all().filter(|it| node.db.definition(it.network).is_none());
+    let built_in = state.definitions().filter(|it| Definition::is_built_in(&it.driver));
+    let deleted = state.endpoints.all().filter(|it| state.definition(it.network).is_none());
     let named = built_in.map(|it| (it.id, &it.name));
     let named = named.chain(deleted.map(|it| (it.network, &it.network_name)));
     let networks: SortedMap<_, _> =
         named.filter(|it| is_included(it.1)).map(|(id, name)| (id, name.clone())).collect();
-    let unencrypted = node.db.definitions().filter(|it| is_unencrypted_in(scope, it));
+    let unencrypted = state.definitions().filter(|it| is_unencrypted_in(scope, it));
     let unencrypted: Vec<Definition> = unencrypted.cloned().collect();
-    let used = unencrypted.iter().filter(|it| node.db.is_attached(it.id));
+    let used = unencrypted.iter().filter(|it| state.is_attached(it.id));
     let is_wanted = |peer: &NodeId| match step {
-        Step::Connect => *peer > node.id,
-        Step::ConnectBack => *peer < node.id,
+        Step::Connect => *peer > state.id(),
+        Step::ConnectBack => *peer < state.id(),
         Step::Check | Step::Start | Step::Switch => false,
     };
-    let peers: SortedSet<_> =
-        used.flat_map(|it| node.db.attached(it.id)).filter(is_wanted).collect();
+    let peers: SortedSet<_> = used.flat_map(|it| state.attached(it.id)).filter(is_wanted).collect();
     let (networks, peers) = (networks.into_iter().collect(), peers.into_iter().collect());
     Inspection { requester, round, step, networks, unencrypted, peers }
 }

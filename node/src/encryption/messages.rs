@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use weft_api::NodeId;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::Node;
+use crate::state::State;
 
 /// The networks that a command encrypts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -133,14 +133,14 @@ impl Obstacle {
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Message {
+pub(crate) enum Message {
     Request(Request),
     Report(Report),
 }
 
 /// Asks a member to take a step. It is repeated until the member reports no obstacle.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Request {
+pub(crate) struct Request {
     /// Identifies one step of one command.
     pub(super) round: u64,
     pub(super) scope: Scope,
@@ -153,7 +153,7 @@ pub(super) struct Request {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Report {
+pub(crate) struct Report {
     pub(super) round: u64,
     /// See [`hash_of_members`].
     pub(super) members: u64,
@@ -162,7 +162,7 @@ pub(super) struct Report {
 
 /// Hashes the ids of the current members, including failed ones. Equal hashes prove that the
 /// command's node knows each host that the reporting member has admitted.
-pub(super) fn hash_of_members(node: &Node) -> u64 {
-    let members = node.db.members().filter(|member| !member.state.is_gone());
+pub(super) fn hash_of_members(state: &State) -> u64 {
+    let members = state.members().filter(|member| !member.state.is_gone());
     members.map(|member| xxh3_64(member.id.as_bytes())).fold(0, u64::wrapping_add)
 }

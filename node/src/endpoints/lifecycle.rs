@@ -219,7 +219,7 @@ pub enum Reply {
 pub type Answer = Result<Reply, Refusal>;
 
 /// An endpoint and its lifecycle state.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Lifecycle {
     pub(crate) endpoint: Endpoint,
     /// See [`Endpoints::revisions`](super::Endpoints::revisions).
@@ -237,7 +237,7 @@ pub(crate) struct Lifecycle {
 }
 
 /// An endpoint's transition in progress.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Transition {
     pub(crate) call: Option<Call>,
     pub(crate) goal: Stage,
@@ -279,7 +279,7 @@ pub(crate) enum Step {
 }
 
 /// The sandbox that an endpoint joins.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) enum JoinTarget {
     New(Box<Place>),
     Again(Box<Sandbox>),

@@ -28,7 +28,7 @@ pub(crate) enum User {
 }
 
 /// A network in use on this node.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Usage {
     pub(crate) known: DriverState,
     pub(crate) waiting: Vec<User>,

@@ -1,98 +1,20 @@
 //! The addresses and DNS names at which a node can be reached outside of WireGuard.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
-use weft_api::mesh::{CONFIGURED_ENDPOINTS_MAX, HOST_BYTES_MAX, is_global, is_mesh_address};
-use weft_api::{NodeId, Space, Write};
+use weft_api::NodeId;
+use weft_api::mesh::{is_global, is_mesh_address};
 use weft_collections::SortedSet;
 
 use super::{Candidate, CandidateKind, Contact, contacts, own_contact};
-use crate::paths::RelayOffer;
-use crate::{Effect, Node, tunnel_ends};
+use crate::records::{DIALLED_MAX, LOCAL_MAX};
+pub use crate::records::{Endpoint, Origin};
+use crate::state::State;
+use crate::state::mesh::Names;
 
-/// The number of endpoints in a tunnel record.
-pub(crate) const ENDPOINTS_MAX: usize = CONFIGURED_ENDPOINTS_MAX + DIALLED_MAX + LOCAL_MAX;
-const DIALLED_MAX: usize = 2;
-const LOCAL_MAX: usize = 2;
 /// The number of addresses of each IP version that are kept for one name.
 const ADDRESSES_PER_NAME_MAX: usize = 2;
-/// The key of the resolved names in [`Space::Node`].
-pub(crate) const NAMES_KEY: &[u8] = b"mesh names";
-
-/// How a node has learned one of its endpoints.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "u8", into = "u8")]
-pub enum Origin {
-    /// From its interface. Readers treat the origins of later releases in the same way.
-    Local,
-    /// From the setting `endpoints`.
-    Configured,
-    /// From a peer, which has reached it there.
-    Dialled,
-}
-
-impl From<u8> for Origin {
-    fn from(code: u8) -> Self {
-        match code {
-            1 => Self::Configured,
-            2 => Self::Dialled,
-            _ => Self::Local,
-        }
-    }
-}
-
-impl From<Origin> for u8 {
-    fn from(origin: Origin) -> Self {
-        origin as Self
-    }
-}
-
-/// An address or a name of a host, with Weft's ports there.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "Encoded", into = "Encoded")]
-pub struct Endpoint {
-    /// How the node has learned it.
-    pub origin: Origin,
-    /// An IP address or a DNS name.
-    pub host: String,
-    /// The UDP port of WireGuard.
-    pub port: u16,
-    /// The TCP port for introductions.
-    pub gossip_port: u16,
-}
-
-/// A tunnel record has little room, so the fields have no names there.
-type Encoded = (Origin, String, u16, u16);
-
-impl From<Encoded> for Endpoint {
-    fn from((origin, host, port, gossip_port): Encoded) -> Self {
-        Self { origin, host, port, gossip_port }
-    }
-}
-
-impl From<Endpoint> for Encoded {
-    fn from(Endpoint { origin, host, port, gossip_port }: Endpoint) -> Self {
-        (origin, host, port, gossip_port)
-    }
-}
-
-impl Endpoint {
-    /// Returns whether a peer may have sent this endpoint.
-    pub(crate) fn is_valid(&self) -> bool {
-        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".:-_".contains(&byte);
-        (1..=HOST_BYTES_MAX).contains(&self.host.len())
-            && self.host.bytes().all(is_allowed)
-            && self.port != 0
-            && self.gossip_port != 0
-    }
-
-    fn name(&self) -> Option<&str> {
-        self.host.parse::<IpAddr>().is_err().then_some(&self.host)
-    }
-}
 
 /// A gossip port outside of WireGuard, to which an introduction can be sent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -108,58 +30,6 @@ impl Destination {
     /// nothing about the receiver.
     pub fn is_forwarded(&self) -> bool {
         self.address.ip().to_canonical().is_loopback()
-    }
-}
-
-/// This node's endpoints.
-#[derive(Debug, Default)]
-pub(super) struct OwnEndpoints {
-    configured: Vec<Endpoint>,
-    /// The most recently added first.
-    dialled: Vec<Endpoint>,
-    local: Vec<Endpoint>,
-}
-
-impl OwnEndpoints {
-    /// Continues with the endpoints in this node's tunnel record.
-    pub(super) fn restore(published: &[Endpoint]) -> Self {
-        let of = |origin| published.iter().filter(|it| it.origin == origin).cloned().collect();
-        Self {
-            configured: of(Origin::Configured),
-            dialled: of(Origin::Dialled),
-            local: of(Origin::Local),
-        }
-    }
-
-    pub(super) fn set_configured(&mut self, endpoints: &[Endpoint]) {
-        self.configured = endpoints.iter().take(CONFIGURED_ENDPOINTS_MAX).cloned().collect();
-    }
-
-    /// Lists the endpoints, the most important first. Without mesh nodes, the host's own addresses
-    /// are of no use.
-    pub(super) fn list(&self, has_mesh_nodes: bool) -> Vec<Endpoint> {
-        let local = self.local.iter().filter(|_| has_mesh_nodes);
-        self.configured.iter().chain(&self.dialled).chain(local).cloned().collect()
-    }
-}
-
-/// The last successful result for each DNS name. It is stored, because DNS may fail after a boot.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Names(BTreeMap<String, Vec<IpAddr>>);
-
-impl Names {
-    /// The names are resolved again soon, so an undecodable record only causes a delay.
-    pub(super) fn restore(stored: Option<&[u8]>) -> Self {
-        Self(stored.and_then(|bytes| serde_json::from_slice(bytes).ok()).unwrap_or_default())
-    }
-
-    fn addresses(&self, endpoint: &Endpoint) -> Vec<IpAddr> {
-        let mut all = match endpoint.host.parse() {
-            Ok(address) => vec![address],
-            Err(_) => self.0.get(&endpoint.host).cloned().unwrap_or_default(),
-        };
-        all.retain(|ip| !is_mesh_address(*ip) && !ip.is_unspecified() && !ip.is_multicast());
-        all
     }
 }
 
@@ -215,9 +85,9 @@ pub(super) fn relay_offer(contact: &Contact) -> RelayOffer {
 }
 
 /// Lists each peer of a mesh pair with the gossip ports at its public and advertised addresses.
-pub fn destinations(node: &Node) -> Vec<(NodeId, Vec<Destination>)> {
-    let of = |contact: &Contact| (contact.node, destinations_of(contact, &node.mesh.names));
-    contacts(node).iter().map(of).filter(|(_, all)| !all.is_empty()).collect()
+pub fn destinations(state: &State) -> Vec<(NodeId, Vec<Destination>)> {
+    let of = |contact: &Contact| (contact.node, destinations_of(contact, &state.mesh.names));
+    contacts(state).iter().map(of).filter(|(_, all)| !all.is_empty()).collect()
 }
 
 fn destinations_of(contact: &Contact, names: &Names) -> Vec<Destination> {
@@ -233,96 +103,114 @@ fn destinations_of(contact: &Contact, names: &Names) -> Vec<Destination> {
 }
 
 /// Lists this node's own public gossip ports.
-pub fn own_destinations(node: &Node) -> Vec<Destination> {
-    own_contact(node).map(|own| destinations_of(&own, &node.mesh.names)).unwrap_or_default()
+pub fn own_destinations(state: &State) -> Vec<Destination> {
+    own_contact(state).map(|own| destinations_of(&own, &state.mesh.names)).unwrap_or_default()
 }
 
-/// Lists this node's endpoints for an invitation. Release 0.5.0 cannot read such an invitation, so
-/// the dialled ones count only while mesh nodes keep that release out of the cluster.
-pub fn for_invitation(node: &Node) -> impl Iterator<Item = &Endpoint> {
-    let has_mesh_nodes = super::members(node).next().is_some();
-    let OwnEndpoints { configured, dialled, .. } = &node.mesh.own;
-    configured.iter().chain(dialled.iter().filter(move |_| has_mesh_nodes))
+/// Lists this node's endpoints for an invitation. The dialled ones matter only to mesh nodes.
+pub fn for_invitation(state: &State) -> impl Iterator<Item = &Endpoint> {
+    let (own, has_mesh_nodes) = (&state.mesh.own, super::members(state).next().is_some());
+    own.configured.iter().chain(own.dialled.iter().filter(move |_| has_mesh_nodes))
 }
 
 /// Lists the DNS names among the endpoints of this node and of its peers in mesh pairs.
-pub fn names(node: &Node) -> Vec<String> {
-    let all = Vec::from_iter(contacts(node).into_iter().chain(own_contact(node)));
+pub fn names(state: &State) -> Vec<String> {
+    let all = Vec::from_iter(contacts(state).into_iter().chain(own_contact(state)));
     let names = all.iter().flat_map(|it| &it.endpoints).filter_map(Endpoint::name);
     SortedSet::from_iter(names.map(str::to_owned)).into_iter().collect()
 }
 
-/// Adds the address at which a name has just worked, unless the name has been resolved already.
-pub(super) fn note_name(node: &mut Node, Destination { address, name }: &Destination) {
-    if let Some(name) = name.as_ref().filter(|name| !node.mesh.names.0.contains_key(*name)) {
-        set_resolved(node, name, &[address.ip()]);
-    }
-}
-
-/// Stores the addresses of a name, and drops the names that no endpoint has any more.
-pub fn set_resolved(node: &mut Node, name: &str, addresses: &[IpAddr]) {
+/// Returns the names with new addresses for one of them, and without those that no endpoint has any
+/// more. Returns `None` if the addresses are not new.
+pub(crate) fn with_resolved(state: &State, name: &str, addresses: &[IpAddr]) -> Option<Names> {
     let sorted = SortedSet::from_iter(addresses.iter().map(IpAddr::to_canonical));
     let of = |is_ipv4| sorted.iter().filter(move |ip| ip.is_ipv4() == is_ipv4).copied();
     let [v4, v6] = [true, false].map(|is_ipv4| of(is_ipv4).take(ADDRESSES_PER_NAME_MAX));
     let addresses: Vec<IpAddr> = v4.chain(v6).collect();
-    if addresses.is_empty() || node.mesh.names.0.get(name) == Some(&addresses) {
-        return;
+    if addresses.is_empty() || state.mesh.names.0.get(name) == Some(&addresses) {
+        return None;
     }
-    let used = names(node);
-    node.mesh.names.0.retain(|known, _| used.contains(known));
-    node.mesh.names.0.insert(name.to_owned(), addresses);
-    let value = serde_json::to_vec(&node.mesh.names.0).expect("all keys are text");
-    node.persist(Write { space: Space::Node, key: NAMES_KEY.to_vec(), value: Some(value) });
-    node.outputs.push_back(Effect::TunnelEnds);
+    let (used, mut all) = (names(state), state.mesh.names.clone());
+    all.0.retain(|known, _| used.contains(known));
+    all.0.insert(name.to_owned(), addresses);
+    Some(all)
 }
 
-/// Sets the addresses of the host's uplink, and updates the tunnel record.
-pub fn set_local_addresses(node: &mut Node, addresses: &[IpAddr], now: Instant) {
-    let Some(Contact { address, port, .. }) = own_contact(node) else { return };
+/// Returns the endpoints at the addresses of the host's uplink.
+pub(crate) fn local(state: &State, addresses: &[IpAddr]) -> Option<Vec<Endpoint>> {
+    let Contact { address, port, .. } = own_contact(state)?;
     let gossip_port = address.port();
     let endpoint =
         |ip: &IpAddr| Endpoint { origin: Origin::Local, host: ip.to_string(), port, gossip_port };
     let others = addresses.iter().filter(|ip| **ip != address.ip());
-    node.mesh.own.local = others.take(LOCAL_MAX).map(endpoint).collect();
-    republish(node, now);
+    Some(others.take(LOCAL_MAX).map(endpoint).collect())
 }
 
 /// Returns the WireGuard port at the address where a peer has reached this node.
-pub(super) fn port_at(node: &Node, own: &Contact, dialled: &Destination) -> u16 {
-    configured_at(node, dialled).map_or(own.port, |configured| configured.port)
+pub(crate) fn port_at(state: &State, own: &Contact, dialled: &Destination) -> u16 {
+    configured_at(state, dialled).map_or(own.port, |configured| configured.port)
 }
 
-fn configured_at<'a>(node: &'a Node, dialled: &Destination) -> Option<&'a Endpoint> {
-    node.mesh.own.configured.iter().find(|known| {
+fn configured_at<'a>(state: &'a State, dialled: &Destination) -> Option<&'a Endpoint> {
+    state.mesh.own.configured.iter().find(|known| {
         dialled.name.as_ref() == Some(&known.host)
-            || node.mesh.names.addresses(known).contains(&dialled.address.ip().to_canonical())
+            || state.mesh.names.addresses(known).contains(&dialled.address.ip().to_canonical())
     })
 }
 
-/// Records that a peer has reached this node at `dialled`.
-pub(super) fn note_dialled(node: &mut Node, own: &Contact, dialled: &Destination, now: Instant) {
+/// Returns this node's dialled endpoints after a peer has reached it at `dialled`, if they change.
+pub(crate) fn with_dialled(
+    state: &State,
+    own: &Contact,
+    dialled: &Destination,
+) -> Option<Vec<Endpoint>> {
     let (ip, gossip_port) = (dialled.address.ip().to_canonical(), dialled.address.port());
     let host = dialled.name.clone().unwrap_or_else(|| ip.to_string());
-    if configured_at(node, dialled).is_some() {
-        return;
-    }
     let new = Endpoint { origin: Origin::Dialled, host, port: own.port, gossip_port };
     let is_advertised = dialled.name.is_none() && dialled.address == own.address && is_global(ip);
-    if !is_advertised && new.is_valid() && !node.mesh.own.dialled.contains(&new) {
-        let all = &mut node.mesh.own.dialled;
-        // A join from the LAN must not displace the address that remote nodes depend on.
-        let is_private = |it: &Endpoint| it.host.parse().is_ok_and(|ip| !is_global(ip));
-        all.insert(0, new);
-        if all.len() > DIALLED_MAX {
-            all.remove(all.iter().rposition(is_private).unwrap_or(DIALLED_MAX));
-        }
-        republish(node, now);
+    let mut all = state.mesh.own.dialled.clone();
+    let is_known = is_advertised || configured_at(state, dialled).is_some() || all.contains(&new);
+    if is_known || !new.is_valid() {
+        return None;
     }
+    // A join from the LAN must not displace the address that remote nodes depend on.
+    let is_private = |it: &Endpoint| it.host.parse().is_ok_and(|ip| !is_global(ip));
+    all.insert(0, new);
+    if all.len() > DIALLED_MAX {
+        all.remove(all.iter().rposition(is_private).unwrap_or(DIALLED_MAX));
+    }
+    Some(all)
 }
 
-pub(crate) fn republish(node: &mut Node, now: Instant) {
-    if let Err(error) = tunnel_ends::republish(node, now) {
-        let alarm = format!("cannot publish this node's endpoints: {error}");
-        node.outputs.push_back(Effect::Alarm(alarm));
+/// The kinds of a node's public endpoints. It has none if the node does not relay.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct RelayOffer {
+    /// An IPv4 address.
+    pub has_ipv4: bool,
+    /// An IPv6 address.
+    pub has_ipv6: bool,
+    /// A DNS name, which may have addresses of either family.
+    pub has_name: bool,
+}
+
+impl RelayOffer {
+    /// Whether the node has a public endpoint, and is willing to relay.
+    pub const fn exists(self) -> bool {
+        self.has_ipv4 || self.has_ipv6 || self.has_name
+    }
+
+    pub(crate) const fn may_serve(self, is_ipv4: bool) -> bool {
+        self.has_name || if is_ipv4 { self.has_ipv4 } else { self.has_ipv6 }
+    }
+
+    /// Only a relay with both families connects all hosts.
+    pub(crate) const fn rank(self) -> u8 {
+        if self.has_ipv4 && self.has_ipv6 {
+            0
+        } else if self.has_name {
+            1
+        } else {
+            2
+        }
     }
 }

@@ -5,30 +5,21 @@
 
 use std::net::IpAddr;
 
-use ipnetwork::IpNetwork;
 use weft_api::NodeId;
 use weft_api::mesh::{is_global, is_mesh_address};
 
 use super::{is_mesh_member, is_mesh_node};
-use crate::{Effect, Node};
-
-/// Sets the subnets of the host's interfaces.
-pub fn set_subnets(node: &mut Node, subnets: Vec<IpNetwork>) {
-    if node.mesh.subnets != subnets {
-        node.mesh.subnets = subnets;
-        node.outputs.extend(is_mesh_node(node).then_some(Effect::TunnelEnds));
-    }
-}
+use crate::state::State;
 
 /// Returns whether traffic with one of a member's addresses counts as that of a host.
 ///
 /// A mesh node's connections have its mesh address as their source, so its private addresses never
 /// count on other nodes. A direct node's do count, except in a mesh node's own subnets.
-pub(crate) fn identifies_host(node: &Node, member: NodeId, address: IpAddr) -> bool {
+pub(crate) fn identifies_host(state: &State, member: NodeId, address: IpAddr) -> bool {
     // Unique local IPv6 prefixes are random, and so differ between sites.
     let is_unique = address.is_ipv6() || is_global(address) || is_mesh_address(address);
-    let is_on_link = || node.mesh.subnets.iter().any(|subnet| subnet.contains(address));
+    let is_on_link = || state.mesh.subnets.iter().any(|subnet| subnet.contains(address));
     is_unique
-        || member == node.id()
-        || !(is_mesh_member(node, member) || (is_mesh_node(node) && is_on_link()))
+        || member == state.id()
+        || !(is_mesh_member(state, member) || (is_mesh_node(state) && is_on_link()))
 }

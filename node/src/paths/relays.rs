@@ -7,46 +7,14 @@ use weft_api::NodeId;
 use weft_api::mesh::is_mesh_address;
 use weft_collections::{SharedSort, SortedSet};
 
-use super::announcement::EXTRA_RELAYS_MAX;
 use crate::mesh::MeshPeer;
 
+/// The number of relays that a mesh node may add to the common ones.
+const EXTRA_RELAYS_MAX: usize = 2;
 /// The number of common relays for each IP family. A relay with both families counts for both.
 const COMMON_MAX: usize = 3;
 /// A mesh node adds relays until it reaches this many, so that one can take over at once.
 const REACHED_MIN: usize = 2;
-
-/// The kinds of a node's public endpoints. It has none if the node does not relay.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct RelayOffer {
-    /// An IPv4 address.
-    pub has_ipv4: bool,
-    /// An IPv6 address.
-    pub has_ipv6: bool,
-    /// A DNS name, which may have addresses of either family.
-    pub has_name: bool,
-}
-
-impl RelayOffer {
-    /// Whether the node has a public endpoint, and is willing to relay.
-    pub const fn exists(self) -> bool {
-        self.has_ipv4 || self.has_ipv6 || self.has_name
-    }
-
-    const fn may_serve(self, is_ipv4: bool) -> bool {
-        self.has_name || if is_ipv4 { self.has_ipv4 } else { self.has_ipv6 }
-    }
-
-    /// Only a relay with both families connects all hosts.
-    const fn rank(self) -> u8 {
-        if self.has_ipv4 && self.has_ipv6 {
-            0
-        } else if self.has_name {
-            1
-        } else {
-            2
-        }
-    }
-}
 
 /// The state of the direct path to a possible relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,8 +9,8 @@ use weft_planner::mesh::{Layout, PATH_ADDRESSES, Pair};
 use weft_planner::wireguard::PublicKey;
 
 use super::relays::Relays;
-use crate::Node;
 use crate::mesh::{self, CandidateKind, MeshPeer};
+use crate::state::State;
 
 /// This node, and the peers that it may reach directly or through a relay.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,9 +36,9 @@ struct Addresses(SortedMap<(NodeId, Option<NodeId>), Ipv4Addr>);
 
 impl Topology {
     /// Returns `None` unless the cluster has a mesh node.
-    pub fn of(node: &Node) -> Option<Self> {
-        let own = mesh::is_active(node).then(|| mesh::own(node))??;
-        Some(Self::new(own, &mesh::nodes(node)))
+    pub fn of(state: &State) -> Option<Self> {
+        let own = mesh::is_active(state).then(|| mesh::own(state))??;
+        Some(Self::new(own, &mesh::nodes(state)))
     }
 
     /// `others` has all other nodes, including those that form a direct pair with `own`.

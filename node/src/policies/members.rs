@@ -11,11 +11,12 @@ use weft_planner::access::HOST_LINK_ADDRESSES;
 use weft_policy::{Identity, Member, Topology};
 
 use super::shared_addresses;
+use crate::access;
 use crate::catalog::{Container, Network};
 use crate::hostnames::NAMES_MAX;
 use crate::mesh::host_addresses::identifies_host;
 use crate::peers::HostState;
-use crate::{Node, access};
+use crate::state::State;
 
 /// What a network's [`Topology`] is built from. Reading it from the node visits no container.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,20 +33,20 @@ pub struct TopologySource {
 
 impl TopologySource {
     /// Takes a snapshot of a network.
-    pub fn of(node: &Node, network: &Definition) -> Self {
-        let nodes = node.db().members().filter(|one| !one.state.is_gone());
+    pub fn of(state: &State, network: &Definition) -> Self {
+        let nodes = state.members().filter(|one| !one.state.is_gone());
         let nodes = nodes.map(|one| (one.id, one.addr.ip()));
-        let exposures = access::exposures(node).into_iter();
+        let exposures = access::exposures(state).into_iter();
         let behind_nat = exposures.filter_map(|((_, id), one)| Some((id, one.local_address?)));
-        let hosts = nodes.chain(behind_nat).filter(|(id, ip)| identifies_host(node, *id, *ip));
+        let hosts = nodes.chain(behind_nat).filter(|(id, ip)| identifies_host(state, *id, *ip));
         let gateways = network.subnets.iter().filter_map(|subnet| subnet.gateway);
-        let live = node.db().members().filter(|one| one.state.is_live()).map(|one| one.id);
+        let live = state.members().filter(|one| one.state.is_live()).map(|one| one.id);
         Self {
-            own: node.id(),
+            own: state.id(),
             pools: network.subnets.iter().map(|subnet| subnet.pool).collect(),
             hosts: hosts.map(|(_, ip)| ip).chain(gateways).chain(HOST_LINK_ADDRESSES).collect(),
-            current: live.filter(|id| !node.tracker.is_restored(network.id, *id)).collect(),
-            network: node.catalog().network(network.id),
+            current: live.filter(|id| !state.tracker.is_restored(network.id, *id)).collect(),
+            network: state.catalog().network(network.id),
             suffix: format!(".{}", network.name),
         }
     }
@@ -59,7 +60,7 @@ impl TopologySource {
 
     /// Whether [`Self::build`] has omitted a container or an address from `topology`.
     pub fn has_omissions(&self, topology: &Topology) -> bool {
-        let known = self.network.records().filter(|(_, one)| one.mac.is_some());
+        let known = self.network.containers().filter(|(_, one)| one.mac.is_some());
         let known: usize = known.map(|(_, one)| 1 + one.addresses.len()).sum();
         known != topology.members.iter().map(|one| 1 + one.addresses.len()).sum::<usize>()
     }
@@ -80,7 +81,8 @@ impl TopologySource {
     /// Like [`Self::build`], with only the selected containers and without the services.
     pub(super) fn build_part(&self, selects: &dyn Fn(EndpointId, &Container) -> bool) -> Topology {
         let (mut members, mut reachable, mut unreachable) = (Vec::new(), Vec::new(), Vec::new());
-        for (endpoint, container) in self.network.records().filter(|(id, one)| selects(*id, one)) {
+        for (endpoint, container) in self.network.containers().filter(|(id, one)| selects(*id, one))
+        {
             let is_running =
                 self.current.contains(&container.node) || container.host == HostState::AgentSilent;
             let group = match (is_running, container.host.has_live_agent()) {

@@ -3,25 +3,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::time::Instant;
 
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
-use weft_api::{EndpointId, NetworkId, NodeId};
+use weft_api::{NetworkId, NodeId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_names::TASKS;
-use weft_networkdb::RecordError;
 use weft_policy::{Binding, Perimeter, Port, Protocol, PublishedPort, Publisher, Topology};
 
 use super::TopologySource;
-use crate::Node;
-use crate::access::{self, BY_NAME, declarations, swarm_services};
+use crate::access::{self, declarations, swarm_services};
 use crate::mesh::host_addresses::identifies_host;
+pub use crate::records::ContainerPorts;
+use crate::records::Writes;
+use crate::state::State;
 
-/// The key of a node's addresses is [`BY_NAME`], this byte, and the node's id.
-pub(crate) const ADDRESSES: u8 = b'a';
-/// The key of published ports is the network's id, this byte, the node's id and a part number.
-pub(crate) const PORTS: u8 = b'p';
 /// The number of addresses that a node shares with its peers.
 pub const ADDRESSES_MAX: usize = 256;
 /// The number of port ranges that fit into one record.
@@ -53,63 +49,37 @@ impl HostAddresses {
     }
 }
 
-/// Published ports, each with its container.
-pub type ContainerPorts = Vec<(EndpointId, Binding)>;
-
-fn addresses_of(node: &Node, id: NodeId) -> BTreeSet<IpAddr> {
-    access::read(node, (BY_NAME, ADDRESSES, id.as_bytes())).unwrap_or_default()
+fn addresses_of(state: &State, id: NodeId) -> BTreeSet<IpAddr> {
+    state.records.host_addresses.get(&id).cloned().unwrap_or_default()
 }
 
 /// Publishes this node's addresses if they have changed.
-///
-/// # Errors
-/// The replicated database refused the record.
-pub fn set_addresses(
-    node: &mut Node,
-    own: &HostAddresses,
-    now: Instant,
-) -> Result<(), RecordError> {
-    let (id, shared) = (node.id(), own.shared.iter().take(ADDRESSES_MAX).copied().collect());
-    if addresses_of(node, id) == shared {
-        return Ok(());
+pub fn set_addresses(state: &State, own: &HostAddresses) -> Writes {
+    let shared = own.shared.iter().take(ADDRESSES_MAX).copied().collect();
+    if addresses_of(state, state.id()) == shared {
+        return Writes::new();
     }
-    access::write(node, (BY_NAME, ADDRESSES, id.as_bytes()), Some(shared), now)
+    let write = state.records.host_addresses.put(&state.id(), Some(&shared));
+    vec![write.exceeding("HostAddresses", own.shared.len() > ADDRESSES_MAX)]
 }
 
-fn part_key(id: NodeId, part: u16) -> Vec<u8> {
-    [&id.as_bytes()[..], &part.to_be_bytes()].concat()
-}
-
-fn parts(node: &Node, network: NetworkId, id: NodeId) -> Vec<ContainerPorts> {
-    (0..u16::MAX)
-        .map_while(|part| access::read(node, (network, PORTS, &part_key(id, part))))
-        .collect()
+fn parts(state: &State, network: NetworkId, id: NodeId) -> impl Iterator<Item = &ContainerPorts> {
+    (0..u16::MAX).map_while(move |part| state.records.container_ports.get(&(network, id, part)))
 }
 
 /// Returns the ports that a node has published for its containers in a network.
-pub fn ports_of(node: &Node, network: NetworkId, id: NodeId) -> ContainerPorts {
-    parts(node, network, id).concat()
+pub fn ports_of(state: &State, network: NetworkId, id: NodeId) -> ContainerPorts {
+    parts(state, network, id).flatten().copied().collect()
 }
 
 /// Publishes the ports of this node's containers. Writes only the records that change.
-///
-/// # Errors
-/// The replicated database refused a record.
-pub fn set_ports(
-    node: &mut Node,
-    network: NetworkId,
-    ports: &ContainerPorts,
-    now: Instant,
-) -> Result<(), RecordError> {
-    let id = node.id();
-    let (stored, wanted) = (parts(node, network, id), Vec::from_iter(ports.chunks(PART_LENGTH)));
-    for (part, index) in (0..u16::MAX).zip(0..stored.len().max(wanted.len())) {
-        let value = wanted.get(index).copied();
-        if value != stored.get(index).map(Vec::as_slice) {
-            access::write(node, (network, PORTS, &part_key(id, part)), value, now)?;
-        }
-    }
-    Ok(())
+pub fn set_ports(state: &State, network: NetworkId, ports: &ContainerPorts) -> Writes {
+    let wanted = Vec::from_iter(ports.chunks(PART_LENGTH).map(<[_]>::to_vec));
+    let count = parts(state, network, state.id()).count().max(wanted.len());
+    let changed = (0..u16::MAX).zip(0..count).filter_map(|(part, index)| {
+        state.records.container_ports.update(&(network, state.id(), part), wanted.get(index))
+    });
+    changed.collect()
 }
 
 /// What a network's [`Perimeter`] is built from.
@@ -126,24 +96,25 @@ pub struct PerimeterSource {
 
 impl PerimeterSource {
     /// Reads a network's records. `own` has this node's addresses.
-    pub fn of(node: &Node, network: NetworkId, own: &HostAddresses) -> Self {
+    pub fn of(state: &State, network: NetworkId, own: &HostAddresses) -> Self {
         let mut source = Self::default();
-        for member in node.db().members().filter(|one| !one.state.is_gone()) {
-            let is_host = |ip: &IpAddr| identifies_host(node, member.id, *ip);
-            let shared = addresses_of(node, member.id).into_iter().filter(is_host).collect();
+        for member in state.members().filter(|one| !one.state.is_gone()) {
+            let is_host = |ip: &IpAddr| identifies_host(state, member.id, *ip);
+            let shared = addresses_of(state, member.id).into_iter().filter(is_host).collect();
             let advertised = Some(member.addr.ip()).filter(is_host);
             source.advertised.extend(advertised.map(|ip| (member.id, ip)));
             source.addresses.insert(member.id, HostAddresses { shared, ..Default::default() });
-            source.ports.insert(member.id, ports_of(node, network, member.id));
+            source.ports.insert(member.id, ports_of(state, network, member.id));
         }
-        source.addresses.insert(node.id(), own.clone());
-        let mut pools = node.db().definition(network).into_iter().flat_map(|it| &it.subnets);
+        source.addresses.insert(state.id(), own.clone());
+        let mut pools = state.definition(network).into_iter().flat_map(|it| &it.subnets);
         let any = pools.all(|subnet| subnet.pool.is_ipv4()).then_some(IpAddr::from([0; 4]));
         let mut labels = SortedMap::<_, SortedSet<_>>::new();
-        for (_, it) in declarations::all(node, network) {
-            labels.entry(it.service).or_default().extend(it.publication.unwrap_or_default().ports);
+        for (_, it) in declarations::all(state, network) {
+            let ports = it.publication.iter().flat_map(|publication| &publication.ports);
+            labels.entry(it.service.clone()).or_default().extend(ports.copied());
         }
-        for ((_, key), it) in access::published(node).iter().filter(|it| it.0.0 == network) {
+        for ((_, key), it) in access::published(state).iter().filter(|it| it.0.0 == network) {
             let name = access::service_of(key).to_owned();
             let ports = it.checked_ports(labels.get(&name).into_iter().flatten());
             let bindings = Binding::merged(ports.into_iter().filter_map(|mapping| {
@@ -153,7 +124,7 @@ impl PerimeterSource {
             }));
             source.services.extend(bindings.into_iter().map(|binding| (name.clone(), binding)));
         }
-        for service in swarm_services::of_network(node, network) {
+        for service in swarm_services::of_network(state, network) {
             let name = format!("{TASKS}{}", service.name.to_ascii_lowercase());
             source.services.extend(service.mesh_ports.iter().map(|port| (name.clone(), *port)));
         }

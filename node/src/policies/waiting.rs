@@ -3,23 +3,13 @@
 //!
 //! A network's policy is the merge of its own record and that copy.
 
-use std::time::Instant;
-
 use weft_api::{Definition, NetworkId, Stamp};
-use weft_networkdb::{RecordError, RecordKind};
 
-use super::record::Record;
-use super::{Version, archived_until, stored, stored_in, subject, write};
-use crate::access::{self, BY_NAME, is_docker_id};
-use crate::{Node, conflicts};
-
-/// The tag of the access record with the stamp of an edit that was lost with its network.
-const LOST: u8 = b'x';
-
-/// A record's kind, subject and new state.
-type Repair = (RecordKind, Vec<u8>, Vec<u8>);
-/// Decides whether the copy with this key applies to a network.
-type CanWait = fn(&Node, &str, &Record<'_>) -> bool;
+use super::{Version, edit, stored, stored_in};
+use crate::conflicts;
+use crate::origin::has_generated_name;
+use crate::records::{BY_NAME, PolicyRecord, RecordWrite, Writes};
+use crate::state::State;
 
 /// A policy that is in force in no network.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,7 +22,7 @@ pub struct Unbound {
     pub version: Version,
     /// The policy as JSON.
     pub json: Vec<u8>,
-    /// The policy does not wait, because release 0.3.0 lost it or the name cannot recur.
+    /// The policy does not wait, because it was lost with its network, or the name cannot recur.
     pub is_lost: bool,
 }
 
@@ -41,70 +31,73 @@ pub fn key(network: &str, name: &str) -> String {
     format!("{network}/{name}")
 }
 
-/// Lists the copies, with the names of their network and policy. Removals can be numerous, so those
-/// without any effect are not decoded.
-pub(super) fn copies(node: &Node) -> impl Iterator<Item = (&str, &str, Record<'_>)> {
-    stored(node).filter(|(id, _)| *id == BY_NAME).filter_map(|(_, key)| {
+/// Lists the copies that have an effect, with the names of their network and policy.
+pub(super) fn copies(state: &State) -> impl Iterator<Item = (&str, &str, &PolicyRecord)> {
+    stored(state).filter(|(id, ..)| *id == BY_NAME).filter_map(|(_, key, copy)| {
         let (network, name) = key.split_once('/')?;
-        let has_effect =
-            node.db().record_store().has_value(RecordKind::POLICY, &subject(BY_NAME, key))
-                || target(node, network).is_some()
-                || lost_edit(node, key).is_some();
-        Some((network, name, has_effect.then(|| stored_in(node, BY_NAME, key))??))
+        let has_effect = copy.value().is_some()
+            || target(state, network).is_some()
+            || lost_edit(state, key).is_some();
+        has_effect.then_some((network, name, copy))
     })
 }
 
 /// Lists the networks that the copies of this name apply to.
-pub(super) fn targets<'a>(node: &'a Node, network: &str) -> impl Iterator<Item = &'a Definition> {
-    conflicts::all_named(node, network).filter(|one| Definition::is_built_in(&one.driver))
+pub(super) fn targets<'a>(state: &'a State, network: &str) -> impl Iterator<Item = &'a Definition> {
+    conflicts::all_named(state, network).filter(|one| Definition::is_built_in(&one.driver))
 }
 
 /// Returns the target whose own records update the copies. Two would overwrite each other forever.
-fn target<'a>(node: &'a Node, network: &str) -> Option<&'a Definition> {
-    targets(node, network).min_by_key(|one| (one.stamp, one.id))
+fn target<'a>(state: &'a State, network: &str) -> Option<&'a Definition> {
+    targets(state, network).min_by_key(|one| (one.stamp, one.id))
 }
 
 /// Returns the name of a network that can have policies.
-pub(super) fn name_of(node: &Node, network: NetworkId) -> Option<&str> {
-    let network = node.db().definition(network)?;
+pub(super) fn name_of(state: &State, network: NetworkId) -> Option<&str> {
+    let network = state.definition(network)?;
     Definition::is_built_in(&network.driver).then_some(network.name.as_str())
 }
 
-fn lost_edit(node: &Node, key: &str) -> Option<Stamp> {
-    access::read(node, (BY_NAME, LOST, key.as_bytes()))
+fn lost_edit(state: &State, key: &str) -> Option<Stamp> {
+    state.records.lost_policies.get(&key.to_owned()).copied()
 }
 
-fn can_wait(node: &Node, key: &str, copy: &Record<'_>) -> bool {
-    lost_edit(node, key) != Some(copy.version().stamp)
+fn can_wait(state: &State, key: &str, copy: &PolicyRecord) -> bool {
+    lost_edit(state, key) != Some(copy.version().stamp)
 }
 
 /// Returns the record that is in force in a network.
-pub(super) fn effective<'a>(node: &'a Node, network: NetworkId, name: &str) -> Option<Record<'a>> {
-    effective_with(node, (network, name), can_wait)
-}
-
-fn effective_with<'a>(
-    node: &'a Node,
-    (network, name): (NetworkId, &str),
-    can_wait: CanWait,
-) -> Option<Record<'a>> {
-    let key = name_of(node, network).map(|network| key(network, name));
+pub(super) fn effective(state: &State, network: NetworkId, name: &str) -> Option<PolicyRecord> {
+    let key = name_of(state, network).map(|network| key(network, name));
     let copy = key
         .as_ref()
-        .and_then(|key| stored_in(node, BY_NAME, key).filter(|copy| can_wait(node, key, copy)));
+        .and_then(|key| stored_in(state, BY_NAME, key).filter(|copy| can_wait(state, key, copy)));
     // An archived removal of the copy overrides earlier edits, as its marker did.
-    let removed = key.map_or(0, |key| archived_until(node, BY_NAME, &key));
-    let own = stored_in(node, network, name);
+    let removed = key.map_or(0, |key| PolicyRecord::archived_until(state, BY_NAME, &key));
+    let own = stored_in(state, network, name);
     match (own.filter(|own| removed == 0 || own.version().stamp.lamport >= removed), copy) {
-        (Some(own), Some(copy)) => Some(own.merge(copy)),
-        (own, copy) => own.or(copy.filter(|copy| copy.value().is_some())),
+        (Some(own), Some(copy)) => Some(own.clone().merge(copy.clone())),
+        (own, copy) => own.or(copy.filter(|copy| copy.value().is_some())).cloned(),
     }
 }
 
+/// Returns whether a name belonged to a network whose name Weft had generated.
+pub fn is_generated(state: &State, network: &str) -> bool {
+    state.records.generated_names.get(&network.to_owned()).is_some()
+}
+
+/// Removes the mark of a generated name together with the name's last copy, which has this key.
+pub(super) fn unmark_name(state: &State, removed: &str) -> Option<RecordWrite> {
+    let (network, name) = removed.split_once('/')?;
+    let mut others = copies(state).filter(|it| it.0 == network && it.1 != name);
+    let is_last = others.all(|(.., copy)| copy.value().is_none());
+    is_last.then(|| state.records.generated_names.update(&network.to_owned(), None))?
+}
+
 /// Lists the waiting and the lost policies.
-pub fn unbound(node: &Node) -> Vec<Unbound> {
-    let all = copies(node).filter(|(network, name, _)| {
-        target(node, network).and_then(|one| effective(node, one.id, name)).is_none()
+pub fn unbound(state: &State) -> Vec<Unbound> {
+    let all = copies(state).filter(|(network, name, _)| {
+        target(state, network).and_then(|one| effective(state, one.id, name)).is_none()
     });
     let all = all.filter_map(|(network, name, copy)| {
         Some(Unbound {
@@ -112,105 +105,65 @@ pub fn unbound(node: &Node) -> Vec<Unbound> {
             network: network.to_owned(),
             name: name.to_owned(),
             version: copy.version(),
-            is_lost: is_docker_id(network) || !can_wait(node, &key(network, name), &copy),
+            is_lost: is_generated(state, network) || !can_wait(state, &key(network, name), copy),
         })
     });
     all.collect()
 }
 
 /// Returns whether an edit of the copy with this [`key`], or a later edit, has arrived.
-pub fn has_edit(node: &Node, key: &str, stamp: Stamp) -> bool {
-    stored_in(node, BY_NAME, key).is_some_and(|copy| copy.version().stamp >= stamp)
-        || archived_until(node, BY_NAME, key) >= stamp.lamport
+pub fn has_edit(state: &State, key: &str, stamp: Stamp) -> bool {
+    stored_in(state, BY_NAME, key).is_some_and(|copy| copy.version().stamp >= stamp)
+        || PolicyRecord::archived_until(state, BY_NAME, key) >= stamp.lamport
 }
 
 /// Removes the waiting and the lost policies of a network name.
-///
-/// # Errors
-/// The replicated database refused a record.
-pub fn remove_all(node: &mut Node, network: &str, now: Instant) -> Result<(), RecordError> {
-    for one in unbound(node).into_iter().filter(|one| one.network == network) {
-        write(node, (BY_NAME, &key(network, &one.name)), None, now)?;
-    }
-    Ok(())
-}
-
-/// Returns whether a change of this record can call for [`repairs`].
-pub(crate) fn depends_on(kind: RecordKind, subject: &[u8]) -> bool {
-    let tag = subject.strip_prefix(&BY_NAME.as_bytes()[..]).and_then(<[u8]>::first);
-    kind == RecordKind::POLICY || (kind == RecordKind::ACCESS && tag == Some(&LOST))
-}
-
-/// Ends the waiting of policies and of this host's exposures. Call it before the first input if the
-/// previous agent's release is unsupported: it may have changed them without their copies.
-///
-/// # Errors
-/// The replicated database refused a record.
-pub fn end_after_rollback(node: &mut Node, now: Instant) -> Result<(), RecordError> {
-    let mut writes = repairs_with(node, |_, _, _| false);
-    // New copies must wait for the sync, because their network may have been deleted.
-    writes.retain(|(kind, key, _)| {
-        *kind != RecordKind::POLICY || node.db().record(*kind, key).is_some()
-    });
-    node.with_db(now, |db| {
-        writes.iter().try_for_each(|(kind, key, state)| db.put_record(*kind, key, state, now))
-    })?;
-    let own = node.id();
-    for (network, ..) in access::waiting::list(node) {
-        access::waiting::remove(node, &network, |host| host == own, now)?;
-    }
-    Ok(())
+pub fn remove_all(state: &State, network: &str) -> Writes {
+    let all = unbound(state).into_iter().filter(|one| one.network == network);
+    let removals = all.flat_map(|one| edit(state, (BY_NAME, &key(network, &one.name)), None).1);
+    removals.chain(state.records.generated_names.update(&network.to_owned(), None)).collect()
 }
 
 /// Returns the writes that bring the copies and the networks' own records up to date with each
 /// other, and that mark lost policies. They depend only on the records, so nodes write the same.
-pub(crate) fn repairs(node: &Node) -> Vec<Repair> {
-    repairs_with(node, can_wait)
-}
-
-fn repairs_with(node: &Node, can_wait: CanWait) -> Vec<Repair> {
-    let mut writes = Vec::new();
-    for (id, name) in stored(node).filter(|(id, _)| !node.db().is_barred(*id)) {
-        let Some((network, own)) = name_of(node, id).zip(stored_in(node, id, name)) else {
-            continue;
-        };
-        if target(node, network).is_none_or(|one| one.id != id) {
+pub(crate) fn repairs(state: &State) -> Writes {
+    let (records, mut writes) = (&*state.records, Writes::new());
+    for (id, name, own) in stored(state).filter(|(id, ..)| !state.is_barred(*id)) {
+        let Some(network) = name_of(state, id) else { continue };
+        if target(state, network).is_none_or(|one| one.id != id) {
             continue;
         }
         let key = key(network, name);
-        let copy = stored_in(node, BY_NAME, &key);
-        let wanted = match copy.clone() {
-            Some(copy) if can_wait(node, &key, &copy) => own.merge(copy),
-            Some(copy) => own.overriding(copy),
-            None => own,
+        let copy = stored_in(state, BY_NAME, &key);
+        let wanted = match copy {
+            Some(copy) if can_wait(state, &key, copy) => own.clone().merge(copy.clone()),
+            Some(copy) => own.clone().overriding(copy.clone()),
+            None => own.clone(),
         };
-        if copy.as_ref() != Some(&wanted) {
-            writes.push((RecordKind::POLICY, subject(BY_NAME, &key), wanted.encode()));
-        }
+        writes.extend((copy != Some(&wanted)).then(|| wanted.write(BY_NAME, &key)));
     }
-    for (network, name, copy) in copies(node) {
-        let key = key(network, name);
-        let effective_in = |one: &Definition| effective_with(node, (one.id, name), can_wait);
-        let current = target(node, network).and_then(effective_in);
-        let is_lost = current.is_none() && copy.value().is_some() && !can_wait(node, &key, &copy);
+    for (network, name, copy) in copies(state) {
+        let (key, first) = (key(network, name), target(state, network));
+        let current = first.and_then(|one| effective(state, one.id, name));
+        let is_lost = current.is_none() && copy.value().is_some() && !can_wait(state, &key, copy);
         let lost = is_lost.then(|| copy.version().stamp);
-        if lost != lost_edit(node, &key) {
-            let marker = access::next_version(node, (BY_NAME, LOST, key.as_bytes()), lost);
-            writes.extend(marker.map(|(subject, state)| (RecordKind::ACCESS, subject, state)));
+        writes.extend(records.lost_policies.update(&key, lost.as_ref()));
+        if copy.value().is_some() && first.is_some_and(has_generated_name) {
+            writes.extend(records.generated_names.update(&network.to_owned(), Some(&true)));
         }
-        // After a rollback, only the network's own record applies. One writer suffices.
-        for network in targets(node, network).filter(|one| stands_for_creator(node, one)) {
-            if let Some(current) = effective_in(network)
-                && stored_in(node, network.id, name).as_ref() != Some(&current)
+        // One writer suffices.
+        for network in targets(state, network).filter(|one| stands_for_creator(state, one)) {
+            if let Some(current) = effective(state, network.id, name)
+                && stored_in(state, network.id, name) != Some(&current)
             {
-                writes.push((RecordKind::POLICY, subject(network.id, name), current.encode()));
+                writes.push(current.write(network.id, name));
             }
         }
     }
     writes
 }
 
-fn stands_for_creator(node: &Node, network: &Definition) -> bool {
-    let creator = node.db().member(network.stamp.node);
-    creator.is_none_or(|creator| creator.id == node.id() || !creator.state.is_live())
+fn stands_for_creator(state: &State, network: &Definition) -> bool {
+    let creator = state.member(network.stamp.node);
+    creator.is_none_or(|creator| creator.id == state.id() || !creator.state.is_live())
 }

@@ -5,43 +5,39 @@
 //! network's name gets a record with its current mode.
 
 use std::collections::BTreeSet;
-use std::time::Instant;
 
-use serde::{Deserialize, Serialize};
 use weft_api::{Definition, NetworkId};
 use weft_names::NameMode;
-use weft_networkdb::{RecordError, RecordKind};
 
-use crate::Node;
-use crate::access::{BY_NAME, first_version, is_docker_id, next_version, read, write_limited};
-use crate::capabilities::{self, Capability};
 use crate::conflicts::named;
+use crate::origin::has_generated_name;
+use crate::records::{ModeRecord, RecordWrite, Writes};
+use crate::state::State;
 
-/// A record's key is [`BY_NAME`], this byte, and the network's name. The name is empty in the
-/// record of the default.
-pub(crate) const TAG: u8 = b'm';
-
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-struct Record {
-    mode: NameMode,
-    /// The network for which the mode was chosen. A later network's option overrides the record.
-    network: Option<NetworkId>,
+/// Returns the mode of a network name, and the network for which it was chosen.
+fn stored(state: &State, name: &str) -> Option<(NameMode, Option<NetworkId>)> {
+    match *state.records.name_modes.get(&name.to_owned())? {
+        ModeRecord::Named { mode, network } => Some((mode, network)),
+        ModeRecord::Default { .. } => None,
+    }
 }
 
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-struct ClusterDefault {
-    mode: NameMode,
-    /// The Lamport time of the first network that gets `mode`. The records of the earlier networks
-    /// can arrive after this one.
-    since: u64,
+fn store(state: &State, name: &str, mode: NameMode, network: Option<NetworkId>) -> RecordWrite {
+    state.records.name_modes.put(&name.to_owned(), Some(&ModeRecord::Named { mode, network }))
 }
 
-fn record(node: &Node, network: &Definition) -> Option<Record> {
-    read(node, (BY_NAME, TAG, network.name.as_bytes()))
+/// Returns the default, and the Lamport time of the first network that gets it.
+fn cluster_default(state: &State) -> (NameMode, u64) {
+    match state.records.name_modes.get(&String::new()) {
+        Some(&ModeRecord::Default { mode, since }) => (mode, since),
+        Some(ModeRecord::Named { .. }) | None => (NameMode::Shared, 0),
+    }
 }
 
-fn cluster_default(node: &Node) -> ClusterDefault {
-    read(node, (BY_NAME, TAG, &[])).unwrap_or_default()
+/// Gives project names to the networks from this Lamport time on.
+pub(crate) fn default_to_projects(state: &State, since: u64) -> RecordWrite {
+    let default = ModeRecord::Default { mode: NameMode::Project, since };
+    state.records.name_modes.put(&String::new(), Some(&default))
 }
 
 fn option(network: &Definition) -> Option<NameMode> {
@@ -49,102 +45,69 @@ fn option(network: &Definition) -> Option<NameMode> {
 }
 
 /// Returns the mode that is stored under a network's name.
-pub fn of_name(node: &Node, network: &str) -> Option<NameMode> {
-    read(node, (BY_NAME, TAG, network.as_bytes())).map(|record: Record| record.mode)
+pub fn of_name(state: &State, network: &str) -> Option<NameMode> {
+    stored(state, network).map(|(mode, _)| mode)
 }
 
 /// Returns a network's mode.
-pub fn of(node: &Node, network: &Definition) -> NameMode {
-    match (record(node, network), option(network)) {
-        (Some(record), Some(option)) if record.network != Some(network.id) => option,
-        (Some(record), _) => record.mode,
-        (None, Some(option)) => option,
-        (None, None) => match cluster_default(node) {
-            default if network.stamp.lamport >= default.since => default.mode,
-            ClusterDefault { mode: NameMode::Project, .. } => NameMode::Shared,
-            ClusterDefault { mode: NameMode::Shared, .. } => NameMode::Project,
+pub fn of(state: &State, network: &Definition) -> NameMode {
+    match (stored(state, &network.name), option(network)) {
+        (Some((_, chosen_for)), Some(option)) if chosen_for != Some(network.id) => option,
+        (Some((mode, _)), _) | (None, Some(mode)) => mode,
+        (None, None) => match cluster_default(state) {
+            (mode, since) if network.stamp.lamport >= since => mode,
+            (NameMode::Project, _) => NameMode::Shared,
+            (NameMode::Shared, _) => NameMode::Project,
         },
     }
 }
 
 /// Lists the networks in the mode [`NameMode::Project`].
-pub(crate) fn project_networks(node: &Node) -> BTreeSet<NetworkId> {
-    let all = node.db().definitions().filter(|it| of(node, it) == NameMode::Project);
+pub(crate) fn project_networks(state: &State) -> BTreeSet<NetworkId> {
+    let all = state.definitions().filter(|it| of(state, it) == NameMode::Project);
     all.map(|network| network.id).collect()
 }
 
 /// Switches a network, and the later networks of its name.
-///
-/// # Errors
-/// The replicated database refused the record.
-pub fn set(
-    node: &mut Node,
-    network: &Definition,
-    mode: NameMode,
-    now: Instant,
-) -> Result<(), RecordError> {
-    let record = Record { mode, network: Some(network.id) };
-    write_limited(node, (BY_NAME, TAG, network.name.as_bytes()), Some(record), now)
+pub fn set(state: &State, network: &Definition, mode: NameMode) -> Writes {
+    vec![store(state, &network.name, mode, Some(network.id)).limited()]
 }
 
-/// Returns the records with which a cluster starts, so that its first network has project names.
-pub(crate) fn of_new_cluster(node: &Node) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let default = ClusterDefault { mode: NameMode::Project, since: 0 };
-    Vec::from_iter(next_version(node, (BY_NAME, TAG, &[]), Some(default)))
-}
-
-/// Returns the subject and the state of each record that this node must write. `None` while it may
-/// not know all networks and members, so that it must try again.
-pub(crate) fn repairs(node: &Node) -> Option<Vec<(Vec<u8>, Vec<u8>)>> {
-    let (db, mut records) = (node.db(), Vec::new());
-    for network in db.definitions().filter(|it| it.stamp.node == node.id()) {
+/// Stores the options of this node's networks under their names. Also gives project names to the
+/// new networks of a cluster that is older than those names, once this node knows all networks.
+pub(crate) fn repairs(state: &State) -> Writes {
+    let mut writes = Writes::new();
+    for network in state.definitions().filter(|it| it.stamp.node == state.id()) {
         if let Some(mode) = option(network)
-            && !is_docker_id(&network.name)
-            && record(node, network).is_none_or(|it| it.network != Some(network.id))
-            && named(node, &network.name).is_some_and(|it| it.id == network.id)
+            && !has_generated_name(network)
+            && stored(state, &network.name).is_none_or(|(_, id)| id != Some(network.id))
+            && named(state, &network.name).is_some_and(|it| it.id == network.id)
         {
-            let (key, record) =
-                (network.name.as_bytes(), Record { mode, network: Some(network.id) });
-            records.extend(next_version(node, (BY_NAME, TAG, key), Some(record)));
+            writes.push(store(state, &network.name, mode, Some(network.id)));
         }
     }
-    let mode = if capabilities::members_lacking(node, Capability::ProjectNames).next().is_some() {
-        NameMode::Shared
-    } else if capabilities::members_without(node, Capability::ProjectNames).next().is_none() {
-        NameMode::Project
-    } else {
-        return Some(records);
-    };
-    if mode == cluster_default(node).mode {
-        return Some(records);
+    if has_shared_default(state) && knows_all_networks(state) {
+        // All nodes write these records at about the same time. A concurrent command must win.
+        for network in state.definitions().filter(|it| stored(state, &it.name).is_none()) {
+            writes.push(store(state, &network.name, of(state, network), None).at_version(0));
+        }
+        let since = state.definitions().map(|it| it.stamp.lamport.saturating_add(1)).max();
+        writes.push(default_to_projects(state, since.unwrap_or_default()));
     }
-    if !knows_all_networks(node, mode) {
-        return None;
-    }
-    // All nodes write these records at about the same time. A concurrent command must win.
-    for network in db.definitions().filter(|it| record(node, it).is_none()) {
-        let record = Record { mode: of(node, network), network: None };
-        records.push(first_version((BY_NAME, TAG, network.name.as_bytes()), record));
-    }
-    let since = db.definitions().map(|it| it.stamp.lamport.saturating_add(1)).max();
-    let default = ClusterDefault { mode, since: since.unwrap_or_default() };
-    records.extend(next_version(node, (BY_NAME, TAG, &[]), Some(default)));
-    Some(records)
+    writes
 }
 
-/// Whether this node may change the default to `mode`. A network that it does not know would change
-/// its mode too. Project names can wait for all members, but a failed member of an earlier release
-/// may never return.
-fn knows_all_networks(node: &Node, mode: NameMode) -> bool {
-    let (db, mut members, mut synced) = (node.db(), 0, 0);
-    for member in db.members().filter(|it| !it.state.is_gone()) {
-        let is_synced = member.id == node.id() || db.records_synced(member.id);
-        if member.state.is_live() && !is_synced {
-            return false;
-        }
-        (members, synced) = (members + 1, synced + usize::from(member.state.is_live()));
-    }
-    // A node that is about to join is its only member, but knows no address ranges.
-    db.records(RecordKind::RANGES).next().is_some()
-        && if mode == NameMode::Project { synced == members } else { synced * 2 > members }
+/// Returns whether [`repairs`] waits for the moment at which it can change the default.
+pub(crate) fn awaits_members(state: &State) -> bool {
+    has_shared_default(state) && !knows_all_networks(state)
+}
+
+fn has_shared_default(state: &State) -> bool {
+    cluster_default(state).0 == NameMode::Shared
+}
+
+/// A network that this node does not know would change its mode with the default.
+fn knows_all_networks(state: &State) -> bool {
+    let mut peers = state.members().filter(|it| it.id != state.id() && !it.state.is_gone());
+    state.records.has_ranges && peers.all(|it| it.state.is_live() && state.records_synced(it.id))
 }

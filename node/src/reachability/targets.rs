@@ -6,9 +6,9 @@ use weft_api::{Mac, NodeId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::MemberState;
 
-use crate::capabilities::{self, Capability};
+use crate::boot;
 use crate::peers::{Transport, Tunnel, Verdict};
-use crate::{Node, release};
+use crate::state::State;
 
 /// The peer at the end of a tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub struct Target {
     pub reply_mac: Mac,
     /// The tunnel leads to a backend, or to a container that shares a name with another host's.
     pub is_used: bool,
-    /// The peer's release lets its kernel answer, so a first reply need not allow for stalls.
+    /// The peer's agent has set its kernel up to answer, so a first reply need not allow for stalls.
     pub expects_kernel: bool,
     /// Gossip reaches the peer's agent.
     pub is_live: bool,
@@ -42,28 +42,28 @@ pub struct Targets {
 
 impl Targets {
     /// Selects the tunnels that lead to containers, and those that a new container would need.
-    pub fn of(node: &Node) -> Self {
-        let (db, own) = (node.db(), node.id());
+    pub fn of(state: &State) -> Self {
+        let own = state.id();
         let (mut is_used, mut with_containers) = (SortedMap::new(), SortedSet::new());
         // If no network uses VXLAN, a firewall may block the VXLAN port.
-        if db.definitions().any(|network| !network.is_encrypted()) {
+        if state.definitions().any(|network| !network.is_encrypted()) {
             let tunnel = |node| Tunnel { node, transport: Transport::Vxlan };
-            is_used.extend(db.members().map(|member| (tunnel(member.id), false)));
+            is_used.extend(state.members().map(|member| (tunnel(member.id), false)));
         }
-        let networks = db.own_attachments().into_iter().filter_map(|id| db.definition(id));
+        let networks = state.own_attachments().into_iter().filter_map(|id| state.definition(id));
         for network in networks {
             let Some(transport) = Transport::of(network) else { continue };
             let tunnel = |node| Tunnel { node, transport };
             // WireGuard ignores the handshakes of a peer whose clock went back. Probes give such a
             // peer a session, even if this host's containers send nothing.
             if network.is_encrypted()
-                && node.endpoints().of(network.id).any(|it| it.sandbox.is_some())
+                && state.endpoints().of(network.id).any(|it| it.sandbox.is_some())
             {
-                for peer in db.attached(network.id) {
+                for peer in state.attached(network.id) {
                     is_used.entry(tunnel(peer)).or_default();
                 }
             }
-            let known = node.catalog().network(network.id);
+            let known = state.catalog().network(network.id);
             for (_, one) in known.containers() {
                 with_containers.insert(tunnel(one.node));
                 *is_used.entry(tunnel(one.node)).or_default() |= one.virtual_ips().next().is_some();
@@ -81,24 +81,24 @@ impl Targets {
                 }
             }
         }
-        let host_boot = |id| db.member(id).and_then(release::host_boot_of).unwrap_or_default();
+        let host_boot = |id| state.member(id).and_then(boot::host_boot_of).unwrap_or_default();
         let tunnels = is_used.into_iter().filter_map(|(tunnel, is_used)| {
             let id = tunnel.node;
-            let member = db.member(id)?;
-            let path = node.peers().get(id)?.selected_path(tunnel.transport)?;
+            let member = state.member(id)?;
+            let path = state.peers().get(id)?.selected_path(tunnel.transport)?;
             let target = Target {
                 address: member.addr.ip(),
                 reply_mac: Self::reply_mac(own, host_boot(id)),
                 is_used,
                 expects_kernel: tunnel.transport == Transport::WireGuard
-                    || capabilities::supports(node, member, Capability::KernelProbeReplies),
+                    || state.has_current_record(member),
                 is_live: member.state.is_live(),
                 stored: path.verdict,
             };
             let is_needed = member.state.is_live() || with_containers.contains(&tunnel);
             is_needed.then_some((tunnel, target))
         });
-        let members = db.members().filter(|one| !one.state.is_gone());
+        let members = state.members().filter(|one| !one.state.is_gone());
         let members = members.map(|it| (it.id, (it.addr.ip(), it.state == MemberState::Alive)));
         Self {
             own,

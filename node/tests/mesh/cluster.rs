@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 use weft_api::mesh::{Family, is_mesh_pair, mesh_address};
 use weft_api::{Boot, ClusterId, NodeId};
 use weft_networkdb::{Key, KeyRing, StreamId, StreamInput};
+use weft_node::mesh;
 use weft_node::mesh::endpoints::Destination;
 use weft_node::mesh::introduction::{self, Refusal, Request};
-use weft_node::{Effect, Node, NodeConfig, mesh, tunnel_ends};
+use weft_node::{Effect, Node, NodeConfig};
 use weft_planner::wireguard::PublicKey;
 
 const STEP: Duration = Duration::from_millis(50);
@@ -94,7 +95,7 @@ impl Cluster {
         let mut node = Node::new(config, Vec::new(), self.now).unwrap();
         let settings =
             mesh::Settings { key: key(host), port: WIREGUARD_PORT, ..Default::default() };
-        mesh::configure(&mut node, settings);
+        node.configure_mesh(settings);
         let effects = Vec::new();
         self.hosts.push(Host { node, address, effects, is_offline: false, bypass: None });
         host
@@ -107,13 +108,13 @@ impl Cluster {
 
     fn publish(&mut self, host: usize) {
         let node = &mut self.hosts[host].node;
-        tunnel_ends::publish(node, 4789, (key(host), WIREGUARD_PORT), self.now).unwrap();
+        node.publish_tunnel(4789, (key(host), WIREGUARD_PORT), self.now).unwrap();
     }
 
     pub(crate) fn request(&self, from: usize, to: usize) -> Request {
         let dialled = Destination { address: self.hosts[to].address, name: None };
         let node = &self.hosts[from].node;
-        Request::of(node, dialled, node.db().key_ring().primary().1.fingerprint()).unwrap()
+        node.introduction(dialled, node.db().key_ring().primary().1.fingerprint()).unwrap()
     }
 
     /// Runs an introduction on a stream with the first of the sender's keys that the receiver has.
@@ -131,18 +132,17 @@ impl Cluster {
         let [own, other] = [from, to].map(|host| self.hosts[host].node.db().key_ring());
         let key = own.iter().find(|(_, key)| other.contains(key))?.1.fingerprint();
         let received = introduction::decode(&introduction::encode(request)).unwrap();
-        let reply =
-            introduction::handle_request(&mut self.hosts[to].node, &received, key, self.now)?;
+        let reply = self.hosts[to].node.handle_introduction(&received, key, self.now)?;
         let reply: introduction::Reply =
             introduction::decode(&introduction::encode(&reply)).unwrap();
         let sender = &mut self.hosts[from].node;
-        let result = introduction::handle_reply(sender, request, &reply, key, self.now);
-        Some(result.map(|()| introduction::greet(sender, &reply.responder, self.now)))
+        let result = sender.handle_introduction_reply(request, &reply, key, self.now);
+        Some(result.map(|()| sender.greet(&reply.responder, self.now)))
     }
 
     pub(crate) fn has_tunnel(&self, one: usize, other: usize) -> bool {
         let preshared = |host: usize, peer: usize| {
-            let mut all = tunnel_ends::encrypted_peers(&self.hosts[host].node);
+            let mut all = self.hosts[host].node.encrypted_peers();
             let found = all.remove(&PublicKey::from_bytes(key(peer)));
             found.filter(|it| it.vtep == self.hosts[peer].address.ip()).map(|it| it.preshared)
         };

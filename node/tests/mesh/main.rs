@@ -15,6 +15,7 @@ use weft_node::Effect;
 use weft_node::mesh::introduction::{LIFETIME, Refusal, Request, STRANGERS_MAX};
 use weft_node::mesh::schedule::{CONCURRENT_MAX, Schedule};
 use weft_node::mesh::{self, CandidateKind, Contact, endpoints};
+use weft_node::records::{Declaration, EngineRole, EngineStatus};
 
 fn state(cluster: &Cluster, observer: usize, host: usize) -> Option<MemberState> {
     cluster.hosts[observer].node.db().standing(id(host))
@@ -193,7 +194,7 @@ fn an_evicted_host_gets_no_key_and_no_tunnel_under_any_id() {
     let old_key = Key::from_bytes([3; 32]).fingerprint();
     let node = &mut cluster.hosts[0].node;
     let published = endpoints::own_destinations(node);
-    mesh::introduction::handle_request(node, &forged, old_key, cluster.now).unwrap();
+    node.handle_introduction(&forged, old_key, cluster.now).unwrap();
     assert_eq!(endpoints::own_destinations(node), published);
     assert!([evicted, before, during].iter().all(|host| !cluster.has_key(*host, &new_key())));
 
@@ -229,7 +230,7 @@ fn an_introduction_takes_no_address_and_no_key_from_another_node() {
     let key = Key::from_bytes([3; 32]).fingerprint();
     for (change, refusal) in cases {
         let (node, forged) = (&mut cluster.hosts[0].node, with_sender(&request, change));
-        let reply = mesh::introduction::handle_request(node, &forged, key, cluster.now).unwrap();
+        let reply = node.handle_introduction(&forged, key, cluster.now).unwrap();
         assert_eq!(reply.verdict, Err(refusal));
         assert_eq!(mesh::nodes(node), before);
     }
@@ -245,7 +246,7 @@ fn strangers_are_limited_and_do_not_displace_a_member() {
             (it.node, it.key) = (NodeId::from_bytes([byte; 16]), [byte; 32]);
             it.address.set_ip(mesh_address(it.node, Family::V4));
         });
-        mesh::introduction::handle_request(&mut cluster.hosts[0].node, &stranger, key, cluster.now);
+        cluster.hosts[0].node.handle_introduction(&stranger, key, cluster.now);
     }
     assert_eq!(mesh::peers(&cluster.hosts[0].node).len(), STRANGERS_MAX + 1);
     assert_eq!(cluster.introduce(member, 0), Ok(()));
@@ -276,11 +277,7 @@ fn repairs_at_changing_interface_addresses_keep_the_dialled_address() {
     };
     dial(&mut cluster, public.clone());
     for own in ["2001:db8::1", "2001:db8::2"].map(destination) {
-        endpoints::set_local_addresses(
-            &mut cluster.hosts[0].node,
-            &[own.address.ip()],
-            cluster.now,
-        );
+        cluster.hosts[0].node.set_local_addresses(&[own.address.ip()], cluster.now);
         dial(&mut cluster, own);
     }
     assert!(endpoints::own_destinations(&cluster.hosts[0].node).contains(&public));
@@ -298,7 +295,7 @@ fn a_name_keeps_its_last_address_while_dns_fails() {
     assert_eq!(endpoints::names(node), ["a.example"]);
     let moved = destination("203.0.113.7").address;
     for found in [&[moved.ip()][..], &[]] {
-        endpoints::set_resolved(node, "a.example", found);
+        node.set_resolved("a.example", found);
         assert_eq!(endpoints::destinations(node)[0].1[0].address, moved);
     }
 }
@@ -372,4 +369,35 @@ fn resets_that_do_not_help_become_rare() {
         }
     }
     assert_eq!(resets, [8, 20, 50, 110, 230, 470, 950, 1430]);
+}
+
+#[test]
+fn peers_learn_all_endpoints_and_failed_swarm_nodes_that_exceed_a_tunnel_record() {
+    let mut cluster = Cluster::of(1);
+    let home = cluster.join_mesh_node();
+    let (now, manager) = (cluster.now, &mut cluster.hosts[0].node);
+    let engine = EngineStatus { role: Some(EngineRole::Manager), previous_swarm: None };
+    manager
+        .declare(Declaration { swarm: Some("s".repeat(400)), engine, ..Default::default() }, now);
+    let down = Vec::from_iter((10..110).map(id));
+    manager.report_swarm_nodes_down(&down, now);
+    let mut request = cluster.request(home, 0);
+    request.dialled = destination("203.0.113.9");
+    cluster.exchange(home, 0, &request).unwrap().unwrap();
+    cluster.run_for(5);
+
+    let peer = &cluster.hosts[home].node;
+    assert_eq!(
+        peer.records.swarm_nodes_down(id(0)),
+        Vec::from_iter(down.iter().map(|it| it.short()))
+    );
+    assert!(peer.records.tunnel_overflow.get(&id(0)).is_some());
+    assert!(endpoints::destinations(peer)[0].1.contains(&request.dialled));
+
+    let now = cluster.now;
+    cluster.hosts[0].node.report_swarm_nodes_down(&[], now);
+    cluster.run_for(5);
+    let peer = &cluster.hosts[home].node;
+    assert_eq!(peer.records.swarm_nodes_down(id(0)), [""; 0]);
+    assert!(peer.records.tunnel_overflow.get(&id(0)).is_none());
 }

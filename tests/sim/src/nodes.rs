@@ -124,8 +124,8 @@ pub struct Nodes {
     pub starts_with_quorum: bool,
     /// The `forget_after_seconds` of the agents that start from now on.
     pub forget_after_seconds: Option<u32>,
-    /// Hosts whose agents, like release 0.4.0, do not update their tunnel record when they start.
-    pub before_0_5: SortedSet<usize>,
+    /// Hosts whose agents do not update their tunnel record when they start.
+    pub stale_records: SortedSet<usize>,
     /// Hosts whose boot nonces are entirely random, like those of a program that uses the library.
     pub unmarked: SortedSet<usize>,
     /// A lower limit on cluster-wide records.
@@ -171,7 +171,7 @@ impl Nodes {
             vanishing: false,
             starts_with_quorum: true,
             forget_after_seconds: None,
-            before_0_5: SortedSet::new(),
+            stale_records: SortedSet::new(),
             unmarked: SortedSet::new(),
             records_max: None,
             vnis: Self::pools().vnis,

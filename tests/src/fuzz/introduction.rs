@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 use weft_api::mesh::{Family, mesh_address};
 use weft_api::{Boot, ClusterId, NodeId};
 use weft_networkdb::{Key, KeyRing, RecordKind};
+use weft_node::mesh;
 use weft_node::mesh::endpoints::{self, Destination};
 use weft_node::mesh::introduction::{self, LIFETIME, Reply, Request, STRANGERS_MAX};
-use weft_node::{Node, NodeConfig, mesh, tunnel_ends};
+use weft_node::{Node, NodeConfig};
 
 const OWN: NodeId = NodeId::from_bytes([1; 16]);
 const OWN_KEY: [u8; 32] = [1; 32];
@@ -29,7 +30,7 @@ pub fn introduction(bytes: &[u8]) {
             rest: Duration::ZERO,
         };
         let mut node = Node::new(config, Vec::new(), now).expect("an empty state");
-        tunnel_ends::publish(&mut node, 4789, (OWN_KEY, 51820), now).expect("a valid record");
+        node.publish_tunnel(4789, (OWN_KEY, 51820), now).expect("a valid record");
         for line in bytes.split(|byte| *byte == b'\n') {
             receive(&mut node, line, &key, now);
             check(&node);
@@ -43,17 +44,17 @@ fn receive(node: &mut Node, line: &[u8], key: &Key, now: Instant) {
     let key = key.fingerprint();
     if let Some(request) = introduction::decode::<Request>(line) {
         let before = mesh::peers(node);
-        let Some(reply) = introduction::handle_request(node, &request, key, now) else { return };
+        let Some(reply) = node.handle_introduction(&request, key, now) else { return };
         assert_eq!(introduction::decode(&introduction::encode(&reply)).as_ref(), Some(&reply));
         if reply.verdict.is_err() || request.sender.is_none() {
             assert_eq!(mesh::peers(node), before, "{reply:?}");
         }
     } else if let Some(reply) = introduction::decode::<Reply>(line) {
         let dialled = Destination { address: ([192, 0, 2, 1], 7950).into(), name: None };
-        if let Some(request) = Request::of(node, dialled, key)
-            && introduction::handle_reply(node, &request, &reply, key, now).is_ok()
+        if let Some(request) = node.introduction(dialled, key)
+            && node.handle_introduction_reply(&request, &reply, key, now).is_ok()
         {
-            introduction::greet(node, &reply.responder, now);
+            node.greet(&reply.responder, now);
         }
     } else {
         let record = node.db().record(RecordKind::TUNNEL_END, OWN.as_bytes()).expect("its record");

@@ -66,19 +66,36 @@ fn first_segments(code: &str, prefix: &str) -> Vec<String> {
     paths.map(name).collect()
 }
 
-/// Returns the imports between top-level modules, without tests, for the data path and for each
-/// crate below `agent`.
+/// Returns a file's source without its tests and comments.
+fn production_code(source: &str) -> String {
+    let production = source.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+    let lines = production.lines().filter(|line| !line.trim_start().starts_with("//"));
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+/// Counts these patterns in each production file below a directory, and omits the files without any.
+fn occurrences(directory: &str, patterns: &[&str]) -> BTreeMap<String, usize> {
+    let files = texts(&[".rs"]).into_iter();
+    let files = files.filter(|(path, _)| path.starts_with(directory) && !path.contains("tests"));
+    let counts = files.map(|(path, source)| {
+        let code = production_code(&source);
+        (path, patterns.iter().map(|it| code.matches(it).count()).sum())
+    });
+    counts.filter(|(_, count)| *count > 0).collect()
+}
+
+/// Returns the imports between top-level modules, without tests, for the data path, the node and
+/// each crate below `agent`.
 fn module_imports() -> BTreeMap<String, Imports> {
     let mut crates = BTreeMap::<String, Imports>::new();
     for (path, source) in texts(&[".rs"]) {
         let Some((directory, file)) = path.split_once("/src/") else { continue };
-        let is_checked = directory == "overlay/datapath" || directory.starts_with("agent");
+        let is_checked =
+            ["overlay/datapath", "node"].contains(&directory) || directory.starts_with("agent");
         if !is_checked || file.contains("tests") || file == "lib.rs" {
             continue;
         }
-        let production = source.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
-        let lines = production.lines().filter(|line| !line.trim_start().starts_with("//"));
-        let code = lines.collect::<Vec<_>>().join("\n");
+        let code = production_code(&source);
         let module = file.split(['/', '.']).next().unwrap_or_default();
         let root = "super::".repeat(file.split('/').count());
         let imported = [first_segments(&code, "crate::"), first_segments(&code, &root)].concat();
@@ -108,10 +125,30 @@ fn top_level_modules_form_no_cycle() {
     let crates = module_imports();
     assert!(crates["agent/daemon"]["app"].contains("core"), "imports are found");
     assert!(crates["overlay/datapath"]["programs"].contains("kernel"), "imports are found");
+    assert!(crates["node"]["state"].contains("records"), "imports are found");
     for (directory, imports) in &crates {
         assert_eq!(cycles(imports.clone()), Imports::new(), "import cycle in {directory}");
     }
     let mut planted = crates["agent/daemon"].clone();
     planted.get_mut("runtime").unwrap().insert("app".to_owned());
     assert!(cycles(planted).contains_key("runtime"));
+}
+
+#[test]
+fn features_take_the_state_and_not_the_node() {
+    let mut found =
+        occurrences("node/src/", &["&Node,", "&Node)", "&mut Node", "impl Node ", ".db"]);
+    assert!(found.remove("node/src/node.rs").is_some(), "uses are found");
+    found.retain(|path, _| !path.starts_with("node/src/node/"));
+    assert_eq!(found, BTreeMap::new());
+}
+
+#[test]
+fn only_the_schema_and_networkdb_name_the_kind_of_a_record() {
+    let patterns = ["RecordKind", "put_record(", "keep_record("];
+    let mut found = occurrences("node/src/", &patterns);
+    assert!(found.remove("node/src/records.rs").is_some(), "uses are found");
+    found.retain(|path, _| !path.starts_with("node/src/records/"));
+    found.extend(occurrences("agent/", &[&patterns[..], &[".db()"]].concat()));
+    assert_eq!(found, BTreeMap::new());
 }

@@ -382,8 +382,6 @@ codes! {
     SingleServiceContested(name, network): Service, "single service owner";
     /// A single service's owner is no longer a member.
     SingleServiceOwnerRemoved(name, network): Service, "single service owner";
-    /// A member runs a release that ignores single services.
-    SingleServiceUnsupported(name, network): Service, "single service release";
     /// Some nodes, networks or Swarm services were not examined for stopped services.
     ServicesNotExamined: Node, "stopped services";
     /// All exposed networks and published ports are set up.
@@ -396,8 +394,6 @@ codes! {
     PublishedPortClosed(name): Component, "host-access";
     /// A published port's address is of an IP family that the network lacks.
     PublishedPortWrongFamily(name): Component, "host-access";
-    /// A node's release opens no port of a service that has more than 64.
-    PublishedPortsUnsupported(name): Component, "host-access";
     /// A container's label has no effect.
     ContainerLabelUnusable(name): Container, "label";
     /// A service's label has no effect.
@@ -449,10 +445,6 @@ codes! {
     PolicyNetworkReplaced(name, network): Policy, "policy";
     /// A policy waits, because `weft swarm adopt --undo` has returned its network to Docker.
     PolicyAdoptionUndone(name, network): Policy, "policy";
-    /// A node's release cannot read a policy, and denies all of the network's traffic.
-    PolicyNeedsUpgrade(name): Network, "policy";
-    /// A node's release does not know a unique name that a policy selects.
-    PolicyNameUnsupported(name): Network, "policy";
     /// The names and labels of some containers are unknown.
     PolicyContainersUnidentified(name): Network, "policy";
     /// The `deploy.labels` of some tasks are unknown.

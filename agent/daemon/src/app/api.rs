@@ -20,7 +20,7 @@ use weft_api::control::{
 };
 use weft_collections::SortedSet;
 use weft_names::NameMode;
-use weft_node::Node;
+use weft_node::State;
 use weft_node::access::{self, swarm_services};
 use weft_node::swarm::swarm_network_id;
 
@@ -134,7 +134,7 @@ impl Handlers {
     async fn delete_network(&self, network: NetworkRef, held: HeldByEngine) -> Answer<()> {
         let definition = self.definitions.resolve(&network).await?;
         let old = definition.clone();
-        let is_abandoned = self.core.with_node(move |node, _| is_abandoned(node, &old)).await?;
+        let is_abandoned = self.core.read(move |state| is_abandoned(state, &old)).await?;
         // A lost Swarm never withdraws its services, ports and failed nodes from the network.
         if is_abandoned && swarm_network_id(&definition).is_some() {
             self.check_no_containers(&definition, |one| one.reachable).await?;
@@ -268,10 +268,10 @@ impl Handlers {
     /// been removed. Fails if containers or Swarm services remain.
     async fn await_unused(&self, network: &Definition) -> Answer<()> {
         let id = network.id;
-        let is_unused = move |node: &Node, _| {
-            let (db, exposures) = (node.db(), access::exposures(node));
-            swarm_services::all(node).keys().all(|key| key.0 != id)
-                && db.attached(id).into_iter().all(|host| exposures.contains_key(&(id, host)))
+        let is_unused = move |state: &State| {
+            let exposures = access::exposures(state);
+            swarm_services::all(state).keys().all(|key| key.0 != id)
+                && state.attached(id).into_iter().all(|host| exposures.contains_key(&(id, host)))
         };
         if self.definitions.has_docker_flag(network).await?
             && !self.core.wait_until(REPLICATION_DELAY, is_unused).await?
@@ -284,7 +284,7 @@ impl Handlers {
     }
 
     async fn check_no_services(&self, Definition { id, name, .. }: &Definition) -> Answer<()> {
-        let services = self.core.with_node(|node, _| swarm_services::all(node)).await?;
+        let services = self.core.read(swarm_services::all).await?;
         if let Some((_, service)) = services.keys().find(|key| key.0 == *id) {
             let error = format!("network `{name}` is in use by the Swarm service `{service}`");
             return Err(AgentError::forbidden(error).with_hint(
@@ -302,9 +302,9 @@ impl Handlers {
     ) -> Answer<()> {
         let query = ContainerQuery { network: Some(id.to_string()), name: None };
         let (listing, id) = (self.listings.containers(query).await?, *id);
-        let live = self.core.with_node(move |node, _| {
-            let is_live = |peer: &_| node.db().standing(*peer).is_some_and(|it| it.is_live());
-            node.db().attached(id).into_iter().filter(is_live).collect::<SortedSet<_>>()
+        let live = self.core.read(move |state| {
+            let is_live = |peer: &_| state.standing(*peer).is_some_and(|it| it.is_live());
+            state.attached(id).into_iter().filter(is_live).collect::<SortedSet<_>>()
         });
         let live = live.await?;
         if let Some(unknown) = listing.unknown.first()

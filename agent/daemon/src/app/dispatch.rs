@@ -144,9 +144,8 @@ impl EventRouter {
 
     async fn note_lost_value(&self, event: &TableEvent) {
         let TableEvent { network, owner, .. } = *event;
-        let names = self
-            .core
-            .with_node(move |node, _| (node.network_name(network), node.member_name(owner)));
+        let names =
+            self.core.read(move |state| (state.network_name(network), state.member_name(owner)));
         let Ok((network, winner)) = names.await else { return };
         let subject = format!("entry {}/{}", event.table.escape_debug(), event.key.escape_debug());
         let text = format!("was also written on `{winner}`, whose value is in force");
@@ -156,9 +155,10 @@ impl EventRouter {
     /// Reports a local endpoint whose name a peer gave to another endpoint during a partition.
     async fn note_lost_name(&self, event: &TableEvent) {
         let TableEvent { prev, owner, .. } = event.clone();
-        let lost = self.core.with_node(move |node, _| {
-            let endpoint = node.endpoints().get(std::str::from_utf8(&prev?).ok()?.parse().ok()?)?;
-            Some((endpoint.network_name.clone(), node.member_name(owner)))
+        let lost = self.core.read(move |state| {
+            let endpoint =
+                state.endpoints().get(std::str::from_utf8(&prev?).ok()?.parse().ok()?)?;
+            Some((endpoint.network_name.clone(), state.member_name(owner)))
         });
         if let Ok(Some((network, winner))) = lost.await {
             let text = format!(
@@ -188,7 +188,7 @@ impl EventRouter {
     }
 
     async fn deleted(&self, network: NetworkId) {
-        let here = self.core.with_endpoints(move |all| all.of(network).count());
+        let here = self.core.read_endpoints(move |all| all.of(network).count());
         let here = here.await.unwrap_or_default();
         if here > 0 {
             tracing::info!(
@@ -243,7 +243,7 @@ impl EventRouter {
             MemberEvent::Left(id) => (*id, Severity::Info, "left the cluster"),
             MemberEvent::Forgotten(id) => (*id, Severity::Info, "was forgotten"),
         };
-        let name = self.core.with_node(move |node, _| node.member_name(member)).await;
+        let name = self.core.read(move |state| state.member_name(member)).await;
         let name = name.unwrap_or_else(|_| member.short());
         self.journal.record((severity, Topic::Member), None, &name, text);
     }

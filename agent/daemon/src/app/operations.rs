@@ -256,7 +256,7 @@ impl Operations {
     }
 
     async fn leave(&self, network: NetworkId, endpoint: EndpointId, keep: bool) {
-        let known = self.core.with_endpoints(move |all| all.get(endpoint).cloned()).await;
+        let known = self.core.read_endpoints(move |all| all.get(endpoint).cloned()).await;
         if let Ok(Some(known)) = known {
             if awaits_name(&self.engine, &known) {
                 self.journal.note_join(&known);
@@ -290,7 +290,7 @@ impl Operations {
     /// the sandbox's earlier ones, even if the clock was set back.
     async fn attachment_time(&self, sandbox: &str, now_s: u64) -> u64 {
         let key = sandbox.to_owned();
-        let last = self.core.with_endpoints(move |all| {
+        let last = self.core.read_endpoints(move |all| {
             all.in_sandbox(&key).filter_map(|(_, sandbox)| sandbox.since_s).max()
         });
         last.await.ok().flatten().map_or(now_s, |last| now_s.max(last.saturating_add(1)))

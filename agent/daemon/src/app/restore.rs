@@ -12,6 +12,7 @@ use weft_datapath::kernel::link;
 use weft_datapath::kernel::namespace::{self, Namespace};
 use weft_networkdb::MemberState;
 use weft_node::Node;
+use weft_node::State;
 use weft_node::endpoints::{Endpoint, PlacedBy, Reply, Sandbox};
 
 use crate::control::Answer;
@@ -65,7 +66,7 @@ impl Restorer {
     pub(crate) async fn restore(&self) -> Answer<RestoreOutcome> {
         self.third_party.restore().await?;
         let endpoints: Vec<Endpoint> =
-            self.core.with_endpoints(|all| all.all().cloned().collect()).await?;
+            self.core.read_endpoints(|all| all.all().cloned().collect()).await?;
         self.attachments.spool_earlier_boot(&endpoints).await;
         let lost = self.lost_sandboxes(&endpoints).await.map_err(|error| {
             AgentError::internal(format!("cannot check the containers' namespaces: {error}"))
@@ -84,21 +85,21 @@ impl Restorer {
             self.overlay.note_connected(endpoint).await;
         }
         let stale =
-            self.core.with_endpoints(|all| all.all().filter(|endpoint| endpoint.stale).count());
+            self.core.read_endpoints(|all| all.all().filter(|endpoint| endpoint.stale).count());
         Ok(RestoreOutcome { endpoints: endpoints.len(), stale: stale.await? })
     }
 
     /// Keeps the repair from deleting the devices of endpoints whose restore is being retried.
     async fn exempt_unrestored(&self) -> Answer<()> {
         let (core, overlay) = (self.core.clone(), self.overlay.clone());
-        let mut exempt = core.with_endpoints(|all| Vec::from_iter(all.unrestored())).await?;
+        let mut exempt = core.read_endpoints(|all| Vec::from_iter(all.unrestored())).await?;
         overlay.set_unrestored(exempt.clone()).await;
         self.tasks.spawn(async move {
             while !exempt.is_empty() {
                 let differs =
-                    move |node: &Node, _| node.endpoints().unrestored().ne(exempt.iter().copied());
+                    move |state: &State| state.endpoints().unrestored().ne(exempt.iter().copied());
                 drop(core.wait_until(Duration::MAX, differs).await);
-                let read = core.with_endpoints(|all| Vec::from_iter(all.unrestored()));
+                let read = core.read_endpoints(|all| Vec::from_iter(all.unrestored()));
                 let Ok(unrestored) = read.await else { return };
                 exempt = unrestored;
                 overlay.set_unrestored(exempt.clone()).await;
@@ -158,15 +159,15 @@ impl Restorer {
             if self.core.with_node(delete).await?.is_some() {
                 return Ok(());
             }
-            self.core.wait_until(Duration::MAX, move |node, _| may_delete(node)).await?;
+            self.core.wait_until_node(Duration::MAX, may_delete).await?;
         }
     }
 
     /// Passes the members' reachability to the data path.
     pub(crate) async fn report_unreachable(&self) {
-        let members = self.core.with_node(|node, _| {
+        let members = self.core.read(|state| {
             let (mut unreachable, mut alive) = (BTreeSet::new(), BTreeSet::new());
-            for member in node.db().members().filter(|member| !member.state.is_gone()) {
+            for member in state.members().filter(|member| !member.state.is_gone()) {
                 let is_alive = member.state == MemberState::Alive;
                 if is_alive { &mut alive } else { &mut unreachable }.insert(member.addr.ip());
             }

@@ -12,12 +12,12 @@ use weft_agent_client::backoff::Backoff;
 use weft_agent_client::config::StartUp;
 use weft_agent_client::token::{TokenSource, read_credential};
 use weft_api::control::{AgentError, InitRequest, JoinRequest, Secret};
-use weft_node::Node;
+use weft_node::State;
 use weft_node::mesh::is_mesh_node;
 
 use super::{Cluster, invalid_credential};
 use crate::control::ErrorKind;
-use crate::core::Core;
+use crate::core::Snapshot;
 use crate::core::cluster::{is_isolated, is_unknown_address, misses_peers};
 
 /// The delays between join attempts at start-up.
@@ -60,13 +60,13 @@ impl Bootstrap {
 /// have changed their addresses, none of the stored peer addresses works.
 pub(crate) async fn redial_seeds(cluster: Arc<Cluster>, bootstrap: Bootstrap) {
     let StartUp::Join { seeds, .. } = &bootstrap.configured else { return };
-    let has_lost_peer = |core: &Core| core.node().is_some_and(misses_peers);
-    while cluster.core.wait_until_core(Duration::MAX, has_lost_peer).await.is_ok() {
+    let has_lost_peer = |snapshot: &Snapshot| snapshot.state().is_some_and(misses_peers);
+    while cluster.core.wait_for_snapshot(Duration::MAX, has_lost_peer).await.is_ok() {
         let mut backoff = REDIAL_BACKOFF;
-        while cluster.core.with_node(|node, _| misses_peers(node)).await.unwrap_or(false) {
+        while cluster.core.read(misses_peers).await.unwrap_or(false) {
             let (mut addresses, errors) = bootstrap.resolve(seeds).await;
             tracing::debug!(seeds = addresses.len(), errors = errors.join("; "), "dialling seeds");
-            if cluster.core.with_node(|node, _| lacks_entry(node)).await == Ok(true) {
+            if cluster.core.read(lacks_entry).await == Ok(true) {
                 cluster.mesh.try_addresses(&addresses).await;
                 backoff.wait().await;
                 continue;
@@ -82,8 +82,8 @@ pub(crate) async fn redial_seeds(cluster: Arc<Cluster>, bootstrap: Bootstrap) {
 }
 
 /// Returns whether this is a mesh node without a live peer.
-fn lacks_entry(node: &Node) -> bool {
-    is_mesh_node(node) && is_isolated(node)
+fn lacks_entry(state: &State) -> bool {
+    is_mesh_node(state) && is_isolated(state)
 }
 
 /// Creates or joins a cluster as configured. Does nothing if the node is already in a cluster.

@@ -30,18 +30,18 @@ impl Cluster {
         let by_default = self.wireguard.encrypts_by_default().await?;
         let wireguard = self.wireguard.implementation().await?;
         let accept_plaintext = self.accept_plaintext.load(Ordering::Relaxed);
-        let status = self.core.with_node(move |node, _| {
-            let networks = node.db().definitions().filter(|one| one.driver == Definition::OVERLAY);
+        let status = self.core.read(move |state| {
+            let networks = state.definitions().filter(|one| one.driver == Definition::OVERLAY);
             let names: SortedSet<String> = networks.map(|one| one.name.clone()).collect();
-            let members = node.db().members().filter(|member| !member.state.is_gone());
+            let members = state.members().filter(|member| !member.state.is_gone());
             EncryptionStatus {
                 by_default,
                 unencrypted_networks: names.into_iter().collect(),
                 public_address: members.map(|one| one.addr.ip()).filter(|ip| is_public(*ip)).min(),
                 accept_plaintext,
                 wireguard,
-                encrypted_names: encryption::required_names(node).map(str::to_owned).collect(),
-                unfinished: encryption::unfinished(node).iter().map(request_of).collect(),
+                encrypted_names: encryption::required_names(state).map(str::to_owned).collect(),
+                unfinished: encryption::unfinished(state).iter().map(request_of).collect(),
             }
         });
         status.await

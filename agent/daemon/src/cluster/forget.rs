@@ -13,7 +13,7 @@ use weft_api::control::{
     AgentError, ForgetRequest, KeyQuery, KeyRole, MemberResource, MemberState, RotateRequest,
 };
 use weft_networkdb::{Eviction, EvictionStep, Member, Outcome, ProposalError};
-use weft_node::Node;
+use weft_node::{Node, State};
 
 use super::Cluster;
 use super::keys::reach;
@@ -54,11 +54,11 @@ impl Cluster {
             Ok(_) | Err(ProposalError::AlreadyGone { .. }) => {}
             Err(error) => {
                 let names = self.core.node_names().await;
-                let explain = move |node: &mut Node, _| {
-                    let by_voters = refused_by_voters(node, &victims, &error, &names);
+                let explain = move |state: &State| {
+                    let by_voters = refused_by_voters(state, &victims, &error, &names);
                     by_voters.filter(|_| !request.force).unwrap_or_else(|| refused(&error, &names))
                 };
-                return Err(self.core.with_node(explain).await?);
+                return Err(self.core.read(explain).await?);
             }
         }
         let members = self.members().await?;
@@ -106,7 +106,7 @@ impl Cluster {
         if !request.force {
             check_safety(&plan, &members)?;
             let evicted = plan.evicted().clone();
-            self.core.with_node(move |node, _| check_voters(node, &evicted)).await??;
+            self.core.read(move |state| check_voters(state, &evicted)).await??;
         }
         self.eviction_step(&plan, EvictionStep::Prepare).await.map_err(|error| {
             error.with_hint(
@@ -126,11 +126,11 @@ impl Cluster {
         let keys = self.rotate_key(RotateRequest { force }).await?;
         let remaining = plan.remaining().clone();
         let unconfirmed = move |node: &Node| -> Vec<NodeId> {
-            let missing = node.db().keys().into_iter().take(1).flat_map(|primary| primary.missing);
+            let missing = node.keys().into_iter().take(1).flat_map(|primary| primary.missing);
             missing.filter(|node| remaining.contains(node)).collect()
         };
         let pending = unconfirmed.clone();
-        if !self.core.wait_until(STEP_TIMEOUT, move |node, _| pending(node).is_empty()).await? {
+        if !self.core.wait_until_node(STEP_TIMEOUT, move |node| pending(node).is_empty()).await? {
             let silent = self.core.with_node(move |node, _| unconfirmed(node)).await?;
             self.require_answers(&silent).await?;
         }
@@ -227,12 +227,12 @@ pub(super) fn find_member(text: &str, members: &[MemberResource]) -> Answer<Node
 
 /// Explains the refusals whose meaning differs if the cluster has voters.
 fn refused_by_voters(
-    node: &Node,
+    state: &State,
     targets: &BTreeSet<NodeId>,
     error: &ProposalError,
     names: &Names,
 ) -> Option<AgentError> {
-    let voters = node.quorum_status().voters?;
+    let voters = state.quorum_status().voters?;
     let refusal = if let ProposalError::Half { named, members } = error {
         AgentError::forbidden(format!(
             "cannot forget {named} of {members} members: a removal needs three voters and must \
@@ -249,12 +249,12 @@ fn refused_by_voters(
     } else {
         return None;
     };
-    let remedy = if node.quorum_status().has_majority && matches!(error, ProposalError::Half { .. })
-    {
-        "add nodes until three are running"
-    } else {
-        "start the unreachable voters (`weft quorum status`)"
-    };
+    let remedy =
+        if state.quorum_status().has_majority && matches!(error, ProposalError::Half { .. }) {
+            "add nodes until three are running"
+        } else {
+            "start the unreachable voters (`weft quorum status`)"
+        };
     Some(refusal.with_hint(format!("{remedy} and try again, {FORCE}")))
 }
 
@@ -292,6 +292,7 @@ fn refused(error: &ProposalError, names: &Names) -> AgentError {
         | ProposalError::InUse { .. }
         | ProposalError::IdUsed(_)
         | ProposalError::Invalid { .. }
+        | ProposalError::ClusterFull { .. }
         | ProposalError::AlreadyGone { .. }
         | ProposalError::Rotated
         | ProposalError::Rotating
@@ -338,9 +339,9 @@ fn check_safety(plan: &Eviction, members: &[MemberResource]) -> Answer<()> {
 }
 
 /// Refuses an eviction whose removal would fail after the nodes have been disconnected.
-fn check_voters(node: &Node, evicted: &BTreeSet<NodeId>) -> Answer<()> {
+fn check_voters(state: &State, evicted: &BTreeSet<NodeId>) -> Answer<()> {
     let is_target = |member: &Member| evicted.contains(&member.id) && !member.state.is_gone();
-    if node.db().members().any(is_target) && quorum::lacks_voters(node, is_target) {
+    if state.members().any(is_target) && quorum::lacks_voters(state, is_target) {
         let error = "an eviction needs three voters, and must leave a majority of them";
         return Err(AgentError::forbidden(error)
             .with_hint("evict fewer voters at a time (`weft quorum status`), or add --force"));

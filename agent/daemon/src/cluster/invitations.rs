@@ -123,7 +123,7 @@ impl Cluster {
         let ended = [Refusal::Used, Refusal::Expired].map(|why| refused(invitation.id, why));
         if key.as_ref().is_err_and(|error| ended.contains(error)) {
             let issuer = [invitation.issuer];
-            if self.core.with_node(move |node, _| is_connected(node, &issuer)).await == Ok(true) {
+            if self.core.read(move |state| is_connected(state, &issuer)).await == Ok(true) {
                 return Ok(());
             }
         }
@@ -162,7 +162,7 @@ impl Cluster {
 
     pub(crate) async fn list_invitations(&self) -> Answer<Vec<InvitationResource>> {
         let listed = self.core.with_core(|core, _| {
-            let conditions = conditions(core.node()?.db().key_ring().primary().1);
+            let conditions = conditions(core.node()?.key_ring().primary().1);
             Some(core.invitations.list(conditions))
         });
         listed.await?.ok_or_else(no_cluster)
@@ -319,12 +319,12 @@ fn conditions(key: &Key) -> Conditions {
 /// Returns the cluster key if this node may pass it on now. A node that has not synced may have
 /// missed a rotation, or may run from an old disk on which a used invitation is unused.
 fn available_key(core: &Core) -> Verdict {
-    let db = core.node().ok_or(Refusal::NotReady)?.db();
-    if db.unfinished_eviction().is_some() {
+    let node = core.node().ok_or(Refusal::NotReady)?;
+    if node.unfinished_eviction().is_some() {
         return Err(Refusal::Evicting);
     }
-    let key = db.key_ring().primary().1;
-    let is_current = db.keys().first().is_some_and(|primary| primary.id == key.fingerprint());
+    let key = node.key_ring().primary().1;
+    let is_current = node.keys().first().is_some_and(|primary| primary.id == key.fingerprint());
     let has_joined = core.identity().is_some_and(|identity| identity.joined);
     let is_ready = is_current && has_joined && state_of(core) == ClusterState::Ready;
     is_ready.then(|| key.clone()).ok_or(Refusal::NotReady)

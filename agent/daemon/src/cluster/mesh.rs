@@ -121,18 +121,18 @@ impl Mesh {
         let secrets = secrets.ok().flatten().ok_or(IntroductionError::NoCluster)?;
         let connection = Connection::open(self.source(), destinations, &secrets).await?;
         let (dialled, key) = (connection.dialled.clone(), connection.writer.key());
-        let request = self.core.with_node(move |node, _| Request::of(node, dialled, key)).await;
+        let request = self.core.with_node(move |node, _| node.introduction(dialled, key)).await;
         let request = request.ok().flatten().ok_or(IntroductionError::NoCluster)?;
         let request = Request { resets, ..request };
         let (reply, key) = connection.exchange(&request).await?;
         let peer = reply.responder.clone();
-        let handled = self.core.with_node(move |node, now| {
-            introduction::handle_reply(node, &request, &reply, key, now)
-        });
+        let handled = self
+            .core
+            .with_node(move |node, now| node.handle_introduction_reply(&request, &reply, key, now));
         handled.await.map_err(|_| IntroductionError::NoCluster)??;
         self.apply().await;
         let greeted = peer.clone();
-        self.core.notify_node(move |node, now| introduction::greet(node, &greeted, now)).await;
+        self.core.notify_node(move |node, now| node.greet(&greeted, now)).await;
         Ok(peer)
     }
 }

@@ -4,28 +4,28 @@ use weft_agent_client::failed_nodes::abridged;
 use weft_agent_diagnostics::peer_messages::Call;
 use weft_api::NodeId;
 use weft_api::control::AgentError;
-use weft_node::{Node, mesh};
+use weft_node::{State, mesh};
 
 use crate::control::Answer;
 use crate::core::CoreHandle;
 use crate::peer_calls::PeerCalls;
 
 /// Names the peers that this node reaches only through `relay`.
-pub(crate) fn reached_only_through(node: &Node, relay: NodeId) -> Vec<String> {
-    let depends = |id| node.peers().mesh_path(id).is_some_and(|it| it.only_relay == Some(relay));
-    node.db().members().filter(|it| depends(it.id)).map(|it| it.name.clone()).collect()
+pub(crate) fn reached_only_through(state: &State, relay: NodeId) -> Vec<String> {
+    let depends = |id| state.peers().mesh_path(id).is_some_and(|it| it.only_relay == Some(relay));
+    state.members().filter(|it| depends(it.id)).map(|it| it.name.clone()).collect()
 }
 
 /// Lists the live members' names, each with whether it is a mesh node, if this node can be a relay.
-fn possible_ends(node: &Node) -> Option<Vec<(String, bool)>> {
-    mesh::own(node).filter(|own| mesh::is_active(node) && own.relay_offer.exists())?;
-    let live = node.db().members().filter(|it| it.state.is_live());
-    Some(live.map(|it| (node.member_name(it.id), mesh::is_mesh_member(node, it.id))).collect())
+fn possible_ends(state: &State) -> Option<Vec<(String, bool)>> {
+    mesh::own(state).filter(|own| mesh::is_active(state) && own.relay_offer.exists())?;
+    let live = state.members().filter(|it| it.state.is_live());
+    Some(live.map(|it| (state.member_name(it.id), mesh::is_mesh_member(state, it.id))).collect())
 }
 
 /// Fails if a pair may have no path but through this node. One end's response is enough.
 pub(crate) async fn check_leave(core: &CoreHandle, peers: &PeerCalls) -> Answer<()> {
-    let read = core.with_node(|node, _| Some((node.id(), possible_ends(node)?))).await?;
+    let read = core.read(|state| Some((state.id(), possible_ends(state)?))).await?;
     let Some((own, mut silent)) = read else { return Ok(()) };
     let responses = peers.call_all::<Vec<String>>(Call::ReachedOnlyThrough(own)).await?;
     let mut pairs = Vec::new();

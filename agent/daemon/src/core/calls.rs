@@ -8,6 +8,7 @@ use weft_api::control::AgentError;
 use weft_api::{NodeId, Space};
 use weft_ipam::{BlockWant, Granted, Request, Ticket};
 use weft_networkdb::{ProposalId, TableEvent, WatchFilter, WatchId};
+use weft_node::State;
 use weft_node::endpoints::{Answer, Call, Done, OperationId};
 use weft_node::{AGENTS_CHANNEL, Node};
 
@@ -31,6 +32,11 @@ impl Core {
     /// Returns the node, or `None` outside a cluster.
     pub const fn node(&self) -> Option<&Node> {
         self.node.as_ref()
+    }
+
+    /// Returns the node's state, which may not be committed yet, or `None` outside a cluster.
+    pub(crate) fn state(&self) -> Option<&State> {
+        self.node.as_deref()
     }
 
     /// Returns this node's keys for encrypted tunnels.

@@ -13,8 +13,8 @@ use std::time::Instant;
 use tokio::sync::watch;
 use weft_agent_client::atomic_file;
 use weft_api::NodeId;
-use weft_node::Node;
 use weft_node::catalog::Catalog;
+use weft_node::{Node, State};
 
 /// The file is rewritten once it has grown by its initial size plus this many bytes.
 const GROWTH_BYTES: usize = 64 << 10;
@@ -46,7 +46,7 @@ impl Publisher {
             node.restore_catalog(&file.load(writer(node)), now);
         }
         let mut publisher = Self { file, snapshots: watch::Sender::default() };
-        publisher.publish(node.as_deref());
+        publisher.publish(node.as_deref().map(Node::state));
         publisher
     }
 
@@ -66,23 +66,23 @@ impl Publisher {
 
     /// Publishes the catalog if it has changed. It is stored first, so that the next agent never
     /// starts with older records than the kernel and the resolver have.
-    pub(crate) fn publish(&mut self, node: Option<&Node>) {
-        let (last, id) = (self.snapshots.borrow().clone(), node.map(Node::id));
+    pub(crate) fn publish(&mut self, state: Option<&State>) {
+        let (last, id) = (self.snapshots.borrow().clone(), state.map(|it| it.id()));
         let earlier = (last.revision > 0 && last.node == id).then_some(&last.catalog);
-        if earlier.is_some_and(|old| node.is_none_or(|it| it.catalog().is_unchanged_since(old))) {
+        if earlier.is_some_and(|old| state.is_none_or(|it| it.catalog().is_unchanged_since(old))) {
             return;
         }
-        match node {
-            Some(node) => self.file.store(writer(node), node.catalog(), earlier),
+        match state {
+            Some(state) => self.file.store(writer(state), state.catalog(), earlier),
             None => self.file.remove(),
         }
-        let catalog = node.map_or_else(Catalog::without_cluster, |node| node.catalog().clone());
+        let catalog = state.map_or_else(Catalog::without_cluster, |state| state.catalog().clone());
         self.snapshots.send_replace(Snapshot { revision: last.revision + 1, node: id, catalog });
     }
 }
 
-fn writer(node: &Node) -> Writer {
-    (node.id(), node.db().member(node.id()).map_or(0, |own| own.boot.counter))
+fn writer(state: &State) -> Writer {
+    (state.id(), state.member(state.id()).map_or(0, |own| own.boot.counter))
 }
 
 /// A node, and how often its agent has started.
@@ -91,8 +91,6 @@ type Writer = (NodeId, u64);
 #[derive(Debug)]
 struct CatalogFile {
     path: PathBuf,
-    /// The files in which release 0.3.0 stored the policies' members and the published backends.
-    legacy: [PathBuf; 2],
     boot: String,
     /// The open file, and how many more bytes may be appended.
     log: Option<(File, usize)>,
@@ -103,7 +101,6 @@ impl CatalogFile {
     fn new(run_dir: &Path) -> Self {
         Self {
             path: run_dir.join("catalog.jsonl"),
-            legacy: ["policy-members.json", "backends.json"].map(|name| run_dir.join(name)),
             boot: crate::runtime::boot::host_boot().unwrap_or_default(),
             log: None,
             is_failing: false,
@@ -118,14 +115,9 @@ impl CatalogFile {
     /// Returns the catalog of the directly preceding agent, unless the host has rebooted. An
     /// older file is outdated, because an earlier release has run since.
     fn load(&self, (node, start): Writer) -> Catalog {
-        let read = |path| fs::read(path).unwrap_or_default();
-        if let Some(log) =
-            read(&self.path).strip_prefix(&*self.header((node, start.saturating_sub(1))))
-        {
-            return Catalog::decode(log);
-        }
-        let [members, backends] = self.legacy.each_ref().map(read);
-        Catalog::decode_legacy(&members, &backends)
+        let contents = fs::read(&self.path).unwrap_or_default();
+        let log = contents.strip_prefix(&*self.header((node, start.saturating_sub(1))));
+        log.map(Catalog::decode).unwrap_or_default()
     }
 
     /// Stores a catalog. `earlier` is the one that this node stored last, if any.
@@ -153,14 +145,13 @@ impl CatalogFile {
         self.log = None;
         let contents = [self.header(writer), catalog.encode_since(&Catalog::default())].concat();
         let file = atomic_file::write(&self.path, 0o600, &contents)?;
-        self.legacy.iter().for_each(|path| drop(fs::remove_file(path)));
         self.log = Some((file, contents.len() + GROWTH_BYTES));
         Ok(())
     }
 
     fn remove(&mut self) {
         self.log = None;
-        self.legacy.iter().chain([&self.path]).for_each(|path| drop(fs::remove_file(path)));
+        drop(fs::remove_file(&self.path));
     }
 }
 

@@ -11,8 +11,8 @@ use weft_agent_diagnostics::other_clusters::ForeignHost;
 use weft_api::{Space, Write};
 use weft_ipam::ClusterPools;
 use weft_networkdb::{JoinRefusal, Key, KeyRing, MemberState, NetworkDb, RolledBackBy};
-use weft_node::policies::waiting::end_after_rollback;
-use weft_node::{Effect, Node, NodeConfig, access, release};
+use weft_node::State;
+use weft_node::{Effect, Node, NodeConfig, access};
 
 use super::{Core, CoreEvent, Settings, mesh, quorum};
 use crate::core::gossip::noise::Secrets;
@@ -45,30 +45,28 @@ pub enum MembershipError {
 }
 
 /// Returns whether some peer has failed and none is live, as on one side of a partition.
-pub(crate) fn is_isolated(node: &Node) -> bool {
-    let others = node.db().members().filter(|member| member.id != node.id());
+pub(crate) fn is_isolated(cluster: &State) -> bool {
+    let others = cluster.members().filter(|member| member.id != cluster.id());
     let states: Vec<MemberState> = others.map(|member| member.state).collect();
     states.contains(&MemberState::Failed) && !states.iter().any(|state| state.is_live())
 }
 
 /// Returns whether any peer is suspect or failed.
-pub(crate) fn misses_peers(node: &Node) -> bool {
-    node.db()
-        .members()
-        .any(|member| matches!(member.state, MemberState::Suspect | MemberState::Failed))
+pub(crate) fn misses_peers(state: &State) -> bool {
+    state.members().any(|member| matches!(member.state, MemberState::Suspect | MemberState::Failed))
 }
 
 /// Returns whether this node reaches most members, and one at any of these addresses.
-pub(crate) fn is_connected(node: &Node, addresses: &[SocketAddr]) -> bool {
-    let current = node.db().members().filter(|member| !member.state.is_gone());
+pub(crate) fn is_connected(state: &State, addresses: &[SocketAddr]) -> bool {
+    let current = state.members().filter(|member| !member.state.is_gone());
     let (live, failed): (Vec<_>, Vec<_>) = current.partition(|member| member.state.is_live());
     live.len() > failed.len() && live.iter().any(|member| addresses.contains(&member.addr))
 }
 
 /// Returns whether no current member has this address. The node connects to such an address only if
 /// it is explicitly given as a join address.
-pub(crate) fn is_unknown_address(node: &Node, address: SocketAddr) -> bool {
-    node.db().members().all(|member| member.addr != address || member.state == MemberState::Left)
+pub(crate) fn is_unknown_address(state: &State, address: SocketAddr) -> bool {
+    state.members().all(|member| member.addr != address || member.state == MemberState::Left)
 }
 
 /// Restores the node from the store.
@@ -113,15 +111,7 @@ pub(super) fn node_config(identity: &Identity, settings: &Settings) -> anyhow::R
 /// cluster's default.
 pub(crate) fn cluster_encrypts(core: &Core) -> bool {
     core.identity().is_some_and(|own| is_encrypted_cluster(own.cluster))
-        || core.node().is_some_and(weft_node::encryption::is_default)
-}
-
-/// Refuses the peers whose release cannot run in this cluster.
-pub(super) fn restrict_peers(node: &mut Node, cluster: weft_api::ClusterId, now: Instant) {
-    node.with_db(now, release::refuse_unsupported);
-    if is_encrypted_cluster(cluster) {
-        node.with_db(now, release::require_encryption_default);
-    }
+        || core.state().is_some_and(weft_node::encryption::is_default)
 }
 
 impl Core {
@@ -136,13 +126,9 @@ impl Core {
             self.store.commit(&writes)?;
             return Ok(());
         }
-        let was_unsupported = release::is_unsupported_boot(identity.boot);
         identity.next_boot().context("cannot get random bytes")?;
         self.store.commit(&[identity.to_write()])?;
-        let mut node = restore_node(&self.store, &identity, &self.settings, now)?;
-        if was_unsupported && let Err(error) = end_after_rollback(&mut node, now) {
-            tracing::warn!(%error, "cannot update the waiting policies and exposures");
-        }
+        let node = restore_node(&self.store, &identity, &self.settings, now)?;
         self.restored_ports = Some(access::lost_ports::remaining(&node));
         self.run_node(node, identity, now)
     }
@@ -156,7 +142,6 @@ impl Core {
     fn run_node(&mut self, mut node: Node, identity: Identity, now: Instant) -> anyhow::Result<()> {
         node.with_db(now, NetworkDb::require_dial_back);
         node.with_db(now, |db| db.learn_source_addresses(now));
-        restrict_peers(&mut node, identity.cluster, now);
         self.tunnel_keys = match identity.boot.counter {
             // On a node identity's first start, generate new WireGuard keys. Any stored keys may
             // belong to a previous identity of this host.
@@ -168,7 +153,7 @@ impl Core {
             self.tunnel_keys = Some(made);
             self.writes.push(write);
         }
-        let keys = node.db().key_ring().clone();
+        let keys = node.key_ring().clone();
         self.node = Some(node);
         self.secrets.set(Some(Secrets { cluster: identity.cluster, keys }));
         let Identity { node, cluster, boot, .. } = &identity;
@@ -393,7 +378,7 @@ impl Core {
         let others = self.live_members();
         // Prefer to rejoin through the peer that reported the problem to this node. The cluster may
         // have removed the other known peers too, without their knowledge.
-        let told_by = self.node.as_ref().and_then(|node| node.db().told_by());
+        let told_by = self.node.as_ref().and_then(|node| node.told_by());
         let seeds = told_by.map_or_else(|| others.clone(), |seed| vec![seed]);
         let mesh_join = mesh::next_join(self);
         self.end_membership();
@@ -434,8 +419,7 @@ impl Core {
 
     fn live_members(&self) -> Vec<SocketAddr> {
         let Some(node) = &self.node else { return Vec::new() };
-        node.db()
-            .members()
+        node.members()
             .filter(|member| member.id != node.id())
             .filter(|member| !member.state.is_gone())
             .map(|member| member.addr)
@@ -477,7 +461,7 @@ impl Core {
 
 /// Records the refusal of a node that this node cannot reach.
 pub(super) fn report_failed_dial_back(core: &mut Core) {
-    if let Some(node) = core.node.as_mut().filter(|node| node.db().has_failed_dial_back())
+    if let Some(node) = core.node.as_mut().filter(|node| node.has_failed_dial_back())
         && let Some((name, cause)) = node.with_db(Instant::now(), NetworkDb::take_failed_dial_back)
     {
         let text =
@@ -490,7 +474,7 @@ pub(super) fn report_failed_dial_back(core: &mut Core) {
 
 /// Returns the credentials for a stream to a peer.
 pub(crate) fn stream_secrets(core: &Core) -> Option<Secrets> {
-    let keys = core.node()?.db().key_ring().clone();
+    let keys = core.node()?.key_ring().clone();
     Some(Secrets { cluster: core.identity()?.cluster, keys })
 }
 

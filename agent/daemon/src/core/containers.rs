@@ -6,7 +6,7 @@ use weft_api::control::ContainerQuery;
 use weft_collections::SharedSort;
 use weft_names::{InNetwork, TASKS};
 use weft_networkdb::MemberState;
-use weft_node::Node;
+use weft_node::State;
 use weft_node::backend_reports::Fault;
 use weft_node::catalog::Container;
 use weft_node::peers::HostState;
@@ -25,11 +25,11 @@ pub(crate) async fn list_containers(
         Some(network) => Some(definitions.resolve_attached(&NetworkRef::new(network)).await?.id),
         None => None,
     };
-    core.with_node(move |node, _| {
-        let attached = node.db().own_attachments().into_iter();
+    core.read(move |state| {
+        let attached = state.own_attachments().into_iter();
         let networks = attached.filter(|id| only.is_none_or(|only| only == *id));
-        let definitions = networks.filter_map(|id| node.db().definition(id));
-        let mut found: Vec<_> = definitions.flat_map(|of| containers(node, of)).collect();
+        let definitions = networks.filter_map(|id| state.definition(id));
+        let mut found: Vec<_> = definitions.flat_map(|of| containers(state, of)).collect();
         if let Some(name) = query.name {
             let name = name.strip_suffix('.').unwrap_or(&name).to_ascii_lowercase();
             found.retain(|one| is_called(one, &name));
@@ -44,12 +44,12 @@ pub(crate) async fn list_containers(
 
 /// Replaces what a peer has reported about a container's host and faults with this node's view,
 /// where it has one.
-pub(crate) fn with_own_view(node: &Node, listed: ContainerView) -> ContainerView {
-    if let Some(known) = node.catalog().container(listed.network_id, listed.endpoint) {
+pub(crate) fn with_own_view(state: &State, listed: ContainerView) -> ContainerView {
+    if let Some(known) = state.catalog().container(listed.network_id, listed.endpoint) {
         let (reachable, membership) = (is_reachable(known), known.membership.clone());
         return ContainerView { reachable, membership, faults: faults(known), ..listed };
     }
-    let member = node.db().member(listed.node);
+    let member = state.member(listed.node);
     ContainerView {
         reachable: member.is_none_or(|member| member.state != MemberState::Failed),
         ..listed
@@ -74,18 +74,18 @@ pub(crate) fn is_called(one: &ContainerView, name: &str) -> bool {
 }
 
 /// Returns a network's containers, including those of unreachable nodes, which keep running.
-pub(crate) fn containers(node: &Node, network: &Definition) -> Vec<ContainerView> {
-    containers_named(node, network, None)
+pub(crate) fn containers(state: &State, network: &Definition) -> Vec<ContainerView> {
+    containers_named(state, network, None)
 }
 
 /// Like [`containers`]. With a service's name, returns only that service's containers and tasks.
 pub(crate) fn containers_named(
-    node: &Node,
+    state: &State,
     network: &Definition,
     service: Option<&str>,
 ) -> Vec<ContainerView> {
     let (known, tasks) =
-        (node.catalog().network(network.id), service.map(|it| [TASKS, it].concat()));
+        (state.catalog().network(network.id), service.map(|it| [TASKS, it].concat()));
     let names = service.zip(tasks.as_deref());
     let all = known.containers();
     let all = all.filter(|(_, it)| names.is_none_or(|(a, b)| it.has_name(a) || it.has_name(b)));
@@ -95,7 +95,7 @@ pub(crate) fn containers_named(
         network: network.name.clone(),
         network_id: network.id,
         endpoint,
-        host: node.member_name(container.node),
+        host: state.member_name(container.node),
         node: container.node,
         addresses: container.addresses.clone(),
         since_s: container.since_s,

@@ -8,7 +8,7 @@ use tokio::sync::futures::Notified;
 use weft_agent_docker::provisioning::has_docker_flag;
 use weft_api::control::AgentError;
 use weft_api::{Definition, NetworkId, NodeId};
-use weft_node::{Node, conflicts, encryption};
+use weft_node::{State, conflicts, encryption};
 
 use crate::control::{Answer, ErrorKind, NetworkRef, resolve};
 use crate::core::CoreHandle;
@@ -35,29 +35,29 @@ impl Definitions {
 
     /// Lists the cluster's networks.
     pub(crate) async fn all(&self) -> Answer<Vec<Definition>> {
-        self.core.with_node(|node, _| node.db().definitions().cloned().collect()).await
+        self.core.read(|state| state.definitions().cloned().collect()).await
     }
 
     /// Finds a network by its id.
     pub(crate) async fn get(&self, network: NetworkId) -> Answer<Option<Definition>> {
-        self.core.with_node(move |node, _| node.db().definition(network).cloned()).await
+        self.core.read(move |state| state.definition(network).cloned()).await
     }
 
     /// Finds a network by its name.
     pub(crate) async fn named(&self, name: &str) -> Answer<Option<Definition>> {
         let name = name.to_owned();
-        self.core.with_node(move |node, _| conflicts::named(node, &name).cloned()).await
+        self.core.read(move |state| conflicts::named(state, &name).cloned()).await
     }
 
     /// Finds the network with exactly this subnet. After a network partition heals, two networks
     /// may have the same subnet. That of this host's engine is preferred, then the winner.
     pub(crate) async fn with_subnet(&self, pool: IpNetwork) -> Answer<Option<Definition>> {
         self.core
-            .with_node(move |node, _| {
+            .read(move |state| {
                 let has = |d: &&Definition| d.subnets.iter().any(|subnet| subnet.pool == pool);
                 let is_held =
-                    |d: &&Definition| node.endpoints().holds().any(|hold| hold.network == d.id);
-                node.db()
+                    |d: &&Definition| state.endpoints().holds().any(|hold| hold.network == d.id);
+                state
                     .definitions()
                     .filter(has)
                     .min_by_key(|d| (!is_held(d), d.stamp, d.id))
@@ -70,36 +70,33 @@ impl Definitions {
     pub(crate) async fn wait_for(
         &self,
         timeout: Duration,
-        find: impl Fn(&Definition) -> bool + Send + Sync + Clone + 'static,
+        find: impl Fn(&Definition) -> bool + Send + Sync,
     ) -> Answer<Option<Definition>> {
-        let find = move |node: &Node| node.db().definitions().find(|d| find(d)).cloned();
-        let lookup = find.clone();
-        self.core.wait_until(timeout, move |node, _| find(node).is_some()).await?;
-        self.core.with_node(move |node, _| lookup(node)).await
+        let find = |state: &State| state.definitions().find(|d| find(d)).cloned();
+        self.core.wait_until(timeout, |state| find(state).is_some()).await?;
+        self.core.read(find).await
     }
 
     /// Returns the members that are attached to a network, including this node.
     pub(crate) async fn attached_members(&self, network: NetworkId) -> Answer<Vec<NodeId>> {
-        self.core.with_node(move |node, _| node.db().attached(network).into_iter().collect()).await
+        self.core.read(move |state| state.attached(network).into_iter().collect()).await
     }
 
     /// Returns whether a network has `--docker`.
     pub(crate) async fn has_docker_flag(&self, network: &Definition) -> Answer<bool> {
         let network = network.clone();
-        self.core.with_node(move |node, _| has_docker_flag(node, &network)).await
+        self.core.read(move |state| has_docker_flag(state, &network)).await
     }
 
     /// Returns whether `weft network encrypt` has overridden the options of this name's networks.
     pub(crate) async fn requires_encryption(&self, name: &str) -> Answer<bool> {
         let name = name.to_owned();
-        self.core.with_node(move |node, _| encryption::is_required(node, &name)).await
+        self.core.read(move |state| encryption::is_required(state, &name)).await
     }
 
     /// Returns whether a network is deleted, or a proposal to delete it is pending.
     pub(crate) async fn is_ending(&self, network: NetworkId) -> Answer<bool> {
-        self.core
-            .with_node(move |node, _| node.db().is_deleted(network) || node.db().is_barred(network))
-            .await
+        self.core.read(move |state| state.is_deleted(network) || state.is_barred(network)).await
     }
 
     /// Finds a network by id, prefix or name. Waits briefly for an unknown network, which may have
@@ -113,14 +110,14 @@ impl Definitions {
         }
         self.wait_for_sync().await?;
         let wanted = network.clone();
-        let is_known = move |node: &Node, _| !is_unknown(&resolve_in(node, &wanted));
+        let is_known = move |state: &State| !is_unknown(&resolve_in(state, &wanted));
         self.core.wait_until(DEFINITION_TIMEOUT, is_known).await?;
         self.resolve_now(network).await
     }
 
     async fn resolve_now(&self, network: &NetworkRef) -> Answer<Definition> {
         let network = network.clone();
-        self.core.with_node(move |node, _| resolve_in(node, &network)).await?
+        self.core.read(move |state| resolve_in(state, &network)).await?
     }
 
     /// Finds a network. Fails unless this node is attached to the network, because only attached
@@ -128,7 +125,7 @@ impl Definitions {
     pub(crate) async fn resolve_attached(&self, network: &NetworkRef) -> Answer<Definition> {
         let definition = self.resolve(network).await?;
         let id = definition.id;
-        if self.core.with_node(move |node, _| node.db().is_attached(id)).await? {
+        if self.core.state().await?.is_attached(id) {
             return Ok(definition);
         }
         Err(AgentError::forbidden(format!(
@@ -151,7 +148,7 @@ impl Definitions {
             // The dispatcher, unlike the core, signals the sync only after it has published this
             // host's tunnel ports and key. Subscribe before the check, so that no signal is missed.
             let changed = self.changed();
-            if self.core.with_node(|node, _| node.db().is_ready()).await?
+            if self.core.state().await?.is_ready()
                 || tokio::time::timeout_at(deadline, changed).await.is_err()
             {
                 return Ok(());
@@ -163,9 +160,13 @@ impl Definitions {
     /// first container can resolve and reach the containers of peers.
     pub(crate) async fn wait_for_tables(&self, network: NetworkId) -> Answer<()> {
         let deadline = tokio::time::Instant::now() + SYNC_TIMEOUT;
-        let has_tables = move |node: &Node, now| {
-            !node.db().is_fetching(network, now)
-                || node.catalog().network(network).records().any(|(_, it)| it.node != node.id())
+        let has_tables = move |state: &State| {
+            !state.is_fetching(network, std::time::Instant::now())
+                || state
+                    .catalog()
+                    .network(network)
+                    .containers()
+                    .any(|(_, it)| it.node != state.id())
         };
         // An unanswered request expires without waking the core.
         while !self.core.wait_until(FETCH_TIMEOUT, has_tables).await?
@@ -187,15 +188,15 @@ impl Definitions {
 
 /// Finds a known network by id, prefix or name. If both sides of a partition created the name, it
 /// refers to the network that this host uses, or else to the winner.
-pub(crate) fn resolve_in(node: &Node, network: &NetworkRef) -> Answer<Definition> {
-    let named = conflicts::named(node, network.as_str());
+pub(crate) fn resolve_in(state: &State, network: &NetworkRef) -> Answer<Definition> {
+    let named = conflicts::named(state, network.as_str());
     // Only a full id takes precedence over a name.
     if let Some(named) = named.filter(|_| network.as_str().parse::<weft_api::NetworkId>().is_err())
     {
         return Ok(named.clone());
     }
     let named = named.map(|one| one.id);
-    let all = node.db().definitions();
+    let all = state.definitions();
     let candidates = all.filter(|one| one.name != network.as_str() || Some(one.id) == named);
     resolve("network", network.as_str(), candidates, |definition| {
         (definition.id.to_string(), definition.name.clone())

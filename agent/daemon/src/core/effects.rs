@@ -95,7 +95,6 @@ impl Core {
                 tracing::warn!(counter, "a gossip or table limit was reached, so data was dropped");
                 self.count(&counter);
             }
-            _ => unreachable!("clippy checks that this match names every effect"),
         }
     }
 
@@ -143,7 +142,7 @@ fn log_member(node: Option<&weft_node::Node>, event: &MemberEvent) {
     let name = node.map_or_else(|| member.short(), |n| n.member_name(member));
     tracing::info!(member = name, id = member.short(), state, "member changed");
     let is_unsupported = |node: &weft_node::Node| {
-        node.db().member(member).is_some_and(|one| release::is_unsupported_member(node, one))
+        node.member(member).is_some_and(|one| release::is_unsupported_member(node, one))
     };
     if node.is_some_and(is_unsupported) {
         tracing::warn!(

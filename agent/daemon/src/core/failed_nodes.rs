@@ -7,6 +7,7 @@ use weft_collections::{SharedSort, SortedMap};
 use weft_ipam::{BlockWant, Error, Holding, Space};
 use weft_networkdb::{Member, MemberState};
 use weft_node::Node;
+use weft_node::State;
 use weft_node::swarm::has_swarm_ipam;
 
 use crate::core::CoreHandle;
@@ -39,8 +40,8 @@ pub(crate) fn all(node: &Node) -> FailedNodes {
 }
 
 /// Returns the hint with the command that removes all failed nodes.
-pub(crate) fn remedy(node: &Node) -> &'static str {
-    failed_nodes::remedy(needs_force(node))
+pub(crate) fn remedy(state: &State) -> &'static str {
+    failed_nodes::remedy(needs_force(state))
 }
 
 /// Returns the hint for an allocation that failed because other nodes are unreachable.
@@ -62,15 +63,15 @@ pub(crate) async fn allocation_hint(
     Some(format!("{}; {}", failed.summary()?, failed.remedy()))
 }
 
-fn needs_force(node: &Node) -> bool {
+fn needs_force(state: &State) -> bool {
     let is_failed = |member: &Member| member.state == MemberState::Failed;
-    let states = node.db().members().map(|member| member.state);
-    quorum::lacks_voters(node, is_failed)
-        || (!quorum::decides(node) && failed_nodes::needs_force(states))
+    let states = state.members().map(|member| member.state);
+    quorum::lacks_voters(state, is_failed)
+        || (!quorum::decides(state) && failed_nodes::needs_force(states))
 }
 
 fn count(node: &Node, is_counted: impl Fn(Space) -> bool) -> FailedNodes {
-    let failed = node.db().members().filter(|member| member.state == MemberState::Failed);
+    let failed = node.members().filter(|member| member.state == MemberState::Failed);
     let failed = failed.map(|member| {
         let (id, name, address) = (member.id, member.name.clone(), member.addr);
         (id, FailedNode { id, name, address, holds: Capacity::default() })
@@ -108,10 +109,10 @@ fn add(capacity: &mut Capacity, holding: &Holding) {
 }
 
 /// Names a pool, unless the Swarm allocates from it regardless of the nodes' shares.
-fn describe(node: &Node, space: Space, (held, size): (u128, u128)) -> Option<String> {
+fn describe(state: &State, space: Space, (held, size): (u128, u128)) -> Option<String> {
     let name = match space {
         Space::Subnet { network, pool } => {
-            let network = node.db().definition(network).filter(|one| !has_swarm_ipam(one))?;
+            let network = state.definition(network).filter(|one| !has_swarm_ipam(one))?;
             format!("{pool} in `{}`", network.name)
         }
         Space::Blocks(blocks) => format!("the default pool {}", blocks.pool),

@@ -1,15 +1,18 @@
-//! The handle through which other components call the core.
+//! The handle through which other components read the core's snapshots, and call the core.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use weft_api::control::{AgentError, Answer};
 use weft_api::{NodeId, Space, Write};
-use weft_node::Node;
+use weft_networkdb::RecordError;
 use weft_node::endpoints::Endpoints;
+use weft_node::records::Writes;
+use weft_node::{Node, State};
 
-use super::{Core, Job, Revision};
+use super::{Core, Job, Revision, Snapshot};
 use crate::runtime::errors::{Names, no_cluster, stopping};
 use crate::runtime::type_erasure::{AnyValue, Typed};
 
@@ -17,7 +20,7 @@ use crate::runtime::type_erasure::{AnyValue, Typed};
 type Request = Box<dyn FnOnce(&mut Core, Instant) -> Option<AnyValue> + Send>;
 
 /// A condition for the core task. It returns `None` until the wait is over.
-type Condition = Box<dyn FnMut(&Core, Instant) -> Option<Answer<()>> + Send>;
+type Condition = Box<dyn FnMut(&Core) -> Option<Answer<()>> + Send>;
 
 /// The core task has ended, because the agent is stopping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -28,11 +31,15 @@ pub struct Stopped;
 #[derive(Debug, Clone)]
 pub struct CoreHandle {
     calls: mpsc::Sender<Job>,
+    snapshots: watch::Receiver<Option<Snapshot>>,
 }
 
 impl CoreHandle {
-    pub(super) const fn new(calls: mpsc::Sender<Job>) -> Self {
-        Self { calls }
+    pub(super) const fn new(
+        calls: mpsc::Sender<Job>,
+        snapshots: watch::Receiver<Option<Snapshot>>,
+    ) -> Self {
+        Self { calls, snapshots }
     }
 
     /// Returns whether the core task has ended.
@@ -67,7 +74,7 @@ impl CoreHandle {
         receiver.await.map_err(|_| Stopped)
     }
 
-    /// Like [`CoreHandle::call`], but returns a failure as a `AgentError`.
+    /// Like [`CoreHandle::call`], but returns a failure as an `AgentError`.
     pub(crate) fn with_core<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Core, Instant) -> T + Send + 'static,
@@ -89,53 +96,116 @@ impl CoreHandle {
         let (Ok(()) | Err(_)) = self.with_node(work).await;
     }
 
-    /// Reads the local endpoints. Outside a cluster there are none.
-    pub(crate) fn with_endpoints<T: Send + 'static>(
+    /// Stores the writes that a feature derives from the current state, and returns once they are
+    /// on disk.
+    pub(crate) fn write(
         &self,
-        read: impl FnOnce(&Endpoints) -> T + Send + 'static,
-    ) -> Typed<'_, T> {
-        self.with_core(|core, _| match core.node() {
-            Some(node) => read(node.endpoints()),
+        feature: impl FnOnce(&State) -> Writes + Send + 'static,
+    ) -> Typed<'_, Result<(), RecordError>> {
+        self.with_node(|node, now| node.write(feature(node), now))
+    }
+
+    /// Returns the latest snapshot. It has the effects of all calls that have returned, and of all
+    /// events that the core has sent.
+    pub(crate) async fn snapshot(&self) -> Answer<Snapshot> {
+        let mut snapshots = self.snapshots.clone();
+        let latest = snapshots.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
+        latest.filter(|_| !self.has_ended()).ok_or_else(stopping)
+    }
+
+    /// Returns the state in the latest snapshot. Fails if this node is not in a cluster.
+    pub(crate) async fn state(&self) -> Answer<Arc<State>> {
+        self.snapshot().await?.state.ok_or_else(no_cluster)
+    }
+
+    /// Derives a value from [`Self::snapshot`], in the calling task.
+    pub(crate) async fn read_snapshot<T>(&self, read: impl FnOnce(&Snapshot) -> T) -> Answer<T> {
+        Ok(read(&self.snapshot().await?))
+    }
+
+    /// Derives a value from [`Self::state`], in the calling task.
+    pub(crate) async fn read<T>(&self, read: impl FnOnce(&State) -> T) -> Answer<T> {
+        Ok(read(&*self.state().await?))
+    }
+
+    /// Like [`Self::read`], for the local endpoints. Outside a cluster there are none.
+    pub(crate) async fn read_endpoints<T>(&self, read: impl FnOnce(&Endpoints) -> T) -> Answer<T> {
+        Ok(match self.snapshot().await?.state() {
+            Some(state) => read(state.endpoints()),
             None => read(&Endpoints::default()),
         })
     }
 
-    /// Waits until a condition of the `Node` holds. Returns `false` if `timeout` passes first.
-    /// Fails if this node is not in a cluster, or leaves it.
+    /// Waits for a snapshot in which a condition holds. Returns `false` if `timeout` passes first.
     ///
-    /// The core checks the condition at least once, and then after each batch of inputs is
-    /// committed. The condition must therefore be cheap.
-    pub(crate) fn wait_until(
+    /// The condition is checked at least once, and then after commits. A state that lasts only for
+    /// one commit can be missed.
+    pub(crate) fn wait_for_snapshot<'a>(
+        &'a self,
+        timeout: Duration,
+        mut holds: impl FnMut(&Snapshot) -> bool + Send + 'a,
+    ) -> BoxFuture<'a, Answer<bool>> {
+        Box::pin(async move {
+            let mut snapshots = self.snapshots.clone();
+            if holds(&self.snapshot().await?) {
+                return Ok(true);
+            }
+            let wait = snapshots.wait_for(move |latest| latest.as_ref().is_some_and(&mut holds));
+            match tokio::time::timeout(timeout, wait).await {
+                Ok(found) => found.map(|_| true).map_err(|_| stopping()),
+                Err(_) => Ok(false),
+            }
+        })
+    }
+
+    /// Like [`Self::wait_for_snapshot`]. Fails if this node is not in a cluster, or leaves it.
+    pub(crate) async fn wait_until(
         &self,
         timeout: Duration,
-        mut holds: impl FnMut(&Node, Instant) -> bool + Send + 'static,
+        mut holds: impl FnMut(&State) -> bool + Send,
+    ) -> Answer<bool> {
+        let mut is_member = true;
+        let has_ended = self.wait_for_snapshot(timeout, |snapshot| {
+            is_member = snapshot.state().is_some();
+            snapshot.state().is_none_or(&mut holds)
+        });
+        let has_ended = has_ended.await?;
+        if is_member { Ok(has_ended) } else { Err(no_cluster()) }
+    }
+
+    /// Like [`Self::wait_until`], for a condition that needs more than a snapshot has. The core
+    /// checks it after each commit, so it must be cheap.
+    pub(crate) fn wait_until_node(
+        &self,
+        timeout: Duration,
+        mut holds: impl FnMut(&Node) -> bool + Send + 'static,
     ) -> BoxFuture<'_, Answer<bool>> {
-        let condition = move |core: &Core, now| match core.node() {
-            Some(node) => holds(node, now).then_some(Ok(())),
+        let condition = move |core: &Core| match core.node() {
+            Some(node) => holds(node).then_some(Ok(())),
             None => Some(Err(no_cluster())),
         };
         self.wait(timeout, Box::new(condition))
     }
 
-    /// Like [`Self::wait_until`], for a condition that can also hold outside a cluster.
+    /// Like [`Self::wait_until_node`], for a condition that can also hold outside a cluster.
     pub(crate) fn wait_until_core(
         &self,
         timeout: Duration,
         mut holds: impl FnMut(&Core) -> bool + Send + 'static,
     ) -> BoxFuture<'_, Answer<bool>> {
-        self.wait(timeout, Box::new(move |core, _| holds(core).then_some(Ok(()))))
+        self.wait(timeout, Box::new(move |core| holds(core).then_some(Ok(()))))
     }
 
     /// Waits until [`Core::revision`] differs from `seen`.
     pub(crate) async fn changed_since(&self, seen: Option<Revision>) -> Answer<()> {
-        self.wait_until_core(Duration::MAX, move |core| core.revision() != seen).await.map(drop)
+        self.wait_for_snapshot(Duration::MAX, move |it| it.revision() != seen).await.map(drop)
     }
 
     fn wait(&self, timeout: Duration, mut condition: Condition) -> BoxFuture<'_, Answer<bool>> {
         Box::pin(async move {
             let (sender, mut receiver) = mpsc::channel(1);
-            let waiter = move |core: &Core, now| {
-                sender.is_closed() || condition(core, now).map(|it| sender.try_send(it)).is_some()
+            let waiter = move |core: &Core| {
+                sender.is_closed() || condition(core).map(|it| sender.try_send(it)).is_some()
             };
             let start = tokio::time::Instant::now();
             self.with_core(|core, _| core.waiters.push(Box::new(waiter))).await?;
@@ -167,17 +237,17 @@ impl CoreHandle {
 
     /// Returns the id of this node, which must be in a cluster.
     pub(crate) async fn node_id(&self) -> Answer<NodeId> {
-        self.with_node(|node, _| node.id()).await
+        Ok(self.state().await?.id())
     }
 
     /// Returns whether this node is in a cluster.
     pub(crate) async fn is_member(&self) -> bool {
-        self.with_core(|core, _| core.identity().is_some()).await.unwrap_or(false)
+        self.state().await.is_ok()
     }
 
     /// Returns the names of all known members.
     pub(crate) async fn node_names(&self) -> Names {
-        self.with_node(|node, _| node.db().members().map(|m| (m.id, m.name.clone())).collect())
+        self.read(|state| state.members().map(|m| (m.id, m.name.clone())).collect())
             .await
             .unwrap_or_default()
     }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use weft_agent_client::encryption::{encrypted_cluster_id, is_encrypted_cluster};
 use weft_api::control::AgentError;
 use weft_api::{Boot, ClusterId, EndpointId, NodeId, Space, Write};
-use weft_node::release::{boot_nonce, mark_encrypting};
+use weft_node::boot::{boot_nonce, mark_encrypting};
 
 use crate::core::store::{Store, StoreError};
 

@@ -11,17 +11,16 @@ use weft_agent_client::config::{Config, SystemHost};
 use weft_agent_client::failure::Failure;
 use weft_agent_client::mesh::{parse_endpoint, unencrypted_network};
 use weft_agent_client::seed::Seed;
-use weft_agent_client::text::listed;
 use weft_api::control::{AgentError, Answer};
 use weft_api::mesh::{Family, is_mesh_address, mesh_address};
 use weft_api::{Definition, NetworkId, NodeId, Space, Write};
 use weft_collections::SortedMap;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_networkdb::JoinRefusal;
-use weft_node::capabilities::{Capability, members_without};
+use weft_node::mesh;
 use weft_node::mesh::endpoints::{self, Destination, Endpoint};
 use weft_node::swarm::swarm_network_id;
-use weft_node::{Node, mesh};
+use weft_node::{Node, State};
 use weft_planner::wireguard::NAMESPACE;
 
 use super::cluster::restore_node;
@@ -87,7 +86,7 @@ pub(crate) struct Join {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct State {
+pub(crate) struct MeshState {
     /// `None` until [`configure`].
     pub(crate) options: Option<Options>,
     /// Makes the next identity a mesh node.
@@ -146,13 +145,8 @@ pub(crate) fn start_address(
 }
 
 /// Returns why a member would lose peers or containers as a mesh node.
-fn conversion_obstacle(node: &Node) -> Option<String> {
-    let older = members_without(node, Capability::Mesh).map(|it| node.member_name(it.id));
-    let older = Vec::from_iter(older.map(|name| format!("`{name}`")));
-    if !older.is_empty() {
-        return Some(format!("{} must be upgraded first", listed(older)));
-    }
-    let mut used = node.endpoints().all().filter_map(|it| node.db().definition(it.network));
+fn conversion_obstacle(state: &State) -> Option<String> {
+    let mut used = state.endpoints().all().filter_map(|it| state.definition(it.network));
     if let Some(network) = used.find(|network| !mesh::can_carry(network)) {
         let name = &network.name;
         return Some(format!(
@@ -162,7 +156,7 @@ fn conversion_obstacle(node: &Node) -> Option<String> {
     }
     let is_reachable =
         |it: &mesh::MeshPeer| !is_mesh_address(it.address) || it.relay_offer.exists();
-    let has_entry = mesh::nodes(node).iter().any(is_reachable);
+    let has_entry = mesh::nodes(state).iter().any(is_reachable);
     (!has_entry).then(|| "no other member accepts connections".to_owned())
 }
 
@@ -195,7 +189,7 @@ pub(super) fn declare(core: &mut Core) {
     else {
         return;
     };
-    mesh::configure(node, mesh::Settings { key: *keys.public.as_bytes(), ..options.node.clone() });
+    node.configure_mesh(mesh::Settings { key: *keys.public.as_bytes(), ..options.node.clone() });
     if mesh::is_mesh_node(node) {
         read_subnets(node);
         let value = Some(options.host_address.to_string().into_bytes());
@@ -206,7 +200,7 @@ pub(super) fn declare(core: &mut Core) {
 /// Passes the host's subnets to the node. After a failed read, the node keeps the last ones.
 pub(crate) fn read_subnets(node: &mut Node) {
     match SystemHost::subnets() {
-        Ok(subnets) => mesh::host_addresses::set_subnets(node, subnets),
+        Ok(subnets) => node.set_host_subnets(subnets),
         Err(error) => tracing::warn!(%error, "cannot read the host's subnets"),
     }
 }
@@ -245,7 +239,7 @@ fn close_tunnel_port(core: &mut Core) {
 /// once the WireGuard device has this node's address, and periodically, because an open socket
 /// would keep a deleted namespace and its device alive.
 pub(crate) fn update_tunnel_port(core: &mut Core) -> std::io::Result<()> {
-    let is_needed = core.node().is_some_and(mesh::is_active);
+    let is_needed = core.state().is_some_and(mesh::is_active);
     let Some(options) = core.mesh.options.clone().filter(|_| is_needed) else {
         close_tunnel_port(core);
         return Ok(());
@@ -314,8 +308,8 @@ pub(crate) fn abandon_join(core: &mut Core) {
 }
 
 /// Fails for a network that does not work on this node, because this is a mesh node.
-pub(crate) fn check_network(node: &Node, network: &Definition) -> Answer<()> {
-    if mesh::is_unusable(node, network) {
+pub(crate) fn check_network(state: &State, network: &Definition) -> Answer<()> {
+    if mesh::is_unusable(state, network) {
         // Docker shows no hint, so the message has the command.
         return Err(AgentError::forbidden(unencrypted_network(&network.name)));
     }
@@ -336,7 +330,7 @@ pub(crate) fn admit_network(core: &mut Core, network: &Definition, now: Instant)
 pub(crate) fn recently_refused(core: &Core, now: Instant) -> Vec<String> {
     let Some(node) = core.node() else { return Vec::new() };
     let recent = core.mesh.refused.iter().filter(|(_, at)| now < **at + REFUSAL_PERIOD);
-    let networks = recent.filter_map(|(id, _)| node.db().definition(*id));
+    let networks = recent.filter_map(|(id, _)| node.definition(*id));
     networks.filter(|it| mesh::is_unusable(node, it)).map(|it| it.name.clone()).collect()
 }
 
@@ -357,7 +351,7 @@ pub(crate) fn outer_address(core: &Core) -> SocketAddr {
 /// Lists where an invited host can try to reach this agent, besides [`host_address`].
 pub(crate) fn invitation_endpoints(core: &Core) -> Vec<Seed> {
     let own = host_address(core).to_string();
-    let all = core.node().into_iter().flat_map(endpoints::for_invitation);
+    let all = core.state().into_iter().flat_map(endpoints::for_invitation);
     let all = all.map(|Endpoint { host, gossip_port, .. }| match host.parse() {
         Ok(address) => SocketAddr::new(address, *gossip_port).to_string(),
         Err(_) => format!("{host}:{gossip_port}"),

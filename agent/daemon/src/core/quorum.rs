@@ -10,24 +10,25 @@ use weft_api::NodeId;
 use weft_collections::SharedSort;
 use weft_networkdb::Member;
 use weft_networkdb::quorum::{Evidence, VOTERS_MIN};
-use weft_node::voting::Declaration;
-use weft_node::{Node, release, tunnel_ends};
+use weft_node::State;
+use weft_node::records::Declaration;
+use weft_node::release;
 
 use super::{Core, CoreHandle};
 use crate::runtime::journal::Journal;
 
-pub(crate) fn status(node: &Node) -> QuorumStatus {
-    let quorum = node.quorum_status();
+pub(crate) fn status(state: &State) -> QuorumStatus {
+    let quorum = state.quorum_status();
     let voters = quorum.voters.unwrap_or_default();
-    let members = node.db().members().filter(|member| !member.state.is_gone());
+    let members = state.members().filter(|member| !member.state.is_gone());
     let members = members.map(|member| QuorumNode {
         id: member.id,
         name: member.name.clone(),
         state: member.state,
         voter: voters.contains(&member.id),
-        older_release: release::is_unsupported_member(node, member),
-        forget_after_seconds: node.declaration_of(member.id).forget_after_seconds,
-        swarm_node: SwarmIdentity::of(node, member.id).map(|identity| identity.node),
+        older_release: release::is_unsupported_member(state, member),
+        forget_after_seconds: state.declaration_of(member.id).forget_after_seconds,
+        swarm_node: SwarmIdentity::of(state, member.id).map(|identity| identity.node),
     });
     let mut nodes: Vec<QuorumNode> = members.collect();
     nodes.shared_sort_by(|one, other| one.name.cmp(&other.name));
@@ -48,32 +49,31 @@ pub(crate) fn status(node: &Node) -> QuorumStatus {
         voters: voters.len(),
         reachable_voters: nodes.iter().filter(can_vote).count(),
         has_majority: quorum.has_majority,
-        allocation_paused: is_paused(node),
+        allocation_paused: is_paused(state),
         automatic_removal,
         nodes,
     }
 }
 
 /// Returns whether this disposable node refuses allocations although it is synchronised.
-pub(crate) fn is_paused(node: &Node) -> bool {
-    node.db().is_ready() && node.quorum_status().is_allocation_paused
+pub(crate) fn is_paused(state: &State) -> bool {
+    state.is_ready() && state.quorum_status().is_allocation_paused
 }
 
 /// Returns whether the pause is the cause of an allocation error.
 pub(crate) async fn is_pause(core: &CoreHandle, error: &weft_ipam::Error) -> bool {
-    matches!(error, weft_ipam::Error::NotReady)
-        && core.with_node(|node, _| is_paused(node)).await.unwrap_or_default()
+    matches!(error, weft_ipam::Error::NotReady) && core.read(is_paused).await.unwrap_or_default()
 }
 
 /// Returns whether the voters decide an unforced removal. Otherwise all members must agree.
-pub(crate) fn decides(node: &Node) -> bool {
-    node.quorum_status().voters.is_some()
+pub(crate) fn decides(state: &State) -> bool {
+    state.quorum_status().voters.is_some()
 }
 
 /// Returns whether there are too few voters for an unforced removal.
-pub(crate) fn lacks_voters(node: &Node, is_target: impl Fn(&Member) -> bool) -> bool {
-    let Some(voters) = node.quorum_status().voters else { return false };
-    let remaining = || node.db().members().filter(|one| one.state.is_live() && !is_target(one));
+pub(crate) fn lacks_voters(state: &State, is_target: impl Fn(&Member) -> bool) -> bool {
+    let Some(voters) = state.quorum_status().voters else { return false };
+    let remaining = || state.members().filter(|one| one.state.is_live() && !is_target(one));
     let has_too_few = remaining().count() + 1 < VOTERS_MIN;
     remaining().filter(|one| voters.contains(&one.id)).count() * 2 <= voters.len() || has_too_few
 }
@@ -110,7 +110,7 @@ pub(super) fn publish(core: &mut Core, now: Instant) {
     if let (Some(node), Some(own), Some(keys)) = (&mut core.node, core.declared, &core.tunnel_keys)
     {
         let encrypted = (*keys.public.as_bytes(), own.wireguard_port);
-        if let Err(error) = tunnel_ends::publish(node, own.vxlan_port, encrypted, now) {
+        if let Err(error) = node.publish_tunnel(own.vxlan_port, encrypted, now) {
             tracing::warn!(%error, "cannot publish the tunnel ports; will retry when ready");
         }
     }

@@ -1,24 +1,24 @@
 //! Runs the readmission of a locked-out node (ADR 75) in place of the `Node`.
 //!
-//! Other tasks see nothing of the temporary node: their calls wait, and the data path stays as it
+//! Other tasks see nothing of the temporary node: their calls and reads wait, and the data path stays as it
 //! is. Afterwards the agent restarts, which restores the endpoints from the new records.
 
 use std::time::Instant;
 
 use weft_networkdb::{JoinRefusal, Key, KeyRing};
-use weft_node::{Effect, readmission};
+use weft_node::{Effect, Node};
 
 use super::Core;
-use super::cluster::{MembershipError, drop_node, load_records, node_config, restrict_peers};
+use super::cluster::{MembershipError, drop_node, load_records, node_config};
 use super::store::StoreError;
 
 pub(super) fn is_running(core: &Core) -> bool {
-    core.node.as_ref().is_some_and(readmission::is_running)
+    core.node.as_ref().is_some_and(Node::is_readmitting)
 }
 
 /// Starts or ends a readmission if `effect` calls for that, and otherwise applies the effect.
 pub(super) fn apply(core: &mut Core, effect: Effect) -> Result<(), StoreError> {
-    let key = core.node.as_ref().and_then(|node| weft_networkdb::readmission_key(node.db()));
+    let key = core.node.as_ref().and_then(Node::readmission_key);
     let result = match (effect, key.cloned()) {
         (Effect::JoinFailed(_), Some(key)) => start(core, key, Instant::now()),
         (Effect::JoinFailed(refusal), None) if is_running(core) => finish(core, Err(refusal)),
@@ -42,10 +42,7 @@ fn start(core: &mut Core, key: Key, now: Instant) -> anyhow::Result<()> {
     drop_node(core);
     core.use_keys(config.keys.clone());
     let stored = load_records(&core.store)?;
-    let cluster = config.cluster;
-    let mut node = readmission::start(config, stored, &core.rejoin_seeds, now)?;
-    restrict_peers(&mut node, cluster, now);
-    core.node = Some(node);
+    core.node = Some(Node::for_readmission(config, stored, &core.rejoin_seeds, now)?);
     Ok(())
 }
 

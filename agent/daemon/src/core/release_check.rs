@@ -9,8 +9,6 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt, stream};
 use weft_agent_client::failed_nodes::abridged;
 use weft_agent_client::failure::Failure;
-use weft_api::Space;
-use weft_networkdb::stored_members;
 use weft_node::release::{self, UNSUPPORTED, UPGRADE_PATH};
 
 use super::Settings;
@@ -47,19 +45,13 @@ pub(crate) async fn check_upgrade(
     let Some(identity) = Identity::load(store)?.filter(|identity| identity.joined) else {
         return Ok(None);
     };
-    let mut peers = stored_members(store.load(Space::Members)?)?;
-    peers.retain(|peer| {
-        peer.id != identity.node && !peer.state.is_gone() && release::is_unsupported_boot(peer.boot)
-    });
-    if peers.is_empty() {
-        return Ok(None);
-    }
-    let keys = {
+    let (mut peers, keys) = {
         let node = restore_node(store, &identity, settings, Instant::now())?;
-        if !release::is_being_upgraded(&node) {
+        let peers = Vec::from_iter(release::unsupported_members(&node).cloned());
+        if peers.is_empty() || !release::is_being_upgraded(&node) {
             return Ok(None);
         }
-        node.db().key_ring().clone()
+        (peers, node.key_ring().clone())
     };
     let secrets = Secrets { cluster: identity.cluster, keys };
     let addresses = peers.iter().map(|peer| peer.addr).collect();

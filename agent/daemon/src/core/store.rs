@@ -20,7 +20,7 @@ use redb::{
     Database, DatabaseError, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition,
 };
 use weft_api::{Space, Write};
-use weft_networkdb::RecordKind;
+use weft_networkdb::RecordStore;
 
 use locked_file::LockedFile;
 
@@ -209,7 +209,7 @@ impl Store {
                     None => table.remove(&key[..]),
                 }
                 .map_err(commit_error)?;
-                if key == [Space::Records as u8, RecordKind::ARCHIVING.0] {
+                if RecordStore::changes_archiving(write) {
                     let format = if write.value.is_some() { FORMAT } else { FIRST_FORMAT };
                     table.insert(FORMAT_KEY, &format.to_le_bytes()[..]).map_err(commit_error)?;
                 }

@@ -7,7 +7,7 @@ use weft_api::NetworkId;
 use weft_api::driver::{Driver, EventType};
 use weft_collections::SortedMap;
 use weft_networkdb::Entry;
-use weft_node::Node;
+use weft_node::State;
 use weft_planner::PEER_TABLE;
 
 use crate::control::Answer;
@@ -141,7 +141,7 @@ impl Subscriptions {
 /// Returns whether a peer table entry describes a local endpoint. After this host's address
 /// changes, the entry has the old address until the endpoint is restored. The overlay driver would
 /// treat the endpoint as remote and send local traffic to the old address.
-fn is_local_peer_record(node: &Node, entry: &Entry) -> bool {
+fn is_local_peer_record(state: &State, entry: &Entry) -> bool {
     &*entry.table == PEER_TABLE
-        && entry.key.parse().is_ok_and(|id| node.endpoints().get(id).is_some())
+        && entry.key.parse().is_ok_and(|id| state.endpoints().get(id).is_some())
 }

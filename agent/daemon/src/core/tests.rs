@@ -12,6 +12,7 @@ use weft_datapath::executor::Executor;
 use weft_datapath::kernel::namespace;
 use weft_ipam::{BlockPool, ClusterPools};
 use weft_networkdb::Outcome;
+use weft_node::{State, access};
 use weft_planner::{Host, Planner};
 
 use super::{Channels, Core, Inputs, refused};
@@ -176,28 +177,48 @@ async fn table_write_takes_one_core_iteration_as_root() {
 async fn a_wait_ends_when_its_condition_holds_or_at_its_timeout_as_root() {
     let mut fixture = Fixture::new().await;
     let (tables, core) = (fixture.controller.tables.clone(), fixture.controller.core.clone());
-    let has_entry =
-        |node: &weft_node::Node, _| node.db().walk(definition().id, "t").next().is_some();
+    let has_entry = |node: &weft_node::Node| node.walk(definition().id, "t").next().is_some();
     let (waits, _) = fixture
         .rounds(async move {
-            let before = core.wait_until(Duration::ZERO, has_entry).await?;
+            let before = core.wait_until_node(Duration::ZERO, has_entry).await?;
             let entry = EntryCreate { key: "k".to_owned(), value: TableValue::Text("v".into()) };
             let blue = NetworkRef::new("blue");
             let create = tables.create_entry(&blue, "t".to_owned(), entry);
-            let (during, created) = tokio::join!(core.wait_until(Duration::MAX, has_entry), create);
+            let (during, created) =
+                tokio::join!(core.wait_until_node(Duration::MAX, has_entry), create);
             created?;
-            Answer::Ok([before, during?, core.wait_until(Duration::ZERO, has_entry).await?])
+            Answer::Ok([before, during?, core.wait_until_node(Duration::ZERO, has_entry).await?])
         })
         .await;
     assert_eq!(waits, Ok([false, true, true]));
     assert!(fixture.core.waiters.is_empty(), "a wait that timed out is dropped too");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_has_the_callers_write_and_needs_no_core_iteration_as_root() {
+    let mut fixture = Fixture::new().await;
+    let (core, network) = (fixture.controller.core.clone(), definition().id);
+    let has_flag = move |state: &State| access::has_added_docker(state, network);
+    let before = core.state().await.unwrap();
+    assert_eq!(core.wait_until(Duration::ZERO, has_flag).await, Ok(false));
+    let (seen, rounds) = fixture
+        .rounds(async move {
+            let write = async {
+                core.write(move |state| access::add_docker(state, network)).await?.unwrap();
+                core.read(has_flag).await
+            };
+            tokio::try_join!(core.wait_until(Duration::MAX, has_flag), write)
+        })
+        .await;
+    assert_eq!((seen, rounds), (Ok((true, true)), 1));
+    assert!(!has_flag(&before), "a snapshot never changes");
+}
+
 /// Lets the core read its socket at `now`. Returns the numbers of rejections and of pauses so far.
 async fn read_at(core: &mut Core, now: Instant) -> (u64, Option<u64>) {
     core.udp.peek_sender().await.unwrap();
     core.take_datagrams(&mut [0; 64], || now);
-    let rejected = refused(core.node.as_ref().unwrap().db().counters());
+    let rejected = refused(core.node.as_ref().unwrap().gossip_counters());
     (rejected, core.counters.get("datagrams_held").copied())
 }
 

@@ -32,7 +32,7 @@ impl Doctor {
             let joined = all.all().filter(|e| e.sandbox.is_some());
             (joined.cloned().collect::<Vec<Endpoint>>(), allocated(all))
         };
-        let (endpoints, allocated) = self.core.with_endpoints(joined).await?;
+        let (endpoints, allocated) = self.core.read_endpoints(joined).await?;
         for endpoint in endpoints {
             let added = self.added_excluding(&allocated, &endpoint).await?;
             checks.extend(doctor::added_addresses(&endpoint.called(), &added));
@@ -42,7 +42,7 @@ impl Doctor {
 
     /// Returns the addresses that were added in one endpoint's namespace.
     pub(crate) async fn added_to(&self, endpoint: &Endpoint) -> Answer<Vec<AddedAddress>> {
-        let allocated = self.core.with_endpoints(allocated).await?;
+        let allocated = self.core.read_endpoints(allocated).await?;
         self.added_excluding(&allocated, endpoint).await
     }
 
@@ -83,7 +83,7 @@ impl Doctor {
         let network = definition.id;
         self.core
             .with_node(move |node, _| {
-                let records = node.db().walk(network, PEER_TABLE);
+                let records = node.walk(network, PEER_TABLE);
                 let records = records.filter_map(|entry| PeerRecord::decode(&entry.value).ok());
                 let allocated = records.flat_map(|record| record.v4.into_iter().chain(record.v6));
                 allocated

@@ -20,9 +20,10 @@ use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SharedSort, SortedMap, SortedSet};
 use weft_names::{Membership, Project};
 use weft_networkdb::MemberState;
+use weft_node::State;
+use weft_node::access;
 use weft_node::catalog::Catalog;
 use weft_node::projects::COMPOSE_PROJECT;
-use weft_node::{Node, access};
 use weft_policy::{Member, Publisher, Selector, Site, Topology, unmatched};
 
 use crate::control::{Answer, NetworkRef};
@@ -71,15 +72,15 @@ type Failures = Vec<(String, String)>;
 impl Directory {
     /// Lists the containers and services of the networks that this node is attached to, from its
     /// own tables.
-    pub(super) fn local(node: &Node) -> Self {
-        Self::of(node, &node.db().own_attachments(), Vec::new(), None)
+    pub(super) fn local(state: &State) -> Self {
+        Self::of(state, &state.own_attachments(), Vec::new(), None)
     }
 
     /// Like [`Self::local`], with the services of the networks that have no containers on any node.
-    pub(super) fn known(node: &Node) -> Self {
-        let (db, all) = (node.db(), node.db().definitions().map(|network| network.id));
-        let known = all.filter(|id| db.is_attached(*id) || db.attached(*id).is_empty());
-        Self::of(node, &Vec::from_iter(known), Vec::new(), None)
+    pub(super) fn known(state: &State) -> Self {
+        let all = state.definitions().map(|network| network.id);
+        let known = all.filter(|id| state.is_attached(*id) || state.attached(*id).is_empty());
+        Self::of(state, &Vec::from_iter(known), Vec::new(), None)
     }
 
     /// See [`name_rules::restrict`].
@@ -103,22 +104,27 @@ impl Directory {
         self.containers.iter().find(is_client)?.membership.project.as_ref()
     }
 
-    fn of(node: &Node, attached: &[NetworkId], fetched: Vec<Fetched>, only: Option<&str>) -> Self {
-        let mut directory = Self { catalog: node.catalog().clone(), ..Self::default() };
+    fn of(
+        state: &State,
+        attached: &[NetworkId],
+        fetched: Vec<Fetched>,
+        only: Option<&str>,
+    ) -> Self {
+        let mut directory = Self { catalog: state.catalog().clone(), ..Self::default() };
         let local = attached.iter().map(|id| (*id, None));
         for (id, fetched) in local.chain(fetched.into_iter().map(|(id, all)| (id, Some(all)))) {
-            let Some(network) = node.db().definition(id) else { continue };
-            let known = node.catalog().network(id);
+            let Some(network) = state.definition(id) else { continue };
+            let known = state.catalog().network(id);
             let own: Vec<_> = match only {
                 Some(name) => known.find_services(name).into_iter().cloned().collect(),
                 None => known.services().to_vec(),
             };
             let only = only.map(|name| own.first().map_or(name, |it| &it.name.name));
             let containers: Option<Vec<_>> = match fetched {
-                None => Some(containers_named(node, network, only)),
+                None => Some(containers_named(state, network, only)),
                 Some(Ok(all)) => {
                     let view = |ListedContainer { container, faults, membership }| {
-                        with_own_view(node, ContainerView { faults, membership, ..container })
+                        with_own_view(state, ContainerView { faults, membership, ..container })
                     };
                     Some(all.into_iter().map(view).collect())
                 }
@@ -132,7 +138,7 @@ impl Directory {
             let mut services = health::services::of_network(network, &own, containers.as_deref());
             for view in &mut services {
                 let single = known.single(view.short_name(), view.project.as_ref());
-                view.single = single.map(|single| owner_of(node, single));
+                view.single = single.map(|single| owner_of(state, single));
             }
             directory.services.append(&mut services);
             directory.containers.extend(containers.unwrap_or_default());
@@ -190,7 +196,7 @@ impl Listings {
         let directory = self.directory(query.network, name.clone()).await?;
         let mut items = directory.services;
         items.retain(|it| name.as_ref().is_none_or(|name| has_name(it, name)));
-        let items = self.core.with_node(move |node, _| with_ports(node, items)).await?;
+        let items = self.core.read(move |state| with_ports(state, items)).await?;
         Ok(Listing { items, unknown: directory.unknown })
     }
 
@@ -204,18 +210,17 @@ impl Listings {
             Some(network) => Some(self.definitions.resolve(&NetworkRef::new(network)).await?.id),
             None => None,
         };
-        let networks = self.core.with_node(move |node, _| {
-            let all = node.db().definitions().map(|network| network.id);
+        let networks = self.core.read(move |state| {
+            let all = state.definitions().map(|network| network.id);
             let all = all.filter(|id| only.is_none_or(|only| only == *id));
-            let (attached, others): (Vec<_>, Vec<_>) =
-                all.partition(|id| node.db().is_attached(*id));
-            (attached, others.into_iter().map(|id| (id, sources(node, id))).collect::<Vec<_>>())
+            let (attached, others): (Vec<_>, Vec<_>) = all.partition(|id| state.is_attached(*id));
+            (attached, others.into_iter().map(|id| (id, sources(state, id))).collect::<Vec<_>>())
         });
         let (attached, others) = networks.await?;
         let fetches = stream::iter(others).map(|(id, sources)| self.fetch(id, sources));
         let fetched = fetches.buffer_unordered(CONCURRENT_REQUESTS_MAX).collect().await;
         self.core
-            .with_node(move |node, _| Directory::of(node, &attached, fetched, service.as_deref()))
+            .read(move |state| Directory::of(state, &attached, fetched, service.as_deref()))
             .await
     }
 
@@ -245,10 +250,11 @@ impl Listings {
 
     /// Lists a network's containers for a peer.
     pub(crate) async fn attached_containers(&self, id: NetworkId) -> Answer<Vec<ListedContainer>> {
-        let listed = self.core.with_node(move |node, now| {
-            let db = node.db();
-            let is_complete = db.is_ready() && db.is_attached(id) && !db.is_fetching(id, now);
-            let all = containers(node, db.definition(id).filter(|_| is_complete)?).into_iter();
+        let listed = self.core.read(move |state| {
+            let now = std::time::Instant::now();
+            let is_complete =
+                state.is_ready() && state.is_attached(id) && !state.is_fetching(id, now);
+            let all = containers(state, state.definition(id).filter(|_| is_complete)?).into_iter();
             Some(
                 all.map(|it| ListedContainer {
                     membership: it.membership.clone(),
@@ -264,8 +270,7 @@ impl Listings {
     }
 
     pub(crate) async fn inventory(&self) -> Answer<Inventory> {
-        let networks =
-            self.core.with_node(|node, _| Vec::from_iter(node.db().definitions().map(|it| it.id)));
+        let networks = self.core.read(|state| Vec::from_iter(state.definitions().map(|it| it.id)));
         let parts = stream::iter(networks.await?).map(|id| self.network_inventory(id));
         let mut all = Inventory::default();
         for part in parts.buffer_unordered(CONCURRENT_NETWORKS).collect::<Vec<_>>().await {
@@ -278,11 +283,11 @@ impl Listings {
 
     /// Queries the network's nodes, because ports are replicated only while there is a policy.
     async fn network_inventory(&self, network: NetworkId) -> Answer<Inventory> {
-        let read = self.core.with_node(move |node, _| {
-            let mut live = node.db().attached(network);
-            live.retain(|id| node.db().member(*id).is_some_and(|it| it.state.is_live()));
-            let nodes = Vec::from_iter(live.into_iter().map(|id| (id, node.member_name(id))));
-            (node.network_name(network), nodes)
+        let read = self.core.read(move |state| {
+            let mut live = state.attached(network);
+            live.retain(|id| state.member(*id).is_some_and(|it| it.state.is_live()));
+            let nodes = Vec::from_iter(live.into_iter().map(|id| (id, state.member_name(id))));
+            (state.network_name(network), nodes)
         });
         let (name, nodes) = read.await?;
         let calls = stream::iter(nodes).map(|(id, node)| async move {
@@ -317,15 +322,15 @@ pub(super) fn has_name(view: &ServiceView, name: &str) -> bool {
 }
 
 /// Adds the published ports. Only the network's nodes know which of several projects requests them.
-fn with_ports(node: &Node, mut views: Vec<ServiceView>) -> Vec<ServiceView> {
-    let (all, mut by_project) = (access::by_service(node), SortedMap::new());
+fn with_ports(state: &State, mut views: Vec<ServiceView>) -> Vec<ServiceView> {
+    let (all, mut by_project) = (access::by_service(state), SortedMap::new());
     for view in &mut views {
         let network = view.network_id;
         let key = (network, view.short_name().to_ascii_lowercase());
-        let has_namesake = node.catalog().network(network).services_named(&key.1).len() > 1;
+        let has_namesake = state.catalog().network(network).services_named(&key.1).len() > 1;
         view.published = if has_namesake && all.contains_key(&key) {
             let own =
-                by_project.entry(network).or_insert_with(|| access::by_project(node, network));
+                by_project.entry(network).or_insert_with(|| access::by_project(state, network));
             own.get(&(view.project.clone(), key.1)).cloned()
         } else {
             all.get(&key).cloned()
@@ -335,8 +340,8 @@ fn with_ports(node: &Node, mut views: Vec<ServiceView>) -> Vec<ServiceView> {
 }
 
 /// Returns some of the nodes that are attached to a network, live ones first.
-fn sources(node: &Node, network: NetworkId) -> Vec<(NodeId, String, bool)> {
-    let members = node.db().attached(network).into_iter().filter_map(|id| node.db().member(id));
+fn sources(state: &State, network: NetworkId) -> Vec<(NodeId, String, bool)> {
+    let members = state.attached(network).into_iter().filter_map(|id| state.member(id));
     let mut members: Vec<_> = members.filter(|member| !member.state.is_gone()).collect();
     members.shared_sort_by_key(|one| {
         (one.state == MemberState::Failed, one.state != MemberState::Alive)

@@ -10,7 +10,7 @@ use weft_agent_diagnostics::peer_messages::{Call, NetworkChange};
 use weft_agent_docker::provisioning::has_docker_flag;
 use weft_collections::SharedSort;
 use weft_networkdb::Member;
-use weft_node::Node;
+use weft_node::State;
 
 use crate::control::Answer;
 use crate::core::CoreHandle;
@@ -44,10 +44,10 @@ impl EngineWaiter {
         network: DockerNetwork,
     ) -> Answer<Vec<NodeEngine>> {
         let id = network.id;
-        let read = self.core.with_node(move |node, _| {
-            let members = node.db().members().filter(|member| !member.state.is_gone());
+        let read = self.core.read(move |state| {
+            let members = state.members().filter(|member| !member.state.is_gone());
             let members: Vec<_> = members.cloned().collect();
-            (members, node.db().is_deleted(id))
+            (members, state.is_deleted(id))
         });
         let (mut members, is_deleted) = read.await?;
         members.shared_sort_by(|one, other| one.name.cmp(&other.name));
@@ -79,7 +79,7 @@ impl EngineWaiter {
     /// Waits until a change has reached this node and its engine.
     pub(crate) async fn await_engine(&self, change: NetworkChange) -> Answer<EngineState> {
         let NetworkChange { id, name, is_deleted } = change;
-        let is_held = self.core.with_endpoints(move |all| all.holds().any(|it| it.network == id));
+        let is_held = self.core.read_endpoints(move |all| all.holds().any(|it| it.network == id));
         if is_deleted && !self.serves_docker() && !is_held.await? {
             return Ok(EngineState::Ready);
         }
@@ -87,11 +87,11 @@ impl EngineWaiter {
             return Ok(EngineState::Unavailable("`docker_socket` is not set there".to_owned()));
         };
         let deadline = Instant::now() + CALL_DURATION;
-        let has_arrived = move |node: &Node, _| {
+        let has_arrived = move |state: &State| {
             if is_deleted {
-                node.db().is_deleted(id)
+                state.is_deleted(id)
             } else {
-                node.db().definition(id).is_some_and(|it| has_docker_flag(node, it))
+                state.definition(id).is_some_and(|it| has_docker_flag(state, it))
             }
         };
         if !self.core.wait_until(CALL_DURATION, has_arrived).await? {

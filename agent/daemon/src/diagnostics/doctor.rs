@@ -36,7 +36,7 @@ use weft_datapath::kernel::neighbour_tables;
 use weft_datapath::routing::uplink::{self, FeatureKind};
 use weft_node::endpoints::Endpoint;
 use weft_node::peers::{HostState, Transport};
-use weft_node::{NAMES_TABLE, Node, access};
+use weft_node::{NAMES_TABLE, Node, State, access};
 use weft_planner::{Claimant, Conflict, Subject};
 
 use self::host_paths::Probing;
@@ -121,7 +121,8 @@ impl Doctor {
         checks.extend(self.ports().await?);
         // A node outside a cluster has no networks.
         let networks = self.networks.list(ListFilter::default()).await.unwrap_or_default();
-        let clients = self.core.with_core(|core, _| core.node().map(host_paths::Clients::of));
+        let clients =
+            self.core.read_snapshot(|snapshot| snapshot.state().map(host_paths::Clients::of));
         let clients = clients.await?.unwrap_or_default();
         let probing = if depth == DoctorDepth::Full { Probing::Now } else { Probing::Recent };
         checks.extend(self.host_paths.checks(&self.settings, clients, &networks, probing).await);
@@ -188,8 +189,8 @@ impl Doctor {
         let members = self.cluster.members().await?;
         let foreign = self.core.with_core(|core, _| core.foreign_hosts()).await?;
         let failed = self.core.with_node(|node, _| crate::core::failed_nodes::all(node)).await?;
-        let unsupported = self.core.with_node(|node, _| {
-            weft_node::release::unsupported_members(node).map(|one| one.id).collect::<Vec<_>>()
+        let unsupported = self.core.read(|state| {
+            weft_node::release::unsupported_members(state).map(|one| one.id).collect::<Vec<_>>()
         });
         checks.extend(doctor::peer_checks(
             &members,
@@ -197,16 +198,15 @@ impl Doctor {
             &unsupported.await?,
             failed.remedy(),
         ));
-        let read = |node: &mut Node, _| (silent_agents(node), refused_members(node));
-        let (silent, refused) = self.core.with_node(read).await?;
+        let read = |state: &State| (silent_agents(state), refused_members(state));
+        let (silent, refused) = self.core.read(read).await?;
         membership::explain_refusals(&mut checks, &refused);
         membership::note_silent_agents(&mut checks, &silent);
         checks.extend(membership::other_clusters(&foreign, &members));
-        if let Some((from, at)) = self.core.with_node(|node, _| node.db().second_cluster()).await? {
+        if let Some((from, at)) = self.core.with_node(|node, _| node.second_cluster()).await? {
             checks.extend(membership::second_cluster(from, at.elapsed(), &members));
         }
-        let eviction =
-            self.core.with_node(|node, _| node.db().unfinished_eviction().cloned()).await?;
+        let eviction = self.core.with_node(|node, _| node.unfinished_eviction().cloned()).await?;
         checks.extend(eviction.map(|plan| membership::unfinished_eviction(plan.evicted())));
         // Skip the tunnel checks if this host has lost its underlay address. Every probe would
         // fail, and the hint would wrongly blame the firewall.
@@ -234,18 +234,18 @@ impl Doctor {
         let encryption = self.cluster.encryption_status().await?;
         checks.extend(doctor::encryption::unfinished(&encryption));
         checks.extend(doctor::encryption::plaintext(&encryption));
-        let (sent, missed) = self.core.with_node(|node, _| node.db().probes()).await?;
+        let (sent, missed) = self.core.with_node(|node, _| node.probes()).await?;
         checks.push(doctor::probes(sent, missed));
         self.note_one_way_paths(&mut checks, seen_at).await?;
         membership::note_mesh_pairs(&mut checks, &members, failed.remedy());
-        let quorum = self.core.with_node(|node, _| crate::core::quorum::status(node)).await?;
+        let quorum = self.core.read(crate::core::quorum::status).await?;
         checks.push(doctor::quorum::check(&quorum));
         checks.extend(membership::failed_nodes(&failed));
         checks.extend(self.core.with_node(|node, _| doctor::limits::of_node(node)).await?);
         let conflicts = self.core.with_node(|node, _| open(node)).await?;
         checks.extend(conflicts.into_iter().map(|conflict| conflict.finding));
         let endpoints =
-            self.core.with_endpoints(|all| all.all().map(Endpoint::resource).collect::<Vec<_>>());
+            self.core.read_endpoints(|all| all.all().map(Endpoint::resource).collect::<Vec<_>>());
         checks.extend(doctor::endpoints(&endpoints.await?));
         checks.extend(self.allocation_check().await?);
         let (sandboxes, ended) = self.dns.state();
@@ -257,11 +257,11 @@ impl Doctor {
         let evictions = self.overlay.evictions().await;
         let health = self.core.with_node(move |node, _| {
             let local = Directory::known(node);
-            let (db, swarm) = (node.db(), weft_node::access::swarm_services::all(node));
+            let swarm = weft_node::access::swarm_services::all(node);
             // This node knows the containers of its own networks, and others may have none.
-            let networks = db
+            let networks = node
                 .definitions()
-                .filter(|one| db.is_attached(one.id) || db.attached(one.id).is_empty());
+                .filter(|one| node.is_attached(one.id) || node.attached(one.id).is_empty());
             let pools =
                 networks.flat_map(|network| pool_usage(node, network, &local.containers, &swarm));
             let evictions = evictions.into_iter().filter_map(|eviction| {
@@ -298,7 +298,7 @@ impl Doctor {
         checks.extend(Box::pin(engine_settings::checks(self)).await?);
         checks.extend(self.compose_checks(&members, &networks).await?);
         let routes: Vec<(String, IpNetwork)> =
-            self.core.with_node(|node, _| crate::host::host_routes::by_host(node)).await?;
+            self.core.read(weft_node::host_routes::by_host).await?;
         checks.extend(doctor::overlaps(&networks, &routes));
         checks.extend(self.outcomes.checks());
         Ok(checks)
@@ -308,7 +308,7 @@ impl Doctor {
         let gossip = self.settings.advertise.port();
         let tunnels = self.settings.vxlan_port;
         let joined =
-            self.core.with_endpoints(|all| all.all().any(|endpoint| endpoint.sandbox.is_some()));
+            self.core.read_endpoints(|all| all.all().any(|endpoint| endpoint.sandbox.is_some()));
         let joined = joined.await?;
         // If a network's namespace still exists, Weft also counts as the owner of the VXLAN port:
         // VXLAN devices from before the agent's restart may not have been removed yet.
@@ -380,33 +380,35 @@ impl Doctor {
     /// Returns the `weft doctor` checks of this node's exposed networks and published ports.
     pub(super) async fn access_checks(&self) -> Answer<Vec<Finding>> {
         let mut status = self.overlay.access_status().await.unwrap_or_default();
-        let state = self.core.with_node(|node, _| {
+        let state = self.core.read(|state| {
             let is_used =
-                !access::exposures(node).is_empty() || !access::published(node).is_empty();
-            (is_used, node.endpoints().refused_by_driver().next().map(|id| node.network_name(id)))
+                !access::exposures(state).is_empty() || !access::published(state).is_empty();
+            (is_used, state.endpoints().refused_by_driver().next().map(|id| state.network_name(id)))
         });
         let (is_used, refused) = state.await?;
         let refused = refused.map(|name| format!("the devices of `{name}` cannot be created"));
         status.error = status.error.or(refused);
         let (own, new) = (self.own_ports, locked(&self.new_ports).clone());
-        let closed = self.core.with_node(move |node, _| closed_ports(node, own, &new)).await?;
+        let closed = self.core.read(move |state| closed_ports(state, own, &new)).await?;
         Ok([doctor::access::checks(&status, is_used && closed.is_empty()), closed].concat())
     }
 }
 
 /// Returns the names of the members that are refused for their release, with the reasons.
-fn refused_members(node: &Node) -> Vec<(String, &'static str)> {
-    let db = node.db();
-    db.members().filter_map(|it| Some((it.name.clone(), db.release_refusal(it.id)?))).collect()
+fn refused_members(state: &State) -> Vec<(String, &'static str)> {
+    state
+        .members()
+        .filter_map(|it| Some((it.name.clone(), state.release_refusal(it.id)?)))
+        .collect()
 }
 
 /// Returns the names of the members whose host answers tunnel probes, but whose agent is silent.
-fn silent_agents(node: &Node) -> Vec<String> {
+fn silent_agents(cluster: &State) -> Vec<String> {
     let is_silent = |id| {
-        let state = |transport| node.peers().state(id, Some(transport));
+        let state = |transport| cluster.peers().state(id, Some(transport));
         [Transport::Vxlan, Transport::WireGuard].map(state).contains(&HostState::AgentSilent)
     };
-    node.db().members().filter(|it| is_silent(it.id)).map(|it| node.member_name(it.id)).collect()
+    cluster.members().filter(|it| is_silent(it.id)).map(|it| cluster.member_name(it.id)).collect()
 }
 
 /// Tests the kernel features that networks need.
@@ -506,24 +508,23 @@ fn endpoint_name(node: &Node, conflict: &Conflict, endpoint: EndpointId) -> Stri
     if let Some(container) = node.container_name(conflict.network, &id) {
         return container;
     }
-    let names = node.db().walk_counting(conflict.network, NAMES_TABLE);
+    let names = node.walk_counting(conflict.network, NAMES_TABLE);
     let entry = names.into_iter().find(|entry| *entry.value == *id.as_bytes());
     entry.map_or_else(|| endpoint.short(), |entry| entry.key.to_string())
 }
 
-fn host_name(node: &Node, address: IpAddr) -> String {
-    let members = node.db().members().filter(|member| !member.state.is_gone());
+fn host_name(state: &State, address: IpAddr) -> String {
+    let members = state.members().filter(|member| !member.state.is_gone());
     let mut members = members.filter(|member| member.addr.ip() == address);
     members.next().map_or_else(|| address.to_string(), |member| member.name.clone())
 }
 
 /// Reports the published ports that this node does not try to open.
-fn closed_ports(node: &Node, own_ports: OwnPorts, new_ports: &NewPorts) -> Vec<Finding> {
+fn closed_ports(state: &State, own_ports: OwnPorts, new_ports: &NewPorts) -> Vec<Finding> {
     let mut checks = Vec::new();
-    for (key, published) in access::published(node) {
-        let Some(network) = node.db().definition(key.0) else { continue };
-        checks.extend(doctor::access::unsupported_ranges(node, &key.1, &published));
-        let lost = access::lost_ports::closed(node, &key, &published);
+    for (key, published) in access::published(state) {
+        let Some(network) = state.definition(key.0) else { continue };
+        let lost = access::lost_ports::closed(state, &key, &published);
         for port in &published.publication.ports {
             let (cause, hint) = match own_ports.check(port) {
                 Err(error) => (error.message, error.hint.unwrap_or_default()),

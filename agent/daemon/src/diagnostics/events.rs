@@ -63,8 +63,8 @@ impl Events {
 
     /// Requests each peer's newest events, then older ones until the deadline.
     async fn gather_events(&self, query: EventQuery, deadline: Instant) -> Vec<Event> {
-        let others = self.core.with_node(|node, _| {
-            let others = node.db().members().filter(|member| member.id != node.id());
+        let others = self.core.read(|state| {
+            let others = state.members().filter(|member| member.id != state.id());
             others.map(|member| (member.id, member.name.clone(), member.state)).collect::<Vec<_>>()
         });
         let others = others.await.unwrap_or_default();

@@ -13,7 +13,7 @@ use weft_datapath::filters::{Health, ProgramStatus};
 use weft_datapath::kernel::traffic::{Traffic, TunnelTraffic};
 use weft_networkdb::{DurationHistogram, Probing};
 use weft_node::Node;
-use weft_node::limits::{self, Resource, Usage};
+use weft_node::limits::{Resource, Usage};
 use weft_node::swarm::has_swarm_ipam;
 
 use super::{Monitor, Outcomes, Prober, TrafficMeter};
@@ -55,9 +55,9 @@ struct NodeSnapshot {
 
 impl NodeSnapshot {
     fn read(node: &Node) -> Self {
-        let db = node.db();
-        let networks = db.definitions().map(|network| (network.id, network.name.clone()));
-        let segments = db.definitions().filter(|network| Definition::is_built_in(&network.driver));
+        let networks = node.definitions().map(|network| (network.id, network.name.clone()));
+        let segments =
+            node.definitions().filter(|network| Definition::is_built_in(&network.driver));
         let vnis = |network: &Definition| network.subnets.iter().map(|subnet| subnet.vni).collect();
         let mut endpoints = SortedMap::new();
         for endpoint in node.endpoints().all() {
@@ -65,20 +65,20 @@ impl NodeSnapshot {
         }
         Self {
             networks: disambiguate(networks.collect(), NetworkId::short),
-            swarm_allocated: db
+            swarm_allocated: node
                 .definitions()
                 .filter(|one| has_swarm_ipam(one))
                 .map(|one| one.id)
                 .collect(),
             segments: segments.map(|network| (network.id, vnis(network))).collect(),
             peers: disambiguate(
-                db.members().map(|member| (member.id, member.name.clone())).collect(),
+                node.members().map(|member| (member.id, member.name.clone())).collect(),
                 NodeId::short,
             ),
             endpoints,
-            probing: db.probing().clone(),
-            write_spread: db.write_spread().clone(),
-            limits: limits::usage(node),
+            probing: node.probing().clone(),
+            write_spread: node.write_spread().clone(),
+            limits: node.usage(),
         }
     }
 }

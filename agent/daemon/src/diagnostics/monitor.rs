@@ -21,6 +21,7 @@ use weft_collections::SortedMap;
 use weft_ipam::Space;
 use weft_networkdb::MemberState;
 use weft_node::Node;
+use weft_node::State;
 use weft_node::access::swarm_services::{self, SwarmServices};
 use weft_node::peers::{Transport, Tunnel};
 use weft_node::swarm::has_swarm_ipam;
@@ -79,7 +80,7 @@ pub(in crate::diagnostics) fn pool_usage(
         u128::from(service.replicas).saturating_sub(running)
     });
     let mut pending: u128 = if has_swarm_ipam(network) { pending.sum() } else { 0 };
-    let has_failed = node.db().members().any(|member| member.state == MemberState::Failed);
+    let has_failed = node.members().any(|member| member.state == MemberState::Failed);
     let holdings = if has_failed { node.ipam().holdings() } else { Vec::new() };
     let usage = |subnet: &weft_api::definition::Subnet| {
         let space = Space::Subnet { network: network.id, pool: subnet.pool };
@@ -151,8 +152,8 @@ impl Monitor {
             for change in rank_changes::between(&earlier, &catalog, own.unwrap_or_default()) {
                 let (network, host) = (change.network, change.node);
                 let names =
-                    move |node: &mut Node, _| (node.network_name(network), node.member_name(host));
-                let Ok((network, host)) = self.core.with_node(names).await else { continue };
+                    move |state: &State| (state.network_name(network), state.member_name(host));
+                let Ok((network, host)) = self.core.read(names).await else { continue };
                 let (class, subject) =
                     ((Severity::Info, Topic::Service), format!("backends on {host}"));
                 self.settings.journal.record(class, Some(&network), &subject, &change.text());
@@ -172,7 +173,7 @@ impl Monitor {
             let read = self.core.with_core(move |core, now| {
                 let (node, begun) = (core.node()?, cpu_time());
                 let current = core.revision();
-                let is_due = node.db().is_ready() && version != current;
+                let is_due = node.is_ready() && version != current;
                 let all = is_due.then(|| evaluate(node, now)).flatten();
                 Some(all.map(|all| (current, all, cpu_time().saturating_sub(begun))))
             });
@@ -196,8 +197,8 @@ impl Monitor {
     }
 }
 
-fn is_live(node: &Node, id: NodeId) -> bool {
-    node.db().member(id).is_some_and(|member| member.state.is_live())
+fn is_live(state: &State, id: NodeId) -> bool {
+    state.member(id).is_some_and(|member| member.state.is_live())
 }
 
 /// Returns this thread's CPU time. With wall time, one preemption would delay events by a minute.
@@ -209,21 +210,20 @@ fn cpu_time() -> Duration {
 /// Returns `None` while this node is still fetching a network's tables.
 #[expect(clippy::cast_precision_loss, reason = "Prometheus values are floats")]
 fn evaluate(node: &Node, now: Instant) -> Option<(Vec<Condition>, Gauges)> {
-    let db = node.db();
-    let first_live = db.members().map(|member| member.id).filter(|id| is_live(node, *id)).min();
+    let first_live = node.members().map(|member| member.id).filter(|id| is_live(node, *id)).min();
     let (mut conditions, mut gauges) = (Vec::new(), Gauges::default());
     let swarm = swarm_services::all(node);
     let mut losers = conflicts::overruled_ports(node);
     losers.extend(conflicts::open(node).into_iter().map(|one| (one.network, one.conflict)));
-    for network in db.definitions() {
-        let attached = db.attached(network.id);
+    for network in node.definitions() {
+        let attached = node.attached(network.id);
         let reporter = attached.iter().copied().find(|id| is_live(node, *id));
         // If no node is attached to the network, the first live node reports on it. The network
         // then has no containers, so that node does not need the network's tables.
         if reporter.or(first_live.filter(|_| attached.is_empty())) != Some(node.id()) {
             continue;
         }
-        if db.is_fetching(network.id, now) {
+        if node.is_fetching(network.id, now) {
             return None;
         }
         let lost = losers.iter().filter(|(id, _)| *id == network.id);

@@ -106,7 +106,7 @@ impl Outcomes {
         if let Some(cause) = &locked(&self.state.results).unavailable {
             return Err(AgentError::unavailable(format!("connections are not observed: {cause}")));
         }
-        let catalog = self.core.with_node(|node, _| node.catalog().clone()).await?;
+        let catalog = self.core.state().await?.catalog().clone();
         let layout = surroundings::layout(&self.core).await;
         let listed = self.with_observer(move |this, observer, now| {
             observer.read_connections(true, now);
@@ -135,8 +135,8 @@ impl Outcomes {
         loop {
             let containers = engine.borrow_and_update().containers.clone();
             let (inspected, earlier) = (containers.clone(), catalog.borrow().catalog.clone());
-            let read = self.core.with_core(move |core, _| {
-                core.node().map(|node| clients::read(node, &inspected)).unwrap_or_default()
+            let read = self.core.read_snapshot(move |snapshot| {
+                snapshot.state().map(|state| clients::read(state, &inspected)).unwrap_or_default()
             });
             let Ok(all) = read.await else { return };
             let pause = PAUSE_PER_CLIENT * all.len() as u32;

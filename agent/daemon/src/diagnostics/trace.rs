@@ -136,7 +136,7 @@ impl Tracer {
         let mut from = self.find_end(&directory, &request.from).await;
         let mut choice = None;
         if let Ok(Resolved::Containers(all)) = &mut from {
-            let own = self.core.with_node(|node, _| node.id()).await?;
+            let own = self.core.state().await?.id();
             choice = select(&directory, own, all, &request.to);
         }
         let mut trace = self.trace_from(directory, request, from, destination).await?;
@@ -202,7 +202,7 @@ impl Tracer {
                 // The source's node got no response from an agent on the path. Trace the path from
                 // this node instead: this node may reach both the source's and the destination's
                 // host, even if those hosts cannot reach each other.
-                let is_source = self.core.with_node(move |own, _| own.id() == node).await?;
+                let is_source = self.core.read(move |own| own.id() == node).await?;
                 let path = match from.ok().filter(|_| !is_source) {
                     Some(from) => self.trace_paths(&directory, &request, from).await.ok(),
                     None => None,
@@ -235,7 +235,7 @@ impl Tracer {
     /// If this node already knows the containers that the trace needs, it waits at most
     /// `DIRECTORY_TIMEOUT` for other nodes, and then uses only its own data.
     async fn directory_for(&self, request: &TraceRequest, has_port: bool) -> Answer<Directory> {
-        let local = self.core.with_node(|node, _| Directory::local(node)).await?;
+        let local = self.core.read(Directory::local).await?;
         let knows = |text| !matching(local.containers.iter(), text).is_empty();
         if !knows(&request.from) || !(has_port || knows(&request.to)) {
             return self.listings.directory(None, None).await;
@@ -398,10 +398,10 @@ impl Tracer {
 
     /// Requests the observations of one host, which may be the local one.
     async fn query_host(&self, host: NodeId, request: PathRequest) -> HostResult {
-        let known = self.core.with_node(move |node, _| {
-            let member = node.db().member(host);
+        let known = self.core.read(move |state| {
+            let member = state.member(host);
             let is_alive = member.is_some_and(|member| member.state == MemberState::Alive);
-            (node.id(), member.map(|one| one.addr), is_alive)
+            (state.id(), member.map(|one| one.addr), is_alive)
         });
         let Ok((own, Some(address), is_alive)) = known.await else {
             return HostResult::NoResponse;

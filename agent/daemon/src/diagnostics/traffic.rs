@@ -15,7 +15,7 @@ use weft_api::control::{TrafficFlow, TrafficReport};
 use weft_collections::{SharedSort, SortedMap};
 use weft_datapath::kernel::traffic::Traffic;
 use weft_networkdb::MemberState;
-use weft_node::Node;
+use weft_node::State;
 use weft_node::peers::{Transport, Tunnel};
 
 use crate::control::Answer;
@@ -36,8 +36,8 @@ const PEERS_QUERIED_MAX: usize = 128;
 const PEERS_REPORTED_MAX: usize = 16;
 
 /// Maps underlay addresses to the peers that have not left.
-fn by_address(node: &Node) -> SortedMap<IpAddr, NodeId> {
-    let members = node.db().members().filter(|one| !one.state.is_gone() && one.id != node.id());
+fn by_address(state: &State) -> SortedMap<IpAddr, NodeId> {
+    let members = state.members().filter(|one| !one.state.is_gone() && one.id != state.id());
     let mut members: Vec<_> = members.collect();
     // If two peers share an address, the live one wins.
     members.shared_sort_by_key(|member| member.state == MemberState::Alive);
@@ -62,7 +62,7 @@ impl TrafficMeter {
     /// Reads the traffic counters per peer for unencrypted networks. Returns `None` if the agent is
     /// stopping.
     pub(super) async fn traffic_by_member(&self) -> Option<SortedMap<NodeId, Traffic>> {
-        let mut members = self.core.with_node(|node, _| by_address(node)).await.ok()?;
+        let mut members = self.core.read(by_address).await.ok()?;
         members.retain(|host, _| host.is_ipv4() == self.settings.local_address.is_ipv4());
         let counted = self.overlay.traffic_by_host(members.keys().copied().collect()).await;
         let named = |(host, traffic)| Some((*members.get(&host)?, traffic));
@@ -130,7 +130,7 @@ impl TrafficMeter {
 
     /// Collects the receive rates of all nodes.
     pub(crate) async fn read_traffic(&self) -> Answer<TrafficReport> {
-        let own = self.core.with_node(|node, _| node.id()).await?;
+        let own = self.core.state().await?.id();
         let mut asked = self.peers.others().await;
         let unasked = asked.split_off(asked.len().min(PEERS_QUERIED_MAX));
         let asked = stream::iter(asked).map(|host| self.query_traffic(host));
@@ -138,25 +138,25 @@ impl TrafficMeter {
         let (here, mut responses) = tokio::join!(self.measure_received(), asked);
         responses.push((own, here));
         responses.extend(unasked.into_iter().map(|host| (host, None)));
-        self.core.with_node(move |node, _| report(node, responses)).await
+        self.core.read(move |state| report(state, responses)).await
     }
 }
 
-fn report(node: &Node, responses: Vec<(NodeId, Option<Vec<Received>>)>) -> TrafficReport {
+fn report(cluster: &State, responses: Vec<(NodeId, Option<Vec<Received>>)>) -> TrafficReport {
     let mut report = TrafficReport::default();
     let silent = |state| matches!(state, MemberState::Suspect | MemberState::Failed);
-    let silent = node.db().members().filter(|member| silent(member.state));
+    let silent = cluster.members().filter(|member| silent(member.state));
     let asked: BTreeSet<NodeId> = responses.iter().map(|(host, _)| *host).collect();
     let silent = silent.map(|member| member.id).filter(|host| !asked.contains(host));
-    report.untold.extend(silent.map(|host| node.member_name(host)));
+    report.untold.extend(silent.map(|host| cluster.member_name(host)));
     for (host, received) in responses {
-        let to = node.member_name(host);
+        let to = cluster.member_name(host);
         let Some(received) = received else {
             report.untold.push(to);
             continue;
         };
         report.flows.extend(received.into_iter().map(|one| TrafficFlow {
-            from: node.member_name(one.from),
+            from: cluster.member_name(one.from),
             to: to.clone(),
             bytes_per_second: one.bytes_per_second,
         }));

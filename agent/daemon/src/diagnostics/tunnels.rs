@@ -85,7 +85,7 @@ impl Prober {
         if let Some(why) = self.receiver_error().await {
             return Ok(vec![tunnels::broken(&why)]);
         }
-        let (asker, ports) = self.core.with_node(|node, _| (node.id(), ends::ports(node))).await?;
+        let (asker, ports) = self.core.read(|state| (state.id(), ends::ports(state))).await?;
         let deadline = Instant::now() + PROBE_TIMEOUT;
         let size = settings.size;
         let mut alive = members.to_vec();
@@ -256,7 +256,7 @@ impl Prober {
             let error = format!("this node cannot receive probes: {why}");
             return Err(AgentError::unavailable(error).with_hint("run `weft doctor` for details"));
         }
-        let (asker, ports) = self.core.with_node(|node, _| (node.id(), ends::ports(node))).await?;
+        let (asker, ports) = self.core.read(|state| (state.id(), ends::ports(state))).await?;
         let size = match request.size {
             Some(size) => size,
             None => {
@@ -291,7 +291,7 @@ impl Prober {
 
     /// Returns the path to a member, if it forms a mesh pair with this node.
     pub(super) async fn mesh_path(&self, peer: NodeId) -> Option<PathView> {
-        self.core.with_node(move |node, _| paths::of(node, peer)).await.ok()?
+        self.core.read(move |state| paths::of(state, peer)).await.ok()?
     }
 
     /// Pings through WireGuard, because a mesh pair has no other tunnel.

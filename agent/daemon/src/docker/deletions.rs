@@ -210,7 +210,7 @@ impl Deletions {
         // Withdraw the network's exposure to hosts (`weft expose`) and its published services.
         // Either would block the deletion, although the Swarm has already removed the network.
         let network = definition.id;
-        let withdrawn = self.core.with_node(move |node, now| withdraw_all(node, network, now));
+        let withdrawn = self.core.write(move |state| withdraw_all(state, network));
         withdrawn.await?.map_err(|error| AgentError::internal(error.to_string()))?;
         self.retire(definition.id, RetryPolicy::Always).await
     }
@@ -261,9 +261,9 @@ impl Deletions {
             read_swarm(&self.engine, |engine| async move { engine.swarm_nodes().await }).await;
         let Some(nodes) = nodes else { return Err(concurrent_change(&definition.name)) };
         let network = definition.clone();
-        let check = self.core.with_node(move |node, _| {
-            Remnants::of(node, &network, &nodes)
-                .may_replace(&network.name, failed_nodes::remedy(node))
+        let check = self.core.read(move |state| {
+            Remnants::of(state, &network, &nodes)
+                .may_replace(&network.name, failed_nodes::remedy(state))
         });
         check.await?.map(Some)
     }

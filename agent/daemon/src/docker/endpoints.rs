@@ -23,7 +23,7 @@ use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::error::NetlinkError;
 use weft_datapath::kernel::route;
 use weft_node::endpoints::{EgressProvider, Endpoint, EngineEndpoint, Hold};
-use weft_node::policies::is_reserved_option;
+use weft_node::labels::is_reserved_option;
 use weft_node::swarm::has_swarm_ipam;
 use weft_policy::{Binding, Port, Protocol, Publisher};
 

@@ -25,7 +25,7 @@ use weft_datapath::kernel::multicast_routes::{Links, Routes, initial_prefixes};
 use weft_datapath::kernel::namespace::{Namespace, visit};
 use weft_datapath::routing::host_paths::gateway_bridge_addresses;
 use weft_datapath::watch::Changes;
-use weft_node::Node;
+use weft_node::State;
 use weft_node::endpoints::EgressProvider;
 
 use crate::core::CoreHandle;
@@ -130,7 +130,7 @@ impl MulticastRoutes {
     async fn candidates(&self, sandbox: &str) -> Vec<Candidate> {
         let sandbox = sandbox.to_owned();
         // A node outside a cluster has no endpoints.
-        self.core.with_node(move |node, _| candidates(node, &sandbox)).await.unwrap_or_default()
+        self.core.read(move |state| candidates(state, &sandbox)).await.unwrap_or_default()
     }
 
     /// Follows the joins, and the containers whose networks change. Never returns.
@@ -164,7 +164,7 @@ impl MulticastRoutes {
         if engine_endpoints.is_empty() {
             return SortedSet::new();
         }
-        let found = self.core.with_endpoints(move |all| {
+        let found = self.core.read_endpoints(move |all| {
             let endpoints = engine_endpoints.iter().filter_map(|id| all.of_engine(id));
             endpoints.filter_map(|it| Some(it.sandbox.as_ref()?.key.clone())).collect()
         });
@@ -216,10 +216,10 @@ fn subscribe(sandbox: &str) -> Result<Option<Changes>, NetlinkError> {
 
 /// Lists a sandbox's candidates. Networks with `--multicast` come first, and then the name decides,
 /// as it does for the default route among Docker's bridges.
-fn candidates(node: &Node, sandbox: &str) -> Vec<Candidate> {
-    let endpoints = node.endpoints();
+fn candidates(state: &State, sandbox: &str) -> Vec<Candidate> {
+    let endpoints = state.endpoints();
     let all = endpoints.in_sandbox(sandbox).filter_map(|(endpoint, _)| {
-        let network = node.db().definition(endpoint.network).filter(|it| !it.internal)?;
+        let network = state.definition(endpoint.network).filter(|it| !it.internal)?;
         Some(Candidate {
             network: network.name.clone(),
             is_multicast: wants(&network.options, Definition::MULTICAST),

@@ -77,7 +77,7 @@ impl NamePublisher {
 
     async fn rename(&self, new: Arc<Containers>, old: Arc<Containers>) {
         // Outside a cluster, there are no endpoints.
-        let Ok(all) = self.core.with_node(move |node, _| renames(node, &new, &old)).await else {
+        let Ok(all) = self.core.read(move |state| renames(state, &new, &old)).await else {
             return;
         };
         let apply = |Rename { endpoint, names, labels }| async move {

@@ -190,7 +190,7 @@ impl Plugin {
         spec: &NetworkSpec,
     ) -> Answer<(Definition, PoolsFrom)> {
         if let Some(cluster) = spec.settings.cluster_network {
-            if self.core.with_node(move |node, _| node.db().is_deleted(cluster)).await? {
+            if self.core.state().await?.is_deleted(cluster) {
                 let error = format!("the Weft network of Swarm network `{id}` has been deleted");
                 return Err(AgentError::invalid(error).with_hint("create the network again"));
             }

@@ -192,7 +192,8 @@ impl Pools {
         let routes = host_routes::try_read().await.map_err(|error| {
             AgentError::unavailable(format!("cannot read this host's routes: {error}"))
         })?;
-        match routes.into_iter().find(|route| overlap(*route, pool)) {
+        let overlapping = routes.iter().find(|route| overlap(*route, pool));
+        match overlapping {
             None => Ok(pool),
             Some(route) => Err(AgentError::conflict(format!(
                 "subnet `{pool}` of network `{}` overlaps `{route}`, a route or DNS server of \

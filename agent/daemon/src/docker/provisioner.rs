@@ -73,8 +73,8 @@ impl Provisioner {
             sleep(DEBOUNCE).await;
             let defined = self.definitions.changed();
             let (request, session) = (*requests.borrow_and_update(), snapshots.borrow().session);
-            let cluster = self.core.with_core(|core, _| match core.node() {
-                Some(node) => node.db().is_ready().then(|| ClusterView::of(node)),
+            let cluster = self.core.read_snapshot(|snapshot| match snapshot.state() {
+                Some(state) => state.is_ready().then(|| ClusterView::of(state)),
                 None => Some(ClusterView::default()),
             });
             let outcome = match cluster.await.ok().flatten() {
@@ -143,8 +143,9 @@ impl Provisioner {
     async fn read_engine(&self, cluster: &ClusterView) -> Result<EngineView, Failure> {
         let listed = self.engine.refresh(&[Part::Networks]).await.networks.require()?.clone();
         let drivers = self.drivers.clone();
-        let view =
-            self.core.with_core(move |core, _| EngineView::of(&listed, &drivers, core.node()));
+        let view = self
+            .core
+            .read_snapshot(move |snapshot| EngineView::of(&listed, &drivers, snapshot.state()));
         let stopping =
             |error: AgentError| Failure { kind: FailureKind::Stopped, reason: error.message };
         let mut view = view.await.map_err(stopping)?;

@@ -13,11 +13,11 @@ use weft_api::Definition;
 use weft_collections::SortedMap;
 use weft_ipam::Space;
 use weft_node::Node;
+use weft_node::host_routes;
 
 use super::network_match::{has_name_or_subnet, is_created_by_docker};
 use super::pools::Pools;
 use crate::control::Answer;
-use crate::host::host_routes;
 
 /// How long a deleted network's subnets are remembered.
 const KEPT_FOR: Duration = Duration::from_secs(20);
@@ -76,7 +76,7 @@ fn is_free_default(node: &Node, name: &str, pool: IpNetwork) -> bool {
         matches!(holding.space, Space::Blocks(blocks)
             if blocks.block_prefix == pool.prefix() && blocks.pool.contains(pool.ip()))
     });
-    let mut others = node.db().definitions().filter(|other| other.name != name);
+    let mut others = node.definitions().filter(|other| other.name != name);
     is_default
         && !others.any(|other| has_name_or_subnet(other, None, Some(pool)))
         && !host_routes::of_members(node).iter().any(|route| overlap(route.to, pool))

@@ -161,10 +161,10 @@ impl Recovery {
     /// Lists the endpoints that an engine without Weft's driver could not delete at its start. The
     /// list is empty if the tables are not synced in time, and the endpoints then expire later.
     async fn stale_endpoints(&self) -> Vec<Endpoint> {
-        if self.core.wait_until(SYNC_TIMEOUT, |node, _| node.db().is_ready()).await != Ok(true) {
+        if self.core.wait_until(SYNC_TIMEOUT, |state| state.is_ready()).await != Ok(true) {
             return Vec::new();
         }
-        let stale = self.core.with_endpoints(|all| {
+        let stale = self.core.read_endpoints(|all| {
             Vec::from_iter(all.all().filter(|it| it.stale && it.engine.is_some()).cloned())
         });
         stale.await.unwrap_or_default()

@@ -15,9 +15,10 @@ use weft_api::plugin::network::{
     AllocateNetworkRequest, AllocateNetworkResponse, DiscoveryNotification,
 };
 use weft_networkdb::SWARM_NETWORK_OPTION;
+use weft_node::State;
+use weft_node::encryption;
 use weft_node::policies::{self, waiting};
 use weft_node::swarm::{SWARM_IPAM_OPTION, swarm_network_id};
-use weft_node::{Node, encryption};
 use weft_policy::Policy;
 
 use super::leader_addresses::Registration;
@@ -72,7 +73,7 @@ impl Plugin {
         {
             // A new leader must not undo `weft network rm`, which also deleted the policies.
             self.definitions.wait_for_sync().await?;
-            if self.core.with_node(move |node, _| node.db().is_deleted(known)).await? {
+            if self.core.state().await?.is_deleted(known) {
                 return Err(AgentError::forbidden("`weft network rm` has deleted the network")
                     .with_hint("remove the Swarm services that still use the network"));
             }
@@ -175,9 +176,7 @@ impl Plugin {
         match name {
             Some(name) => self.definitions.requires_encryption(&name).await,
             None => {
-                self.core
-                    .with_node(|node, _| encryption::required_names(node).next().is_some())
-                    .await
+                self.core.read(|state| encryption::required_names(state).next().is_some()).await
             }
         }
     }
@@ -212,7 +211,7 @@ impl Plugin {
     /// because a host on 0.4.0 does not declare that it has left (ADR 78).
     async fn check_has_no_policy(&self, holder: &Definition) -> Answer<()> {
         let id = holder.id;
-        let read = self.core.with_node(move |node, _| policies::versions(node).remove(&id));
+        let read = self.core.read(move |state| policies::versions(state).remove(&id));
         let versions = read.await?.unwrap_or_default();
         // The policy of `enable_icc=false` comes from each network's own options.
         if versions.iter().all(|(name, it)| name == Policy::ICC || it.digest.is_none()) {
@@ -232,8 +231,8 @@ impl Plugin {
     /// Refuses a network whose name is unknown if a policy may be waiting for that network.
     /// The reconciler makes the Swarm repeat the call.
     async fn check_no_policy_waits(&self) -> Answer<()> {
-        let read = |node: &mut Node, _| (waiting::unbound(node), policies::versions(node));
-        let (unbound, versions) = self.core.with_node(read).await?;
+        let read = |state: &State| (waiting::unbound(state), policies::versions(state));
+        let (unbound, versions) = self.core.read(read).await?;
         let waiting = unbound.into_iter().filter(|one| !one.is_lost).map(|one| one.network);
         // A removed network keeps its policies until its last task has stopped.
         let mut removed = self.definitions.all().await?;

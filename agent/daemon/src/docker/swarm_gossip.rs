@@ -15,7 +15,7 @@ use weft_datapath::kernel::namespace::Namespace;
 use weft_node::mesh;
 
 use crate::control::Answer;
-use crate::core::{Core, CoreHandle};
+use crate::core::CoreHandle;
 use crate::engine::EngineApi;
 
 /// The record exists while the engine is a worker behind NAT. After a boot, the engine starts tasks
@@ -37,7 +37,7 @@ impl SwarmGossipGuard {
     pub(crate) async fn maintain(self) -> Answer<()> {
         let mut is_rejected = is_behind_nat(&self.core).await?;
         loop {
-            let is_mesh_node = self.core.with_core(|core, _| is_mesh(core)).await?;
+            let is_mesh_node = self.core.read_snapshot(is_mesh).await?;
             let snapshot = self.engine.subscribe().borrow().clone();
             let wanted = is_mesh_node && is_private_worker(&snapshot).unwrap_or(is_rejected);
             // The record outlasts the rules, so that the next start removes them after a crash.
@@ -58,9 +58,10 @@ impl SwarmGossipGuard {
                     is_rejected = false;
                 }
             }
-            let has_changed = move |core: &Core| is_mesh(core) != is_mesh_node;
+            let has_changed =
+                move |snapshot: &crate::core::Snapshot| is_mesh(snapshot) != is_mesh_node;
             tokio::select! {
-                changed = self.core.wait_until_core(Duration::MAX, has_changed) => {
+                changed = self.core.wait_for_snapshot(Duration::MAX, has_changed) => {
                     changed?;
                 }
                 () = self.wait_for_engine(&snapshot), if is_mesh_node || is_rejected => {}
@@ -93,8 +94,8 @@ pub(crate) async fn is_behind_nat(core: &CoreHandle) -> Answer<bool> {
     Ok(!core.records(KEY).await?.is_empty())
 }
 
-fn is_mesh(core: &Core) -> bool {
-    core.node().is_some_and(mesh::is_mesh_node)
+fn is_mesh(snapshot: &crate::core::Snapshot) -> bool {
+    snapshot.state().is_some_and(mesh::is_mesh_node)
 }
 
 /// Returns `None` while the engine's role is unknown.

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::BoxFuture;
 use weft_agent_docker::coordinator::needs_engine;
 use weft_agent_docker::engine::Follower;
-use weft_node::policies::unhashed_labels;
+use weft_node::labels::unhashed_labels;
 
 use super::State;
 use super::deletions::{Attempts, Deletions};
@@ -16,7 +16,7 @@ use super::names::NamePublisher;
 use super::pools::Pools;
 use super::provisioner::Provisioner;
 use super::reconciler::Reconciler;
-use crate::core::{Core, CoreHandle};
+use crate::core::{CoreHandle, Snapshot};
 use crate::engine::{EngineApi, Images};
 use crate::networks::addresses::Addresses;
 use crate::runtime::clock::sleep_until;
@@ -44,7 +44,7 @@ impl DockerTasks {
     /// Follows the engine from its first call, or from when the cluster needs it.
     pub(crate) async fn follow_engine(self: Arc<Self>, joins_through_swarm: bool) {
         // The first inspections replace these labels. A node without a cluster has none.
-        let inherited = self.core.with_node(|node, _| unhashed_labels(node)).await;
+        let inherited = self.core.read_endpoints(unhashed_labels).await;
         let images = Images::open(&self.data_dir, inherited.unwrap_or_default());
         let start = async {
             let mut sandboxes = self.names.engine_endpoints.sandboxes().await;
@@ -53,11 +53,11 @@ impl DockerTasks {
                 self.engine.update(Follower::handle_activity);
             }
             let mut seen = None;
-            let is_needed = move |core: &Core| {
-                seen.replace(core.revision()) != seen
-                    && needs_engine(core.node(), joins_through_swarm)
+            let is_needed = move |snapshot: &Snapshot| {
+                seen.replace(snapshot.revision()) != seen
+                    && needs_engine(snapshot.state(), joins_through_swarm)
             };
-            if self.core.wait_until_core(Duration::MAX, is_needed).await.is_ok() {
+            if self.core.wait_for_snapshot(Duration::MAX, is_needed).await.is_ok() {
                 self.engine.update(Follower::start);
             }
         };

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use weft_agent_client::backoff::Backoff;
 use weft_api::Definition;
 use weft_api::control::{AgentError, MemberState, Retry};
-use weft_node::Node;
+use weft_node::State;
 use weft_node::access::declarations;
 use weft_node::services::{self, Service};
 use weft_node::swarm::swarm_network_id;
@@ -31,9 +31,8 @@ impl Plugin {
     /// Returns whether this node's view of the cluster is about to change: the node has not synced
     /// since its start, or a peer is silent but not yet declared failed.
     async fn is_settling(&self) -> bool {
-        let read = self.core.with_node(|node, _| {
-            let db = node.db();
-            !db.is_ready() || db.members().any(|member| member.state == MemberState::Suspect)
+        let read = self.core.read(|state| {
+            !state.is_ready() || state.members().any(|member| member.state == MemberState::Suspect)
         });
         read.await.unwrap_or_default()
     }
@@ -78,9 +77,9 @@ impl Deletions {
             return error;
         }
         let retiring = self.state.records().retiring();
-        let lingering = self.core.with_node(move |node, _| {
-            let all = node.db().definitions();
-            all.filter(|one| may_linger(node, one, retiring.contains_key(&one.id)))
+        let lingering = self.core.read(move |state| {
+            let all = state.definitions();
+            all.filter(|one| may_linger(state, one, retiring.contains_key(&one.id)))
                 .cloned()
                 .collect()
         });
@@ -89,8 +88,8 @@ impl Deletions {
             return error;
         };
         let (id, deadline, mut backoff) = (old.id, Instant::now() + LINGER_TIMEOUT, BACKOFF);
-        let is_unused = move |node: &Node, _| {
-            !node.endpoints().in_use(id) && node.db().attached(id).iter().all(|it| *it == node.id())
+        let is_unused = move |state: &State| {
+            !state.endpoints().in_use(id) && state.attached(id).iter().all(|it| *it == state.id())
         };
         while let Some(left) = deadline.checked_duration_since(Instant::now())
             && self.core.wait_until(left, is_unused).await == Ok(true)
@@ -106,13 +105,13 @@ impl Deletions {
 
 /// Returns whether standalone engines created a network that this node's engine does not use, and
 /// this node has scheduled its deletion or labels have created a service in it.
-fn may_linger(node: &Node, network: &Definition, is_retiring: bool) -> bool {
+fn may_linger(state: &State, network: &Definition, is_retiring: bool) -> bool {
     let is_labelled =
-        |one: &Service| declarations::settings(node, network.id, &one.name.name).is_some();
+        |one: &Service| declarations::settings(state, network.id, &one.name.name).is_some();
     is_created_by_docker(network)
         && swarm_network_id(network).is_none()
-        && !node.endpoints().is_held(network.id)
-        && (is_retiring || services::of_network(node, network).iter().any(is_labelled))
+        && !state.endpoints().is_held(network.id)
+        && (is_retiring || services::of_network(state, network).iter().any(is_labelled))
 }
 
 /// Builds the error for a network that another operation is creating or deleting.

@@ -248,7 +248,7 @@ fn request_of(
 
 async fn overlaps_a_network(core: &CoreHandle, pool: IpNetwork) -> Result<bool, IpamError> {
     let overlaps = core.call(move |core, _| {
-        let networks = core.node().into_iter().flat_map(|node| node.db().definitions());
+        let networks = core.node().into_iter().flat_map(|node| node.definitions());
         networks.flat_map(|network| &network.subnets).any(|subnet| overlap(subnet.pool, pool))
     });
     overlaps.await.map_err(no_cluster)

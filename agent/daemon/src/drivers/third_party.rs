@@ -91,8 +91,8 @@ impl ThirdParty {
         self.ledger().restore(&records).map_err(|error| {
             AgentError::internal(format!("cannot decode a stored plugin resource: {error}"))
         })?;
-        let plugins = self.core.with_node(|node, _| {
-            let ipams = node.db().definitions().map(|definition| definition.ipam.clone());
+        let plugins = self.core.read(|state| {
+            let ipams = state.definitions().map(|definition| definition.ipam.clone());
             ipams.filter(|ipam| ipam != ipam_driver::NAME).collect()
         });
         let plugins = plugins.await?;
@@ -204,9 +204,9 @@ impl ThirdParty {
     async fn announce_nodes(&self, driver: Arc<dyn Driver>) -> Answer<()> {
         let nodes: Vec<NodeDiscoveryData> = self
             .core
-            .with_node(|node, _| {
-                let own = node.id();
-                node.db()
+            .read(|state| {
+                let own = state.id();
+                state
                     .members()
                     .filter(|member| member.state == MemberState::Alive)
                     .map(|member| NodeDiscoveryData {
@@ -302,14 +302,14 @@ impl ThirdParty {
     /// use the plugin, and the addresses of those networks' local endpoints.
     async fn replays_of(&self, name: &str) -> Result<Vec<Replay>, Error> {
         let ipam = name.to_owned();
-        let definitions = self.core.with_node(move |node, _| {
+        let definitions = self.core.read(move |state| {
             let of = |definition: &&Definition| definition.ipam == ipam;
-            node.db().definitions().filter(of).cloned().collect::<Vec<_>>()
+            state.definitions().filter(of).cloned().collect::<Vec<_>>()
         });
         let definitions = definitions.await.map_err(|error| Error::unavailable(error.message))?;
         let macs = self
             .core
-            .with_endpoints(|all| all.all().map(|e| (e.id, e.mac)).collect::<SortedMap<_, _>>());
+            .read_endpoints(|all| all.all().map(|e| (e.id, e.mac)).collect::<SortedMap<_, _>>());
         let macs = macs.await.map_err(|error| Error::unavailable(error.message))?;
         let ledger = self.ledger();
         let replay_of = |definition: Definition| {

@@ -186,7 +186,7 @@ impl Attachments {
     async fn attached(&self, of: &AttachmentRef) -> Answer<Vec<Endpoint>> {
         let of = of.clone();
         self.core
-            .with_endpoints(move |all| {
+            .read_endpoints(move |all| {
                 let named = all.of_containers().filter(|(endpoint, container)| {
                     of.names(&endpoint.network_name, &container.configuration, &container.key)
                 });
@@ -198,7 +198,7 @@ impl Attachments {
     /// Deletes stale attachments that hold one of the requested addresses. Their containers are
     /// gone, for example after a reboot, but the runtime has not sent DEL yet.
     async fn remove_stale_at(&self, network: NetworkId, addresses: Vec<IpAddr>) -> Answer<()> {
-        let gone = self.core.with_endpoints(move |all| {
+        let gone = self.core.read_endpoints(move |all| {
             let gone = all.of(network).filter(|endpoint| {
                 let is_there = addresses.iter().any(|address| endpoint.has(*address));
                 endpoint.container.is_some() && endpoint.stale && is_there
@@ -232,7 +232,7 @@ impl Attachments {
     }
 
     pub(crate) async fn list(&self, network: Option<String>) -> Answer<Vec<AttachmentResource>> {
-        let found = self.core.with_endpoints(move |all| {
+        let found = self.core.read_endpoints(move |all| {
             let wanted = |name: &str| network.as_ref().is_none_or(|network| network == name);
             let all = all.of_containers().filter(|(e, _)| wanted(&e.network_name));
             all.filter_map(|(endpoint, _)| attachment_of(endpoint)).collect::<Vec<_>>()
@@ -261,7 +261,7 @@ impl Attachments {
     /// Deletes a configuration's attachments that the runtime does not list as valid (CNI GC).
     /// Endpoints created by Docker or by hand are not affected.
     pub(crate) async fn collect_garbage(&self, request: AttachmentGc) -> Answer<AttachmentsGone> {
-        let unused = self.core.with_endpoints(move |all| {
+        let unused = self.core.read_endpoints(move |all| {
             let valid: SortedSet<&AttachmentKey> = request.valid.iter().collect();
             // If the CNI configuration has a name, search all networks for its attachments, because
             // the configuration may have used another network earlier. Otherwise, search only the
@@ -300,11 +300,11 @@ impl Attachments {
             ClusterState::Joining => Err(unready("this node is joining its cluster")),
             ClusterState::Leaving => Err(unready("this node is leaving its cluster")),
             ClusterState::Syncing => {
-                let limited_connectivity = core.node().is_some_and(is_isolated);
+                let limited_connectivity = core.state().is_some_and(is_isolated);
                 let syncing = unready("this node is still syncing with its cluster");
                 Err(AttachmentStatus { limited_connectivity, ..syncing })
             }
-            ClusterState::Ready if core.node().is_some_and(crate::core::quorum::is_paused) => {
+            ClusterState::Ready if core.state().is_some_and(crate::core::quorum::is_paused) => {
                 Err(AttachmentStatus { limited_connectivity: true, ..unready(PAUSED) })
             }
             ClusterState::Ready => of_network(core, network.as_deref()),
@@ -341,7 +341,7 @@ impl Attachments {
             .with_node(move |node, _| {
                 let own = node.id();
                 let is_there = |(table, key): &(String, String)| {
-                    node.db().entry(network, table, key).is_some_and(|entry| entry.owner == own)
+                    node.entry(network, table, key).is_some_and(|entry| entry.owner == own)
                 };
                 entries.iter().filter(|entry| !is_there(entry)).count()
             })

@@ -20,7 +20,7 @@ impl Endpoints {
         &self,
         mut endpoints: Vec<EndpointResource>,
     ) -> Vec<EndpointResource> {
-        let of_engines = self.core.with_endpoints(|all| {
+        let of_engines = self.core.read_endpoints(|all| {
             let of_engines = all.all().filter(|endpoint| endpoint.engine.is_some());
             of_engines.map(|endpoint| endpoint.id).collect::<BTreeSet<_>>()
         });

@@ -52,7 +52,7 @@ pub(crate) struct DefaultRoutes {
 impl DefaultRoutes {
     /// Runs a command that takes an endpoint out of its sandbox, and replaces its default routes.
     pub(crate) async fn disconnect(&self, id: EndpointId, command: EndpointCommand) -> Answer<()> {
-        let left = self.core.with_endpoints(move |all| all.get(id)?.sandbox.clone()).await?;
+        let left = self.core.read_endpoints(move |all| all.get(id)?.sandbox.clone()).await?;
         requests::command(&self.core, id, command).await?;
         if let Some(left) = left.filter(|it| it.placed_by == PlacedBy::Driver && !of(it).is_empty())
             && let Err(error) = self.replace(left.key).await
@@ -92,9 +92,9 @@ impl DefaultRoutes {
 
     /// Lists the endpoints that a driver has placed in a sandbox.
     async fn members(&self, key: String) -> Answer<Vec<Member>> {
-        let members = self.core.with_node(move |node, _| {
-            Vec::from_iter(node.endpoints().in_sandbox(&key).filter_map(|(endpoint, sandbox)| {
-                let definition = node.db().definition(endpoint.network)?;
+        let members = self.core.read(move |state| {
+            Vec::from_iter(state.endpoints().in_sandbox(&key).filter_map(|(endpoint, sandbox)| {
+                let definition = state.definition(endpoint.network)?;
                 (sandbox.placed_by == PlacedBy::Driver)
                     .then(|| (definition.clone(), endpoint.clone(), sandbox.clone()))
             }))

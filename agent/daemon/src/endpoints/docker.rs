@@ -58,20 +58,20 @@ impl EngineEndpoints {
     /// Finds an endpoint by the engine's id.
     pub(crate) async fn find(&self, engine_endpoint: &str) -> Answer<Option<Endpoint>> {
         let id = engine_endpoint.to_owned();
-        self.core.with_endpoints(move |all| all.of_engine(&id).cloned()).await
+        self.core.read_endpoints(move |all| all.of_engine(&id).cloned()).await
     }
 
     /// Returns the engine endpoints that are not joined to a sandbox.
     pub(crate) async fn unjoined(&self) -> Answer<Vec<Endpoint>> {
         let is_unjoined = |e: &&Endpoint| e.engine.is_some() && e.sandbox.is_none();
-        self.core.with_endpoints(move |all| all.all().filter(is_unjoined).cloned().collect()).await
+        self.core.read_endpoints(move |all| all.all().filter(is_unjoined).cloned().collect()).await
     }
 
     /// Returns the endpoints of an engine's network.
     pub(crate) async fn of_network(&self, engine_network: &str) -> Answer<Vec<Endpoint>> {
         let id = engine_network.to_owned();
         let of = move |e: &&Endpoint| e.engine.as_ref().is_some_and(|of| of.engine_network == id);
-        self.core.with_endpoints(move |all| all.all().filter(of).cloned().collect()).await
+        self.core.read_endpoints(move |all| all.all().filter(of).cloned().collect()).await
     }
 
     /// Creates an endpoint, or returns the existing one if it has the same addresses. If
@@ -189,7 +189,7 @@ impl EngineEndpoints {
         &self,
         engine_endpoint: &str,
         names: Vec<String>,
-        labels: weft_node::policies::EngineLabels,
+        labels: weft_node::labels::EngineLabels,
     ) -> Answer<()> {
         let Some(endpoint) = self.find(engine_endpoint).await? else { return Ok(()) };
         let is_unrecorded = awaits_name(&self.engine, &endpoint) && endpoint.sandbox.is_some();
@@ -219,7 +219,7 @@ impl EngineEndpoints {
 
     /// The namespace paths of the engine's containers.
     pub(crate) async fn sandboxes(&self) -> Vec<String> {
-        let paths = self.core.with_endpoints(|all| {
+        let paths = self.core.read_endpoints(|all| {
             let of_engine = all.all().filter(|endpoint| endpoint.engine.is_some());
             of_engine.filter_map(|one| Some(one.sandbox.as_ref()?.key.clone())).collect()
         });
@@ -247,7 +247,7 @@ pub(crate) async fn all_host_ports(core: &CoreHandle) -> Answer<HostPorts> {
         let ports = all.all().map(|endpoint| (endpoint.id, host_ports(endpoint)));
         ports.filter(|(_, ports)| !ports.is_empty()).collect()
     };
-    core.with_endpoints(list).await
+    core.read_endpoints(list).await
 }
 
 /// Tells the engine which interface to move. The interface gets the default routes if Weft provides
@@ -303,12 +303,12 @@ impl Holds {
     /// corresponding Weft network.
     pub(crate) async fn find(&self, engine_network: &str) -> Answer<Option<Hold>> {
         let id = engine_network.to_owned();
-        self.core.with_endpoints(move |all| all.hold(&id).cloned()).await
+        self.core.read_endpoints(move |all| all.hold(&id).cloned()).await
     }
 
     /// Returns whether this node has recorded that this host's Docker Engine uses the network.
     pub(crate) async fn is_held(&self, network: NetworkId) -> Answer<bool> {
-        self.core.with_endpoints(move |all| all.is_held(network)).await
+        self.core.read_endpoints(move |all| all.is_held(network)).await
     }
 
     /// Records that the Docker Engine uses a network, which keeps this node attached to the network
@@ -339,8 +339,8 @@ impl Holds {
     /// Deletes the holds of deleted Swarm networks, and their endpoints without a sandbox. A
     /// restarted engine has forgotten both.
     pub(crate) async fn release_deleted(&self) -> Answer<()> {
-        let deleted = self.core.with_node(|node, _| {
-            let all = deleted_swarm_networks(node).map(|(network, id)| (network, id.clone()));
+        let deleted = self.core.read(|state| {
+            let all = deleted_swarm_networks(state).map(|(network, id)| (network, id.clone()));
             all.collect::<SortedSet<_>>()
         });
         for (network, id) in deleted.await? {
@@ -370,12 +370,12 @@ impl Holds {
     pub(crate) async fn force_release(&self, network: &NetworkRef) -> Answer<bool> {
         let network = self.definitions.resolve(network).await?.id;
         self.delete_unjoined(network).await?;
-        if self.core.with_endpoints(move |all| all.of(network).next().is_some()).await? {
+        if self.core.read_endpoints(move |all| all.of(network).next().is_some()).await? {
             // Endpoints remain, so keep the records that the engine uses the network. Return no
             // error: the deletion of the network will fail with its own error about the endpoints.
             return Ok(false);
         }
-        let engines = self.core.with_endpoints(move |all| {
+        let engines = self.core.read_endpoints(move |all| {
             let of = all.holds().filter(|hold| hold.network == network);
             of.map(|hold| hold.engine_network.clone()).collect::<Vec<_>>()
         });

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weft_agent_diagnostics::doctor::encryption::remedy;
-use weft_node::encryption::{self, Inspection, Obstacle, Step, Task};
+use weft_node::Node;
+use weft_node::encryption::{Inspection, Obstacle, Step, Task};
 
 use super::{Uplink, WireGuard, kernel_release};
 use crate::control::Answer;
@@ -24,10 +25,10 @@ pub(crate) struct EncryptionTasks {
 impl EncryptionTasks {
     /// Runs until the agent stops.
     pub(crate) async fn run(self) {
-        let has_task = |core: &Core| core.node().is_some_and(encryption::has_task);
+        let has_task = |core: &Core| core.node().is_some_and(Node::has_encryption_task);
         let (mut switched, mut last_step) = (Vec::new(), None);
         while self.core.wait_until_core(Duration::MAX, has_task).await.is_ok() {
-            let task = self.core.with_node(encryption::poll_task).await;
+            let task = self.core.with_node(Node::poll_encryption_task).await;
             let Ok(Some(Task { plan, inspections })) = task else { continue };
             for Inspection { step, .. } in &inspections {
                 if last_step.replace(*step) != Some(*step) {
@@ -46,8 +47,8 @@ impl EncryptionTasks {
                     Err(error) => Err(error.clone()),
                 };
                 let found = found.unwrap_or_else(|error| vec![Obstacle::Kernel(error.message)]);
-                let finish = move |node: &mut _, now| {
-                    encryption::finish_inspection(node, &inspection, found, now);
+                let finish = move |node: &mut Node, now| {
+                    node.finish_inspection(&inspection, found, now);
                 };
                 self.core.notify_node(finish).await;
             }
@@ -99,7 +100,7 @@ impl EncryptionTasks {
         // All steps test the same containers, so that none fails only after the commit.
         let ids = inspection.networks.iter().map(|it| it.0).collect();
         for (id, error) in self.overlay.fixed_mtus(ids).await.map_err(driver_error)? {
-            let name = self.core.with_endpoints(move |all| all.get(id).map(|it| it.called()));
+            let name = self.core.read_endpoints(move |all| all.get(id).map(|it| it.called()));
             let error = error.to_string();
             found.extend(name.await?.map(|name| Obstacle::Container { name, error }));
         }

@@ -12,7 +12,7 @@ use weft_agent_diagnostics::peer_messages::PeerMessage;
 use weft_agent_prober::paths::{PathProber, Reply};
 use weft_api::NodeId;
 use weft_collections::{SortedMap, SortedSet};
-use weft_node::paths::{self, Message, OBSERVE_INTERVAL, Output, PathStatus, Paths, Topology};
+use weft_node::paths::{Message, OBSERVE_INTERVAL, Output, PathStatus, Paths, Topology};
 
 use crate::core::CoreHandle;
 use crate::drivers::overlay_driver::OverlayDriver;
@@ -163,7 +163,7 @@ impl MeshPaths {
 
     async fn announce(&self) {
         if let Some(new) = self.with_selection(|it, now| it.paths.announcement(now)).flatten() {
-            self.core.notify_node(move |node, now| paths::announce(node, new, now)).await;
+            self.core.notify_node(move |node, now| node.announce_paths(new, now)).await;
         }
     }
 
@@ -181,7 +181,7 @@ impl MeshPaths {
                 Some((node.member_name(*id), event(node, *id, before, status)?))
             });
             let events: Vec<_> = events.collect();
-            paths::set_statuses(node, statuses);
+            node.set_path_statuses(statuses);
             Some(events)
         });
         for (name, (severity, text)) in events.await.ok().flatten().unwrap_or_default() {

@@ -21,12 +21,13 @@ use weft_datapath::kernel::namespace::Namespace;
 use weft_datapath::routing::egress::unreachable;
 use weft_datapath::routing::{blocking_routes, exempt_addresses};
 use weft_datapath::watch::Changes;
-use weft_node::Node;
+use weft_node::State;
+use weft_node::host_routes::{self, HostRoute, Reach};
 
 use crate::control::{Answer, NetworkRef};
 use crate::core::CoreHandle;
 use crate::core::definitions::Definitions;
-use crate::host::host_routes::{self, HostRoute, Reach};
+use crate::host::host_routes::try_read;
 
 /// Delay that batches route changes before they are published.
 const DEBOUNCE: Duration = Duration::from_secs(1);
@@ -65,8 +66,8 @@ impl HostRouting {
         let name = request.name.clone();
         let (exists, routes) = self
             .core
-            .with_node(move |node, _| {
-                (node.db().definition_by_name(&name).is_some(), host_routes::of_members(node))
+            .read(move |state| {
+                (state.definition_by_name(&name).is_some(), host_routes::of_members(state))
             })
             .await?;
         if exists {
@@ -88,7 +89,7 @@ impl HostRouting {
     /// Lists the overlaps between members' host routes and a network's subnets.
     pub(crate) async fn overlaps_of(&self, network: &NetworkRef) -> Answer<Vec<NetworkOverlap>> {
         let definition = self.definitions.resolve(network).await?;
-        let routes = self.core.with_node(|node, _| host_routes::of_members(node)).await?;
+        let routes = self.core.read(host_routes::of_members).await?;
         Ok(overlaps(definition.subnets.iter().map(|subnet| subnet.pool), &routes))
     }
 
@@ -96,10 +97,10 @@ impl HostRouting {
     /// cluster. Returns an error while the agent stops, because an empty result would make the
     /// caller remove the installed routes.
     async fn routing_exceptions(&self) -> Answer<Exceptions> {
-        let read = self.core.with_core(|core, _| {
-            let node = &*core.node_mut()?;
-            let used = subnets(node, |network| node.endpoints().in_use(network.id));
-            Some((used, subnets(node, Definition::is_encrypted), members(node)))
+        let read = self.core.read_snapshot(|snapshot| {
+            let state = snapshot.state()?;
+            let used = subnets(state, |network| state.endpoints().in_use(network.id));
+            Some((used, subnets(state, Definition::is_encrypted), members(state)))
         });
         let (used, encrypted, members) = read.await?.unwrap_or_default();
         if used.is_empty() && encrypted.is_empty() {
@@ -155,11 +156,10 @@ impl HostRouting {
 
     /// Publishes this host's routes and name servers, so that default pools avoid them.
     pub(crate) async fn publish(&self) {
-        let routes = host_routes::try_read().await;
+        let routes = try_read().await;
         self.is_outdated.store(routes.is_err(), Ordering::Relaxed);
         let Ok(routes) = routes else { return };
-        let published =
-            self.core.with_node(move |node, now| host_routes::publish(node, &routes, now)).await;
+        let published = self.core.write(move |state| host_routes::publish(state, &routes)).await;
         if let Ok(Err(error)) = published {
             tracing::warn!(%error, "cannot publish host routes");
         }
@@ -172,8 +172,8 @@ async fn apply(exceptions: &Exceptions) -> Result<(), NetlinkError> {
     unreachable::set(&mut connection, &exceptions.encrypted, &exceptions.exempt).await
 }
 
-fn subnets(node: &Node, of: impl Fn(&Definition) -> bool) -> BTreeSet<IpNetwork> {
-    let networks = node.db().definitions().filter(|network| of(network));
+fn subnets(state: &State, of: impl Fn(&Definition) -> bool) -> BTreeSet<IpNetwork> {
+    let networks = state.definitions().filter(|network| of(network));
     networks.flat_map(|network| &network.subnets).map(|subnet| subnet.pool).collect()
 }
 
@@ -206,8 +206,8 @@ fn force_hint(name: &str) -> String {
 }
 
 /// Returns the addresses of the members, except those that left or were removed with `weft forget`.
-fn members(node: &Node) -> Vec<IpAddr> {
-    let members = node.db().members().filter(|member| !member.state.is_gone());
+fn members(state: &State) -> Vec<IpAddr> {
+    let members = state.members().filter(|member| !member.state.is_gone());
     members.map(|member| member.addr.ip()).collect()
 }
 

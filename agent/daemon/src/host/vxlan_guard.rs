@@ -9,7 +9,7 @@ use weft_api::mesh::is_mesh_address;
 use weft_api::{Definition, Vni};
 use weft_collections::SortedSet;
 use weft_datapath::firewall::senders::Senders;
-use weft_networkdb::{Member, MemberState, NetworkDb};
+use weft_networkdb::{Member, MemberState};
 use weft_node::Node;
 
 use crate::core::{Core, CoreHandle};
@@ -57,28 +57,28 @@ pub(crate) struct Rules {
 
 impl Rules {
     fn of(core: &Core, is_members_only: bool) -> Self {
-        let db = core.node().map(Node::db);
-        let senders = match db {
-            Some(db) if is_members_only && db.knows_source_addresses() => {
+        let node = core.node();
+        let senders = match node {
+            Some(node) if is_members_only && node.knows_source_addresses() => {
                 let own = core.identity().map(|identity| identity.node);
-                Senders::Members(addresses(db, |it| !it.state.is_gone() && Some(it.id) != own))
+                Senders::Members(addresses(node, |it| !it.state.is_gone() && Some(it.id) != own))
             }
-            Some(db) => {
-                let forgotten = addresses(db, |member| member.state == MemberState::Forgotten);
-                Senders::AllExcept(&forgotten - &addresses(db, |member| !member.state.is_gone()))
+            Some(node) => {
+                let forgotten = addresses(node, |member| member.state == MemberState::Forgotten);
+                Senders::AllExcept(&forgotten - &addresses(node, |member| !member.state.is_gone()))
             }
             None if is_members_only => Senders::Members(BTreeSet::new()),
             None => Senders::default(),
         };
         let networks =
-            || db.into_iter().flat_map(NetworkDb::definitions).filter(|it| uses_host_vxlan(it));
+            || node.into_iter().flat_map(|it| it.definitions()).filter(|it| uses_host_vxlan(it));
         let vnis = || networks().flat_map(|network| &network.subnets).map(|it| it.vni).collect();
         Self { senders, vnis: networks().next().map(|_| vnis()) }
     }
 }
 
-fn addresses(db: &NetworkDb, is_wanted: impl Fn(&Member) -> bool) -> BTreeSet<IpAddr> {
-    let all = db.members().filter(|it| is_wanted(it)).flat_map(|it| db.source_addresses(it));
+fn addresses(node: &Node, is_wanted: impl Fn(&Member) -> bool) -> BTreeSet<IpAddr> {
+    let all = node.members().filter(|it| is_wanted(it)).flat_map(|it| node.source_addresses(it));
     // A packet with a mesh address can reach the host's namespace only if that source is forged.
     all.filter(|address| !address.is_unspecified() && !is_mesh_address(*address)).collect()
 }

@@ -17,7 +17,7 @@ use weft_api::control::{AgentError, EncryptedTunnel, MemberState, NetworkResourc
 use weft_collections::SortedMap;
 use weft_datapath::kernel::namespace::{self, Namespace};
 use weft_datapath::kernel::wireguard::{self, Implementation};
-use weft_node::Node;
+use weft_node::State;
 use weft_node::paths::Topology;
 use weft_planner::wireguard::{Encryption, KEYS_MAX, NAMESPACE, PublicKey};
 
@@ -46,20 +46,20 @@ struct EncryptedPeer {
 
 /// Returns the live peers that share an encrypted network with a local endpoint, except those of
 /// mesh pairs, whose paths have their own check.
-fn peers_in_encrypted_networks(node: &Node) -> SortedMap<NodeId, EncryptedPeer> {
-    let ends = ends::encrypted_ends(node);
-    let used = node.db().definitions().filter(|network| {
-        network.is_encrypted() && node.endpoints().of(network.id).any(|e| e.sandbox.is_some())
+fn peers_in_encrypted_networks(state: &State) -> SortedMap<NodeId, EncryptedPeer> {
+    let ends = ends::encrypted_ends(state);
+    let used = state.definitions().filter(|network| {
+        network.is_encrypted() && state.endpoints().of(network.id).any(|e| e.sandbox.is_some())
     });
-    let attached = used.flat_map(|network| node.db().attached(network.id));
+    let attached = used.flat_map(|network| state.attached(network.id));
     let other = |id: NodeId| {
-        let member = node.db().member(id).filter(|member| member.state == MemberState::Alive)?;
+        let member = state.member(id).filter(|member| member.state == MemberState::Alive)?;
         let EncryptedEnd { key, port, .. } = *ends.get(&id)?;
         let key = PublicKey::from_bytes(key);
         Some((id, EncryptedPeer { name: member.name.clone(), key, port }))
     };
     attached
-        .filter(|id| *id != node.id() && node.peers().mesh_path(*id).is_none())
+        .filter(|id| *id != state.id() && state.peers().mesh_path(*id).is_none())
         .filter_map(other)
         .collect()
 }
@@ -108,7 +108,7 @@ impl WireGuard {
         let port = self.settings.wireguard_port;
         let read = self.core.with_core(move |core, _| {
             let (private, node) = (core.tunnel_keys()?.private.clone(), core.node()?);
-            let peers = ends::encrypted_peers(node);
+            let peers = node.encrypted_peers();
             Some((
                 Encryption { private, port, peers },
                 Topology::of(node),
@@ -143,7 +143,7 @@ impl WireGuard {
             return Vec::new();
         }
         let counted: SortedMap<_, _> = counted.into_iter().collect();
-        let ends = self.core.with_node(|node, _| ends::encrypted_ends(node)).await;
+        let ends = self.core.read(ends::encrypted_ends).await;
         let bytes = |(id, end): (NodeId, EncryptedEnd)| {
             Some((id, *counted.get(&PublicKey::from_bytes(end.key))?))
         };
@@ -166,8 +166,7 @@ impl WireGuard {
                 return SortedMap::new();
             }
         };
-        let ends =
-            self.core.with_node(|node, _| ends::encrypted_ends(node)).await.unwrap_or_default();
+        let ends = self.core.read(ends::encrypted_ends).await.unwrap_or_default();
         let tunnel = |(id, end): (NodeId, EncryptedEnd)| {
             let key = PublicKey::from_bytes(end.key);
             let peer = peers.get(&key)?;
@@ -194,16 +193,13 @@ impl WireGuard {
         member: NodeId,
         timeout: Duration,
     ) -> (bool, Option<u16>) {
-        let end = self
-            .core
-            .with_node(move |node, _| ends::encrypted_ends(node).get(&member).copied())
-            .await;
+        let end =
+            self.core.read(move |state| ends::encrypted_ends(state).get(&member).copied()).await;
         let Ok(Some(EncryptedEnd { key, port, .. })) = end else { return (false, None) };
         // The session of a mesh pair outlives its path.
-        let is_cut = move |node: &mut Node, _| {
-            node.peers().mesh_path(member).is_some_and(|it| !it.has_path())
-        };
-        if self.core.with_node(is_cut).await.unwrap_or_default() {
+        let is_cut =
+            move |state: &State| state.peers().mesh_path(member).is_some_and(|it| !it.has_path());
+        if self.core.read(is_cut).await.unwrap_or_default() {
             return (false, Some(port));
         }
         let keys = [(member, PublicKey::from_bytes(key))].into_iter().collect();
@@ -212,7 +208,7 @@ impl WireGuard {
 
     /// Triggers handshakes with these peers, and returns at once those that have no session yet.
     pub(crate) async fn without_session(&self, mut peers: Vec<NodeId>) -> Answer<Vec<NodeId>> {
-        let ends = self.core.with_node(|node, _| ends::encrypted_ends(node)).await?;
+        let ends = self.core.read(ends::encrypted_ends).await?;
         let key = |id: &NodeId| Some((*id, PublicKey::from_bytes(ends.get(id)?.key)));
         let keys = peers.iter().filter_map(key).collect();
         let silent = self.await_sessions(keys, Duration::ZERO).await;
@@ -297,7 +293,7 @@ impl WireGuard {
                 self.support_error().await.map_or(Ok(()), Err)
             }
             DoctorDepth::Quick => {
-                let paths = self.core.with_node(|node, _| paths::checks(node)).await;
+                let paths = self.core.read(paths::checks).await;
                 return [rules::ignored_encryption(networks), paths.unwrap_or_default()].concat();
             }
         };
@@ -308,8 +304,8 @@ impl WireGuard {
             // The hint of a failed handshake would blame the firewall.
             return checks;
         }
-        let read = |node: &mut Node, _| (peers_in_encrypted_networks(node), paths::checks(node));
-        let (peers, paths) = self.core.with_node(read).await.unwrap_or_default();
+        let read = |state: &State| (peers_in_encrypted_networks(state), paths::checks(state));
+        let (peers, paths) = self.core.read(read).await.unwrap_or_default();
         checks.extend(paths);
         let keys = peers.iter().map(|(id, peer)| (*id, peer.key)).collect();
         let silent = self.await_sessions(keys, HANDSHAKE_TIMEOUT).await;
@@ -322,7 +318,7 @@ impl WireGuard {
         let (port, encrypted) = (self.settings.vxlan_port, self.settings.wireguard_port);
         let published = self.core.with_core(move |core, now| {
             let key = *core.tunnel_keys()?.public.as_bytes();
-            Some(ends::publish(core.node_mut()?, port, (key, encrypted), now))
+            Some(core.node_mut()?.publish_tunnel(port, (key, encrypted), now))
         });
         if let Ok(Some(Err(error))) = published.await {
             tracing::warn!(%error, "cannot publish this host's tunnel endpoint");

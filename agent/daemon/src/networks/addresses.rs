@@ -10,7 +10,7 @@ use weft_api::control::AgentError;
 use weft_api::{Mac, NetworkId};
 use weft_ipam::{Block, BlockWant, Purpose, Request, ReturnReason, Space, Want};
 use weft_node::endpoints::{AllocatedBy, Reply};
-use weft_node::{Expired, Node, ReservationRequest, address_reuse};
+use weft_node::{Expired, Node, ReservationRequest};
 
 use crate::control::Answer;
 use crate::core::CoreHandle;
@@ -68,7 +68,7 @@ impl Addresses {
         let request =
             ReservationRequest { network, pool, address, within, mac, by, endpoint, now_s };
         let reply = requests::submit(&self.core, move |node, call, now| {
-            address_reuse::reserve(node, request, name, call, now);
+            node.reserve_reusing(request, name, call, now);
         })
         .await?;
         self.wake_gc();
@@ -100,9 +100,9 @@ impl Addresses {
         let (ages, now_s) = ((waiting_s_max, lingering_s_max), now_s());
         let expired = self.core.with_core(move |core, now| {
             let Some(node) = core.node_mut() else { return (Vec::new(), None) };
-            address_reuse::reconcile(node);
+            node.reconcile_used_addresses();
             let Expired { given_back, next_s } = node.expire_bookings(ages, now_s, now);
-            let is_gone = |network| node.db().definition(network).is_none();
+            let is_gone = |network| node.definition(network).is_none();
             (given_back.into_iter().map(|one| (is_gone(one.network), one)).collect(), next_s)
         });
         let (given_back, next_s): (Vec<_>, _) = expired.await?;

@@ -11,7 +11,7 @@ use weft_api::{Definition, NodeId};
 use weft_collections::SortedSet;
 use weft_node::encryption::{self, Failure, Obstacle, Scope, StartError};
 use weft_node::swarm::swarm_network_id;
-use weft_node::{Node, tunnel_ends};
+use weft_node::{State, tunnel_ends};
 
 use super::Networks;
 use crate::control::{Answer, NetworkRef};
@@ -31,15 +31,15 @@ pub(crate) async fn encrypt(
 ) -> Answer<Encrypted> {
     let (core, scope) = (&networks.core, scope_of(networks, request).await?);
     let own = scope.clone();
-    let started = core.with_node(move |node, now| encryption::start(node, own, now)).await?;
+    let started = core.with_node(move |node, now| node.start_encryption(own, now)).await?;
     let id = started.map_err(|error| match error {
         StartError::Busy => AgentError::unavailable(error.to_string()).with_hint("retry later"),
         StartError::Record(error) => record_error(RECORD, &error),
     })?;
-    core.wait_until(Duration::MAX, move |node, _| encryption::has_outcome(node, id)).await?;
+    core.wait_until_node(Duration::MAX, move |node| node.has_encryption_outcome(id)).await?;
     let is_all = scope == Scope::All;
     let outcome = core.with_node(move |node, _| {
-        match encryption::take_outcome(node, id).ok_or_else(no_cluster)? {
+        match node.take_encryption_outcome(id).ok_or_else(no_cluster)? {
             Ok(encrypted) => Ok(summary(node, &scope, encrypted)),
             Err(failure) => Err(error_of(node, &scope, failure)),
         }
@@ -76,7 +76,7 @@ async fn scope_of(networks: &Networks, request: EncryptRequest) -> Answer<Scope>
     };
     // An interrupted command can be finished even if its network was deleted meanwhile.
     let scope = Scope::Name(name.clone());
-    if networks.core.with_node(|node, _| encryption::unfinished(node)).await?.contains(&scope) {
+    if networks.core.read(encryption::unfinished).await?.contains(&scope) {
         return Ok(scope);
     }
     let Definition { name, driver, .. } =
@@ -110,9 +110,9 @@ pub(super) fn mismatch_error(existing: &Definition) -> AgentError {
         .with_hint(format!("run `{command}`, or choose another name"))
 }
 
-fn summary(node: &Node, scope: &Scope, encrypted: Vec<String>) -> Encrypted {
+fn summary(state: &State, scope: &Scope, encrypted: Vec<String>) -> Encrypted {
     let names = |is_wanted: &dyn Fn(&Definition) -> bool| {
-        let all = node.db().definitions().filter(|it| scope.includes(&it.name) && is_wanted(it));
+        let all = state.definitions().filter(|it| scope.includes(&it.name) && is_wanted(it));
         Vec::from_iter(all.map(|it| it.name.clone()).collect::<SortedSet<_>>())
     };
     Encrypted {
@@ -128,7 +128,7 @@ fn summary(node: &Node, scope: &Scope, encrypted: Vec<String>) -> Encrypted {
     }
 }
 
-fn error_of(node: &Node, scope: &Scope, failure: Failure) -> AgentError {
+fn error_of(state: &State, scope: &Scope, failure: Failure) -> AgentError {
     let (is_committed, obstacles) = match failure {
         Failure::Record(error) => return record_error(RECORD, &error),
         Failure::TimeLimit => {
@@ -144,7 +144,7 @@ fn error_of(node: &Node, scope: &Scope, failure: Failure) -> AgentError {
     };
     let (mut causes, mut hints) = (Vec::new(), Vec::new());
     for (member, obstacle) in obstacles.iter().take(LISTED_MAX) {
-        let (cause, hint) = describe(node, *member, obstacle);
+        let (cause, hint) = describe(state, *member, obstacle);
         causes.push(cause);
         if !hints.contains(&hint) {
             hints.push(hint);
@@ -168,8 +168,8 @@ fn error_of(node: &Node, scope: &Scope, failure: Failure) -> AgentError {
 }
 
 /// Returns an obstacle's cause and its remedy.
-fn describe(node: &Node, member: NodeId, obstacle: &Obstacle) -> (String, String) {
-    let host = node.member_name(member);
+fn describe(state: &State, member: NodeId, obstacle: &Obstacle) -> (String, String) {
+    let host = state.member_name(member);
     let doctor = format!("run `weft doctor` on `{host}`");
     match obstacle {
         Obstacle::Unreachable => (
@@ -198,13 +198,13 @@ fn describe(node: &Node, member: NodeId, obstacle: &Obstacle) -> (String, String
             "stop each such container, and start it again afterwards".to_owned(),
         ),
         Obstacle::NoSession(peer) => {
-            let port = tunnel_ends::encrypted_ends(node).get(peer).map(|end| end.port);
+            let port = tunnel_ends::encrypted_ends(state).get(peer).map(|end| end.port);
             let port =
                 port.map_or("WireGuard's UDP port".to_owned(), |it| format!("UDP port {it}"));
             (
                 format!(
                     "node `{host}` has no WireGuard handshake with `{}`",
-                    node.member_name(*peer)
+                    state.member_name(*peer)
                 ),
                 format!(
                     "on the hosts and in the cloud's security groups, {}",

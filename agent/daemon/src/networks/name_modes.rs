@@ -8,9 +8,7 @@ use weft_agent_diagnostics::doctor::projects::shared_names;
 use weft_api::control::AgentError;
 use weft_api::{Definition, NodeId};
 use weft_names::NameMode;
-use weft_networkdb::Member;
-use weft_node::Node;
-use weft_node::capabilities::{Capability, members_lacking, members_without};
+use weft_node::State;
 use weft_node::projects::mode;
 use weft_node::services::single;
 
@@ -30,13 +28,10 @@ pub(crate) async fn name_mode(
     let switch = core.with_node(move |node, now| {
         let old = mode::of(node, &definition);
         if let Some(new) = new {
-            if new == NameMode::Project && old != new {
-                refuse(&mut members_without(node, Capability::ProjectNames))?;
-            }
             if new == NameMode::Shared {
                 check_sharing(node, (&definition, None), None)?;
             }
-            let written = mode::set(node, &definition, new, now);
+            let written = node.write(mode::set(node, &definition, new), now);
             written.map_err(|error| record_error("the network's mode", &error))?;
         }
         let shared = shared_names(&node.catalog().network(definition.id)).into_keys().collect();
@@ -52,15 +47,6 @@ pub(crate) async fn name_mode(
     Ok(names)
 }
 
-/// Refuses the option for project names while a member is known to lack them, unless the network's
-/// name has that mode already. A redeployment must not fail.
-pub(super) fn check_option(node: &Node, network: &str) -> Answer<()> {
-    if mode::of_name(node, network) == Some(NameMode::Project) {
-        return Ok(());
-    }
-    refuse(&mut members_lacking(node, Capability::ProjectNames))
-}
-
 /// Describes a network's mode, if these options select the other one.
 pub(crate) async fn contradiction(
     core: &CoreHandle,
@@ -69,31 +55,20 @@ pub(crate) async fn contradiction(
 ) -> Answer<Option<String>> {
     let wanted = options.get(NameMode::OPTION).and_then(|it| it.parse::<NameMode>().ok());
     let (Some(wanted), network) = (wanted, network.clone()) else { return Ok(None) };
-    let mode = core.with_node(move |node, _| mode::of(node, &network)).await?;
+    let mode = core.read(move |state| mode::of(state, &network)).await?;
     Ok((mode != wanted).then(|| format!("it has {mode} names")))
-}
-
-fn refuse(older: &mut dyn Iterator<Item = &Member>) -> Answer<()> {
-    let older = Vec::from_iter(older.map(|member| format!("`{}`", member.name)));
-    if older.is_empty() {
-        return Ok(());
-    }
-    let error = format!("project names need Weft 0.6.0, which {} may not run", abridged(&older));
-    Err(AgentError::conflict(error).with_hint(
-        "upgrade those nodes, or remove them with `weft forget`; after a restart, wait a moment",
-    ))
 }
 
 /// Refuses to let all projects share a lower-case name, or with `None` all names, if that would
 /// take a service from a host. `running` is a host that is known to run the service.
 pub(crate) fn check_sharing(
-    node: &Node,
+    state: &State,
     (network, only): (&Definition, Option<&str>),
     running: Option<NodeId>,
 ) -> Answer<()> {
-    let known = node.catalog().network(network.id);
+    let known = state.catalog().network(network.id);
     for service in known.singles().iter().filter(|it| only.is_none_or(|name| name == it.name)) {
-        let hosts = single::hosts_in_conflict(node, (network.id, &service.name), running);
+        let hosts = single::hosts_in_conflict(state, (network.id, &service.name), running);
         if hosts.is_empty() {
             continue;
         }

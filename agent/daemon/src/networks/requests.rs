@@ -11,10 +11,11 @@ use weft_api::ipam::IpamError;
 use weft_api::{Definition, EndpointId, NetworkId, NodeId, Subnet};
 use weft_ipam::{BlockWant, Purpose, Shortage, Space};
 use weft_networkdb::{Outcome, ProposalError, ProposalId};
+use weft_node::Node;
+use weft_node::State;
 use weft_node::endpoints::{Call, Endpoint, EndpointCommand, Refusal, Reply};
 use weft_node::release::{UNSUPPORTED, UPGRADE_PATH, unsupported_members};
 use weft_node::services::ServiceName;
-use weft_node::{Node, holders};
 
 use crate::control::{Answer, ErrorKind};
 use crate::core::CoreHandle;
@@ -74,7 +75,7 @@ fn unanswered(core: &CoreHandle) -> AgentError {
 
 /// Summarises a network's settings for a name conflict error. Empty if the network was deleted.
 async fn settings_summary(core: &CoreHandle, id: NetworkId) -> String {
-    let definition = core.with_node(move |node, _| node.db().definition(id).cloned()).await;
+    let definition = core.read(move |state| state.definition(id).cloned()).await;
     let Ok(Some(Definition { subnets, internal, mtu, options, .. })) = definition else {
         return String::new();
     };
@@ -89,7 +90,7 @@ async fn silent_members(core: &CoreHandle, members: &[NodeId], names: &Names) ->
     let message = format!("no answer from {}", listed(members, names));
     // A peer of release 0.5.0 still counts such a member as alive, so the proposal needs it.
     let unsupported =
-        core.with_node(|node, _| unsupported_members(node).map(|one| one.id).collect::<Vec<_>>());
+        core.read(|state| unsupported_members(state).map(|one| one.id).collect::<Vec<_>>());
     let mut unsupported = unsupported.await.unwrap_or_default();
     unsupported.retain(|member| members.contains(member));
     if !unsupported.is_empty() {
@@ -100,7 +101,7 @@ async fn silent_members(core: &CoreHandle, members: &[NodeId], names: &Names) ->
         ));
     }
     let first = members.first().copied();
-    let port = core.with_node(move |node, _| Some(node.db().member(first?)?.addr.port())).await;
+    let port = core.read(move |state| Some(state.member(first?)?.addr.port())).await;
     let port = port.ok().flatten().unwrap_or(weft_agent_client::seed::DEFAULT_PORT);
     AgentError::new(ErrorKind::Timeout, message).with_hint(format!(
         "try again when those nodes respond, or when `weft members` lists them as failed; if \
@@ -110,7 +111,6 @@ async fn silent_members(core: &CoreHandle, members: &[NodeId], names: &Names) ->
 
 pub(crate) async fn proposal_error(core: &CoreHandle, error: ProposalError) -> AgentError {
     let names = core.node_names().await;
-    let is_cluster_full = error.is_cluster_full();
     match error {
         ProposalError::NameTaken { name, id } => AgentError::conflict(format!(
             "network `{name}` already exists with different settings{} (id {})",
@@ -133,7 +133,7 @@ pub(crate) async fn proposal_error(core: &CoreHandle, error: ProposalError) -> A
                 "the network is in use on {}",
                 listed(&nodes, &names)
             ));
-            let is_held = core.with_endpoints(move |all| all.is_held(network));
+            let is_held = core.read_endpoints(move |all| all.is_held(network));
             refused.with_hint(if is_held.await.unwrap_or_default() {
                 "the Docker Engine on this host uses it: run `docker network rm`, or `weft \
                      network rm --force` if the engine no longer lists it"
@@ -146,9 +146,7 @@ pub(crate) async fn proposal_error(core: &CoreHandle, error: ProposalError) -> A
         ProposalError::NoSuchNetwork(id) => {
             AgentError::not_found(format!("network `{id}` no longer exists"))
         }
-        ProposalError::Invalid { name, what } if is_cluster_full => {
-            cluster_full(format!("cannot create network `{name}`: {what}"))
-        }
+        error @ ProposalError::ClusterFull { .. } => cluster_full(error.to_string()),
         error @ ProposalError::Invalid { .. } => AgentError::invalid(error.to_string()),
         error @ (ProposalError::Contended { .. }
         | ProposalError::IdUsed(_)
@@ -200,7 +198,7 @@ pub(crate) async fn explain(core: &CoreHandle, refusal: Refusal) -> AgentError {
         | Refusal::Elsewhere(..)
         | Refusal::Differs(_)
         | Refusal::InUse(..)) => {
-            core.with_node(move |node, _| refusal_error(node, &refusal)).await.unwrap_or_else(|e| e)
+            core.read(move |state| refusal_error(state, &refusal)).await.unwrap_or_else(|e| e)
         }
     }
 }
@@ -219,7 +217,7 @@ pub(crate) async fn allocation_error(
         error.kind() == weft_api::Kind::Unavailable && error != IpamError::NoAvailableIps;
     let refused =
         if is_transient { AgentError::transient(error.to_string()) } else { ipam_error(error) };
-    let name = core.with_node(move |node, _| node.network_name(network)).await.unwrap_or_default();
+    let name = core.read(move |state| state.network_name(network)).await.unwrap_or_default();
     refused.with_context(&format!("network `{name}`"))
 }
 
@@ -266,11 +264,11 @@ fn exhaustion_hint(error: &weft_ipam::Error) -> Option<String> {
 }
 
 /// Returns the remedy for a name that a local endpoint already has.
-fn name_conflict_hint(node: &Node, network: NetworkId, name: &str) -> String {
-    if !node.endpoints().of(network).any(|endpoint| endpoint.name == name && endpoint.stale) {
+fn name_conflict_hint(state: &State, network: NetworkId, name: &str) -> String {
+    if !state.endpoints().of(network).any(|endpoint| endpoint.name == name && endpoint.stale) {
         return "choose another --name; `weft endpoint ls` shows the existing endpoint".to_owned();
     }
-    let endpoint = format!("{}/{name}", node.network_name(network));
+    let endpoint = format!("{}/{name}", state.network_name(network));
     format!(
         "that endpoint is stale: its namespace no longer exists; `weft endpoint join {endpoint} \
          --netns PATH` reattaches it with the same addresses, and `weft detach {endpoint}` \
@@ -279,26 +277,26 @@ fn name_conflict_hint(node: &Node, network: NetworkId, name: &str) -> String {
 }
 
 /// Returns the remedy for a name that an endpoint on a peer already has.
-fn remote_name_conflict_hint(node: &Node, owner: NodeId) -> String {
-    if !node.db().members().any(|peer| peer.id == owner && peer.state == MemberState::Failed) {
+fn remote_name_conflict_hint(state: &State, owner: NodeId) -> String {
+    if !state.members().any(|peer| peer.id == owner && peer.state == MemberState::Failed) {
         return "choose another --name".to_owned();
     }
-    format!("that node has failed; {} to free the name", failed_nodes::remedy(node))
+    format!("that node has failed; {} to free the name", failed_nodes::remedy(state))
 }
 
 /// Converts a refused request into an API error, for the refusals that can be explained from the
 /// node's state alone.
-fn refusal_error(node: &Node, refusal: &Refusal) -> AgentError {
+fn refusal_error(state: &State, refusal: &Refusal) -> AgentError {
     match refusal {
         Refusal::Leaving => AgentError::unavailable("this node is leaving its cluster")
             .with_hint("do this on another node"),
         Refusal::NoNetwork(network) => {
-            let name = node.network_name(*network);
+            let name = state.network_name(*network);
             AgentError::not_found(format!("network `{name}` no longer exists"))
         }
-        Refusal::Frozen(network) => frozen(node, *network),
+        Refusal::Frozen(network) => frozen(state, *network),
         Refusal::NoSubnet(network, pool) => {
-            let name = node.network_name(*network);
+            let name = state.network_name(*network);
             AgentError::not_found(format!("network `{name}` has no subnet `{pool}`"))
         }
         Refusal::NoEndpoint(id) => {
@@ -306,23 +304,23 @@ fn refusal_error(node: &Node, refusal: &Refusal) -> AgentError {
         }
         Refusal::NameTaken(network, name, None) => {
             AgentError::conflict(format!("endpoint `{name}` already exists in this network"))
-                .with_hint(name_conflict_hint(node, *network, name))
+                .with_hint(name_conflict_hint(state, *network, name))
         }
         Refusal::NameTaken(network, name, Some(owner)) => AgentError::conflict(format!(
             "endpoint `{name}` already exists in network `{}`, on node `{}`",
-            node.network_name(*network),
-            node.member_name(*owner)
+            state.network_name(*network),
+            state.member_name(*owner)
         ))
-        .with_hint(remote_name_conflict_hint(node, *owner)),
+        .with_hint(remote_name_conflict_hint(state, *owner)),
         Refusal::Borrowed { network, address, holder } => AgentError::forbidden(format!(
             "address `{address}` of network `{}`: Address already in use by an endpoint on \
              `{holder}`",
-            node.network_name(*network)
+            state.network_name(*network)
         ))
         .with_hint("`weft ps` lists the containers and their addresses"),
         Refusal::Mac { network, mac, holder } => AgentError::forbidden(format!(
             "MAC address `{mac}` of network `{}` is in use by {holder}",
-            node.network_name(*network)
+            state.network_name(*network)
         ))
         .with_hint("choose another MAC address, or omit it to generate one"),
         Refusal::Joined(name, sandbox) => {
@@ -343,8 +341,8 @@ fn refusal_error(node: &Node, refusal: &Refusal) -> AgentError {
         }
         Refusal::InUse(network, endpoints) => AgentError::forbidden(format!(
             "network `{}` has {endpoints} endpoint(s) on this node: {}",
-            node.network_name(*network),
-            container_names(node.endpoints().of(*network))
+            state.network_name(*network),
+            container_names(state.endpoints().of(*network))
         ))
         .with_hint("`weft endpoint ls` shows them; `weft detach` deletes one"),
         Refusal::Address { error, .. } | Refusal::Block(_, error) => {
@@ -389,7 +387,7 @@ struct Holder {
 fn holder_of(node: &Node, network: NetworkId, address: IpAddr) -> Holder {
     let other =
         |what: String| Holder { what, hint: "choose another address, or delete that endpoint" };
-    let Some(definition) = node.db().definition(network) else { return other(String::new()) };
+    let Some(definition) = node.definition(network) else { return other(String::new()) };
     let Definition { subnets, .. } = definition;
     let subnet = subnets.iter().find(|subnet| subnet.pool.contains(address));
     if let Some(holder) = subnet.and_then(|subnet| reserved_in_subnet(subnet, address)) {
@@ -404,17 +402,17 @@ fn holder_of(node: &Node, network: NetworkId, address: IpAddr) -> Holder {
     if let Some(purpose) = held {
         return holder_by_purpose(&purpose);
     }
-    let elsewhere = holders::endpoint_elsewhere(node, network, address);
+    let elsewhere = node.endpoint_elsewhere(network, address);
     let by = elsewhere.or_else(|| {
-        let owner = node.db().member(node.ipam().owner(space?, address)?)?;
+        let owner = node.member(node.ipam().owner(space?, address)?)?;
         Some(format!("an endpoint on node `{}`", owner.name))
     });
     other(by.map_or_else(String::new, |by| format!(" by {by}")))
 }
 
 /// Returns the name of the local endpoint that has or has reserved the address.
-fn local_endpoint(node: &Node, network: NetworkId, address: IpAddr) -> Option<String> {
-    let endpoints = node.endpoints();
+fn local_endpoint(state: &State, network: NetworkId, address: IpAddr) -> Option<String> {
+    let endpoints = state.endpoints();
     let there = endpoints.of(network).find(|endpoint| endpoint.has(address));
     let coming = || endpoints.booking(network, address).map(|booking| booking.endpoint.short());
     there.map(Endpoint::called).or_else(coming)
@@ -456,8 +454,8 @@ fn holder_by_purpose(purpose: &Purpose) -> Holder {
     Holder { what, hint: "choose another address in the subnet" }
 }
 
-fn frozen(node: &Node, network: weft_api::NetworkId) -> AgentError {
-    let cause = match weft_node::conflicts::excluded_by(node, network) {
+fn frozen(state: &State, network: weft_api::NetworkId) -> AgentError {
+    let cause = match weft_node::conflicts::excluded_by(state, network) {
         Some((other, shared)) => format!(
             "cannot be set up on this host, where network `{}` ({}) uses {shared}",
             other.name,
@@ -467,6 +465,6 @@ fn frozen(node: &Node, network: weft_api::NetworkId) -> AgentError {
                  of a partition"
             .to_owned(),
     };
-    AgentError::forbidden(format!("network `{}` {cause}", node.network_name(network)))
+    AgentError::forbidden(format!("network `{}` {cause}", state.network_name(network)))
         .with_hint("use the other network, or delete one of the two; `weft doctor` names them")
 }

@@ -14,6 +14,7 @@ use weft_api::{Definition, NetworkId};
 use weft_collections::SortedMap;
 use weft_networkdb::{Entry, WatchFilter};
 use weft_node::Node;
+use weft_node::State;
 
 use crate::control::{Answer, ErrorKind, NetworkRef};
 use crate::core::CoreHandle;
@@ -44,10 +45,10 @@ impl Tables {
         let id = definition.id;
         let rows = self.core.with_node(move |node, _| {
             let row = |name: String| {
-                let entries = node.db().walk(id, &name).count() as u64;
+                let entries = node.walk(id, &name).count() as u64;
                 (name.clone(), TableResource { name, entries, driver: None })
             };
-            node.db().tables(id).iter().map(ToString::to_string).map(row).collect()
+            node.tables(id).iter().map(ToString::to_string).map(row).collect()
         });
         let mut rows: SortedMap<_, _> = rows.await?;
         for name in self.subscriptions.tables(id) {
@@ -69,7 +70,7 @@ impl Tables {
             let row = |entry: Entry| {
                 (entry_resource(node, &entry), node.container_name(id, &entry.key), entry)
             };
-            node.db().walk(id, &table).map(row).collect::<Vec<_>>()
+            node.walk(id, &table).map(row).collect::<Vec<_>>()
         });
         let resources = entries.await?.into_iter().map(|(mut resource, container, entry)| {
             resource.decoded = self.decoded(&definition, &entry.table, &entry.key, &entry.value);
@@ -193,13 +194,13 @@ impl Tables {
             .core
             .with_core(move |core, _| {
                 let (id, events) = core.watch(filter)?;
-                let db = core.node()?.db();
+                let node = core.node()?;
                 let tables = query.table.map_or_else(
-                    || db.tables(network).iter().map(ToString::to_string).collect(),
+                    || node.tables(network).iter().map(ToString::to_string).collect(),
                     |table| vec![table],
                 );
                 let present: Vec<_> =
-                    tables.iter().flat_map(|table| db.walk(network, table)).collect();
+                    tables.iter().flat_map(|table| node.walk(network, table)).collect();
                 Some((id, events, present))
             })
             .await?
@@ -242,8 +243,7 @@ impl Tables {
                     "use 1 to {TABLE_BYTES_MAX} printable characters, without a slash"
                 )));
         }
-        let of_services =
-            [weft_node::access::declarations::TABLE, weft_node::access::stopping::TABLE];
+        let of_services = [weft_node::DECLARATIONS_TABLE, weft_node::STOPPING_TABLE];
         if [weft_node::NAMES_TABLE, weft_node::HOSTNAMES_TABLE].contains(&table)
             || of_services.contains(&table)
         {
@@ -321,19 +321,19 @@ impl Tables {
 
 /// Leaves `decoded` empty. That is final for a written entry, because only drivers' tables are
 /// decoded and users cannot write to them.
-fn entry_resource(node: &Node, entry: &Entry) -> EntryResource {
+fn entry_resource(state: &State, entry: &Entry) -> EntryResource {
     EntryResource {
         table: entry.table.to_string(),
         key: entry.key.to_string(),
         value: TableValue::from_bytes(&entry.value),
         owner: entry.owner,
-        owner_name: node.db().member(entry.owner).map(|member| member.name.clone()),
+        owner_name: state.member(entry.owner).map(|member| member.name.clone()),
         decoded: BTreeMap::new(),
     }
 }
 
 fn read(node: &Node, id: NetworkId, table: &str, key: &str) -> Answer<(EntryResource, Entry)> {
-    let entry = node.db().entry(id, table, key).ok_or_else(|| {
+    let entry = node.entry(id, table, key).ok_or_else(|| {
         AgentError::not_found(format!("entry `{key}` in table `{table}` does not exist"))
     })?;
     Ok((entry_resource(node, &entry), entry))

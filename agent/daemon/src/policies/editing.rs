@@ -1,7 +1,6 @@
 //! Reviews, applies and removes policies.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use weft_agent_client::failed_nodes::abridged;
 use weft_agent_client::policy::{Applied, ApplyRequest, RecordingGap};
@@ -10,11 +9,10 @@ use weft_agent_diagnostics::doctor::policy::{Unmatched, describe_gaps};
 use weft_agent_diagnostics::peer_messages::SurveyDepth;
 use weft_api::control::{AgentError, ErrorKind};
 use weft_api::{Definition, NetworkId, Stamp};
-use weft_node::Node;
-use weft_node::access::BY_NAME;
-use weft_node::capabilities::{Capability, members_without};
 use weft_node::policies::{self, waiting};
+use weft_node::records::BY_NAME;
 use weft_node::release::{self, UNSUPPORTED};
+use weft_node::{Node, State};
 use weft_policy::{Gaps, POLICIES_MAX, Policy, Review, Site, run_tests};
 
 use super::dependencies::{describe_overlaps, overlapping};
@@ -24,16 +22,10 @@ use super::{Policies, compiling};
 use crate::control::{Answer, NetworkRef};
 use crate::runtime::errors::record_error;
 
-/// How long a member that has just joined or restarted may take to announce its capabilities.
-const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(2);
-
 impl Policies {
     pub(crate) async fn apply_policy(&self, request: ApplyRequest) -> Answer<Applied> {
         let ApplyRequest { mut policy, dry_run, before_network } = request;
         policy.check().map_err(|error| AgentError::invalid(error.to_string()))?;
-        if policy.selects_projects() {
-            self.require_project_policies(&policy.name).await?;
-        }
         let network = match self.definitions.resolve(&NetworkRef::new(&policy.network)).await {
             _ if before_network && self.definitions.named(&policy.network).await?.is_none() => {
                 if dry_run {
@@ -60,7 +52,7 @@ impl Policies {
         let unmatched = Unmatched::among(policy.all_selectors(), &survey.site.topology);
         warnings.extend(unmatched.into_iter().map(|it| it.text));
         warnings.append(&mut survey.warnings);
-        warnings.extend(self.core.with_node(|node, _| describe_unsupported(node)).await?);
+        warnings.extend(self.core.read(describe_unsupported).await?);
         if dry_run {
             drop(editing);
             let recording = self.recording_for(&network, &edit, &survey).await?;
@@ -99,22 +91,6 @@ impl Policies {
         compiling(move || Ok(describe_overlaps(&edit, &survey.site, recording.as_ref()))).await
     }
 
-    /// Fails if any member, also a failed one, may be unable to evaluate the policy.
-    async fn require_project_policies(&self, name: &str) -> Answer<()> {
-        let lacking = |node: &Node| {
-            members_without(node, Capability::ProjectPolicies).next().map(|one| one.name.clone())
-        };
-        self.core.wait_until(ANNOUNCEMENT_TIMEOUT, move |node, _| lacking(node).is_none()).await?;
-        let Some(member) = self.core.with_node(move |node, _| lacking(node)).await? else {
-            return Ok(());
-        };
-        Err(AgentError::forbidden(format!(
-            "policy `{name}` has `same` or a name prefix, but node `{member}` may run a release \
-             before 0.5.0"
-        ))
-        .with_hint("upgrade that node, or remove it with `weft forget` if it no longer exists"))
-    }
-
     pub(crate) async fn remove_policy(&self, network: NetworkRef, name: String) -> Answer<Applied> {
         if let Some(unbound) = self.find_unbound(network.as_str(), &name).await? {
             return self.remove_unbound(unbound).await;
@@ -130,7 +106,7 @@ impl Policies {
 
     pub(super) async fn check_removable(&self, network: &Definition, name: &str) -> Answer<()> {
         let (id, key) = (network.id, name.to_owned());
-        let known = self.core.with_node(move |node, _| policies::version(node, id, &key)).await?;
+        let known = self.core.read(move |state| policies::version(state, id, &key)).await?;
         // Removing a removed policy again settles a conflict that the removal has won.
         if known.is_none_or(|version| version.digest.is_none() && version.overruled.is_empty()) {
             return Err(self.no_such(network, name).await);
@@ -153,9 +129,9 @@ impl Policies {
         let (own, copy) = ((id, name.to_owned()), (BY_NAME, waiting::key(network, name)));
         let write = move |node: &mut Node, now| {
             // An engine may have removed the network since the request began.
-            let key = if node.db().definition(id).is_some() { own } else { copy };
-            let stamp = policies::write(node, (key.0, &key.1), policy.as_deref(), now);
-            stamp.map(|stamp| (key, stamp))
+            let key = if node.definition(id).is_some() { own } else { copy };
+            let (stamp, writes) = policies::edit(node, (key.0, &key.1), policy.as_deref());
+            node.write(writes, now).map(|()| (key, stamp))
         };
         let edit = self
             .core
@@ -170,8 +146,8 @@ impl Policies {
 }
 
 /// Warns of the members that are listed as failed, but may run containers without the policy.
-fn describe_unsupported(node: &Node) -> Option<String> {
-    let members = release::unsupported_members(node);
+fn describe_unsupported(state: &State) -> Option<String> {
+    let members = release::unsupported_members(state);
     let names: Vec<String> = members.map(|member| format!("`{}`", member.name)).collect();
     if names.is_empty() {
         return None;

@@ -19,10 +19,10 @@ use weft_api::control::{AgentError, Answer};
 use weft_api::{EndpointId, NetworkId, Stamp};
 use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::watch::Changes;
-use weft_node::Node;
-use weft_node::access::BY_NAME;
+use weft_node::State;
 use weft_node::endpoints::{EgressProvider, Endpoint};
 use weft_node::policies::{self, Versions, waiting};
+use weft_node::records::BY_NAME;
 use weft_policy::{Mode, Policy};
 
 use self::cache::Cache;
@@ -74,12 +74,12 @@ pub(crate) struct Enforcer {
     /// `None` until the first update.
     applied: watch::Sender<Option<Applied>>,
     /// Locked during an update, so updates run in order.
-    state: Mutex<State>,
+    state: Mutex<Collected>,
     pub(crate) resolver: dns::ResolverLink,
 }
 
 #[derive(Debug)]
-struct State {
+struct Collected {
     cache: Cache,
     /// What the previous agent left, until the first update.
     inherited: SortedMap<NetworkId, Inherited>,
@@ -89,7 +89,7 @@ struct State {
     guarded: SortedSet<NetworkId>,
 }
 
-impl State {
+impl Collected {
     /// `before` is `None` in the first update. If the previous agent has then left no table for a
     /// network with a policy, a reboot has emptied the run directory.
     fn update_flow_losses(&self, before: Option<FlowLosses>, networks: &Networks) -> FlowLosses {
@@ -125,7 +125,8 @@ impl Enforcer {
     ) -> Self {
         let cache = Cache::new(run_dir);
         let flows = FlowLog::new(cache.flows());
-        let state = State { inherited: SortedMap::new(), flows, cache, guarded: SortedSet::new() };
+        let state =
+            Collected { inherited: SortedMap::new(), flows, cache, guarded: SortedSet::new() };
         let perimeter = OwnPerimeter::new(core.clone(), overlay.clone(), engine);
         Self {
             core,
@@ -151,7 +152,7 @@ impl Enforcer {
             self.overlay.set_guarded(state.guarded.clone()).await;
         }
         for (id, network) in catalog.borrow().catalog.networks() {
-            let endpoints = network.records().map(|(endpoint, _)| endpoint);
+            let endpoints = network.containers().map(|(endpoint, _)| endpoint);
             state.inherited.entry(id).or_default().endpoints = endpoints.collect();
         }
     }
@@ -205,7 +206,7 @@ impl Enforcer {
     }
 
     /// Moves the kernel's flow records into the log. `before` names containers that have just left.
-    async fn collect(&self, state: &mut State, before: &Networks) {
+    async fn collect(&self, state: &mut Collected, before: &Networks) {
         let mut records = self.overlay.take_flow_records().await;
         records.extend(self.resolver.take_records());
         state.flows.add(&records, [&self.networks(), before]);
@@ -241,19 +242,19 @@ impl Enforcer {
         let known = before.as_ref().map(|one| one.networks.clone()).unwrap_or_default();
         let (current, own) = (known.clone(), self.perimeter.addresses().await);
         let mut known_guarded = state.guarded.clone();
-        let read = self.core.with_core(move |core, _| {
-            let Some(node) = core.node() else { return Default::default() };
-            let versions = policies::versions(node);
+        let read = self.core.read_snapshot(move |snapshot| {
+            let Some(state) = snapshot.state() else { return Default::default() };
+            let versions = policies::versions(state);
             // A Swarm's tasks can outlive their network, and keep its last table until they stop.
             let mut deleted = current.clone();
             deleted.retain(|id, _| {
-                node.db().is_deleted(*id) && node.endpoints().of(*id).next().is_some()
+                state.is_deleted(*id) && state.endpoints().of(*id).next().is_some()
             });
             known_guarded.retain(|id| {
-                node.db().definition(*id).is_some()
-                    || (node.db().is_deleted(*id) && node.endpoints().of(*id).next().is_none())
+                state.definition(*id).is_some()
+                    || (state.is_deleted(*id) && state.endpoints().of(*id).next().is_none())
             });
-            (Inputs::of_all(node, &versions, &current, &own), versions, deleted, known_guarded)
+            (Inputs::of_all(state, &versions, &current, &own), versions, deleted, known_guarded)
         });
         // This fails only while the agent stops.
         let Ok((inputs, versions, mut networks, known_guarded)) = read.await else { return };
@@ -325,8 +326,8 @@ impl Enforcer {
                     continue;
                 }
                 let (network, version) = (*network, version.clone());
-                let described = self.core.with_node(move |node, _| {
-                    (node.network_name(network), policies::describe_conflict(node, &version))
+                let described = self.core.read(move |state| {
+                    (state.network_name(network), policies::describe_conflict(state, &version))
                 });
                 let Ok((network, text)) = described.await else { return };
                 let (class, subject) =
@@ -344,7 +345,7 @@ impl Enforcer {
                 || node.endpoints().of(network).any(|one| one.sandbox.is_some())
         })
         .await?;
-        let read = self.core.with_node(move |node, _| policies::versions(node).remove(&network));
+        let read = self.core.read(move |state| policies::versions(state).remove(&network));
         let stored = read.await?;
         let applied =
             self.applied.borrow().as_ref().and_then(|all| all.versions.get(&network).cloned());
@@ -357,9 +358,9 @@ impl Enforcer {
     async fn await_records(
         &self,
         if_late: &str,
-        have_arrived: impl Fn(&Node) -> bool + Send + 'static,
+        have_arrived: impl Fn(&State) -> bool + Send,
     ) -> Answer<()> {
-        if self.core.wait_until(EDIT_TIMEOUT, move |node, _| have_arrived(node)).await? {
+        if self.core.wait_until(EDIT_TIMEOUT, have_arrived).await? {
             return Ok(());
         }
         Err(AgentError::transient(if_late))
@@ -382,7 +383,7 @@ impl Enforcer {
     ) -> Answer<()> {
         if network == BY_NAME {
             let key = name.to_owned();
-            let has_edit = move |node: &Node| waiting::has_edit(node, &key, stamp);
+            let has_edit = move |state: &State| waiting::has_edit(state, &key, stamp);
             return self.await_records("the change has not arrived yet", has_edit).await;
         }
         let mut applied = self.applied.subscribe();
@@ -414,12 +415,12 @@ impl Enforcer {
         if networks.is_empty() {
             return;
         }
-        let last = self.core.with_node(move |node, _| {
-            let all = node.endpoints();
+        let last = self.core.read(move |state| {
+            let all = state.endpoints();
             let uses_bridge = |it: &Endpoint| {
                 let hold = it.engine.as_ref().and_then(|engine| all.hold(&engine.engine_network));
                 hold.is_some_and(|hold| hold.way_out == EgressProvider::Engine)
-                    && node.db().definition(it.network).is_none_or(|network| !network.internal)
+                    && state.definition(it.network).is_none_or(|network| !network.internal)
             };
             let own = all.get(id).filter(|it| networks.contains_key(&it.network))?;
             let (key, engine) = (&own.sandbox.as_ref()?.key, own.engine.as_ref()?);

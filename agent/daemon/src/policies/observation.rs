@@ -1,15 +1,15 @@
 //! Collects what `weft doctor` reports about the identities of a network's containers.
 
 use weft_agent_diagnostics::doctor::policy::NetworkObservation;
-use weft_node::Node;
+use weft_node::State;
 use weft_policy::{Labels, Member, Mode, ambiguous_names};
 
 use super::enforcer::Enforced;
 
 /// Returns the observation without its gaps and unmatched selectors, which need a survey.
-pub(super) fn observe(node: &Node, network: &Enforced) -> NetworkObservation {
+pub(super) fn observe(state: &State, network: &Enforced) -> NetworkObservation {
     let (members, policies) = (&network.topology.members, Vec::from_iter(network.policies()));
-    let located = |member: &Member| (node.member_name(member.node), member.name.clone());
+    let located = |member: &Member| (state.member_name(member.node), member.name.clone());
     let names = |selects: &dyn Fn(&Member) -> bool| {
         members.iter().filter(|it| selects(it)).map(|it| it.name.clone()).collect()
     };
@@ -21,7 +21,7 @@ pub(super) fn observe(node: &Node, network: &Enforced) -> NetworkObservation {
         name: network.name.clone(),
         is_enforced: policies.iter().any(|policy| policy.mode == Mode::Enforce),
         error: network.error.clone(),
-        containers: names(&|it| it.node == node.id()),
+        containers: names(&|it| it.node == state.id()),
         unidentified: members.iter().filter(|it| it.identity.is_none()).map(located).collect(),
         unlabelled: names(&|it| uses_labels && marked(it, Labels::is_incomplete)),
         with_too_many_names: names(&|it| marked(it, Labels::has_too_many_names)),

@@ -6,30 +6,29 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use weft_agent_client::policy::{Flow, FlowQuery, Flows, MissingNode};
-use weft_agent_client::views::{Condition, Finding};
+use weft_agent_client::views::Finding;
 use weft_agent_diagnostics::doctor::policy::{self, Loss, NetworkObservation, Unmatched};
 use weft_agent_diagnostics::peer_messages::{
     Call, Connections, Survey, SurveyDepth, SurveyedPaths,
 };
 use weft_agent_diagnostics::probe::sockets::tcp_connections;
 use weft_api::control::AgentError;
-use weft_api::{Definition, Mac, NetworkId, NodeId, Stamp};
+use weft_api::{Definition, Mac, NetworkId, Stamp};
 use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::filters::engine_interfaces;
 use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::error::NetlinkError;
 use weft_datapath::kernel::namespace::{Namespace, visit};
 use weft_datapath::kernel::{address, link, route};
-use weft_node::Node;
-use weft_node::access::{exposures, is_docker_id};
-use weft_node::capabilities::{Capability, members_without};
+use weft_node::State;
+use weft_node::access::exposures;
 use weft_node::endpoints::{EgressProvider, Endpoint};
 use weft_node::policies::perimeter::{HostAddresses, PerimeterSource};
 use weft_node::policies::{self, TopologySource};
 use weft_node::swarm::swarm_network_id;
 use weft_policy::{
-    Gaps, Interface, Mode, Port, Prediction, Predictor, Protocol, Selector, Site, Topology,
-    Verdict, Via, Zone, closed_ports,
+    Gaps, Interface, Port, Prediction, Predictor, Protocol, Selector, Site, Topology, Verdict, Via,
+    Zone, closed_ports,
 };
 
 use super::enforcer::{Enforcer, compiling};
@@ -183,9 +182,9 @@ impl Surveys {
         if let Some(enforced) = self.enforcer.networks().get(&network) {
             return Ok(Topology::clone(&enforced.topology));
         }
-        let topology = self.core.with_node(move |node, _| {
-            let definition = node.db().definition(network)?;
-            Some(TopologySource::of(node, definition))
+        let topology = self.core.read(move |state| {
+            let definition = state.definition(network)?;
+            Some(TopologySource::of(state, definition))
         });
         Ok(topology.await?.map(|source| source.build()).unwrap_or_default())
     }
@@ -207,20 +206,20 @@ impl Surveys {
         network: NetworkId,
         surveys: Vec<(String, Survey)>,
     ) -> Answer<ClusterSurvey> {
-        let read = self.core.with_node(move |node, _| {
+        let read = self.core.read(move |state| {
             let mut site = Site::default();
-            for member in node.db().members() {
-                let name = node.member_name(member.id);
+            for member in state.members() {
+                let name = state.member_name(member.id);
                 let doubt =
                     format!("node `{name}` did not report its containers' other interfaces");
                 site.doubts.insert(member.id, doubt);
             }
-            let own = exposures(node).into_iter().filter(|((id, _), _)| *id == network);
+            let own = exposures(state).into_iter().filter(|((id, _), _)| *id == network);
             site.exposed.extend(own.filter_map(|((_, id), exposure)| {
-                exposure.local_address.or(Some(node.db().member(id)?.addr.ip()))
+                exposure.local_address.or(Some(state.member(id)?.addr.ip()))
             }));
-            let topology = node.db().definition(network).map(|it| TopologySource::of(node, it));
-            (site, topology, PerimeterSource::of(node, network, &HostAddresses::default()))
+            let topology = state.definition(network).map(|it| TopologySource::of(state, it));
+            (site, topology, PerimeterSource::of(state, network, &HostAddresses::default()))
         });
         let (mut site, topology, mut perimeter) = read.await?;
         site.topology = topology.map(|source| source.build()).unwrap_or_default();
@@ -255,29 +254,7 @@ impl Surveys {
         }
         site.topology.members = members.into_values().collect();
         site.perimeter = perimeter.build(&mut site.topology);
-        site.doubts.extend(self.closed_nodes(network).await?);
         Ok(ClusterSurvey { site, ..all })
-    }
-
-    /// Lists the nodes that have joined or rolled back with a release that lacks a feature of an
-    /// enforced policy, each with a sentence about the effect.
-    async fn closed_nodes(&self, network: NetworkId) -> Answer<Vec<(NodeId, String)>> {
-        let enforced = self.enforcer.networks().remove(&network);
-        let all = enforced.as_ref().map(|it| Vec::from_iter(it.policies())).unwrap_or_default();
-        let Some(policy) = all.iter().find(|it| it.mode == Mode::Enforce && it.selects_projects())
-        else {
-            return Ok(Vec::new());
-        };
-        let effect = format!(
-            "may run a release before 0.5.0, which denies all traffic of `{}` because policy `{}` \
-             has `same` or a name prefix",
-            policy.network, policy.name
-        );
-        let read = self.core.with_node(move |node, _| {
-            let lacking = members_without(node, Capability::ProjectPolicies);
-            lacking.map(|one| (one.id, format!("node `{}` {effect}", one.name))).collect::<Vec<_>>()
-        });
-        read.await
     }
 
     /// Evaluates a network's policies for the connections between two selectors, denied ones first.
@@ -317,8 +294,8 @@ impl Surveys {
     /// Returns a node's address if `selector` has that node's name, and matches no container.
     async fn node_address(&self, selector: &Selector, site: &Site) -> Answer<Option<IpAddr>> {
         let Selector::Service(name) = selector.clone() else { return Ok(None) };
-        let address = self.core.with_node(move |node, _| {
-            let named = node.db().members().filter(|it| it.name.eq_ignore_ascii_case(&name));
+        let address = self.core.read(move |state| {
+            let named = state.members().filter(|it| it.name.eq_ignore_ascii_case(&name));
             let present = named.filter(|it| !it.state.is_gone());
             present.min_by_key(|it| !it.state.is_live()).map(|it| it.addr.ip())
         });
@@ -352,13 +329,13 @@ impl Surveys {
     /// Reports this node's containers in a network.
     pub(crate) async fn survey(&self, network: NetworkId, depth: SurveyDepth) -> Answer<Survey> {
         let mut topology = self.local_topology(network).await?;
-        let read = self.core.with_node(move |node, _| {
-            let catalog = node.catalog().network(network);
-            let own = catalog.records().filter(|(_, it)| it.node == node.id());
+        let read = self.core.read(move |state| {
+            let catalog = state.catalog().network(network);
+            let own = catalog.containers().filter(|(_, it)| it.node == state.id());
             let backends = own.flat_map(|(id, it)| it.virtual_ips().map(move |ip| (ip, id)));
-            let holds = node.endpoints().holds().filter(|hold| hold.network == network);
+            let holds = state.endpoints().holds().filter(|hold| hold.network == network);
             let uses_bridge = holds.map(|hold| hold.way_out == EgressProvider::Engine).max();
-            (node.id(), Vec::from_iter(backends), uses_bridge)
+            (state.id(), Vec::from_iter(backends), uses_bridge)
         });
         let (node, backends, uses_bridge) = read.await?;
         topology.members.retain(|member| member.node == node);
@@ -409,18 +386,9 @@ impl Surveys {
     /// Returns the `weft doctor` checks of the network policies.
     pub(crate) async fn checks(&self) -> Answer<Vec<Finding>> {
         let (mut observations, mut status) = (Vec::new(), self.overlay.policy_status().await);
-        let mut closed = Vec::new();
         for (id, network) in self.enforcer.networks() {
-            if self.core.with_node(move |node, _| node.db().is_deleted(id)).await? {
+            if self.core.state().await?.is_deleted(id) {
                 continue;
-            }
-            for (_, detail) in self.closed_nodes(id).await? {
-                let hint = "upgrade that node, or apply the policy without `same` and prefixes";
-                closed.push(Finding::warn(
-                    Condition::PolicyNeedsUpgrade(&network.name),
-                    detail,
-                    hint,
-                ));
             }
             let survey = self.survey(id, SurveyDepth::Members).await?;
             let fault = survey.paths.as_ref().and_then(|paths| paths.fault.clone());
@@ -441,31 +409,30 @@ impl Surveys {
                 Ok((gaps, unmatched, closed_ports(&policies, &site)))
             });
             let (gaps, unmatched, closed_ports) = examined.await?;
-            let observed = self.core.with_node(move |node, _| observe(node, &network));
+            let observed = self.core.read(move |state| observe(state, &network));
             let observed = observed.await?;
             observations.push(NetworkObservation { gaps, unmatched, closed_ports, ..observed });
         }
-        let conflicts = self.core.with_node(|node, _| {
-            let all = policies::versions(node).into_iter();
+        let conflicts = self.core.read(|state| {
+            let all = policies::versions(state).into_iter();
             let all = all.flat_map(|(id, versions)| versions.into_iter().map(move |one| (id, one)));
             let conflicts = all.filter(|(_, (_, version))| !version.overruled.is_empty());
             let describe = |(id, (name, version)): (_, (String, policies::Version))| {
-                let text = policies::describe_conflict(node, &version);
-                policy::conflict(&node.network_name(id), &name, &text, version.digest.is_none())
+                let text = policies::describe_conflict(state, &version);
+                policy::conflict(&state.network_name(id), &name, &text, version.digest.is_none())
             };
             conflicts.map(describe).collect::<Vec<_>>()
         });
-        let mut checks = self.core.with_node(|node, _| unbound_checks(node)).await?;
-        checks.append(&mut closed);
+        let mut checks = self.core.read(unbound_checks).await?;
         checks.extend(policy::checks(&status, &observations, conflicts.await?));
         Ok(checks)
     }
 
     async fn inspect_containers(&self, network: NetworkId) -> Answer<Inspection> {
         let protected = self.enforcer.networks();
-        let found = self.core.with_node(move |node, _| {
+        let found = self.core.read(move |state| {
             let mut macs = SortedMap::<&str, SortedMap<Mac, Via>>::new();
-            for one in node.endpoints().all() {
+            for one in state.endpoints().all() {
                 let via = match one.network {
                     own if own == network => Via::Network,
                     other if protected.contains_key(&other) => Via::OtherPolicy,
@@ -475,9 +442,9 @@ impl Surveys {
                     macs.entry(&sandbox.key).or_default().insert(mac, via);
                 }
             }
-            Vec::from_iter(node.endpoints().of(network).filter_map(|one| {
+            Vec::from_iter(state.endpoints().of(network).filter_map(|one| {
                 let key = &one.sandbox.as_ref()?.key;
-                let since_s = node.catalog().container(network, one.id).and_then(|it| it.since_s);
+                let since_s = state.catalog().container(network, one.id).and_then(|it| it.since_s);
                 Some((one.clone(), key.clone(), macs.get(key.as_str())?.clone(), since_s))
             }))
         });
@@ -514,14 +481,14 @@ impl Surveys {
 }
 
 /// Reports the policies that no later network will receive.
-fn unbound_checks(node: &Node) -> Vec<Finding> {
-    let checks = policies::waiting::unbound(node).into_iter().filter_map(|one| {
-        let cause = if is_docker_id(&one.network) {
+fn unbound_checks(state: &State) -> Vec<Finding> {
+    let checks = policies::waiting::unbound(state).into_iter().filter_map(|one| {
+        let cause = if policies::waiting::is_generated(state, &one.network) {
             Loss::UnnamedNetwork
         } else if one.is_lost {
             Loss::OlderNode
         } else {
-            node.db().definition_by_name(&one.network).map(|_| Loss::ThirdPartyDriver)?
+            state.definition_by_name(&one.network).map(|_| Loss::ThirdPartyDriver)?
         };
         Some(policy::lost(&one.network, &one.name, cause))
     });

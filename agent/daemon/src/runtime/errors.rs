@@ -9,7 +9,6 @@ use weft_api::{Kind, NodeId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_networkdb::RecordError;
 use weft_node::endpoints::Endpoint;
-use weft_node::limits;
 
 /// Builds the error of a command that would add a record to a full cluster.
 pub(crate) fn cluster_full(error: String) -> AgentError {
@@ -19,7 +18,11 @@ pub(crate) fn cluster_full(error: String) -> AgentError {
 /// Converts the refusal to store a cluster-wide record of `what`.
 pub(crate) fn record_error(what: &str, error: &RecordError) -> AgentError {
     let text = format!("cannot store {what}: {error}");
-    if limits::is_full(error) { cluster_full(text) } else { AgentError::invalid(text) }
+    if matches!(error, RecordError::ClusterFull { .. }) {
+        cluster_full(text)
+    } else {
+        AgentError::invalid(text)
+    }
 }
 
 /// Returns whether a system call failed because the agent lacks descriptors, threads or memory.

@@ -7,7 +7,6 @@ mod host_servers;
 mod labels;
 mod new_ports;
 mod own_ports;
-mod port_ranges;
 mod sync;
 
 use std::sync::Arc;
@@ -19,10 +18,11 @@ use weft_agent_client::views::ServiceView;
 use weft_agent_diagnostics::doctor::access::missing_family;
 use weft_agent_diagnostics::peer_messages::Call;
 use weft_agent_docker::labels::check_gateway;
-use weft_api::access::{PORTS_MAX, PortMapping, PortRange, Publication};
+use weft_api::access::{PortMapping, PortRange, Publication};
 use weft_api::control::{AgentError, ServiceCreate};
 use weft_api::{Definition, EndpointId, NetworkId};
 use weft_collections::SharedSort;
+use weft_node::State;
 use weft_node::access::{self, Exposure, Published};
 
 use crate::control::{Answer, NetworkRef};
@@ -60,13 +60,13 @@ pub(crate) struct HostAccess {
 
 impl HostAccess {
     pub(crate) async fn exposures(&self) -> Answer<Vec<ExposureResource>> {
-        let all = self.core.with_node(|node, _| {
-            let all = access::exposures(node).into_iter();
-            let active = all.map(|((id, host), one)| ((node.network_name(id), host, one), false));
-            let all = active.chain(access::waiting::list(node).into_iter().map(|one| (one, true)));
+        let all = self.core.read(|state| {
+            let all = access::exposures(state).into_iter();
+            let active = all.map(|((id, host), one)| ((state.network_name(id), host, one), false));
+            let all = active.chain(access::waiting::list(state).into_iter().map(|one| (one, true)));
             let all = all.map(|((network, host, exposure), waiting)| ExposureResource {
                 network,
-                node: node.member_name(host),
+                node: state.member_name(host),
                 kubernetes: exposure.kubernetes,
                 waiting,
             });
@@ -82,11 +82,10 @@ impl HostAccess {
     /// Reads a service's locality on a node of its network, because only those know the labels.
     pub(crate) async fn locality(&self, network: NetworkRef, service: String) -> Answer<Locality> {
         let network = self.definitions.resolve(&network).await?.id;
-        let source = self.core.with_node(move |node, _| {
-            let attached =
-                node.db().attached(network).into_iter().filter_map(|id| node.db().member(id));
+        let source = self.core.read(move |state| {
+            let attached = state.attached(network).into_iter().filter_map(|id| state.member(id));
             let usable = attached.filter(|it| it.state.is_live());
-            usable.map(|it| it.id).min_by_key(|id| *id != node.id()).unwrap_or(node.id())
+            usable.map(|it| it.id).min_by_key(|id| *id != state.id()).unwrap_or(state.id())
         });
         let call = Call::PrefersLocal(network, service);
         Ok(Locality { prefer_local: self.peers.call(source.await?, LOOKUP_TIMEOUTS, call).await? })
@@ -102,8 +101,8 @@ impl HostAccess {
     }
 
     async fn set_exposure(&self, network: NetworkId, exposure: Option<Exposure>) -> Answer<()> {
-        let set = move |node: &mut _, now| access::set_exposure(node, network, exposure, now);
-        self.core.with_node(set).await?.map_err(|error| record_error("the exposure", &error))?;
+        let set = self.core.write(move |state| access::set_exposure(state, network, exposure));
+        set.await?.map_err(|error| record_error("the exposure", &error))?;
         if exposure.is_some() {
             self.sync.apply_to(network).await
         } else {
@@ -112,10 +111,8 @@ impl HostAccess {
     }
 
     async fn exposure(&self, network: NetworkId) -> Answer<Option<Exposure>> {
-        let own = move |node: &mut weft_node::Node, _| {
-            access::exposures(node).remove(&(network, node.id()))
-        };
-        self.core.with_node(own).await
+        let own = move |state: &State| access::exposures(state).remove(&(network, state.id()));
+        self.core.read(own).await
     }
 
     pub(crate) async fn expose_network(
@@ -126,7 +123,7 @@ impl HostAccess {
         let definition = self.definitions.resolve(&network).await?;
         check_gateway(&definition)?;
         let network = definition.clone();
-        self.core.with_node(move |node, _| mesh::check_network(node, &network)).await??;
+        self.core.read(move |state| mesh::check_network(state, &network)).await??;
         let before = self.exposure(definition.id).await?;
         let kubernetes = request.kubernetes || before.is_some_and(|before| before.kubernetes);
         let exposure = Exposure { kubernetes, local_address: self.sync.address_behind_nat() };
@@ -146,8 +143,11 @@ impl HostAccess {
     /// Removes this host's exposure of a network name, and returns whether it had one.
     async fn unexpose_name(&self, name: &str) -> Answer<bool> {
         let network = name.to_owned();
-        let removed =
-            self.core.with_node(move |node, now| access::waiting::unexpose(node, &network, now));
+        let removed = self.core.with_node(move |node, now| {
+            let writes = access::waiting::unexpose(node, &network);
+            let was_exposed = !writes.is_empty();
+            node.write(writes, now).map(|()| was_exposed)
+        });
         let is_removed = removed.await?.map_err(|error| record_error("the exposure", &error))?;
         if is_removed {
             self.sync.apply_and_wait().await?;
@@ -201,13 +201,13 @@ impl HostAccess {
         publication.check()?;
         check_gateway(network)?;
         let (own, ports) = ((network.id, name.to_ascii_lowercase()), publication.ports.clone());
-        let conflict = self.core.with_node(move |node, _| {
-            let mut others = access::published(node).into_iter().filter(|(key, _)| *key != own);
+        let conflict = self.core.read(move |state| {
+            let mut others = access::published(state).into_iter().filter(|(key, _)| *key != own);
             others.find_map(|((network, name), other)| {
                 let mut taken = other.publication.ports.into_iter();
                 let port = taken.find(|taken| ports.iter().any(|port| port.overlaps(taken)))?;
                 let name = access::service_of(&name).to_owned();
-                Some((port, name, node.network_name(network), other.labels_of.is_some()))
+                Some((port, name, state.network_name(network), other.labels_of.is_some()))
             })
         });
         if let Some((port, name, network, is_of_label)) = conflict.await? {
@@ -234,9 +234,6 @@ impl HostAccess {
     /// Checks that every live node can load the eBPF programs that route replies, and can open
     /// these ports.
     async fn check_members(&self, ports: Vec<PortMapping>) -> Answer<()> {
-        if ports.len() > PORTS_MAX {
-            port_ranges::check_support(&self.core).await?;
-        }
         let call = Call::CheckAccess(PortRange::for_peers(&ports));
         let errors = self.peers.call_all::<()>(call).await?.errors;
         combine(&errors).map_err(|mut error| {

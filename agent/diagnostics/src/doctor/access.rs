@@ -1,13 +1,9 @@
 //! The checks of exposed networks and published services.
 
-use weft_agent_client::failed_nodes::abridged;
 use weft_agent_client::views::{Condition, Finding};
 use weft_api::Definition;
-use weft_api::access::{PORTS_MAX, PortMapping};
+use weft_api::access::PortMapping;
 use weft_datapath::executor::AccessStatus;
-use weft_node::Node;
-use weft_node::access::{Published, service_of};
-use weft_node::capabilities::{Capability, members_lacking};
 
 /// Reports this host's problems with exposed networks and published service ports. `is_used` is
 /// whether the cluster has any exposed network or published service.
@@ -56,22 +52,6 @@ pub fn checks(status: &AccessStatus, is_used: bool) -> Vec<Finding> {
 pub fn closed_port(port: &str, cause: &str, hint: String) -> Finding {
     let summary = format!("published port `{port}` is closed here");
     Finding::fail(Condition::PublishedPortClosed(port), summary, hint).because(cause)
-}
-
-/// Reports the members whose release ignores a service with so many ports, as after a rollback.
-pub fn unsupported_ranges(node: &Node, key: &str, published: &Published) -> Option<Finding> {
-    if published.publication.ports.len() <= PORTS_MAX {
-        return None;
-    }
-    let older = members_lacking(node, Capability::PortRanges).map(|it| format!("`{}`", it.name));
-    let hosts = Some(Vec::from_iter(older)).filter(|all| !all.is_empty())?;
-    let (name, hosts) = (service_of(key), abridged(&hosts));
-    let detail = format!(
-        "the published ports of `{name}` are closed on {hosts}, whose release opens at most \
-         {PORTS_MAX} for a service"
-    );
-    let hint = format!("upgrade Weft on {hosts}, or publish fewer ports");
-    Some(Finding::fail(Condition::PublishedPortsUnsupported(name), detail, hint))
 }
 
 /// Returns the problem and its hint if the port's address is of an IP family that the network

@@ -2,14 +2,14 @@
 
 use weft_agent_client::views::{Condition, Finding};
 use weft_node::Node;
-use weft_node::limits::{self, Resource, Usage};
+use weft_node::limits::{Resource, Usage};
 
 const WARNING_PERCENT: usize = 80;
 const NEW_CLUSTER: &str = "this number does not shrink; move to a new cluster before the limit";
 
 /// Reports each limit that is nearly reached.
 pub fn of_node(node: &Node) -> Vec<Finding> {
-    checks(&limits::usage(node))
+    checks(&node.usage())
 }
 
 fn checks(usage: &[Usage]) -> Vec<Finding> {

@@ -8,7 +8,7 @@ use weft_agent_client::views::{
 };
 use weft_api::NodeId;
 use weft_api::control::{HopState, MemberState};
-use weft_node::Node;
+use weft_node::State;
 use weft_node::paths::{Obstacle, PathStatus, Selected};
 use weft_planner::mtu;
 
@@ -16,26 +16,26 @@ use weft_planner::mtu;
 const IPV6_MTU_MIN: u32 = 1280;
 
 /// Lists the paths to the members that form a mesh pair with this node.
-pub fn all(node: &Node) -> Vec<PathView> {
-    node.db().members().filter_map(|member| of(node, member.id)).collect()
+pub fn all(state: &State) -> Vec<PathView> {
+    state.members().filter_map(|member| of(state, member.id)).collect()
 }
 
 /// Returns the path to a member, if it forms a mesh pair with this node.
-pub fn of(node: &Node, peer: NodeId) -> Option<PathView> {
-    view(node, peer, node.peers().mesh_path(peer)?)
+pub fn of(state: &State, peer: NodeId) -> Option<PathView> {
+    view(state, peer, state.peers().mesh_path(peer)?)
 }
 
-fn view(node: &Node, peer: NodeId, status: &PathStatus) -> Option<PathView> {
-    let member = node.db().member(peer).filter(|member| !member.state.is_gone())?;
+fn view(state: &State, peer: NodeId, status: &PathStatus) -> Option<PathView> {
+    let member = state.member(peer).filter(|member| !member.state.is_gone())?;
     let (kind, endpoint, relay) = match status.selected {
         Selected::Direct(endpoint) => (PathKind::Direct, endpoint, None),
-        Selected::Relay(relay) => (PathKind::Relay, None, Some(node.member_name(relay))),
+        Selected::Relay(relay) => (PathKind::Relay, None, Some(state.member_name(relay))),
         Selected::Pending => (PathKind::Pending, None, None),
         Selected::Unreachable => (PathKind::None, None, None),
     };
     let (reason, detail) = status
         .obstacle
-        .map(|it| explain(it, status, [&node.member_name(node.id()), &member.name]))
+        .map(|it| explain(it, status, [&state.member_name(state.id()), &member.name]))
         .unzip();
     let mtu = status.mtu.map(|it| it.saturating_sub(mtu::overhead(member.addr.ip(), false)));
     Some(PathView {
@@ -44,20 +44,20 @@ fn view(node: &Node, peer: NodeId, status: &PathStatus) -> Option<PathView> {
         endpoint,
         relay,
         mtu,
-        mtu_needed: mtu.and_then(|mtu| mtu_needed(node, member.addr.ip(), mtu)),
+        mtu_needed: mtu.and_then(|mtu| mtu_needed(state, member.addr.ip(), mtu)),
         reason,
         detail,
-        relays: status.relays.iter().map(|relay| node.member_name(*relay)).collect(),
+        relays: status.relays.iter().map(|relay| state.member_name(*relay)).collect(),
     })
 }
 
 /// The kernel fragments VXLAN packets only over IPv4. Over IPv6, neither the tunnel's MTU nor that
 /// of containers' IPv6 packets can fall below IPv6's minimum.
-fn mtu_needed(node: &Node, peer: IpAddr, mtu: u32) -> Option<u32> {
+fn mtu_needed(state: &State, peer: IpAddr, mtu: u32) -> Option<u32> {
     if peer.is_ipv4() || mtu >= IPV6_MTU_MIN {
         return None;
     }
-    let mut encrypted = node.db().definitions().filter(|network| network.is_encrypted());
+    let mut encrypted = state.definitions().filter(|network| network.is_encrypted());
     let has_ipv6 = encrypted.any(|network| network.subnets.iter().any(|it| it.pool.is_ipv6()));
     let needed = if has_ipv6 { IPV6_MTU_MIN } else { IPV6_MTU_MIN - mtu::ENCAPSULATION_V6 };
     (mtu < needed).then_some(needed)
@@ -138,9 +138,9 @@ fn too_narrow(peer: &str, path: &PathView, needed: u32) -> Finding {
 }
 
 /// Reports each member without a usable path, and lists the other paths.
-pub fn checks(node: &Node) -> Vec<Finding> {
+pub fn checks(state: &State) -> Vec<Finding> {
     let check = |path: &PathView| {
-        let member = node.db().member(path.node)?;
+        let member = state.member(path.node)?;
         Some(match path.kind {
             PathKind::Pending => return None,
             PathKind::Direct | PathKind::Relay => match path.mtu_needed {
@@ -156,7 +156,7 @@ pub fn checks(node: &Node) -> Vec<Finding> {
             }
         })
     };
-    all(node).iter().filter_map(check).collect()
+    all(state).iter().filter_map(check).collect()
 }
 
 /// Replaces a trace's finding about the WireGuard handshake with the path to `peer`.
@@ -179,17 +179,17 @@ pub fn note_in_trace(hops: &mut [TraceFinding], peer: &str, path: &PathView) {
 
 /// Returns the event for a pair whose path changes from `before` to `status`, if it needs one.
 pub fn event(
-    node: &Node,
+    state: &State,
     peer: NodeId,
     before: Option<Selected>,
     status: &PathStatus,
 ) -> Option<(Severity, String)> {
-    let path = view(node, peer, status).filter(|_| before != Some(status.selected))?;
+    let path = view(state, peer, status).filter(|_| before != Some(status.selected))?;
     match path.kind {
         PathKind::Pending => None,
         PathKind::Direct | PathKind::Relay => Some((Severity::Info, describe(&path))),
         PathKind::None => {
-            let (detail, _) = no_path(&node.member_name(peer), &path);
+            let (detail, _) = no_path(&state.member_name(peer), &path);
             Some((Severity::Warning, format!("is down: {detail}")))
         }
     }

@@ -1,14 +1,11 @@
 //! Checks the names that several projects have in one network (ADR 93).
 
-use std::slice::from_ref;
-
 use weft_agent_client::failed_nodes::abridged;
 use weft_agent_client::views::{Condition, Exit, ExpectedService, Finding};
 use weft_collections::{SortedMap, SortedSet};
 use weft_names::{NameKind, Project, TASKS};
 use weft_node::catalog::{Container, Network};
 use weft_node::services::scoped::Scope;
-use weft_policy::{Policy, Selector};
 
 /// A network and its mode.
 #[derive(Debug, Clone, Copy)]
@@ -33,9 +30,8 @@ pub fn shared_names(network: &Network) -> SortedMap<String, Vec<&Container>> {
     all
 }
 
-/// Reports the names whose clients can reach the wrong project. `older` are the network's nodes
-/// that do not know projects.
-pub fn ambiguous_names(network: NamedNetwork<'_>, older: &[String]) -> Vec<Finding> {
+/// Reports the names whose clients can reach the wrong project.
+pub fn ambiguous_names(network: NamedNetwork<'_>) -> Vec<Finding> {
     let (mut findings, net) = (Vec::new(), network.name);
     for (name, holders) in shared_names(network.known) {
         let resolves_to = |holders: &[&Container]| {
@@ -59,14 +55,6 @@ pub fn ambiguous_names(network: NamedNetwork<'_>, older: &[String]) -> Vec<Findi
                  {net}` and use the label `weft.service`, or rename one of the containers"
             );
             findings.push(shared(resolves_to(&holders), hint));
-        } else if !older.is_empty() {
-            let hosts = abridged(older);
-            let detail = format!("{} for the clients on {hosts}", resolves_to(&holders));
-            let hint = format!(
-                "upgrade Weft on {hosts}; until then, a project's virtual IP can lead to another \
-                 project there"
-            );
-            findings.push(Finding::fail(Condition::ComposeNameShared(&name, net), detail, hint));
         } else if unique.iter().any(|it| it.project() != unique[0].project()) {
             let detail = format!("{} for the clients outside them", resolves_to(&unique));
             let hint = "rename one of the projects, or its service";
@@ -74,39 +62,6 @@ pub fn ambiguous_names(network: NamedNetwork<'_>, older: &[String]) -> Vec<Findi
         }
     }
     findings
-}
-
-/// Fails if a selector of the network's policies matches a container only by its unique name, which
-/// the `older` nodes do not give to their containers.
-pub fn unsupported_selector(
-    network: NamedNetwork<'_>,
-    policies: &[&Policy],
-    older: &[String],
-) -> Option<Finding> {
-    let hosts = (!older.is_empty()).then(|| abridged(older))?;
-    let suffix = format!(".{}", network.name);
-    let selectors = Vec::from_iter(policies.iter().flat_map(|policy| policy.selectors()));
-    let selector = network.known.containers().find_map(|(_, container)| {
-        let unique = container.membership.unique_name()?;
-        // With project names, the container's node appends the unique name.
-        let own = container.names.strip_suffix(from_ref(&unique)).unwrap_or(&container.names);
-        selectors.iter().find(|selector| {
-            let Selector::Service(selected) = selector else { return false };
-            let matches = |name: &String| match selector.prefix() {
-                Some(prefix) => name.to_ascii_lowercase().starts_with(prefix),
-                None => {
-                    name.eq_ignore_ascii_case(selected.strip_suffix(&suffix).unwrap_or(selected))
-                }
-            };
-            matches(&unique) && !own.iter().any(matches)
-        })
-    })?;
-    let detail = format!(
-        "in `{}`, `{selector}` is not enforced on {hosts}, whose release lacks unique names",
-        network.name
-    );
-    let hint = format!("upgrade Weft on {hosts}, or select the containers with `label:`");
-    Some(Finding::fail(Condition::PolicyNameUnsupported(network.name), detail, hint))
 }
 
 /// Reports the containers whose own name is another project's unique name, which takes precedence.
@@ -126,20 +81,6 @@ pub fn overridden_names(
         Some(Finding::warn(Condition::UniqueNameShared(&name, net), detail, hint))
     });
     findings.collect()
-}
-
-/// Fails if the `older` nodes have put a container into another project's service.
-pub fn misassigned_backends(network: NamedNetwork<'_>, older: &[String]) -> Option<Finding> {
-    let hosts = (!older.is_empty()).then(|| abridged(older))?;
-    let (id, first) = network.known.containers().find(|(_, it)| it.serves_only_other_projects())?;
-    let name = first.display_name(id);
-    let detail = format!(
-        "in `{}`, the release on {hosts} puts `{name}` into another project's service, so any \
-         ports that its labels publish are closed on the other hosts",
-        network.name
-    );
-    let condition = Condition::ComposeNameShared(&name, network.name);
-    Some(Finding::fail(condition, detail, format!("upgrade Weft on {hosts}")))
 }
 
 fn projects(holders: &[&Container]) -> String {

@@ -5,15 +5,14 @@ use weft_agent_client::single::{Owner, OwnerState};
 use weft_agent_client::views::{Condition, Finding};
 use weft_api::Definition;
 use weft_collections::SortedSet;
-use weft_node::Node;
-use weft_node::capabilities::{Capability, members_lacking};
+use weft_node::State;
 use weft_node::catalog::{Network, Single};
 use weft_node::services::single::rivals;
 
 /// Returns a single service's owner, with the state of its node.
-pub fn owner_of(node: &Node, single: &Single) -> Owner {
+pub fn owner_of(cluster: &State, single: &Single) -> Owner {
     let Some(id) = single.owner else { return Owner { host: None, state: OwnerState::Undecided } };
-    let Some(member) = node.db().member(id).filter(|it| !it.state.is_gone()) else {
+    let Some(member) = cluster.member(id).filter(|it| !it.state.is_gone()) else {
         return Owner { host: Some(single.owner_name.clone()), state: OwnerState::Removed };
     };
     let state = if member.state.is_live() { OwnerState::Alive } else { OwnerState::Unreachable };
@@ -21,15 +20,12 @@ pub fn owner_of(node: &Node, single: &Single) -> Owner {
 }
 
 /// Checks the single services of all networks.
-pub fn checks(node: &Node) -> Vec<Finding> {
-    let older = members_lacking(node, Capability::SingleServices);
-    let older = Vec::from_iter(older.map(|member| format!("`{}`", member.name)));
+pub fn checks(state: &State) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (id, known) in node.catalog().networks() {
-        let Some(network) = node.db().definition(id) else { continue };
+    for (id, known) in state.catalog().networks() {
+        let Some(network) = state.definition(id) else { continue };
         for single in known.singles() {
-            let service = Service { node, network, known, single };
-            findings.extend(service.unsupported(&older));
+            let service = Service { state, network, known, single };
             // While the owners differ, a container on standby may have clients and data.
             let split = service.split();
             let standby = service.standby().filter(|_| split.is_none());
@@ -41,7 +37,7 @@ pub fn checks(node: &Node) -> Vec<Finding> {
 }
 
 struct Service<'a> {
-    node: &'a Node,
+    state: &'a State,
     network: &'a Definition,
     known: &'a Network,
     single: &'a Single,
@@ -71,20 +67,8 @@ impl Service<'_> {
         }
     }
 
-    fn unsupported(&self, older: &[String]) -> Option<Finding> {
-        let hosts = (!older.is_empty()).then(|| abridged(older))?;
-        let detail = format!(
-            "{} is not enforced on {hosts}, whose release of Weft lacks single services",
-            self.subject()
-        );
-        let hint = format!("upgrade Weft on {hosts}; until then, run no second container");
-        let name = self.name();
-        let condition = Condition::SingleServiceUnsupported(&name, &self.network.name);
-        Some(Finding::fail(condition, detail, hint))
-    }
-
     fn removed_owner(&self) -> Option<Finding> {
-        let Owner { host, state } = owner_of(self.node, self.single);
+        let Owner { host, state } = owner_of(self.state, self.single);
         let host = host.filter(|_| state == OwnerState::Removed)?;
         let (name, network) = (self.name(), &self.network.name);
         let detail =
@@ -99,11 +83,11 @@ impl Service<'_> {
 
     /// Fails if one of the service's containers is in a network where it has another owner.
     fn split(&self) -> Option<Finding> {
-        let (single, owner) = (self.single, owner_of(self.node, self.single).host?);
+        let (single, owner) = (self.single, owner_of(self.state, self.single).host?);
         let own = self.known.containers().map(|(_, it)| it);
         let own = Vec::from_iter(own.filter(|it| it.sandbox.is_some() && single.covers(it)));
         let (other_network, other_owner) =
-            self.node.catalog().networks().find_map(|(id, known)| {
+            self.state.catalog().networks().find_map(|(id, known)| {
                 let other = own.iter().find_map(|container| {
                     let other = known.single(&single.name, container.project())?;
                     let mut all = known.containers().map(|(_, it)| (it.node, &it.sandbox));
@@ -111,7 +95,7 @@ impl Service<'_> {
                         && all.any(|it| it == (container.node, &container.sandbox)))
                     .then_some(other)
                 })?;
-                Some((&self.node.db().definition(id)?.name, owner_of(self.node, other).host?))
+                Some((&self.state.definition(id)?.name, owner_of(self.state, other).host?))
             })?;
         let detail = format!(
             "{} belongs to `{owner}`, but in `{other_network}` to `{other_owner}`, so both hosts \
@@ -125,8 +109,8 @@ impl Service<'_> {
     }
 
     fn contested(&self) -> Option<Finding> {
-        let owner = owner_of(self.node, self.single).host?;
-        let rivals = rivals(self.node, self.network, self.single);
+        let owner = owner_of(self.state, self.single).host?;
+        let rivals = rivals(self.state, self.network, self.single);
         let rivals = Vec::from_iter(rivals.iter().map(|host| format!("`{host}`")));
         let rivals = (!rivals.is_empty()).then(|| abridged(&rivals))?;
         let detail = format!(
@@ -144,15 +128,15 @@ impl Service<'_> {
     }
 
     fn standby(&self) -> Option<Finding> {
-        let (single, owner) = (self.single, owner_of(self.node, self.single).host?);
+        let (single, owner) = (self.single, owner_of(self.state, self.single).host?);
         let mut all = Vec::from_iter(self.known.containers());
         all.retain(|(_, it)| it.is_standby() && Some(it.node) != single.owner && single.covers(it));
         let described = all.iter().map(|(id, it)| {
-            format!("`{}` on `{}`", it.display_name(*id), self.node.member_name(it.node))
+            format!("`{}` on `{}`", it.display_name(*id), self.state.member_name(it.node))
         });
         let described = Vec::from_iter(described.collect::<SortedSet<_>>());
         let (id, first) = all.first()?;
-        let (container, host) = (first.display_name(*id), self.node.member_name(first.node));
+        let (container, host) = (first.display_name(*id), self.state.member_name(first.node));
         let (name, network) = (self.name(), &self.network.name);
         let containers = self.known.containers().map(|(_, it)| it);
         let serving = Vec::from_iter(containers.filter(|it| !it.is_standby() && single.covers(it)));
@@ -161,7 +145,7 @@ impl Service<'_> {
         } else {
             serving.iter().all(|it| it.project() != first.project())
         };
-        let has_shared_names = !self.node.catalog().has_project_names(self.network.id);
+        let has_shared_names = !self.state.catalog().has_project_names(self.network.id);
         let hint = if is_of_other_project && !has_shared_names {
             format!(
                 "to give each project its own service, run `weft service rm {name} --network \

@@ -4,7 +4,7 @@ use weft_agent_client::text::listed;
 use weft_agent_client::views::{Condition, Finding, Severity};
 use weft_api::{Definition, NetworkId};
 use weft_collections::SortedSet;
-use weft_node::Node;
+use weft_node::State;
 use weft_node::access::port_conflicts::{LostPort, remove_losers};
 use weft_node::access::{self, declarations, port_edits};
 use weft_node::conflicts::shared_resource;
@@ -47,18 +47,18 @@ impl OpenConflict {
 }
 
 /// Lists the frozen networks, and the ports that two services publish.
-pub fn open(node: &Node) -> Vec<OpenConflict> {
-    let networks = node.db().definitions().filter_map(|network| frozen(node, network));
+pub fn open(state: &State) -> Vec<OpenConflict> {
+    let networks = state.definitions().filter_map(|network| frozen(state, network));
     // Networks that never share a host do not compete for its ports.
-    let ports = remove_losers(&mut access::published(node)).into_iter().filter(|port| {
-        let both = node.db().definition(port.loser.0).zip(node.db().definition(port.winner.0));
+    let ports = remove_losers(&mut access::published(state)).into_iter().filter(|port| {
+        let both = state.definition(port.loser.0).zip(state.definition(port.winner.0));
         both.is_none_or(|(loser, winner)| shared_resource(loser, winner).is_none())
     });
-    networks.chain(ports.map(|port| closed(node, port))).collect()
+    networks.chain(ports.map(|port| closed(state, port))).collect()
 }
 
-fn frozen(node: &Node, network: &Definition) -> Option<OpenConflict> {
-    let (winner, id) = (node.db().frozen_by(network.id)?, network.id.short());
+fn frozen(state: &State, network: &Definition) -> Option<OpenConflict> {
+    let (winner, id) = (state.frozen_by(network.id)?, network.id.short());
     let kept = if winner.name == network.name { "name" } else { "subnet or VNI" };
     let text = format!(
         "is frozen and works only on its current hosts: `{}` ({}) keeps the {kept}",
@@ -73,26 +73,26 @@ fn frozen(node: &Node, network: &Definition) -> Option<OpenConflict> {
     Some(OpenConflict::new(network.id, condition, format!("network {id}"), text, hint))
 }
 
-fn closed(node: &Node, LostPort { port, loser, winner }: LostPort) -> OpenConflict {
+fn closed(state: &State, LostPort { port, loser, winner }: LostPort) -> OpenConflict {
     let (network, name) = (loser.0, access::service_of(&loser.1));
     let subject = format!("port {port} of service {name}");
     let text = format!(
         "is closed: service `{}` in `{}` keeps the port",
         access::service_of(&winner.1),
-        node.network_name(winner.0)
+        state.network_name(winner.0)
     );
     let hint = format!(
         "publish another port, or run `weft service rm {name} --network {}`",
         network.short()
     );
-    let network_name = node.network_name(network);
+    let network_name = state.network_name(network);
     OpenConflict::new(network, Condition::PortConflict(name, &network_name), subject, text, hint)
 }
 
 /// Lists the services whose published ports two nodes changed concurrently, with their networks.
-pub fn overruled_ports(node: &Node) -> Vec<(NetworkId, Conflict)> {
+pub fn overruled_ports(state: &State) -> Vec<(NetworkId, Conflict)> {
     let describe = |one: port_edits::Overruled| {
-        let (winner, loser) = (node.member_name(one.winner), node.member_name(one.loser));
+        let (winner, loser) = (state.member_name(one.winner), state.member_name(one.loser));
         let subject = format!("ports of service {}", one.service);
         let text = format!(
             "were changed concurrently on `{loser}` and `{winner}`; the change from `{winner}` is \
@@ -100,24 +100,24 @@ pub fn overruled_ports(node: &Node) -> Vec<(NetworkId, Conflict)> {
         );
         (one.network, Conflict { subject, text, severity: Severity::Warning })
     };
-    port_edits::overruled(node).into_iter().map(describe).collect()
+    port_edits::overruled(state).into_iter().map(describe).collect()
 }
 
 /// Lists a network's services that were created more than once. They need no operator.
-pub fn merged_services(node: &Node, network: &Definition) -> Vec<Conflict> {
-    let merged = scoped::of_network(node, network).into_iter().filter(|service| {
+pub fn merged_services(state: &State, network: &Definition) -> Vec<Conflict> {
+    let merged = scoped::of_network(state, network).into_iter().filter(|service| {
         let ipv4 = service.addresses.iter().filter(|address| address.is_ipv4()).count();
         ipv4 > 1 || service.addresses.len() - ipv4 > 1
     });
     let describe = |ScopedService { service: Service { name, addresses, .. }, .. }| {
-        let all = scoped::reservations(node, network).into_iter();
+        let all = scoped::reservations(state, network).into_iter();
         let versions: SortedSet<_> =
             all.map(|it| it.name).filter(|it| it.name == name.name).collect();
         let has_loser =
-            versions.len() > 1 && declarations::settings(node, network.id, &name.name).is_none();
+            versions.len() > 1 && declarations::settings(state, network.id, &name.name).is_none();
         let mut kept = vec![format!("the virtual IPs {}", listed(addresses))];
         kept.extend(name.port.map(|port| format!("the health check on port {port}")));
-        let published = access::published(node).remove(&(network.id, name.name.clone()));
+        let published = access::published(state).remove(&(network.id, name.name.clone()));
         let ports = published.into_iter().flat_map(|record| record.publication.ports);
         kept.extend(ports.map(|port| format!("the published port {port}")));
         Conflict {

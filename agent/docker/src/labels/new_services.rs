@@ -7,6 +7,7 @@ use weft_collections::SharedSort;
 use weft_names::Project;
 use weft_networkdb::RecordError;
 use weft_node::Node;
+use weft_node::State;
 use weft_node::access::declarations::{Declaration, are_current};
 use weft_node::endpoints::Endpoint;
 use weft_node::services::scoped::Scope;
@@ -28,18 +29,19 @@ struct NewDeclaration {
 
 /// Lists the missing services that the labels of containers without DNS names declare.
 pub fn new_services(
-    node: &Node,
+    state: &State,
     containers: &Containers,
     now: Instant,
 ) -> Vec<(Definition, Scope, Declaration)> {
     let mut missing = Vec::new();
-    for NewDeclaration { network, project, declaration, .. } in new_declarations(node, containers) {
-        let (known, name) = (node.catalog().network(network.id), &declaration.service);
-        let scope = node.catalog().scope_of(network.id, name, project.as_ref());
+    for NewDeclaration { network, project, declaration, .. } in new_declarations(state, containers)
+    {
+        let (known, name) = (state.catalog().network(network.id), &declaration.service);
+        let scope = state.catalog().scope_of(network.id, name, project.as_ref());
         let exists =
             [&scope, &Scope::Unassigned].iter().any(|it| known.service(name, it).is_some());
         // A fixed address is taken from a service that seems to have no containers.
-        if !exists && (declaration.addresses.is_empty() || are_current(node, network.id, now)) {
+        if !exists && (declaration.addresses.is_empty() || are_current(state, network.id, now)) {
             missing.push((network, scope, declaration));
         }
     }
@@ -60,20 +62,20 @@ pub fn declare_new_singles(
         let service = (it.network.id, it.declaration.service.as_str());
         let container =
             Labelled { project: it.project.as_ref(), names: &it.names, networks: &it.networks };
-        single::declare_by_label(node, service, container, Start::New, now)
+        node.write(single::declare_by_label(node, service, container, Start::New), now)
     })
 }
 
-fn new_declarations(node: &Node, containers: &Containers) -> Vec<NewDeclaration> {
+fn new_declarations(state: &State, containers: &Containers) -> Vec<NewDeclaration> {
     let mut all = Vec::new();
     let labelled = containers.running().filter(|(it, _)| !it.labels.is_empty() && !it.is_one_off);
     for (container, networks) in labelled.filter(|(it, _)| it.swarm_service.is_none()) {
         let (mut named, mut is_new) = (Vec::new(), false);
         for network in networks {
-            let Some(endpoint) = node.endpoints().of_engine(&network.endpoint) else { continue };
+            let Some(endpoint) = state.endpoints().of_engine(&network.endpoint) else { continue };
             is_new |= endpoint.hostnames.is_empty();
             let endpoint = Endpoint { hostnames: network.names.clone(), ..endpoint.clone() };
-            named.extend(node.db().definition(endpoint.network).map(|it| (endpoint, it)));
+            named.extend(state.definition(endpoint.network).map(|it| (endpoint, it)));
         }
         if !is_new {
             continue;

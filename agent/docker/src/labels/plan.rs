@@ -11,12 +11,13 @@ use weft_api::{EndpointId, NetworkId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_names::Project;
 use weft_networkdb::MemberState;
+use weft_node::State;
 use weft_node::access::declarations::{self, Declarer};
 use weft_node::access::lost_ports::Deployment;
 use weft_node::access::requesters::{self, Origin, Requesters};
 use weft_node::access::{self, Published, service_of, swarm_services};
+use weft_node::projects;
 use weft_node::services::scoped::{Scope, ScopedService};
-use weft_node::{Node, projects};
 
 use super::records;
 use super::reports::{Cause, Problem};
@@ -124,23 +125,23 @@ pub(super) struct Plan {
 
 /// The declarations of one service or of one record of ports, in their order of precedence.
 struct Group<'a> {
-    node: &'a Node,
+    state: &'a State,
     key: &'a ServiceKey,
     declarers: &'a [Declarer],
 }
 
 impl Plan {
     /// `read` has the local endpoints whose labels this agent has read.
-    pub(super) fn new(node: &Node, read: &BTreeSet<EndpointId>, now: Instant) -> Self {
-        let misses_peers = node.db().members().any(|one| one.state == MemberState::Failed);
+    pub(super) fn new(state: &State, read: &BTreeSet<EndpointId>, now: Instant) -> Self {
+        let misses_peers = state.members().any(|one| one.state == MemberState::Failed);
         let mut plan = Self::default();
-        let published = access::published(node);
+        let published = access::published(state);
         let mut groups: SortedMap<_, _> = published
             .keys()
             .map(|key| ((key.0, service_of(&key.1).to_owned()), Vec::new()))
             .collect();
-        for network in node.db().own_attachments() {
-            for one in declarations::of_network(node, network) {
+        for network in state.own_attachments() {
+            for one in declarations::of_network(state, network) {
                 let key = (network, one.declaration.service.clone());
                 plan.declared.insert(key.clone(), one.declaration.is_task);
                 groups.entry(key).or_default().push(one);
@@ -149,27 +150,27 @@ impl Plan {
         if plan.declared.is_empty() && published.values().all(|record| record.labels_of.is_none()) {
             groups.clear();
         }
-        groups.retain(|key, _| node.db().definition(key.0).is_some());
+        groups.retain(|key, _| state.definition(key.0).is_some());
         plan.syncing = groups.keys().map(|key| key.0).collect();
-        plan.syncing.retain(|network| !declarations::are_current(node, *network, now));
-        let assigned = groups.iter().map(|(key, all)| records::assign(node, key, &published, all));
+        plan.syncing.retain(|network| !declarations::are_current(state, *network, now));
+        let assigned = groups.iter().map(|(key, all)| records::assign(state, key, &published, all));
         let assigned: SortedMap<_, _> = assigned.flatten().collect();
         // The containers whose service does not exist yet.
         let mut waiting = SortedSet::new();
         for (key, declarers) in &groups {
             if !plan.syncing.contains(&key.0) {
-                waiting.extend(Group { node, key, declarers }.plan_services(&mut plan));
+                waiting.extend(Group { state, key, declarers }.plan_services(&mut plan));
             }
         }
         // A project that was only inferred must not take or create a service.
         let is_inferred =
-            |id| node.endpoints().get(id).is_some_and(projects::is_membership_unknown);
+            |id| state.endpoints().get(id).is_some_and(projects::is_membership_unknown);
         plan.goals.retain(|goal| goal.scope == Scope::Network || !is_inferred(goal.endpoint));
         for (key, declarers) in &assigned {
             if plan.syncing.contains(&key.0) {
                 continue;
             }
-            let (group, record) = (Group { node, key, declarers }, published.get(key));
+            let (group, record) = (Group { state, key, declarers }, published.get(key));
             if declarers.is_empty() || declarers.iter().any(|one| !waiting.contains(&one.endpoint))
             {
                 group.plan_ports(record, &mut plan);
@@ -181,7 +182,7 @@ impl Plan {
                 if misses_peers && !is_contended {
                     plan.uncertain.insert(key.clone());
                 }
-                let container = node.catalog().container(key.0, *holder);
+                let container = state.catalog().container(key.0, *holder);
                 let ports = LabelPorts {
                     publication: publication.clone(),
                     holder: *holder,
@@ -191,17 +192,17 @@ impl Plan {
                 plan.published.insert(key.clone(), ports);
             }
         }
-        plan.move_ports(node);
+        plan.move_ports(state);
         plan
     }
 
     /// Moves a Swarm service's ports to the network of a ready task, if the service has left their
     /// current network or no task requests them there. The old tasks do not claim the ports back.
-    fn move_ports(&mut self, node: &Node) {
-        let services = LazyCell::new(|| swarm_services::all(node));
+    fn move_ports(&mut self, state: &State) {
+        let services = LazyCell::new(|| swarm_services::all(state));
         self.goals.retain_mut(|goal| {
             let (network, name) = &goal.service;
-            let task = node.catalog().container(*network, goal.endpoint);
+            let task = state.catalog().container(*network, goal.endpoint);
             let Some(is_ready) = task.and_then(|task| task.is_ready) else { return true };
             let old = self.published.iter().find(|(key, _)| key.0 != *network && key.1 == *name);
             let Some((old, ports)) = old else { return true };
@@ -242,37 +243,37 @@ impl Plan {
     /// the containers whose labels request no service.
     pub(super) fn remove_health_checks(
         &mut self,
-        node: &Node,
+        state: &State,
         unlabelled: &BTreeSet<String>,
         now: Instant,
     ) {
         let is_checked = |one: &&ScopedService| {
-            let settings = declarations::settings(node, one.network, &one.key());
+            let settings = declarations::settings(state, one.network, &one.key());
             one.scope != Scope::Unassigned
                 && settings.is_some_and(|it| it.follows_labels && it.port.is_some())
         };
         let checked =
-            node.catalog().services().filter(|_| !unlabelled.is_empty()).filter(is_checked);
+            state.catalog().services().filter(|_| !unlabelled.is_empty()).filter(is_checked);
         let mut checked: SortedSet<_> =
             checked.map(|it| ((it.network, it.name.name.clone()), it.scope.clone())).collect();
         if checked.is_empty() {
             return;
         }
-        for endpoint in node.endpoints().all() {
+        for endpoint in state.endpoints().all() {
             if endpoint.engine.as_ref().is_none_or(|it| !unlabelled.contains(&it.engine_endpoint)) {
                 continue;
             }
             let project = projects::membership_of(endpoint).project;
             for name in endpoint.hostnames().iter() {
                 let service = (endpoint.network, name.to_ascii_lowercase());
-                let scope = node.catalog().scope_of(service.0, &service.1, project.as_ref());
+                let scope = state.catalog().scope_of(service.0, &service.1, project.as_ref());
                 let key = (service, scope);
                 if !checked.remove(&key) {
                     continue;
                 }
                 let is_declared = self.scopes.contains(&key);
                 let (service, scope) = key;
-                let is_current = declarations::are_current(node, service.0, now);
+                let is_current = declarations::are_current(state, service.0, now);
                 if !is_current {
                     self.deadlines.push(now);
                 }
@@ -303,7 +304,7 @@ impl Group<'_> {
 
     /// Plans the service of each scope. Returns the containers whose service does not exist.
     fn plan_services(&self, plan: &mut Plan) -> Vec<EndpointId> {
-        let (catalog, (id, name)) = (self.node.catalog(), self.key);
+        let (catalog, (id, name)) = (self.state.catalog(), self.key);
         let scope_of = |one: &Declarer| catalog.scope_of(*id, name, one.project.as_ref());
         let mut by_scope = SortedMap::<_, Vec<_>>::new();
         for one in self.declarers {
@@ -335,13 +336,13 @@ impl Group<'_> {
         let Some(first) = self.declarers.iter().find(|one| !one.declaration.is_task) else {
             return true;
         };
-        let network = self.node.catalog().network(self.key.0);
+        let network = self.state.catalog().network(self.key.0);
         let existing = || network.service(&self.key.1, scope).into_iter();
         let has_port = |port| existing().any(|one| one.name.port == port);
         let has_all =
             |ips: &[IpAddr]| ips.iter().all(|ip| existing().any(|one| one.addresses.contains(ip)));
         let exists = existing().next().is_some();
-        let settings = declarations::settings(self.node, self.key.0, &self.key.1);
+        let settings = declarations::settings(self.state, self.key.0, &self.key.1);
         if exists
             && *scope == Scope::Network
             && !settings.is_some_and(|settings| settings.follows_labels)
@@ -398,7 +399,7 @@ impl Group<'_> {
                 same.is_none().then(|| Deployment::of(self.key.0, first, self.declarers));
             plan.goals.push(Goal {
                 is_met: same.is_some_and(|record| record.labels_of == Some(first.endpoint)),
-                refusal: deployment.as_ref().and_then(|it| it.refusal(self.node).map(Into::into)),
+                refusal: deployment.as_ref().and_then(|it| it.refusal(self.state).map(Into::into)),
                 deployment,
                 project: first.project.clone(),
                 ..Goal::new(self.key.clone(), first.endpoint, PUBLISH, setting)
@@ -418,15 +419,15 @@ impl Group<'_> {
             return true;
         }
         // Until its declaration arrives, only the holder's node knows its labels.
-        let container = self.node.catalog().container(self.key.0, holder);
+        let container = self.state.catalog().container(self.key.0, holder);
         container.is_some_and(|one| one.host.has_live_agent()) && !read.contains(&holder)
     }
 
     /// Whether the record's ports have containers, and all of them are on unreachable nodes.
     fn is_unreachable(&self, record: &Published) -> bool {
-        let (network, name) = (self.node.catalog().network(self.key.0), service_of(&self.key.1));
-        let requesters = Requesters::of(self.node, (self.key.0, name), record, self.declarers);
-        let mut others = network.records().filter(|(id, one)| {
+        let (network, name) = (self.state.catalog().network(self.key.0), service_of(&self.key.1));
+        let requesters = Requesters::of(self.state, (self.key.0, name), record, self.declarers);
+        let mut others = network.containers().filter(|(id, one)| {
             one.has_name(name)
                 && requesters
                     .as_ref()
@@ -436,16 +437,16 @@ impl Group<'_> {
     }
 
     fn commanded(&self, label: &str, setting: &str) -> Problem {
-        let (name, network) = (&self.key.1, self.node.network_name(self.key.0));
+        let (name, network) = (&self.key.1, self.state.network_name(self.key.0));
         let error = format!("`weft service create` has set the {setting} of service `{name}`");
         let hint = format!("to apply the labels, run `weft service rm {name} --network {network}`");
         Problem::of_error(label, Cause::Conflict, AgentError::conflict(error).with_hint(hint))
     }
 
     fn overridden(&self, label: &str, by: &Declarer) -> Problem {
-        let other = self.node.catalog().container(self.key.0, by.endpoint);
+        let other = self.state.catalog().container(self.key.0, by.endpoint);
         let other = other.cloned().unwrap_or_default();
-        let (name, host) = (other.display_name(by.endpoint), self.node.member_name(other.node));
+        let (name, host) = (other.display_name(by.endpoint), self.state.member_name(other.node));
         let error = AgentError::conflict(format!("the labels of `{name}` on `{host}` override it"))
             .with_hint("give all containers of the service the same labels");
         Problem::of_error(label, Cause::Pending, error)

@@ -6,12 +6,13 @@ use std::time::{Duration, Instant};
 use weft_api::EndpointId;
 use weft_api::control::AgentError;
 use weft_collections::{SharedSort, SortedMap};
+use weft_node::access;
 use weft_node::access::declarations::{self, Declaration, Settings};
 use weft_node::access::swarm_services::{self, SwarmService};
 use weft_node::endpoints::Endpoint;
 use weft_node::services::ServiceName;
 use weft_node::services::single::{self, Labelled, Start};
-use weft_node::{Node, access};
+use weft_node::{Node, State};
 
 use super::placement::{Place, place};
 use super::reports::{Cause, Noun, Problem, Subject};
@@ -94,7 +95,7 @@ impl Reader {
                     single,
                     now,
                 ));
-                match declarations::declare(node, *id, declaration.clone(), now) {
+                match node.set_declaration(*id, declaration.clone(), now) {
                     Ok(is_first) => {
                         let first = declaration.filter(|_| is_first);
                         if let Some(Err(error)) = self.adopt(node, *id, first, now) {
@@ -140,7 +141,12 @@ impl Reader {
             && node.catalog().network(network).services().iter().any(|one| one.name == name)
             && declarations::settings(node, network, &name.name).is_none();
         let settings = is_inherited.then_some(Settings { port, follows_labels: true })?;
-        Some(declarations::set_settings(node, (network, &name.name), Some(settings), now))
+        Some(
+            node.write(
+                declarations::set_settings(node, (network, &name.name), Some(settings)),
+                now,
+            ),
+        )
     }
 }
 
@@ -158,7 +164,8 @@ fn declare_single(
     let networks = Vec::from_iter(all.map(|it| it.network));
     let container =
         Labelled { project: container.project.as_ref(), names: &names, networks: &networks };
-    if let Err(error) = single::declare_by_label(node, service, container, Start::Earlier, now) {
+    let writes = single::declare_by_label(node, service, container, Start::Earlier);
+    if let Err(error) = node.write(writes, now) {
         return Some(Problem::new(syntax::SINGLE, Cause::Conflict, error.to_string()));
     }
     let other = single::blocking_project(node, service, container.project)?;
@@ -177,10 +184,10 @@ fn declare_single(
 
 /// Reports the invalid `deploy.labels` of Swarm services that have no task. One node per network
 /// does so.
-pub(super) fn unread_services(node: &Node) -> Vec<Subject> {
-    let live = || node.db().members().filter(|one| one.state.is_live()).map(|one| one.id);
+pub(super) fn unread_services(state: &State) -> Vec<Subject> {
+    let live = || state.members().filter(|one| one.state.is_live()).map(|one| one.id);
     let mut subjects = Vec::new();
-    for ((id, name), SwarmService { labels, .. }) in swarm_services::all(node) {
+    for ((id, name), SwarmService { labels, .. }) in swarm_services::all(state) {
         // The tasks may have the label that the others depend on.
         let mut completed = labels.clone();
         completed.entry(syntax::PUBLISH.to_owned()).or_insert_with(|| "1:1".to_owned());
@@ -188,15 +195,15 @@ pub(super) fn unread_services(node: &Node) -> Vec<Subject> {
         if labels.is_empty() || problems.is_empty() {
             continue;
         }
-        let attached = node.db().attached(id);
+        let attached = state.attached(id);
         let reporter = live().min_by_key(|member| (!attached.contains(member), *member));
-        let known = node.catalog().network(id);
-        let has_tasks = known.records().any(|(_, it)| it.names.contains(&name));
-        if reporter != Some(node.id()) || has_tasks {
+        let known = state.catalog().network(id);
+        let has_tasks = known.containers().any(|(_, it)| it.names.contains(&name));
+        if reporter != Some(state.id()) || has_tasks {
             continue;
         }
         problems.iter_mut().for_each(|problem| problem.cause = Cause::Pending);
-        let network = Some(node.network_name(id));
+        let network = Some(state.network_name(id));
         subjects.push(Subject { noun: Noun::Service, name, network, labels, problems });
     }
     subjects
@@ -209,15 +216,15 @@ fn is_smaller(new: &BTreeSet<EndpointId>, old: &BTreeSet<EndpointId>) -> bool {
 /// Returns a container's Weft networks, sorted by name. Returns `None` while the engine still lists
 /// an endpoint that has left, or whose network is deleted.
 fn places<'n>(
-    node: &'n Node,
+    state: &'n State,
     joined: &SortedMap<String, EndpointId>,
     attachments: &[(String, String)],
 ) -> Option<Vec<Place<'n>>> {
     let mut places = Vec::new();
     for (network, endpoint) in attachments {
-        if joined.contains_key(endpoint) || node.endpoints().hold(network).is_some() {
-            let endpoint = node.endpoints().get(*joined.get(endpoint)?)?;
-            places.push((endpoint, node.db().definition(endpoint.network)?));
+        if joined.contains_key(endpoint) || state.endpoints().hold(network).is_some() {
+            let endpoint = state.endpoints().get(*joined.get(endpoint)?)?;
+            places.push((endpoint, state.definition(endpoint.network)?));
         }
     }
     places.shared_sort_by(|one, other| one.1.name.cmp(&other.1.name));

@@ -3,7 +3,7 @@
 
 use weft_api::access::Publication;
 use weft_collections::SortedMap;
-use weft_node::Node;
+use weft_node::State;
 use weft_node::access::declarations::Declarer;
 use weft_node::access::requesters::Origin;
 use weft_node::access::{Published, record_key, service_of};
@@ -27,7 +27,7 @@ type Preference<'a> = &'a dyn Fn(&Claim<'_>, &Published) -> bool;
 /// Returns the key of each existing or needed record of a service, with its declarations. Both
 /// lists of declarations are in their order of precedence.
 pub(super) fn assign(
-    node: &Node,
+    state: &State,
     service @ (network, name): &ServiceKey,
     published: &SortedMap<ServiceKey, Published>,
     declarers: &[Declarer],
@@ -42,7 +42,7 @@ pub(super) fn assign(
     }
     let origins = records.iter().filter_map(|(_, record)| {
         let holder = record.labels_of?;
-        Some((holder, Origin::of(node.catalog().container(*network, holder)?, name)))
+        Some((holder, Origin::of(state.catalog().container(*network, holder)?, name)))
     });
     let origins: SortedMap<_, _> = origins.collect();
     let holder = |record: &Published| origins.get(&record.labels_of?).copied();

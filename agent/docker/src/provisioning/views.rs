@@ -8,7 +8,7 @@ use weft_agent_client::docker_networks::{SWARM_OPTION, is_provisioned};
 use weft_api::{Definition, NetworkId};
 use weft_collections::SortedMap;
 use weft_node::endpoints::AttachedFor;
-use weft_node::{Node, access, conflicts, mesh};
+use weft_node::{State, access, conflicts, mesh};
 
 use super::{has_docker_flag, is_created_by_docker, with_docker_flag};
 use crate::engine::{Failure, Network, Snapshot};
@@ -83,30 +83,30 @@ impl ClusterView {
     }
 
     /// Reads a node that has synced. Read the engine afterwards.
-    pub fn of(node: &Node) -> Self {
-        let (db, mut view) = (node.db(), Self::default());
-        let wanted = db.definitions().filter(|one| {
-            has_docker_flag(node, one)
+    pub fn of(state: &State) -> Self {
+        let mut view = Self::default();
+        let wanted = state.definitions().filter(|one| {
+            has_docker_flag(state, one)
                 && is_created_by_docker(one) == one.options.contains_key(SWARM_OPTION)
-                && conflicts::named(node, &one.name).is_some_and(|named| named.id == one.id)
+                && conflicts::named(state, &one.name).is_some_and(|named| named.id == one.id)
         });
-        let exposures = access::exposures(node);
+        let exposures = access::exposures(state);
         for network @ &Definition { id, .. } in wanted {
             // Only an attached node knows the containers of a host that exposes the network.
-            let is_empty = db.attached(id).contains(&node.id())
-                && node.catalog().network(id).containers().next().is_none();
-            let is_used = db.attached(id).into_iter().any(|host| {
-                db.member(host).is_some_and(|member| member.state.is_live())
+            let is_empty = state.attached(id).contains(&state.id())
+                && state.catalog().network(id).containers().next().is_none();
+            let is_used = state.attached(id).into_iter().any(|host| {
+                state.member(host).is_some_and(|member| member.state.is_live())
                     && !(is_empty && exposures.contains_key(&(id, host)))
             });
-            view.unusable.extend(mesh::is_unusable(node, network).then_some(id));
+            view.unusable.extend(mesh::is_unusable(state, network).then_some(id));
             view.used.extend(is_used.then_some(id));
-            view.ending.extend(db.is_barred(id).then_some(id));
-            view.wanted.push(with_docker_flag(node, network));
+            view.ending.extend(state.is_barred(id).then_some(id));
+            view.wanted.push(with_docker_flag(state, network));
         }
-        for hold in node.endpoints().holds() {
+        for hold in state.endpoints().holds() {
             let id = &hold.engine_network;
-            let mut used = node.endpoints().of(hold.network).flat_map(|one| &one.engine);
+            let mut used = state.endpoints().of(hold.network).flat_map(|one| &one.engine);
             if hold.attached_for == AttachedFor::Endpoints
                 && !is_swarm_network(id)
                 && !used.any(|one| one.engine_network == *id)
@@ -121,7 +121,7 @@ impl ClusterView {
 
 impl EngineView {
     /// Converts the engine's networks. `node` is `None` outside a cluster.
-    pub fn of(listed: &[Network], drivers: &Drivers, node: Option<&Node>) -> Self {
+    pub fn of(listed: &[Network], drivers: &Drivers, state: Option<&State>) -> Self {
         let networks = listed.iter().map(|network| {
             let (is_swarms, target) = (network.is_swarms(), network.target());
             // A Swarm's network has no driver until it is allocated.
@@ -136,7 +136,7 @@ impl EngineView {
                 is_swarms,
                 is_owned: is_wefts && is_provisioned(&network.labels),
                 target,
-                is_deleted: node.zip(target).is_some_and(|(node, id)| node.db().is_deleted(id)),
+                is_deleted: state.zip(target).is_some_and(|(state, id)| state.is_deleted(id)),
             }
         });
         Self {

@@ -10,6 +10,7 @@ use weft_api::EndpointId;
 use weft_collections::SortedMap;
 use weft_names::TASKS;
 use weft_node::Node;
+use weft_node::State;
 use weft_node::access::swarm_services::{SwarmServices, task_names};
 use weft_node::endpoints::{Endpoint, EndpointCommand};
 
@@ -80,9 +81,9 @@ impl Aliases {
 }
 
 /// Lists the aliases with which a task would match further `service:` selectors.
-fn possible(node: &Node, task: &Endpoint, inputs: &Inputs<'_>) -> BTreeSet<String> {
+fn possible(state: &State, task: &Endpoint, inputs: &Inputs<'_>) -> BTreeSet<String> {
     let mut aliases = BTreeSet::new();
-    let suffix = format!(".{}", node.network_name(task.network).to_ascii_lowercase());
+    let suffix = format!(".{}", state.network_name(task.network).to_ascii_lowercase());
     for name in (inputs.selected_names)(task.network) {
         let name = name.strip_prefix(TASKS).unwrap_or(&name);
         aliases.extend(name.strip_suffix(&suffix).into_iter().chain([name]).map(str::to_owned));

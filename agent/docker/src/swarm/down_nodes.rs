@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use weft_agent_client::engine::swarm::SwarmNode;
 use weft_api::NodeId;
 use weft_collections::SortedMap;
-use weft_node::{Node, tunnel_ends};
+use weft_node::{Node, State};
 
 use super::SwarmIdentity;
 use crate::engine::Snapshot;
@@ -34,8 +34,8 @@ impl DownNodes {
         now: Instant,
     ) {
         let reported = self.reported.get_or_insert_with(|| {
-            let stored = tunnel_ends::swarm_nodes_down(node.db(), node.id());
-            let members = node.db().members().filter(|member| stored.contains(&member.id.short()));
+            let stored = node.records.swarm_nodes_down(node.id());
+            let members = node.members().filter(|member| stored.contains(&member.id.short()));
             members.map(|member| (member.id, None)).collect()
         });
         let listed = engine.nodes.get().filter(|_| engine.is_manager() && !engine.is_hanging());
@@ -51,23 +51,23 @@ impl DownNodes {
         {
             reported.clear();
         }
-        tunnel_ends::report_swarm_nodes_down(node, &Vec::from_iter(reported.keys().copied()), now);
+        node.report_swarm_nodes_down(&Vec::from_iter(reported.keys().copied()), now);
     }
 }
 
 /// Lists the members of this node's Swarm that are down. A node that is removed from the Swarm
 /// while it is down stays down. Any other node that is not listed may have just joined.
 fn down_members(
-    node: &Node,
+    state: &State,
     listed: &[SwarmNode],
     was_down: &dyn Fn(NodeId) -> bool,
 ) -> Vec<NodeId> {
     let is_any_down = listed.iter().any(|one| one.is_down);
-    let members = node.db().members().filter(|member| !member.state.is_gone());
+    let members = state.members().filter(|member| !member.state.is_gone());
     let candidates = members.map(|member| member.id).filter(|id| is_any_down || was_down(*id));
-    let own = SwarmIdentity::of(node, node.id()).map(|own| own.swarm);
+    let own = SwarmIdentity::of(state, state.id()).map(|own| own.swarm);
     let down = candidates.filter(|id| {
-        let identity = SwarmIdentity::of(node, *id).filter(|it| Some(&it.swarm) == own.as_ref());
+        let identity = SwarmIdentity::of(state, *id).filter(|it| Some(&it.swarm) == own.as_ref());
         identity.is_some_and(|identity| {
             let entry = listed.iter().find(|one| one.id == identity.node);
             entry.map_or_else(|| was_down(*id), |entry| entry.is_down)

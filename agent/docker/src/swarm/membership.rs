@@ -10,9 +10,10 @@ use std::time::{Duration, Instant};
 use weft_agent_client::engine::swarm::Membership;
 use weft_api::NodeId;
 use weft_collections::SortedMap;
-use weft_networkdb::{MemberState, RecordKind};
+use weft_networkdb::MemberState;
 use weft_node::Node;
-use weft_node::voting::{Declaration, EngineRole, EngineStatus};
+use weft_node::State;
+use weft_node::records::{Declaration, EngineRole, EngineStatus};
 
 use super::Remnants;
 use crate::engine::{Part, Snapshot};
@@ -34,11 +35,11 @@ pub struct SwarmIdentity {
 
 impl SwarmIdentity {
     /// Returns the identity that a member has declared.
-    pub fn of(node: &Node, member: NodeId) -> Option<Self> {
-        let text = node.declaration_of(member).swarm?;
-        let (swarm, node) = text.split_once('/')?;
+    pub fn of(state: &State, member: NodeId) -> Option<Self> {
+        let text = state.declaration_of(member).swarm?;
+        let (swarm, state) = text.split_once('/')?;
         let is_id = |id: &str| !id.is_empty() && id.bytes().all(|one| one.is_ascii_alphanumeric());
-        (is_id(swarm) && is_id(node)).then(|| Self { swarm: swarm.into(), node: node.into() })
+        (is_id(swarm) && is_id(state)).then(|| Self { swarm: swarm.into(), node: state.into() })
     }
 }
 
@@ -74,7 +75,7 @@ impl MemberRemovals {
         self.follow_departures(node, engine, plan, now);
         let (mut earlier, mut removed) = (std::mem::take(&mut self.failed), BTreeSet::new());
         let own = self.identity.as_ref().filter(|_| engine.is_manager());
-        for member in node.db().members().filter(|member| member.state == MemberState::Failed) {
+        for member in node.members().filter(|member| member.state == MemberState::Failed) {
             let Some((own, theirs)) = own.zip(SwarmIdentity::of(node, member.id)) else { continue };
             if theirs.swarm != own.swarm {
                 continue;
@@ -135,7 +136,7 @@ fn declare(
     now: Instant,
 ) -> Option<SwarmIdentity> {
     // The rest of the declaration is read from this record.
-    if node.db().record(RecordKind::TUNNEL_END, node.id().as_bytes()).is_none() {
+    if node.records.tunnel(node.id()).is_none() {
         return last;
     }
     let has_left = membership.node_id.is_empty();
@@ -173,9 +174,9 @@ fn role(own: &Membership) -> Option<EngineRole> {
 }
 
 /// A worker's engine does not know the Swarm's id, so it comes from a manager's declaration.
-fn identify(node: &Node, membership: &Membership) -> Option<SwarmIdentity> {
+fn identify(state: &State, membership: &Membership) -> Option<SwarmIdentity> {
     let swarm = membership.swarm_id().map(str::to_owned).or_else(|| {
-        let mut peers = node.db().members().filter_map(|peer| SwarmIdentity::of(node, peer.id));
+        let mut peers = state.members().filter_map(|peer| SwarmIdentity::of(state, peer.id));
         Some(peers.find(|peer| membership.has_manager(&peer.node))?.swarm)
     })?;
     Some(SwarmIdentity { swarm, node: membership.node_id.clone() })

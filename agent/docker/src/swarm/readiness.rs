@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use weft_api::EndpointId;
 use weft_collections::SortedMap;
 use weft_names::TASKS;
+use weft_node::State;
 use weft_node::access::swarm_services::SwarmServices;
 use weft_node::endpoints::EndpointCommand;
 use weft_node::{Node, SERVES_MAX};
@@ -268,9 +269,9 @@ fn serve(node: &mut Node, task: &Task<'_>, mut addresses: Vec<IpAddr>, now: Inst
 }
 
 /// Indexes the local endpoints by the engine's ids, because `of_engine` is a linear search.
-pub(super) fn endpoint_ids(node: &Node) -> SortedMap<String, EndpointId> {
+pub(super) fn endpoint_ids(state: &State) -> SortedMap<String, EndpointId> {
     let mut ids = SortedMap::new();
-    for endpoint in node.endpoints().all() {
+    for endpoint in state.endpoints().all() {
         if let Some(engine) = &endpoint.engine {
             ids.entry(engine.engine_endpoint.clone()).or_insert(endpoint.id);
         }
@@ -278,10 +279,10 @@ pub(super) fn endpoint_ids(node: &Node) -> SortedMap<String, EndpointId> {
     ids
 }
 
-fn local_tasks<'a>(node: &Node, engine: &'a Snapshot) -> SortedMap<Service, Vec<Task<'a>>> {
-    let (mut all, ids) = (SortedMap::<_, Vec<_>>::new(), endpoint_ids(node));
+fn local_tasks<'a>(state: &State, engine: &'a Snapshot) -> SortedMap<Service, Vec<Task<'a>>> {
+    let (mut all, ids) = (SortedMap::<_, Vec<_>>::new(), endpoint_ids(state));
     for (name, place) in engine.containers.tasks().filter(|(_, place)| !place.is_starting) {
-        let endpoint = ids.get(&place.endpoint).and_then(|id| node.endpoints().get(*id));
+        let endpoint = ids.get(&place.endpoint).and_then(|id| state.endpoints().get(*id));
         let Some(endpoint) = endpoint else { continue };
         let Some(sandbox) = &endpoint.sandbox else { continue };
         let (id, network) = (place.service_id.clone(), endpoint.network);

@@ -9,9 +9,8 @@ use weft_agent_client::failed_nodes::abridged;
 use weft_api::Definition;
 use weft_api::control::AgentError;
 use weft_networkdb::Member;
-use weft_node::Node;
-use weft_node::capabilities::{self, Capability};
-use weft_node::voting::EngineRole;
+use weft_node::State;
+use weft_node::records::EngineRole;
 
 use super::SwarmIdentity;
 use crate::engine::Snapshot;
@@ -31,38 +30,38 @@ pub struct Remnants {
 impl Remnants {
     /// Looks for the Swarm of a network. `moved` has the nodes of this manager's different Swarm,
     /// whose own declarations may lag.
-    pub fn of(node: &Node, network: &Definition, moved: &[SwarmNode]) -> Self {
+    pub fn of(state: &State, network: &Definition, moved: &[SwarmNode]) -> Self {
         let swarm = network.options.get(SWARM_OPTION).map(String::as_str);
-        let attached = node.db().attached(network.id);
+        let attached = state.attached(network.id);
         // A stored network may not name its Swarm.
         let is_user = |member: &Member| {
             member.id == network.stamp.node
                 || (swarm.is_none() && member.state.is_live() && attached.contains(&member.id))
         };
-        Self::collect(node, swarm, moved, &is_user)
+        Self::collect(state, swarm, moved, &is_user)
     }
 
-    pub(super) fn of_swarm(node: &Node, swarm: &str) -> Self {
-        Self::collect(node, Some(swarm), &[], &|_| false)
+    pub(super) fn of_swarm(state: &State, swarm: &str) -> Self {
+        Self::collect(state, Some(swarm), &[], &|_| false)
     }
 
     /// `is_user` decides for the members whose Swarm cannot be compared.
     fn collect(
-        node: &Node,
+        state: &State,
         swarm: Option<&str>,
         moved: &[SwarmNode],
         is_user: &dyn Fn(&Member) -> bool,
     ) -> Self {
         let mut found = Self::default();
-        for member in node.db().members().filter(|member| !member.state.is_gone()) {
-            // After a rollback, a member no longer updates the status that it has declared.
-            let is_current = capabilities::supports(node, member, Capability::EngineStatus);
-            let status = is_current.then(|| node.declaration_of(member.id));
+        for member in state.members().filter(|member| !member.state.is_gone()) {
+            // The status of an earlier run of the agent may be outdated.
+            let is_current = state.has_current_record(member);
+            let status = is_current.then(|| state.declaration_of(member.id));
             let status = status.unwrap_or_default().engine;
             if status.role == Some(EngineRole::Standalone) {
                 continue;
             }
-            let is_member = match swarm.zip(SwarmIdentity::of(node, member.id)) {
+            let is_member = match swarm.zip(SwarmIdentity::of(state, member.id)) {
                 Some((swarm, own)) => {
                     // A failed member could not withdraw this evidence.
                     found.is_replaced |=
@@ -130,21 +129,21 @@ impl Remnants {
 }
 
 /// Returns whether a network belongs to a Swarm that no longer exists.
-pub fn is_abandoned(node: &Node, network: &Definition) -> bool {
-    node.db().is_ready()
+pub fn is_abandoned(state: &State, network: &Definition) -> bool {
+    state.is_ready()
         && network.options.contains_key(SWARM_OPTION)
-        && Remnants::of(node, network, &[]).is_lost()
+        && Remnants::of(state, network, &[]).is_lost()
 }
 
 /// Lists the abandoned networks. Each item has the name, whether the network has `--docker`, and
 /// whether this engine has another driver's network of that name.
-pub fn abandoned_networks(node: &Node, engine: &Snapshot) -> Vec<(String, bool, bool)> {
-    let abandoned = node.db().definitions().filter(|one| is_abandoned(node, one));
+pub fn abandoned_networks(state: &State, engine: &Snapshot) -> Vec<(String, bool, bool)> {
+    let abandoned = state.definitions().filter(|one| is_abandoned(state, one));
     let described = abandoned.map(|Definition { name, options, .. }| {
         let mut listed = engine.networks.get().into_iter().flat_map(|all| all.iter());
         let is_taken =
             listed.any(|it| it.name == *name && !it.driver.is_empty() && it.target().is_none());
-        (name.clone(), is_provisioned(options), is_taken)
+        (name.clone(), is_provisioned(&options), is_taken)
     });
     described.collect()
 }

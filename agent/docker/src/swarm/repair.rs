@@ -7,9 +7,9 @@ use weft_agent_client::backoff::Backoff;
 use weft_agent_client::docker_networks::SWARM_OPTION;
 use weft_api::{Definition, NodeId};
 use weft_collections::SortedSet;
-use weft_node::Node;
+use weft_node::State;
+use weft_node::records::Declaration;
 use weft_node::swarm::swarm_network_id;
-use weft_node::voting::Declaration;
 
 use crate::engine::{Part, Snapshot};
 use crate::plan::{Inputs, Plan, Step};
@@ -36,8 +36,14 @@ pub(crate) struct NetworkRemovals {
 }
 
 impl NetworkRemovals {
-    pub(crate) fn decide(&mut self, node: &Node, engine: &Snapshot, plan: &mut Plan, now: Instant) {
-        let all = || node.db().definitions();
+    pub(crate) fn decide(
+        &mut self,
+        state: &State,
+        engine: &Snapshot,
+        plan: &mut Plan,
+        now: Instant,
+    ) {
+        let all = || state.definitions();
         if !engine.is_manager() || !all().any(|one| one.options.contains_key(SWARM_OPTION)) {
             (self.searched, self.last) = (None, None);
             return;
@@ -81,14 +87,14 @@ struct Conditions {
 }
 
 impl Conditions {
-    fn of(node: &Node) -> Self {
-        let members = node.db().members().filter(|member| !member.state.is_gone());
+    fn of(state: &State) -> Self {
+        let members = state.members().filter(|member| !member.state.is_gone());
         Self {
-            is_ready: node.db().is_ready(),
+            is_ready: state.is_ready(),
             members: members
-                .map(|it| (it.id, it.state.is_live(), node.declaration_of(it.id)))
+                .map(|it| (it.id, it.state.is_live(), state.declaration_of(it.id)))
                 .collect(),
-            networks: node.db().definitions().map(|network| network.name.clone()).collect(),
+            networks: state.definitions().map(|network| network.name.clone()).collect(),
         }
     }
 }
@@ -110,7 +116,7 @@ pub(crate) struct AllocationRetry {
 impl AllocationRetry {
     pub(crate) fn decide(
         &mut self,
-        node: &Node,
+        state: &State,
         inputs: &Inputs<'_>,
         plan: &mut Plan,
         now: Instant,
@@ -131,7 +137,7 @@ impl AllocationRetry {
             match result.map(|has| **has) {
                 Ok(true) => {
                     let mut backoff = self.last.take().map_or(RETRY, |(.., backoff)| backoff);
-                    self.last = Some((Conditions::of(node), now + backoff.next_delay(), backoff));
+                    self.last = Some((Conditions::of(state), now + backoff.next_delay(), backoff));
                     plan.steps.push(Step::RetryAllocations);
                     if let Some(left) = self.repetitions.checked_sub(1) {
                         (self.due, self.repetitions) = (Some(now + RETRY_DELAY), left);
@@ -143,7 +149,7 @@ impl AllocationRetry {
         }
         let Some(due) = self.due else { return };
         self.last
-            .take_if(|(then, at, _)| *then != Conditions::of(node) || *at + RETRY_MEMORY < now);
+            .take_if(|(then, at, _)| *then != Conditions::of(state) || *at + RETRY_MEMORY < now);
         if plan.is_due(self.last.as_ref().map_or(due, |(_, at, _)| due.max(*at)), now) {
             (self.due, self.asked_at) = (None, Some(now));
             plan.steps.push(Step::Refresh(Part::HasUnallocated, now));

@@ -1,17 +1,15 @@
 //! Publishes the Swarm's services while this host's engine is a manager (ADR 52).
 
 use std::collections::BTreeMap;
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Instant;
 
 use ipnetwork::IpNetwork;
 use weft_api::NetworkId;
 use weft_collections::{SortedMap, SortedSet};
-use weft_networkdb::RecordKind;
-use weft_node::Node;
 use weft_node::access::swarm_services::{self, SwarmService, SwarmServices};
 use weft_node::swarm::swarm_network_id;
+use weft_node::{Node, State};
 use weft_policy::{Binding, Labels, Publisher};
 
 use crate::engine::{Network, Part, Service, Snapshot, weft_labels};
@@ -30,8 +28,8 @@ type Compared = (Arc<SortedMap<String, Arc<Service>>>, Option<Arc<Vec<Network>>>
 #[derive(Debug, Default)]
 pub(crate) struct ServiceRecords {
     compared: Option<Compared>,
-    /// The [`digest`] when the records were last decoded. `None` after a write.
-    digest: Option<u64>,
+    /// What `stored` was last read from. `None` after a write.
+    source: Option<swarm_services::Source>,
     /// The records after the last round.
     known: SwarmServices,
     /// When another manager changed the records, until they match this engine's services.
@@ -50,9 +48,10 @@ impl ServiceRecords {
         plan: &mut Plan,
         now: Instant,
     ) {
-        let current = if *is_node_changed { Some(digest(node)) } else { self.digest };
-        let is_changed = std::mem::replace(&mut self.digest, current) != current;
+        let is_changed =
+            *is_node_changed && self.source.as_ref().is_none_or(|it| !it.is_current(node));
         if is_changed {
+            self.source = Some(swarm_services::Source::of(node));
             *stored = swarm_services::all(node);
         }
         let Some(services) = engine.services.get() else { return };
@@ -95,7 +94,8 @@ impl ServiceRecords {
         for &network in &differing {
             let all = wanted.range((network, String::new())..);
             let all = all.take_while(|(key, _)| key.0 == network).map(|(_, it)| it.clone());
-            if let Err(error) = swarm_services::replace(node, network, all.collect(), now) {
+            let writes = swarm_services::replace(node, network, all.collect());
+            if let Err(error) = node.write(writes, now) {
                 let error = format!("network `{}`: {error}", node.network_name(network));
                 if self.refused.replace(error.clone()).is_none_or(|last| last != error) {
                     tracing::warn!(
@@ -108,17 +108,17 @@ impl ServiceRecords {
         }
         if !differing.is_empty() {
             *stored = swarm_services::all(node);
-            (self.known, self.digest) = (stored.clone(), None);
+            (self.known, self.source) = (stored.clone(), None);
         }
     }
 }
 
 /// On a manager, lists the `weft.*` labels of the services without a Weft network, by name.
 pub fn unattached_labels(
-    node: &Node,
+    state: &State,
     engine: &Snapshot,
 ) -> Vec<(String, BTreeMap<String, String>)> {
-    let networks = networks(node, engine);
+    let networks = networks(state, engine);
     let all = engine.services.get().into_iter().flat_map(|all| all.values()).map(|it| &it.spec);
     let unattached =
         all.filter(|it| it.networks().iter().all(|to| !networks.contains_key(to.target.as_str())));
@@ -129,36 +129,25 @@ pub fn unattached_labels(
 /// Lists the running tasks that have no endpoint in any network of their service. Each item has the
 /// names of the task, the service and a network. The engine can start such a task after a
 /// redeployment.
-pub fn tasks_without_network(node: &Node, engine: &Snapshot) -> Vec<[String; 3]> {
-    let records = swarm_services::all(node);
+pub fn tasks_without_network(state: &State, engine: &Snapshot) -> Vec<[String; 3]> {
+    let records = swarm_services::all(state);
     let tasks = engine.containers.running().filter_map(|(task, places)| {
         // An update that adds a service's first Weft network leaves tasks in its other networks.
         let is_attached = places.iter().any(|place| place.network_name != "ingress");
         let id = task.swarm_service_id.as_ref().filter(|_| !is_attached && !task.is_stopping)?;
         let ((network, service), _) = records.iter().find(|(_, record)| record.id == *id)?;
-        Some([task.name.clone(), service.clone(), node.network_name(*network)])
+        Some([task.name.clone(), service.clone(), state.network_name(*network)])
     });
     tasks.collect()
 }
 
-/// Hashes the cluster's state that the records depend on. Most changes of the `Node` concern
-/// endpoints, and hashing costs far less than decoding and comparing all services.
-fn digest(node: &Node) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    node.db().records(RecordKind::ACCESS).for_each(|record| record.hash(&mut hasher));
-    for network in node.db().definitions() {
-        (network.id.as_bytes(), swarm_network_id(network)).hash(&mut hasher);
-    }
-    hasher.finish()
-}
-
 /// Maps the Swarms' ids of their networks to Weft's.
-pub(crate) fn networks<'a>(node: &'a Node, engine: &'a Snapshot) -> Networks<'a> {
-    let own = node.db().definitions().filter_map(|one| Some((swarm_network_id(one)?, one.id)));
+pub(crate) fn networks<'a>(state: &'a State, engine: &'a Snapshot) -> Networks<'a> {
+    let own = state.definitions().filter_map(|one| Some((swarm_network_id(one)?, one.id)));
     // With the option `network`, a Swarm network can share a network that was created otherwise.
     let listed = engine.networks.get().into_iter().flat_map(|all| all.iter());
     let shared = listed.filter(|one| one.is_swarms()).filter_map(|one| {
-        let target = node.db().definition(one.target()?)?;
+        let target = state.definition(one.target()?)?;
         swarm_network_id(target).is_none().then_some((one.id.as_str(), target.id))
     });
     shared.chain(own).collect()

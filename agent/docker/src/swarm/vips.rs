@@ -11,7 +11,6 @@ use weft_api::NetworkId;
 use weft_names::service_of_task;
 use weft_node::Node;
 use weft_node::access::swarm_services::{SwarmService, SwarmServices};
-use weft_node::holders::live_holder;
 
 use super::lookups::Answer;
 
@@ -33,7 +32,7 @@ pub(super) fn resolve(
     let answer = lookup(&service.name)?.addresses.unwrap_or_default();
     let (network, mut vips) = (service.network, BTreeSet::from_iter(answer));
     let is_shared = vips.len() > 1;
-    let subnets = node.db().definition(network).map_or(&[][..], |it| &it.subnets);
+    let subnets = node.definition(network).map_or(&[][..], |it| &it.subnets);
     vips.retain(|one| subnets.iter().any(|subnet| subnet.pool.contains(*one)));
     if vips.is_empty() {
         return Some(None);
@@ -41,7 +40,7 @@ pub(super) fn resolve(
     // The name of a service without a VIP resolves to its tasks, and another container may have the
     // name as an alias.
     vips.retain(|one| {
-        !node.endpoints().has_address(network, *one) && live_holder(node, network, *one).is_none()
+        !node.endpoints().has_address(network, *one) && node.live_holder(network, *one).is_none()
     });
     // If another service has this service's name as an alias, the answer also includes the other
     // service's VIP. Resolve each other service by its own name, and remove its VIP.

@@ -13,6 +13,7 @@ use weft_agent_docker::plan::{Inputs, Step};
 use weft_agent_docker::provisioning::{self, ClusterView, Drivers, EngineView};
 use weft_api::NetworkId;
 use weft_ipam::{Request, Space, Want};
+use weft_node::Node;
 use weft_node::access::{self, Published};
 use weft_node::catalog::Catalog;
 use weft_node::endpoints::{End, EndpointCommand};
@@ -178,15 +179,14 @@ impl World {
             return;
         }
         let node = self.nodes.node(host);
-        let db = node.db();
-        let counters = [self.nodes.commits(host), db.lamport(), db.sync_counters().records_in];
+        let counters = [self.nodes.commits(host), node.lamport(), node.records_received()];
         let is_seen = |(known, catalog, _): &(_, Catalog, _)| {
             *known == counters && node.catalog().is_unchanged_since(catalog)
         };
         if agent.seen.as_ref().is_some_and(is_seen) {
             return;
         }
-        let networks: Vec<_> = db.definitions().map(|network| network.id).collect();
+        let networks: Vec<_> = node.definitions().map(|network| network.id).collect();
         if agent.seen.as_ref().is_none_or(|(.., known)| *known != networks) {
             agent.wake(Task::Provision, now + Duration::from_millis(100));
         }
@@ -219,7 +219,9 @@ impl World {
 
     fn follow(&mut self, host: usize) -> Option<Instant> {
         let (now, joins) = (self.now(), self.agent(host).joins_through_swarm);
-        if !self.agent(host).has_started_follower && needs_engine(self.node(host), joins) {
+        if !self.agent(host).has_started_follower
+            && needs_engine(self.node(host).map(Node::state), joins)
+        {
             self.agent(host).has_started_follower = true;
             self.agent(host).follower.start(now);
         }
@@ -335,7 +337,8 @@ impl World {
         let steps = self.nodes.with_node(host, |node, now| {
             let steps = agent.labels.decide(node, &agent.snapshot, now);
             for (network, name) in &steps.withdrawals {
-                access::set_published(node, (*network, name), None, now).expect("a small record");
+                node.write(access::set_published(node, (*network, name), None), now)
+                    .expect("a small record");
             }
             // Every host forwards the published ports.
             node.forward_into(access::published(node).keys().map(|key| key.0).collect(), now);
@@ -355,12 +358,14 @@ impl World {
             Setting::Ports(publication) => {
                 let (publication, labels_of) = (publication.clone(), Some(goal.endpoint));
                 let record = Some(Published { publication, labels_of });
-                access::set_published(node, (network, name), record, now).expect("a small record");
+                node.write(access::set_published(node, (network, name), record), now)
+                    .expect("a small record");
                 None
             }
             Setting::Service(port, _) => {
-                let held = follow_labels(node, (network, name), &goal.scope, *port, now).ok()??;
-                let definition = node.db().definition(network)?;
+                let (held, writes) = follow_labels(node, (network, name), &goal.scope, *port)?;
+                node.write(writes, now).ok()?;
+                let definition = node.definition(network)?;
                 held.is_empty().then(|| Request {
                     space: Space::Subnet { network, pool: definition.subnets[0].pool },
                     want: Want::First,
@@ -377,7 +382,7 @@ impl World {
     fn provision(&mut self, host: usize) -> Option<Instant> {
         let now = self.now();
         let Some((cluster, since)) = self.agent(host).round.take() else {
-            let Some(node) = self.node(host).filter(|node| node.db().is_ready()) else {
+            let Some(node) = self.node(host).filter(|node| node.is_ready()) else {
                 return Some(now + PROVISION_RETRY);
             };
             self.agent(host).round = Some((ClusterView::of(node), now));
@@ -393,7 +398,7 @@ impl World {
             Some(Err(_)) | None => return Some(now + PROVISION_RETRY),
         };
         let drivers = Drivers { local: Some("weft".to_owned()), swarm: "weft:latest".to_owned() };
-        let engine = EngineView::of(&listed, &drivers, self.node(host));
+        let engine = EngineView::of(&listed, &drivers, self.node(host).map(Node::state));
         for id in provisioning::stale_holds(&cluster, &engine) {
             self.nodes.call_node(host, |node, call, now| node.release_hold(id, call, now));
         }

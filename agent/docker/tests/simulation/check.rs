@@ -10,7 +10,7 @@ use weft_node::Node;
 use weft_node::access::{self, swarm_services};
 use weft_node::backend_reports::Fault;
 use weft_node::policies::TopologySource;
-use weft_node::voting::EngineRole;
+use weft_node::records::EngineRole;
 use weft_policy::Labels;
 
 use crate::engine::{Attachment, Container, Phase, State};
@@ -56,7 +56,7 @@ impl World {
         // The model creates a Swarm's networks at once, before a running agent knows the Swarm.
         if node.declaration_of(node.id()).engine.role != Some(EngineRole::Standalone)
             && self.engines.iter().all(|engine| engine.absence.is_none())
-            && node.db().definitions().any(|network| is_abandoned(node, network))
+            && node.definitions().any(|network| is_abandoned(node, network))
         {
             violation = Some("the Swarm counts as lost".to_owned());
         }
@@ -112,7 +112,7 @@ impl World {
         same("the manager role", &(role == Some(EngineRole::Manager)), &is_manager)?;
         self.check_networks(host, node)?;
         let own = self.engines[host].attachments().map(|it| it.network.target);
-        for network in own.chain(node.db().own_attachments()).collect::<BTreeSet<_>>() {
+        for network in own.chain(node.own_attachments()).collect::<BTreeSet<_>>() {
             self.check_containers(node, network)?;
         }
         let known = &self.agents[host].as_ref().expect("a member's agent").snapshot.containers;
@@ -158,7 +158,7 @@ impl World {
         let stored = self.swarm.iter().flat_map(|swarm| swarm.networks());
         let found: BTreeSet<_> =
             local.iter().chain(stored).map(|it| (&it.name, it.target)).collect();
-        let expected = node.db().definitions().map(|it| (&it.name, it.id)).collect();
+        let expected = node.definitions().map(|it| (&it.name, it.id)).collect();
         same("the engine networks", &found, &expected)?;
         let holds = node.endpoints().holds().map(|hold| &hold.engine_network);
         let holds: BTreeSet<_> = holds.filter(|id| !id.starts_with("mesh")).collect();
@@ -167,7 +167,7 @@ impl World {
 
     /// Compares the names, the backends, and the identities from which filters are compiled.
     fn check_containers(&self, node: &Node, network: NetworkId) -> Check {
-        let definition = node.db().definition(network).ok_or("a deleted network")?;
+        let definition = node.definition(network).ok_or("a deleted network")?;
         let (catalog, topology) =
             (node.catalog().network(network), TopologySource::of(node, definition).build());
         let attached = self.engines.iter().flat_map(|engine| engine.running()).flat_map(|it| {

@@ -63,7 +63,7 @@ impl World {
     pub(crate) fn connect(&mut self, id: Id, network: Network, address: Option<IpNetwork>) {
         let (host, bytes) = (id.0, self.random_id());
         let endpoint = EndpointId::from_bytes(bytes);
-        let definition = self.node(host).and_then(|node| node.db().definition(network.target));
+        let definition = self.node(host).and_then(|node| node.definition(network.target));
         if let Some(definition) = definition.cloned()
             && self.plugin_call(host, "CreateEndpoint")
         {
@@ -203,8 +203,7 @@ impl World {
 
     /// Sends `CreateNetwork`. Returns whether the call has succeeded.
     pub(crate) fn hold(&mut self, host: usize, network: &Network) -> bool {
-        let is_known =
-            self.node(host).is_some_and(|it| it.db().definition(network.target).is_some());
+        let is_known = self.node(host).is_some_and(|it| it.definition(network.target).is_some());
         if !is_known || !self.plugin_call(host, "CreateNetwork") {
             return false;
         }

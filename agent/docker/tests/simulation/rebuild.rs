@@ -63,7 +63,7 @@ impl World {
     fn expect(&self, is_reported: bool, expected: Result<bool, &str>) {
         assert_eq!(self.violation, None);
         let node = self.nodes.node(1);
-        let mesh = node.db().definition_by_name("mesh").expect("the network");
+        let mesh = node.definition_by_name("mesh").expect("the network");
         assert_eq!(is_abandoned(node, mesh), is_reported);
         match (Remnants::of(node, mesh, &[]).may_replace("mesh", FORGET), expected) {
             (Ok(found), Ok(expected)) if found == expected => {}

@@ -296,5 +296,5 @@ fn a_duplicate_vni_is_refused() {
     cluster.run_for(SECOND);
     let error = ProposalError::VniTaken { vni, other: "blue".to_owned() };
     assert_eq!(outcome(&cluster, 2, proposal), &Outcome::Refused(error));
-    assert!((1..=3).all(|n| !cluster.node(n).view.definitions.is_frozen(blue)));
+    assert!((1..=3).all(|n| !cluster.node(n).view.definitions.networks.frozen_by(blue).is_some()));
 }

@@ -217,13 +217,14 @@ fn a_forgotten_proposers_definition_completes_behind_all_others() {
     stop(&mut cluster, 4);
     cluster.submit(1, forget(&[4], Reach::Everyone));
     cluster.run_for(SECOND);
-    let late =
-        |n: u8| cluster.node(n).view.definitions.by_name("blue").map(|definition| definition.stamp);
+    let late = |n: u8| {
+        cluster.node(n).view.definitions.networks.by_name("blue").map(|definition| definition.stamp)
+    };
     assert!((1..=3).all(|n| late(n).is_some()));
     let proposal = cluster.submit(1, by_name(2, "red"));
     cluster.run_for(SECOND);
     let Outcome::Defined(red) = outcome(&cluster, 1, proposal) else { panic!("not defined") };
-    let blue = cluster.node(1).view.definitions.by_name("blue").unwrap();
+    let blue = cluster.node(1).view.definitions.networks.by_name("blue").unwrap();
     assert!(red.stamp < blue.stamp, "an ordinary one is ahead, also a later one");
 }
 

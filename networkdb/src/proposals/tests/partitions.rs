@@ -32,11 +32,11 @@ fn a_healed_partition_freezes_the_conflicting_network_with_the_higher_stamp() {
     let pool = given(&mut cluster, 4, asked(3, "red", "10.1.0.0/24"));
     merge(&mut cluster);
     for n in 1..=4 {
-        let known = &cluster.node(n).view.definitions;
+        let known = &cluster.node(n).view.definitions.networks;
         assert_eq!(known.by_name("blue").unwrap().id, left, "node {n}");
-        assert!(!known.is_frozen(left), "node {n}");
-        assert!(known.is_frozen(right) && known.get(right).is_some(), "node {n}");
-        assert!(known.is_frozen(pool), "node {n}");
+        assert!(known.frozen_by(left).is_none(), "node {n}");
+        assert!(known.frozen_by(right).is_some() && known.get(right).is_some(), "node {n}");
+        assert!(known.frozen_by(pool).is_some(), "node {n}");
         assert_eq!(known.frozen_by(pool).unwrap().id, left);
     }
 }
@@ -51,8 +51,8 @@ fn one_of_two_networks_with_the_same_vni_is_frozen() {
     let right = given(&mut cluster, 3, body);
     merge(&mut cluster);
     for n in 1..=4 {
-        let known = &cluster.node(n).view.definitions;
-        assert!(!known.is_frozen(left) && known.is_frozen(right), "node {n}");
+        let known = &cluster.node(n).view.definitions.networks;
+        assert!(known.frozen_by(left).is_none() && known.frozen_by(right).is_some(), "node {n}");
     }
 }
 
@@ -90,9 +90,9 @@ fn a_delete_unfreezes_the_network_with_the_same_name() {
     cluster.run_for(SECOND);
     assert_eq!(outcome(&cluster, 4, proposal), &Outcome::Deleted(left));
     for n in 1..=4 {
-        let known = &cluster.node(n).view.definitions;
+        let known = &cluster.node(n).view.definitions.networks;
         assert_eq!(known.by_name("blue").unwrap().id, right);
-        assert!(!known.is_frozen(right));
+        assert!(known.frozen_by(right).is_none());
     }
 }
 
@@ -109,7 +109,7 @@ fn a_proposal_interrupted_by_a_partition_yields_to_the_other_side() {
     let right = given(&mut cluster, 3, by_name(3, "blue"));
     merge(&mut cluster);
     assert_eq!(got(&cluster, 1, proposal), right);
-    assert!((1..=4).all(|n| !cluster.node(n).view.definitions.is_frozen(right)));
+    assert!((1..=4).all(|n| !cluster.node(n).view.definitions.networks.frozen_by(right).is_some()));
 }
 
 #[test]

@@ -7,6 +7,7 @@ use weft_api::{Definition, NetworkId, NodeId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_ipam::{Purpose, Space};
 use weft_networkdb::MemberState;
+use weft_node::records::Records;
 
 use super::Nodes;
 use super::invariant::{Check, Invariant, Violation, ensure};
@@ -54,8 +55,17 @@ impl Nodes {
             at_rest(process.proposals.is_empty(), "waits for the cluster")?;
             at_rest(process.node.db().is_ready(), "is not ready")?;
             self.endpoints_settle(index)?;
+            self.state_has_the_records(index)?;
         }
         Ok(())
+    }
+
+    /// Checks that the records that a node has decoded one by one equal those in its database.
+    fn state_has_the_records(&self, host: usize) -> Check {
+        let node = self.node(host);
+        ensure(*node.records == Records::load(node.db()), Invariant::NoFault, || {
+            format!("the state of host {host} differs from its records")
+        })
     }
 
     /// Checks that a host's endpoints have reached their intended state, that its disk matches, and
@@ -63,7 +73,7 @@ impl Nodes {
     fn endpoints_settle(&self, host: usize) -> Check {
         let (node, settle) = (self.node(host), Invariant::EndpointsSettle);
         let endpoints = node.endpoints();
-        ensure(endpoints.is_at_rest(), settle, || {
+        ensure(node.is_at_rest(), settle, || {
             format!("an endpoint or a network of host {host} has not settled")
         })?;
         let (is, must): (Vec<_>, Vec<_>) =

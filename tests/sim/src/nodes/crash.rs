@@ -6,7 +6,7 @@ use rand::Rng;
 use weft_api::{Boot, NodeId};
 use weft_networkdb::{KeyRing, StreamInput};
 use weft_node::catalog::Catalog;
-use weft_node::voting::Declaration;
+use weft_node::records::Declaration;
 use weft_node::{Node, NodeConfig, RestoreError};
 use weft_planner::{Host as OverlayHost, Planner};
 
@@ -148,7 +148,7 @@ impl Nodes {
         self.rng.fill_bytes(&mut seed);
         let mut nonce = self.rng.next_u64();
         if !self.unmarked.contains(&host) {
-            nonce = weft_node::release::boot_nonce(nonce, Some(&self.hosts[host].boot_id));
+            nonce = weft_node::boot::boot_nonce(nonce, Some(&self.hosts[host].boot_id));
         }
         let config = NodeConfig {
             cluster: self.cluster,
@@ -175,12 +175,11 @@ impl Nodes {
                 self.fail(Invariant::NoFault, what);
             }
         };
-        node.with_db(self.local(host), weft_node::release::refuse_unsupported);
         if let Some(max) = self.records_max {
-            weft_node::limits::set_records_max(&mut node, max);
+            node.set_records_max(max);
         }
         let forget_after_seconds = self.forget_after_seconds;
-        if !self.before_0_5.contains(&host) {
+        if !self.stale_records.contains(&host) {
             let last = node.declaration_of(node.id());
             node.declare(Declaration { forget_after_seconds, ..last }, self.local(host));
         }

@@ -3,7 +3,7 @@
 use ipnetwork::IpNetwork;
 use weft_api::{Definition, EndpointId, NetworkId, NodeId, Vni};
 use weft_networkdb::{Cause, Change, TableEvent};
-use weft_node::tunnel_ends;
+use weft_node::host_routes::{self, OwnRoutes};
 use weft_planner::names;
 use weft_planner::op::{KernelOp, Origin, Vxlan};
 use weft_planner::wireguard::{Encryption, PublicKey, Secret};
@@ -67,7 +67,7 @@ impl Nodes {
     /// deleted it.
     fn check_entry_stays_deleted(&mut self, host: usize, event: &TableEvent) {
         // A running container's declaration may be removed and written again.
-        if *event.table == *weft_node::access::declarations::TABLE {
+        if *event.table == *weft_node::DECLARATIONS_TABLE {
             return;
         }
         let id = (event.network, event.key.to_string());
@@ -147,20 +147,20 @@ impl Nodes {
     pub(super) fn update_encryption(&mut self, host: usize) {
         let private = Secret::from_bytes([1; 32]);
         let process = self.process_mut(host);
-        let peers = tunnel_ends::encrypted_peers(&process.node);
+        let peers = process.node.encrypted_peers();
         process.planner.set_encryption(Encryption { private, port: WIREGUARD_PORT, peers });
         self.program(host);
     }
 
     /// Publishes this node's public key.
     pub(super) fn publish_tunnel_end(&mut self, host: usize) {
-        if self.before_0_5.contains(&host) {
+        if self.stale_records.contains(&host) {
             return;
         }
         let now = self.local(host);
         let node = &mut self.process_mut(host).node;
         let end = (key_of(node.id()), WIREGUARD_PORT);
-        if let Err(error) = tunnel_ends::publish(node, 4789, end, now) {
+        if let Err(error) = node.publish_tunnel(4789, end, now) {
             let what = format!("host {host} cannot publish its tunnel endpoint: {error}");
             self.fail(Invariant::NoFault, what);
         }
@@ -223,9 +223,10 @@ impl Nodes {
         let now = self.local(host);
         let third = u8::try_from(host % 250).unwrap_or_default();
         let route = IpNetwork::new(std::net::Ipv4Addr::new(10, 128, third % 16, 0).into(), 28);
-        let routes = vec![route.expect("a prefix of IPv4")];
+        let on_link = [route.expect("a prefix of IPv4")].into();
+        let routes = OwnRoutes { on_link, ..OwnRoutes::default() };
         let node = &mut self.process_mut(host).node;
-        if let Err(error) = weft_node::host_routes::publish(node, &routes, now) {
+        if let Err(error) = node.write(host_routes::publish(node, &routes), now) {
             let what = format!("host {host} cannot publish its routes: {error}");
             self.fail(Invariant::NoFault, what);
         }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rand::RngExt;
-use weft_node::encryption::{self, CommandId, Failure, Inspection, Obstacle, Scope, Step, Task};
+use weft_node::encryption::{CommandId, Failure, Inspection, Obstacle, Scope, Step, Task};
 use weft_planner::names;
 use weft_planner::observed::Observed;
 use weft_planner::op::Origin;
@@ -29,7 +29,7 @@ impl Nodes {
         self.encrypted.get_or_insert_default();
         let now = self.local(host);
         let process = self.process_mut(host);
-        match encryption::start(&mut process.node, scope.clone(), now) {
+        match process.node.start_encryption(scope.clone(), now) {
             Ok(id) => process.encryption.commands.push((id, scope)),
             Err(error) => self.note_on(host, format!("does not encrypt: {error}")),
         }
@@ -49,12 +49,12 @@ impl Nodes {
         let (node, progress) = (&mut process.node, &mut process.encryption);
         let mut outcomes = Vec::new();
         progress.commands.retain(|(id, scope)| {
-            let Some(outcome) = encryption::take_outcome(node, *id) else { return true };
+            let Some(outcome) = node.take_encryption_outcome(*id) else { return true };
             outcomes.push((scope.clone(), outcome));
             false
         });
         if process.is_resumed
-            && encryption::has_task(node)
+            && node.has_encryption_task()
             && !std::mem::replace(&mut progress.is_task_scheduled, true)
         {
             self.schedule_task(host, None);
@@ -93,7 +93,7 @@ impl Nodes {
     pub(super) fn run_encryption_task(&mut self, host: usize, task: Option<Box<Task>>) {
         let now = self.local(host);
         let Some(Task { plan, inspections }) = task.map(|task| *task) else {
-            let task = encryption::poll_task(&mut self.process_mut(host).node, now);
+            let task = self.process_mut(host).node.poll_encryption_task(now);
             self.process_mut(host).encryption.is_task_scheduled = task.is_some();
             if let Some(task) = task {
                 self.schedule_task(host, Some(Box::new(task)));
@@ -111,12 +111,7 @@ impl Nodes {
         for inspection in inspections {
             let found =
                 if is_early { Vec::new() } else { self.inspect(host, &inspection, &observed) };
-            encryption::finish_inspection(
-                &mut self.process_mut(host).node,
-                &inspection,
-                found,
-                now,
-            );
+            self.process_mut(host).node.finish_inspection(&inspection, found, now);
         }
         self.process_mut(host).encryption.is_task_scheduled = false;
         self.drain(host);

@@ -9,10 +9,8 @@ use std::time::Duration;
 
 use weft_api::{NodeId, Space, Write};
 use weft_collections::SortedSet;
-use weft_networkdb::{
-    EvictionStep, Key, KeyRing, Reach, RecordKind, StreamInput, is_own_record, readmission_key,
-};
-use weft_node::{Effect, readmission};
+use weft_networkdb::{EvictionStep, Key, KeyRing, Reach, RecordKind, StreamInput, is_own_record};
+use weft_node::{Effect, Node};
 
 use super::invariant::{Invariant, ensure};
 use super::{Mutation, Nodes};
@@ -84,7 +82,7 @@ impl Nodes {
         &mut self,
         host: usize,
         what: &str,
-        mut attempt: impl FnMut(&mut weft_node::Node, std::time::Instant) -> bool,
+        mut attempt: impl FnMut(&mut Node, std::time::Instant) -> bool,
     ) {
         for _ in 0..ATTEMPTS {
             let now = self.local(host);
@@ -134,9 +132,10 @@ impl Nodes {
 
     /// Returns whether a host's `weft join` is in progress.
     pub fn is_rejoining(&self, host: usize) -> bool {
-        self.hosts[host].process.as_ref().is_some_and(|process| {
-            process.rejoin_seeds.is_some() || readmission::is_running(&process.node)
-        })
+        self.hosts[host]
+            .process
+            .as_ref()
+            .is_some_and(|process| process.rejoin_seeds.is_some() || process.node.is_readmitting())
     }
 
     /// Continues a member's `weft join` as the agent does. Returns whether that replaced the node.
@@ -144,7 +143,7 @@ impl Nodes {
         if !matches!(effect, Effect::Joined | Effect::JoinFailed(_)) || !self.is_rejoining(host) {
             return false;
         }
-        let key = readmission_key(self.node(host).db()).cloned();
+        let key = self.node(host).readmission_key().cloned();
         let seeds = self.process_mut(host).rejoin_seeds.take();
         match (seeds, key.filter(|_| *effect != Effect::Joined), self.hosts[host].identity) {
             (Some(seeds), Some(key), Some(identity)) => {
@@ -155,7 +154,7 @@ impl Nodes {
                 self.hosts[host].stored_catalog.clear();
                 self.start_with(host, identity, |mut config, stored, now| {
                     config.keys = KeyRing::of_token(1, key);
-                    readmission::start(config, stored, &seeds, now)
+                    Node::for_readmission(config, stored, &seeds, now)
                 });
             }
             (Some(_), ..) => {

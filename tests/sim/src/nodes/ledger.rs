@@ -7,10 +7,9 @@ use std::time::Duration;
 use weft_api::{Definition, EndpointId, NetworkId, NodeId, Space, Vni, Write};
 use weft_collections::{SortedMap, SortedSet};
 use weft_ipam::{Space as Addresses, join_allocations, join_ranges, read_ranges};
-use weft_networkdb::{Join, Joined, RecordKind};
+use weft_networkdb::{Joined, RecordKind};
 use weft_node::endpoints::{Choice, Endpoint, Reservation};
-use weft_node::host_routes::HostRoutesJoin;
-use weft_node::tunnel_ends::TunnelEndJoin;
+use weft_node::records::all_joins;
 
 use super::invariant::{Check, Invariant, Violation, ensure};
 use super::tally::Tally;
@@ -318,11 +317,8 @@ impl Ledger {
                 RecordKind::ALLOCATION => {
                     join_allocations(Some(new), old).is_ok_and(|more| more.is_some())
                 }
-                RecordKind::HOST_ROUTES => {
-                    HostRoutesJoin.join(Some(new), old) != Ok(Joined::Unchanged)
-                }
-                RecordKind::TUNNEL_END => {
-                    TunnelEndJoin.join(Some(new), old) != Ok(Joined::Unchanged)
+                RecordKind::HOST_ROUTES | RecordKind::TUNNEL_END => {
+                    all_joins()[&kind].join(Some(new), old) != Ok(Joined::Unchanged)
                 }
                 RecordKind::ACCESS => (access_version(new), new) < (access_version(old), old),
                 RecordKind::KEYS | RecordKind::KEY_USE => false,

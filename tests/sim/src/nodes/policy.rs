@@ -15,7 +15,8 @@ impl Nodes {
         self.note_on(host, format!("apply policy {}", policy.name));
         let now = self.local(host);
         let node = &mut self.process_mut(host).node;
-        policies::write(node, (network, &policy.name), Some(policy), now).expect("a small policy");
+        node.write(policies::edit(node, (network, &policy.name), Some(policy)).1, now)
+            .expect("a small policy");
         self.drain(host);
     }
 

@@ -6,7 +6,7 @@ use weft_api::{NodeId, Space, Write};
 use weft_collections::SortedMap;
 use weft_ipam::read_ranges;
 use weft_networkdb::{Change, Reach, RecordKind};
-use weft_node::voting::EngineRole;
+use weft_node::records::EngineRole;
 use weft_planner::op::FdbEntry;
 use weft_planner::{PEER_TABLE, names};
 

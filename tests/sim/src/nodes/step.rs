@@ -95,7 +95,7 @@ impl Nodes {
     fn handle(&mut self, event: Event) {
         let (at, local) = (self.now, self.local(event.host()));
         if let Some(process) = self.hosts[event.host()].process.as_mut() {
-            weft_node::voting::note_wall_clock(&mut process.node, at - self.start, local);
+            process.node.note_wall_clock(at - self.start, local);
         }
         match event {
             Event::Datagram { to, from, bytes } => {
@@ -396,7 +396,6 @@ impl Nodes {
                 self.process_mut(host).gone.insert(node);
             }
             Effect::Watch { .. } | Effect::PeerMessage { .. } | Effect::Member(_) => {}
-            _ => unreachable!("clippy checks that this match names every effect"),
         }
     }
 

@@ -5,7 +5,6 @@ use std::time::Duration;
 use weft_api::{Definition, NetworkId};
 use weft_ipam::{Request, Space, Want};
 use weft_names::{NameMode, Project, ProjectNames};
-use weft_networkdb::RecordKind;
 use weft_node::projects::names::Source;
 use weft_node::projects::{mode, names};
 use weft_node::services::ServiceName;
@@ -30,50 +29,26 @@ fn mode_of(nodes: &Nodes, network: NetworkId) -> NameMode {
 }
 
 fn switch(nodes: &mut Nodes, network: &Definition, new: NameMode) {
-    nodes.with_node(0, |node, now| mode::set(node, network, new, now)).expect("a small record");
+    nodes
+        .with_node(0, |node, now| node.write(mode::set(node, network, new), now))
+        .expect("a small record");
     nodes.quiet(SETTLE);
 }
 
-/// Stops a node, and removes the announcement from its tunnel record, as a rollback to 0.5.0 does.
-/// Its next start announces the capabilities again.
-fn roll_back(nodes: &mut Nodes, host: usize) {
-    let id = nodes.node(host).id();
-    nodes.crash(host, Crash::Now);
-    nodes.with_node(0, |node, now| {
-        let mut record =
-            node.db().record(RecordKind::TUNNEL_END, id.as_bytes()).expect("a record").to_vec();
-        let start = record.windows(15).position(|it| it == br#"{"capabilities""#);
-        record.truncate(start.expect("an announcement"));
-        // The record starts with its version.
-        record[0] += 1;
-        let written = node
-            .with_db(now, |db| db.put_record(RecordKind::TUNNEL_END, id.as_bytes(), &record, now));
-        written.expect("a small record");
-    });
-    nodes.run(SETTLE);
-}
-
 #[test]
-fn a_name_keeps_its_mode_through_rollbacks_upgrades_and_redeployments() {
+fn a_name_keeps_its_mode_through_restarts_and_redeployments() {
     for seed in 0..SEEDS {
         let mut nodes = Nodes::formed(seed, 3);
         let early = create(&mut nodes, 0, "early");
-        assert_eq!(mode_of(&nodes, early.id), NameMode::Project, "seed {seed}");
-        roll_back(&mut nodes, 2);
-        let mixed = create(&mut nodes, 1, "mixed");
-        let modes = [early.id, mixed.id].map(|id| mode_of(&nodes, id));
-        assert_eq!(modes, [NameMode::Project, NameMode::Shared], "seed {seed}");
-
+        nodes.crash(2, Crash::Now);
+        let late = create(&mut nodes, 1, "late");
         nodes.restart(2);
         nodes.quiet(SETTLE);
-        let late = create(&mut nodes, 2, "late");
-        let modes = [early.id, mixed.id, late.id].map(|id| mode_of(&nodes, id));
-        assert_eq!(modes, [NameMode::Project, NameMode::Shared, NameMode::Project], "seed {seed}");
+        let modes = [early.id, late.id].map(|id| mode_of(&nodes, id));
+        assert_eq!(modes, [NameMode::Project; 2], "seed {seed}");
 
         switch(&mut nodes, &late, NameMode::Shared);
-        for (old, mode) in
-            [(early, NameMode::Project), (mixed, NameMode::Shared), (late, NameMode::Shared)]
-        {
+        for (old, mode) in [(early, NameMode::Project), (late, NameMode::Shared)] {
             nodes.delete(0, old.id);
             nodes.quiet(SETTLE);
             let new = create(&mut nodes, 1, &old.name);
@@ -89,7 +64,7 @@ fn a_project_keeps_its_names_while_their_host_is_down_and_until_it_is_removed() 
         let blog: Project = "blog".parse().unwrap();
         let db = ProjectNames { all: ["db".to_owned()].into(), ..ProjectNames::default() };
         let written = nodes.with_node(2, |node, now| {
-            names::set(node, (Source::Engine(node.id()), &blog), &db, now)
+            node.write(names::set(node, (Source::Engine(node.id()), &blog), &db), now)
         });
         written.unwrap();
         nodes.quiet(SETTLE);
@@ -113,9 +88,11 @@ fn one_project_takes_a_shared_service_and_a_switch_back_keeps_all_addresses() {
     let network = create(&mut nodes, 0, "apps");
     let declare = |nodes: &mut Nodes, scope: &Scope, port| {
         let held = nodes.with_node(0, |node, now| {
-            scoped::follow_labels(node, (network.id, "web"), scope, port, now)
+            let followed = scoped::follow_labels(node, (network.id, "web"), scope, port);
+            let (held, writes) = followed.expect("labels own the name");
+            node.write(writes, now).map(|()| held)
         });
-        if held.unwrap().expect("labels own the name").is_empty() {
+        if held.unwrap().is_empty() {
             let space = Space::Subnet { network: network.id, pool: network.subnets[0].pool };
             let purpose = scope.purpose(&ServiceName { name: "web".to_owned(), port });
             nodes.reserve(0, Request { space, want: Want::First, within: None, purpose });

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use weft_api::NetworkId;
 use weft_networkdb::Reach;
-use weft_node::capabilities::{Capability, members_without};
 use weft_sim::nodes::schedule::Knobs;
 use weft_sim::nodes::sweep::sweep;
 use weft_sim::nodes::{Crash, Nodes};
@@ -30,25 +29,6 @@ fn cluster(members: usize, forget_after_seconds: Option<u32>) -> (Nodes, Network
 
 fn voters(nodes: &Nodes, host: usize) -> usize {
     nodes.node(host).quorum_status().voters.map_or(0, |voters| voters.len())
-}
-
-#[test]
-fn peers_notice_a_rollback_to_0_4_and_an_upgrade() {
-    let (mut nodes, _) = cluster(3, None);
-    let older = |nodes: &Nodes| members_without(nodes.node(0), Capability::VoteRanks).count();
-    assert_eq!(older(&nodes), 0);
-    for expected in [1, 0] {
-        nodes.before_0_5 = (0..expected).map(|_| 2).collect();
-        nodes.crash(2, Crash::Now);
-        nodes.restart(2);
-        nodes.run(seconds(5));
-        assert_eq!(older(&nodes), expected);
-        nodes.crash(2, Crash::Now);
-        nodes.run(seconds(30));
-        assert_eq!((nodes.failed_in(0), older(&nodes)), (1, expected));
-        nodes.restart(2);
-        nodes.run(seconds(10));
-    }
 }
 
 /// With the first seed, a range arrives during an attach that had to reuse an address. With the

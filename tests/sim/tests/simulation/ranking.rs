@@ -8,9 +8,8 @@ use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use weft_api::{EndpointId, NetworkId};
-use weft_node::backend_reports::{self, Fault, Report};
+use weft_node::backend_reports::{Fault, Report};
 use weft_node::endpoints::EndpointCommand;
-use weft_node::tunnel_ends;
 use weft_planner::PEER_TABLE;
 use weft_sim::nodes::{Crash, Nodes, Probers};
 
@@ -90,7 +89,7 @@ impl Cluster {
         };
         let report = Report { fault, last_resort_for };
         self.nodes.with_node(host, |node, now| {
-            backend_reports::publish(node, endpoint, report, Some(serves), now);
+            node.publish_report(endpoint, report, Some(serves), now);
         });
     }
 
@@ -112,7 +111,7 @@ impl Cluster {
 
     fn report_down(&mut self, hosts: &[usize], ids: &[weft_api::NodeId]) {
         let down = Vec::from_iter(hosts.iter().map(|host| ids[*host]));
-        self.nodes.with_node(0, |node, now| tunnel_ends::report_swarm_nodes_down(node, &down, now));
+        self.nodes.with_node(0, |node, now| node.report_swarm_nodes_down(&down, now));
     }
 
     /// Returns the backends that the first host selects, after comparing them with its resolver's.
@@ -250,7 +249,7 @@ fn a_report_of_a_down_node_survives_its_managers_restart_but_not_its_silence() {
     let mut cluster = Cluster::new(1, &[2, 3], true);
     let down = [cluster.nodes.node(3).id()];
     cluster.nodes.set_swarm_manager(1, true);
-    cluster.nodes.with_node(1, |node, now| tunnel_ends::report_swarm_nodes_down(node, &down, now));
+    cluster.nodes.with_node(1, |node, now| node.report_swarm_nodes_down(&down, now));
     cluster.run(SECOND * 2);
     cluster.nodes.crash(1, Crash::Now);
     cluster.holds(SECOND * 5, |cluster| cluster.selected() == [0]);
@@ -269,9 +268,7 @@ fn the_replaced_task_of_a_single_replica_counts_as_gone_until_it_is_the_only_hea
         cluster.name_task(1, Some(slots[1]));
         let down = [cluster.nodes.node(3).id()];
         cluster.nodes.set_swarm_manager(1, true);
-        cluster
-            .nodes
-            .with_node(1, |node, now| tunnel_ends::report_swarm_nodes_down(node, &down, now));
+        cluster.nodes.with_node(1, |node, now| node.report_swarm_nodes_down(&down, now));
         cluster.run(SECOND * 2);
         assert_eq!((cluster.selected(), cluster.is_forwarded_to(1)), (vec![0], !is_single));
 

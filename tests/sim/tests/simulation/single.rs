@@ -14,6 +14,7 @@ use weft_api::{Definition, EndpointId, NetworkId, NodeId};
 use weft_ipam::{Request, Space, Want};
 use weft_names::{Directory, NameMode, Project, Transport, View, ViewNetwork};
 use weft_networkdb::Reach;
+use weft_node::Node;
 use weft_node::access::{self, Published};
 use weft_node::catalog::{Catalog, Single};
 use weft_node::endpoints::EndpointCommand;
@@ -74,7 +75,7 @@ impl Cluster {
         let network = nodes.node(0).db().definition_by_name("shop").expect("a network").clone();
         let names = [NameMode::Project, NameMode::Shared][usize::from(seed % 2 == 1)];
         nodes
-            .with_node(0, |node, now| mode::set(node, &network, names, now))
+            .with_node(0, |node, now| node.write(mode::set(node, &network, names), now))
             .expect("a small record");
         let space = Space::Subnet { network: network.id, pool: network.subnets[0].pool };
         let purpose = ServiceName { name: "db".to_owned(), port: None }.purpose();
@@ -84,7 +85,7 @@ impl Cluster {
         let published = Some(Published { publication, labels_of: None });
         let key = (network.id, "db");
         nodes
-            .with_node(0, |node, now| access::set_published(node, key, published, now))
+            .with_node(0, |node, now| node.write(access::set_published(node, key, published), now))
             .expect("a small record");
         // These are the clients. They also give each host addresses for a partition.
         (0..2 * HOSTS).for_each(|request| nodes.attach(request % HOSTS, network.id));
@@ -136,12 +137,15 @@ impl Cluster {
         let taken = self.single(host).filter(|_| self.bug == Some(Bug::TakesOver));
         self.nodes.with_node(host, |node, now| {
             if let Some(service) = &taken {
-                single::move_to(node, (&self.network, service), node.id(), now)
+                node.write(single::move_to(node, (&self.network, service), node.id()), now)
                     .expect("a small record");
             }
             if has_label {
-                single::declare_by_label(node, (id, "db"), labelled(None, &names), Start::New, now)
-                    .expect("a small record");
+                node.write(
+                    single::declare_by_label(node, (id, "db"), labelled(None, &names), Start::New),
+                    now,
+                )
+                .expect("a small record");
             }
             node.order(endpoint, EndpointCommand::Rename(names.to_vec()), None, now);
             node.order(endpoint, EndpointCommand::Serve(serves), None, now);
@@ -157,7 +161,7 @@ impl Cluster {
         let (service, owner) = (self.single(host).expect("a record"), self.nodes.node(target).id());
         let service = (&self.network, &service);
         self.nodes
-            .with_node(host, |node, now| single::move_to(node, service, owner, now))
+            .with_node(host, |node, now| node.write(single::move_to(node, service, owner), now))
             .expect("a small record");
         self.hosts[host].earliest = self.owners.len();
         self.owners.push(owner);
@@ -310,7 +314,7 @@ impl Cluster {
         let project: Project = project.parse().expect("a name");
         let container = labelled(Some(&project), &[]);
         self.nodes.with_node(host, |node, now| {
-            single::declare_by_label(node, (network, "db"), container, Start::New, now)
+            node.write(single::declare_by_label(node, (network, "db"), container, Start::New), now)
                 .expect("a small record");
         });
         self.nodes.run(SETTLE);
@@ -320,7 +324,7 @@ impl Cluster {
 
     fn switch(&mut self, names: NameMode) {
         self.nodes
-            .with_node(0, |node, now| mode::set(node, &self.network, names, now))
+            .with_node(0, |node, now| node.write(mode::set(node, &self.network, names), now))
             .expect("a small record");
         self.nodes.run(SETTLE);
     }
@@ -375,8 +379,9 @@ fn the_larger_side_of_a_partition_keeps_a_service_that_both_have_started_first()
 fn a_commands_service_goes_to_the_first_host_that_runs_it_and_ends_only_with_its_removal() {
     let mut cluster = Cluster::new(0, None);
     let (network, names) = (cluster.network.clone(), ["db".to_owned()]);
-    let declared =
-        |node: &mut _, now| single::declare_by_command(node, (&network, "db"), None, now);
+    let declared = |node: &mut Node, now| {
+        node.write(single::declare_by_command(node, (&network, "db"), None), now)
+    };
     cluster.nodes.with_node(0, declared).unwrap();
     for host in [2, 1] {
         cluster.settle().unwrap();
@@ -400,9 +405,16 @@ fn a_commands_service_goes_to_the_first_host_that_runs_it_and_ends_only_with_its
     cluster.network = new.clone();
     let mut declare_on = |host: usize, start, ends_first: bool| {
         cluster.nodes.with_node(host, |node, now| {
-            assert!(!ends_first || single::end(node, (&new, "db"), None, now).unwrap());
-            single::declare_by_label(node, (new.id, "db"), labelled(None, &names), start, now)
-                .unwrap();
+            if ends_first {
+                let ended = single::end(node, (&new, "db"), None);
+                assert!(!ended.is_empty());
+                node.write(ended, now).unwrap();
+            }
+            node.write(
+                single::declare_by_label(node, (new.id, "db"), labelled(None, &names), start),
+                now,
+            )
+            .unwrap();
         });
         cluster.settle().unwrap();
         cluster.single(0).expect("a record").owner_name
@@ -498,5 +510,19 @@ mod tier_ci {
             assert_eq!(cluster.rivals(2), [""; 0], "seed {seed}");
         }
         assert!(moves > 0 && removals > 0, "{moves} moves, {removals} removals");
+    }
+}
+
+#[test]
+fn an_owner_survives_a_network_whose_name_has_the_form_of_an_id() {
+    for name in ["customerportalproduction1", "docker-0123456789ab"] {
+        let mut cluster = Cluster::new(0, None);
+        let old = cluster.create_network(name);
+        assert_eq!(cluster.declare(2, old, "shop"), "host-2");
+        cluster.nodes.delete(0, old);
+        cluster.nodes.run(SETTLE);
+        let new = cluster.create_network(name);
+        assert_ne!(new, old);
+        assert_eq!(cluster.declare(1, new, "shop"), "host-2", "{name}");
     }
 }

@@ -88,7 +88,7 @@ fn a_node_that_another_peer_has_admitted_becomes_a_failed_member() {
 fn a_random_nonce_is_admitted_and_a_failed_member_without_markers_can_be_removed() {
     let mut nodes = Nodes::new(4, 4);
     nodes.unmarked.insert(3);
-    nodes.before_0_5.insert(3);
+    nodes.stale_records.insert(3);
     nodes.init(0);
     (1..4).for_each(|host| nodes.join(host, &[0]));
     nodes.run(seconds(30));

@@ -101,14 +101,14 @@ fn restarts_do_not_change_the_voters() {
 #[test]
 fn live_nodes_lose_their_votes_only_after_the_last_upgrade() {
     let mut nodes = cluster(0, 7);
-    nodes.before_0_5.insert(5);
+    nodes.stale_records.insert(5);
     restart(&mut nodes, 5);
     nodes.run(seconds(2));
     nodes.forget_after_seconds = Some(FORGET_AFTER);
     (0..4).for_each(|host| restart(&mut nodes, host));
     nodes.run(seconds(20));
     assert_eq!(voters(&nodes).len(), 7);
-    nodes.before_0_5.clear();
+    nodes.stale_records.clear();
     nodes.forget_after_seconds = None;
     restart(&mut nodes, 5);
     nodes.run(seconds(10));

@@ -9,7 +9,7 @@ use serde_json::Value;
 use weft_agent_diagnostics::peer_messages::{Call, PeerMessage};
 use weft_api::NodeId;
 use weft_api::control::AgentError;
-use weft_node::Node;
+use weft_node::State;
 
 use super::Handlers;
 use crate::cluster::relay_check::reached_only_through;
@@ -42,7 +42,7 @@ impl Handler for Handlers {
             Call::HasSwarmPlugin => json(Ok(self.doctor.has_swarm_plugin().await)),
             Call::StoppedServices => json(self.doctor.stopped_services().await),
             Call::ReachedOnlyThrough(relay) => {
-                json(self.core.with_node(move |node, _| reached_only_through(node, relay)).await)
+                json(self.core.read(move |state| reached_only_through(state, relay)).await)
             }
             Call::Containers(network) => json(self.listings.attached_containers(network).await),
             Call::Connections => json(self.doctor.outcomes.connections().await),
@@ -67,8 +67,8 @@ impl Handler for Handlers {
             Call::AwaitEngine(change) => json(self.engines.await_engine(change).await),
             Call::PrefersLocal(network, name) => {
                 let read =
-                    move |node: &mut Node, _| node.catalog().network(network).prefers_local(&name);
-                json(self.core.with_node(read).await)
+                    move |state: &State| state.catalog().network(network).prefers_local(&name);
+                json(self.core.read(read).await)
             }
             Call::SharedEndpoints(name) => json(local_endpoints(&self.tracer, &name).await),
             Call::CheckWireguard => {

@@ -112,7 +112,7 @@ fn cluster(api: &Arc<Handlers>) -> Router<Context> {
         DELETE "/cluster/invitations/{id}" (Path(id)) => done(api.cluster.revoke_invitation(id));
         GET "/cluster/failed" () => found(api.core.with_node(|node, _| failed_nodes::all(node)));
         GET "/members" (Query(NoParams {})) => found(api.members());
-        GET "/paths" () => found(api.core.with_node(|node, _| paths::all(node)));
+        GET "/paths" () => found(api.core.read(paths::all));
         GET "/ipam" (Query(NoParams {})) => found(api.cluster.list_ipam());
         GET "/status" (Query(NoParams {})) => found(api.status());
         GET "/status/docker" () => found(async { Answer::Ok(api.engines.serves_docker()) });

@@ -134,7 +134,7 @@ impl Mesh {
     pub(crate) async fn is_member_of(&self, cluster: ClusterId) -> Answer<bool> {
         let check = move |core: &mut Core, _| {
             core.identity().is_some_and(|own| own.joined && own.cluster == cluster)
-                && core.node().is_some_and(mesh::is_mesh_node)
+                && core.state().is_some_and(mesh::is_mesh_node)
         };
         self.core.with_core(check).await
     }
@@ -153,7 +153,7 @@ impl Mesh {
             Err(error) => return Err(explain(&error, &destinations)),
         };
         let id = peer.node;
-        if self.core.wait_until(TUNNEL_TIMEOUT, move |node, _| node.db().is_in_contact(id)).await? {
+        if self.core.wait_until_node(TUNNEL_TIMEOUT, move |node| node.is_in_contact(id)).await? {
             Ok(true)
         } else if self.has_handshake(&peer, started).await {
             Err(membership_error(JoinRefusal::Unreachable(core::mesh::NO_ANSWER.into()).into()))
@@ -181,18 +181,16 @@ impl Mesh {
         let connection = Connection::open(self.source(), &destinations, &secrets(token)).await;
         let connection = connection.map_err(|error| explain(&error.into(), &destinations))?;
         let dialled = connection.dialled.clone();
-        let request = self.core.with_node(move |node, _| Request::of_locked_out(node, dialled));
+        let request = self.core.read(move |state| Request::of_locked_out(state, dialled));
         let request = request.await?.ok_or_else(no_cluster)?;
         let exchanged = connection.exchange(&request).await;
         let (reply, _) = exchanged.map_err(|error| explain(&error.into(), &destinations))?;
         let port = reply.verdict.map_err(|refusal| explain(&refusal.into(), &destinations))?;
         let endpoint = SocketAddr::new(request.dialled.address.ip(), port);
         let (key, peer) = (Key::from_bytes(token.key), reply.responder.clone());
-        self.core
-            .with_node(move |node, now| mesh::lend_key(node, &key, &peer, endpoint, now))
-            .await?;
+        self.core.with_node(move |node, now| node.lend_key(&key, &peer, endpoint, now)).await?;
         let result = self.rejoin(token, &reply.responder, endpoint).await;
-        self.core.notify_node(|node, _| mesh::return_key(node)).await;
+        self.core.notify_node(|node, _| node.return_key()).await;
         result
     }
 

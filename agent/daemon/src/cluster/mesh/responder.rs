@@ -32,7 +32,7 @@ impl Introductions for Responder {
         let (key, is_inquiry) = (writer.key(), request.sender.is_none());
         let reply = self.mesh.core.with_core(move |core, now| {
             let encrypts = cluster_encrypts(core);
-            let reply = introduction::handle_request(core.node_mut()?, &request, key, now)?;
+            let reply = core.node_mut()?.handle_introduction(&request, key, now)?;
             Some(Reply { encrypts, ..reply })
         });
         let Ok(Some(mut reply)) = reply.await else { return Ok(()) };

@@ -41,7 +41,7 @@ const JOIN_ADDRESSES: NodeId = NodeId::from_bytes([0; 16]);
 type Counters = SortedMap<PublicKey, (u64, Instant)>;
 
 fn is_active(core: &Core) -> bool {
-    core.node().is_some_and(mesh::is_active)
+    core.state().is_some_and(mesh::is_active)
 }
 
 fn has_endpoints(core: &Core) -> bool {
@@ -106,8 +106,8 @@ impl Mesh {
             // After a reboot, gossip has no tunnel in which it could see this rejection.
             Err(IntroductionError::Stream(NoiseError::WrongKey)) if node != JOIN_ADDRESSES => {
                 let report = move |own: &mut Node, now| {
-                    let is_member = own.db().member(node).is_some_and(|it| !it.state.is_gone());
-                    if is_member && !own.db().is_in_contact(node) {
+                    let is_member = own.member(node).is_some_and(|it| !it.state.is_gone());
+                    if is_member && !own.is_in_contact(node) {
                         own.with_db(now, |db| report_rejected_keys(db, node));
                     }
                 };
@@ -124,7 +124,7 @@ impl Mesh {
     /// Adds the uplink's addresses to this node's endpoints.
     pub(super) async fn publish_addresses(&self) {
         if let Some(own) = uplink_addresses(self.source()) {
-            let set = move |node: &mut _, now| endpoints::set_local_addresses(node, &own, now);
+            let set = move |node: &mut Node, now| node.set_local_addresses(&own, now);
             self.core.notify_node(set).await;
         }
     }
@@ -151,10 +151,10 @@ impl Mesh {
             |core: &Core| core.node().is_some() && (has_endpoints(core) || is_active(core));
         loop {
             self.core.wait_until_core(Duration::MAX, is_needed).await?;
-            let names = self.core.with_node(|node, _| endpoints::names(node)).await;
+            let names = self.core.read(endpoints::names).await;
             let mut queries = FuturesUnordered::from_iter(names.into_iter().flatten().map(resolve));
             while let Some((name, found)) = queries.next().await {
-                let set = move |node: &mut _, _| endpoints::set_resolved(node, &name, &found);
+                let set = move |node: &mut Node, _| node.set_resolved(&name, &found);
                 self.core.notify_node(set).await;
             }
             sleep(RESOLVE_INTERVAL).await;
@@ -171,10 +171,8 @@ impl Mesh {
                 .wait_until_core(Duration::MAX, move |it| own.is_ipv4() && is_needed(it))
                 .await?;
             let serve = async {
-                match listen_on_ipv6(own.port()) {
-                    Ok(socket) => listener.clone().run(socket).await,
-                    Err(error) => tracing::debug!(%error, "cannot open the gossip port for IPv6"),
-                }
+                let socket = retry_until_open(|| listen_on_ipv6(own.port()), SURVEY_INTERVAL).await;
+                listener.clone().run(socket).await;
                 std::future::pending().await
             };
             let unneeded = self.core.wait_until_core(Duration::MAX, move |core| !is_needed(core));
@@ -183,6 +181,21 @@ impl Mesh {
                 ended = unneeded => ended.map(drop)?,
             }
         }
+    }
+}
+
+/// Opens the gossip port for IPv6, as soon as the host has IPv6 and no other program has the port.
+async fn retry_until_open<T>(open: impl Fn() -> std::io::Result<T>, interval: Duration) -> T {
+    let mut is_reported = false;
+    loop {
+        match open() {
+            Ok(socket) => return socket,
+            Err(error) if !std::mem::replace(&mut is_reported, true) => {
+                tracing::info!(%error, "cannot open the gossip port for IPv6; will retry");
+            }
+            Err(_) => {}
+        }
+        sleep(interval).await;
     }
 }
 
@@ -196,7 +209,7 @@ fn silent_peers(core: &Core, idle: &[[u8; 32]]) -> SortedMap<NodeId, Vec<Destina
     let is_silent = |peer: &mesh::MeshPeer| {
         // A relay or indirect probes can keep a peer alive, although its own tunnel is silent.
         let is_public = peer.candidates.iter().any(|it| it.kind == CandidateKind::Public);
-        !node.db().is_in_contact(peer.node) || (is_public && idle.contains(&peer.key))
+        !node.is_in_contact(peer.node) || (is_public && idle.contains(&peer.key))
     };
     let mut silent = mesh::peers(node);
     silent.retain(|peer| peer.is_member && is_silent(peer));
@@ -214,4 +227,24 @@ fn uplink_addresses(own: IpAddr) -> Option<Vec<IpAddr>> {
     let others = all.iter().filter(|(name, it)| name == uplink && it.is_ipv4() != own.is_ipv4());
     let other = others.map(|(_, address)| *address).filter(|it| is_global(*it)).min();
     Some([own].into_iter().chain(other).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv4Addr, TcpListener};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_busy_port_is_opened_once_it_is_free() {
+        let other = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let address = other.local_addr().unwrap();
+        let release = async {
+            tokio::task::yield_now().await;
+            drop(other);
+        };
+        let open = retry_until_open(|| TcpListener::bind(address), Duration::from_millis(1));
+        let (opened, ()) = tokio::join!(biased; open, release);
+        assert_eq!(opened.local_addr().unwrap(), address);
+    }
 }

@@ -40,12 +40,12 @@ impl Doctor {
     /// engine.
     pub(super) async fn replaced_network_checks(&self) -> Answer<Vec<Finding>> {
         let Some(plugin) = &self.docker else { return Ok(Vec::new()) };
-        let waiting = self.core.with_node(|node, _| {
-            let is_missing = |name: &str| node.db().definition_by_name(name).is_none();
+        let waiting = self.core.read(|state| {
+            let is_missing = |name: &str| state.definition_by_name(name).is_none();
             // Another check reports the policies that no longer wait.
-            let mut policies = waiting::unbound(node);
+            let mut policies = waiting::unbound(state);
             policies.retain(|it| !it.is_lost && is_missing(&it.network));
-            let encrypted = encryption::required_names(node).filter(|name| is_missing(name));
+            let encrypted = encryption::required_names(state).filter(|name| is_missing(name));
             (policies, Vec::from_iter(encrypted.map(str::to_owned)))
         });
         let (policies, encrypted) = waiting.await?;

@@ -37,7 +37,7 @@ impl Doctor {
 
     /// Lists the attached allocations whose namespace belongs to a pause container.
     async fn allocations(&self) -> Answer<Vec<String>> {
-        let ids = self.core.with_endpoints(|all| {
+        let ids = self.core.read_endpoints(|all| {
             let joined = all.all().filter(|endpoint| endpoint.sandbox.is_some());
             joined.filter_map(in_docker).map(str::to_owned).collect()
         });

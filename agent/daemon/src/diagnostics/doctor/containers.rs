@@ -30,7 +30,7 @@ const INSPECTED_MAX: usize = 64;
 impl Doctor {
     /// Checks the names that this host's stateful containers share with other hosts' containers.
     pub(super) async fn stateful_names(&self, all: &[ContainerView]) -> Answer<Vec<Finding>> {
-        let catalog = self.core.with_node(|node, _| node.catalog().clone()).await?;
+        let catalog = self.core.state().await?.catalog().clone();
         let mut names = compose::shared_names(all, &catalog);
         // The check `docker names` reports an unreadable engine.
         let own = if names.is_empty() { None } else { self.volumes().await.ok() };
@@ -65,7 +65,7 @@ impl Doctor {
             let Some(volume) = one.volumes.iter().find(|name| !is_shared(name)) else { continue };
             volumes.extend(places.iter().map(|place| (place.endpoint.clone(), volume.clone())));
         }
-        let by_endpoint = self.core.with_endpoints(move |all| {
+        let by_endpoint = self.core.read_endpoints(move |all| {
             let found = all.all().filter_map(|it| {
                 Some((it.id, volumes.remove(&it.engine.as_ref()?.engine_endpoint)?))
             });
@@ -100,7 +100,7 @@ impl Doctor {
 
     /// Lists the stopped standalone containers in a Docker network on all other nodes.
     pub(crate) async fn stopped_elsewhere(&self, network: String) -> Answer<Vec<(String, String)>> {
-        let own = self.core.with_node(|node, _| node.member_name(node.id())).await?;
+        let own = self.core.read(|state| state.member_name(state.id())).await?;
         let responses =
             self.peers.call_all::<Vec<String>>(Call::StoppedContainers(network)).await?;
         let others = responses.received.into_iter().filter(|(node, _)| *node != own);

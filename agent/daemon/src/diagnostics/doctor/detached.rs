@@ -52,7 +52,7 @@ impl Doctor {
         if all.is_empty() {
             return Ok(all);
         }
-        let kept = self.core.with_endpoints(move |endpoints| {
+        let kept = self.core.read_endpoints(move |endpoints| {
             let joined = endpoints.all().filter(|it| it.sandbox.is_some());
             let joined: SortedSet<_> =
                 joined.filter_map(|it| Some(&it.engine.as_ref()?.engine_endpoint)).collect();

@@ -23,7 +23,7 @@ use weft_api::NetworkId;
 use weft_api::control::{
     ContainerQuery, MemberResource, MemberState, NetworkResource, ServiceQuery,
 };
-use weft_node::Node;
+use weft_node::State;
 use weft_node::endpoints::Endpoints;
 
 use super::Doctor;
@@ -102,23 +102,23 @@ impl Doctor {
 
     async fn image_labels(&self) -> Vec<Finding> {
         let (containers, networks) = (self.engine.containers(), self.surveys.enforcer.networks());
-        let checks = self.core.with_node(move |node, _| {
+        let checks = self.core.read(move |state| {
             let policies = networks
                 .iter()
                 .flat_map(|(id, network)| network.policies().map(|policy| (*id, policy)));
             let relying =
-                identity::affected_by_distrust(node, &containers, &Vec::from_iter(policies));
-            engine::image_labels(&identity::unreadable_images(node, &containers), &relying)
+                identity::affected_by_distrust(state, &containers, &Vec::from_iter(policies));
+            engine::image_labels(&identity::unreadable_images(state, &containers), &relying)
         });
         // A node outside a cluster has no containers.
         checks.await.unwrap_or_default()
     }
 
     async fn engine_networks(&self) -> Answer<EngineNetworks> {
-        let (mut networks, ids) = self.core.with_endpoints(held_by_engines).await?;
-        let named = self.core.with_core(move |core, _| {
+        let (mut networks, ids) = self.core.read_endpoints(held_by_engines).await?;
+        let named = self.core.read_snapshot(move |snapshot| {
             for (engine, id) in ids {
-                let definition = core.node().and_then(|node| node.db().definition(id));
+                let definition = snapshot.state().and_then(|state| state.definition(id));
                 networks.entry(engine).or_default().name = definition.map(|it| it.name.clone());
             }
             networks
@@ -131,7 +131,7 @@ impl Doctor {
         let mut checks = swarm::virtual_ips(&services);
         checks.extend(self.mesh_worker_checks().await?);
         let engine = self.engine.snapshot();
-        let abandoned = self.core.with_node(move |node, _| abandoned_networks(node, &engine));
+        let abandoned = self.core.read(move |state| abandoned_networks(state, &engine));
         checks.extend(abandoned.await?.iter().map(swarm::abandoned_network));
         let Some(plugin) = self.docker.as_ref().filter(|plugin| !plugin.engine.is_stopped()) else {
             return Ok(checks);
@@ -164,9 +164,9 @@ impl Doctor {
         }
         // A task that exits leaves its networks first, so it must appear in two snapshots.
         let after = self.engine.snapshot();
-        let tasks = self.core.with_node(move |node, _| {
+        let tasks = self.core.read(move |state| {
             let (earlier, mut tasks) =
-                (tasks_without_network(node, &before), tasks_without_network(node, &after));
+                (tasks_without_network(state, &before), tasks_without_network(state, &after));
             tasks.retain(|task| earlier.contains(task));
             tasks
         });
@@ -177,8 +177,7 @@ impl Doctor {
     /// Returns the nodes that lack the plugin. A Swarm notices a new plugin up to 20 s late, so the
     /// node's own agent is asked too.
     async fn without_plugin(&self, nodes: &[SwarmNode]) -> Answer<Vec<SwarmNode>> {
-        let members =
-            self.core.with_node(|node, _| crate::core::quorum::status(node).nodes).await?;
+        let members = self.core.read(|state| crate::core::quorum::status(state).nodes).await?;
         let mut calls = Vec::new();
         for node in nodes.iter().filter(|node| node.is_ready && !node.has_plugin) {
             let member = members.iter().find(|it| it.swarm_node.as_ref() == Some(&node.id));
@@ -206,15 +205,13 @@ impl Doctor {
         let mut containers =
             list_containers(&self.core, &self.definitions, ContainerQuery::default()).await?;
         containers.retain(|container| alive().any(|member| member.id == container.node));
-        let read = |node: &mut Node, _| (node.catalog().clone(), singles::checks(node));
-        let (catalog, mut checks) = self.core.with_node(read).await?;
+        let read = |state: &State| (state.catalog().clone(), singles::checks(state));
+        let (catalog, mut checks) = self.core.read(read).await?;
         containers.retain(|it| {
             catalog.container(it.network_id, it.endpoint).is_none_or(|it| !it.is_standby())
         });
         checks.extend(compose::repeated(&containers));
-        let enforced = self.surveys.enforcer.networks();
-        let names = move |node: &mut Node, _| super::projects::name_checks(node, &enforced);
-        checks.extend(self.core.with_node(names).await?);
+        checks.extend(self.core.read(super::projects::name_checks).await?);
         checks.extend(self.stateful_names(&containers).await?);
         // Compare across hosts only the networks that Weft named after Docker's network id. If the
         // user selected a Weft network with the option `network`, any difference between hosts is
@@ -238,7 +235,7 @@ impl Doctor {
             let containers = self.engine.containers();
             containers.all().map(|one| (one.network.clone(), one.network_name.clone())).collect()
         };
-        let networks = self.core.with_endpoints(move |all| {
+        let networks = self.core.read_endpoints(move |all| {
             let named = names.into_iter().map(|(id, name)| Some((name, all.hold(&id)?.network)));
             named.flatten().collect()
         });

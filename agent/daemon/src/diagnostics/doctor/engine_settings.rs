@@ -20,7 +20,7 @@ use weft_datapath::kernel::multicast_routes::Routes;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_datapath::kernel::{address, link, route};
 use weft_datapath::routing::host_paths::gateway_bridge_addresses;
-use weft_node::Node;
+use weft_node::State;
 use weft_node::endpoints::EgressProvider;
 use weft_policy::Protocol;
 
@@ -41,7 +41,7 @@ struct Attachment {
 }
 
 pub(super) async fn checks(doctor: &Doctor) -> Answer<Vec<Finding>> {
-    let attachments = doctor.core.with_node(|node, _| attachments(node)).await?;
+    let attachments = doctor.core.read(attachments).await?;
     let Some(plugin) = doctor.docker.as_ref().filter(|_| !attachments.is_empty()) else {
         return Ok(Vec::new());
     };
@@ -95,11 +95,10 @@ pub(super) async fn checks(doctor: &Doctor) -> Answer<Vec<Finding>> {
 }
 
 /// Lists the attachments by the engine's id of the endpoint.
-fn attachments(node: &Node) -> SortedMap<String, Attachment> {
-    let all = node.endpoints().all().filter_map(|endpoint| {
-        let (engine, network) =
-            (endpoint.engine.as_ref()?, node.db().definition(endpoint.network)?);
-        let gateway = match node.endpoints().hold(&engine.engine_network)?.way_out {
+fn attachments(state: &State) -> SortedMap<String, Attachment> {
+    let all = state.endpoints().all().filter_map(|endpoint| {
+        let (engine, network) = (endpoint.engine.as_ref()?, state.definition(endpoint.network)?);
+        let gateway = match state.endpoints().hold(&engine.engine_network)?.way_out {
             _ if network.internal => Gateway::Other,
             EgressProvider::Engine => Gateway::Bridge,
             EgressProvider::Weft => Gateway::Weft,

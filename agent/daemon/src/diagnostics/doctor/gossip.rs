@@ -44,12 +44,11 @@ pub(super) struct Gossip {
 
 /// `troubled` names the peers that other checks have reported.
 fn flapping_peers(node: &Node, troubled: &[String], now: Instant) -> Vec<FlappingPeer> {
-    let db = node.db();
-    let flapping = db.members().filter_map(|peer| {
+    let flapping = node.members().filter_map(|peer| {
         let is_well = peer.state == MemberState::Alive && !troubled.contains(&peer.name);
         let symptoms = if is_well { Symptoms::Absent } else { Symptoms::Present };
-        let returns = db.flapping(peer.id, symptoms, now)?;
-        let source = db.source_addresses(peer).next()?;
+        let returns = node.flapping(peer.id, symptoms, now)?;
+        let source = node.source_addresses(peer).next()?;
         Some(FlappingPeer { name: peer.name.clone(), address: peer.addr, source, returns })
     });
     flapping.collect()
@@ -72,11 +71,11 @@ impl Doctor {
     }
 
     pub(super) async fn gossip_checks(&self, depth: DoctorDepth) -> Answer<Gossip> {
-        let peers = self.core.with_node(|node, _| {
-            let mut peers: Vec<Member> = node.db().members().cloned().collect();
-            peers.retain(|peer| peer.id != node.id() && peer.state == MemberState::Alive);
+        let peers = self.core.read(|state| {
+            let mut peers: Vec<Member> = state.members().cloned().collect();
+            peers.retain(|peer| peer.id != state.id() && peer.state == MemberState::Alive);
             // Each node begins at its successor, so that the quick checks cover all peers.
-            peers.shared_sort_by_key(|peer| (peer.id < node.id(), peer.id));
+            peers.shared_sort_by_key(|peer| (peer.id < state.id(), peer.id));
             peers
         });
         let mut peers = peers.await?;
@@ -114,11 +113,11 @@ impl Doctor {
         let Some(secrets) = self.core.with_core(|core, _| stream_secrets(core)).await? else {
             return Ok(None);
         };
-        let peers = self.core.with_node(|node, _| {
-            let mut peers: Vec<Member> = node.db().members().cloned().collect();
-            peers.retain(|peer| peer.id != node.id() && !peer.state.is_gone());
+        let peers = self.core.read(|state| {
+            let mut peers: Vec<Member> = state.members().cloned().collect();
+            peers.retain(|peer| peer.id != state.id() && !peer.state.is_gone());
             // No address of a mesh pair's hosts can become outdated.
-            peers.retain(|peer| !is_mesh_node(node) && !is_mesh_member(node, peer.id));
+            peers.retain(|peer| !is_mesh_node(state) && !is_mesh_member(state, peer.id));
             peers.shared_sort_by_key(|peer| (!peer.state.is_live(), peer.id));
             peers
         });

@@ -48,7 +48,7 @@ impl Doctor {
 
     /// Returns the findings, and the number of containers that they cover.
     async fn host_checks(&self) -> Answer<(Vec<Finding>, usize)> {
-        let clients = self.core.with_node(|node, _| Clients::of(node)).await?;
+        let clients = self.core.read(Clients::of).await?;
         let (count, networks) = (clients.count(), self.networks.list(ListFilter::default()).await?);
         let paths = self.host_paths.checks(&self.settings, clients, &networks, Probing::OnChange);
         Ok(([paths.await, self.access_checks().await?].concat(), count))

@@ -22,7 +22,7 @@ use weft_datapath::routing::host_paths::{
     inspect_gateway, misplaced_default_route, probe_egress, probe_firewall, probe_gateway,
 };
 use weft_datapath::routing::uplink;
-use weft_node::Node;
+use weft_node::State;
 use weft_node::endpoints::EgressProvider;
 use weft_planner::publish;
 
@@ -65,12 +65,12 @@ impl Clients {
         self.containers.len()
     }
 
-    pub(super) fn of(node: &Node) -> Self {
-        let holds = node.endpoints().holds().filter(|hold| hold.way_out == EgressProvider::Weft);
-        let attached = node.endpoints().all().filter(|endpoint| endpoint.engine.is_none());
+    pub(super) fn of(state: &State) -> Self {
+        let holds = state.endpoints().holds().filter(|hold| hold.way_out == EgressProvider::Weft);
+        let attached = state.endpoints().all().filter(|endpoint| endpoint.engine.is_none());
         let ids = holds.map(|hold| hold.network).chain(attached.map(|endpoint| endpoint.network));
-        let subnets = ids.filter_map(|id| node.db().definition(id)).flat_map(|it| &it.subnets);
-        let dockers = node.endpoints().all().filter(|endpoint| endpoint.engine.is_some());
+        let subnets = ids.filter_map(|id| state.definition(id)).flat_map(|it| &it.subnets);
+        let dockers = state.endpoints().all().filter(|endpoint| endpoint.engine.is_some());
         let named = dockers.filter_map(|it| Some((it.sandbox.as_ref()?.key.clone(), it.called())));
         Self { pools: subnets.map(|subnet| subnet.pool).collect(), containers: named.collect() }
     }
@@ -319,8 +319,7 @@ impl Doctor {
     /// Returns the findings that explain why this host does not forward one connection of a trace.
     pub(crate) async fn obstacles(&self, traffic: HostTraffic) -> Answer<Vec<Finding>> {
         let networks = self.networks.list(ListFilter::default()).await?;
-        let Clients { pools, containers } =
-            self.core.with_node(|node, _| Clients::of(node)).await?;
+        let Clients { pools, containers } = self.core.read(Clients::of).await?;
         let mut used = EgressUse { own: self.settings.local_address, pools, bridge: None };
         let inspect = async {
             bridge_checks(&containers, &mut used).await?;

@@ -23,7 +23,7 @@ use weft_api::NetworkId;
 use weft_api::control::AgentError;
 use weft_collections::{SortedMap, SortedSet};
 use weft_names::TASKS;
-use weft_node::Node;
+use weft_node::State;
 use weft_node::access::swarm_services::{self, SwarmService};
 
 use super::projects::hidden_names;
@@ -77,7 +77,7 @@ impl Doctor {
             tokio::join!(self.stopped_everywhere(), self.listings.directory(None, None));
         let mut all = all?;
         all.outages = self.outages(directory?, all.items.clone()).await?;
-        let swarm = self.core.with_node(|node, _| swarm_services_with_replicas(node)).await?;
+        let swarm = self.core.read(swarm_services_with_replicas).await?;
         all.items.extend(swarm.into_iter().map(|(_, _, service)| service));
         Ok(all)
     }
@@ -93,7 +93,7 @@ impl Doctor {
             let examined = self.outages_of(stopped.items.clone()).await?;
             let down = examined.outages.iter().filter_map(backends::stopped);
             let unknown = backends::not_examined(&stopped, &examined.unknown);
-            let hidden = self.core.with_node(move |node, _| hidden_names(node, &stopped.items));
+            let hidden = self.core.read(move |state| hidden_names(state, &stopped.items));
             Ok(down.chain(unknown).chain(hidden.await?).collect())
         };
         let late = |_| Err(AgentError::unavailable("the nodes did not respond in time"));
@@ -104,9 +104,9 @@ impl Doctor {
     }
 
     async fn stopped_everywhere(&self) -> Answer<ExpectedServices> {
-        let nodes = self.core.with_node(|node, _| {
-            let live = node.db().members().filter(|member| member.state.is_live());
-            Vec::from_iter(live.map(|member| (node.member_name(member.id), member.id)))
+        let nodes = self.core.read(|state| {
+            let live = state.members().filter(|member| member.state.is_live());
+            Vec::from_iter(live.map(|member| (state.member_name(member.id), member.id)))
         });
         let calls = stream::iter(nodes.await?).map(|(name, id)| async move {
             (
@@ -129,10 +129,9 @@ impl Doctor {
         expected.retain(|one| outages::possible_cause(one).is_some());
         let networks: SortedSet<_> = expected.iter().map(|one| one.network.clone()).collect();
         let names = networks.clone();
-        let is_remote = self.core.with_node(move |node, _| {
-            let db = node.db();
-            let mut all = names.iter().filter_map(|name| db.definition_by_name(name));
-            all.any(|it| !db.is_attached(it.id) && !db.attached(it.id).is_empty())
+        let is_remote = self.core.read(move |state| {
+            let mut all = names.iter().filter_map(|name| state.definition_by_name(name));
+            all.any(|it| !state.is_attached(it.id) && !state.attached(it.id).is_empty())
         });
         let mut all = Examined { is_remote: is_remote.await?, ..Examined::default() };
         let reads = stream::iter(Vec::from_iter(networks)).map(|network| async move {
@@ -158,10 +157,9 @@ impl Doctor {
         Directory { containers, services, unknown, .. }: Directory,
         expected: Vec<ExpectedService>,
     ) -> Answer<Vec<ServiceOutage>> {
-        let read = self.core.with_node(move |node, _| {
-            let scoped =
-                node.db().definitions().filter(|it| node.catalog().has_project_names(it.id));
-            let services = services.into_iter().map(|view| monitored(node, view));
+        let read = self.core.read(move |state| {
+            let scoped = state.definitions().filter(|it| state.catalog().has_project_names(it.id));
+            let services = services.into_iter().map(|view| monitored(state, view));
             (Vec::from_iter(services), Vec::from_iter(scoped.map(|it| it.name.clone())))
         });
         let (services, project_networks) = read.await?;
@@ -205,15 +203,15 @@ impl Doctor {
             found
         };
         let of_projects = engine.project_containers.clone();
-        let services = self.core.with_node(move |node, _| {
+        let services = self.core.read(move |state| {
             let names: SortedMap<_, _> =
                 of_projects.iter().map(|it| (&it.name, &it.names)).collect();
-            let host = Some(node.member_name(node.id()));
+            let host = Some(state.member_name(state.id()));
             let in_weft = found.into_iter().filter_map(|(id, service)| {
                 // A Swarm's worker drops a network with its last running container.
-                let named = || node.db().definition_by_name(&service.network).map(|it| it.id);
-                let id = node.endpoints().hold(&id).map(|hold| hold.network).or_else(named)?;
-                let network = node.network_name(id);
+                let named = || state.definition_by_name(&service.network).map(|it| it.id);
+                let id = state.endpoints().hold(&id).map(|hold| hold.network).or_else(named)?;
+                let network = state.network_name(id);
                 let own = service.container.as_ref().and_then(|it| names.get(it).copied());
                 let names = own.into_iter().flatten().cloned().collect();
                 Some(ExpectedService { network, host: host.clone(), names, ..service })
@@ -237,11 +235,12 @@ impl Doctor {
             at.elapsed() < LIST_AGE_MAX && services.get(id).is_some_and(|it| Arc::ptr_eq(it, old))
         });
         let (own, total) = (services.clone(), services.len());
-        let candidates = self.core.with_node(move |node, _| {
-            let mut all = swarm_services_with_replicas(node);
+        let candidates = self.core.read(move |state| {
+            let mut all = swarm_services_with_replicas(state);
             let mut running = SortedMap::new();
             all.retain(|(network, id, service)| {
-                let running = running.entry(*network).or_insert_with(|| with_tasks(node, *network));
+                let running =
+                    running.entry(*network).or_insert_with(|| with_tasks(state, *network));
                 own.contains_key(id) && !running.contains(&service.name.to_ascii_lowercase())
             });
             all
@@ -343,24 +342,24 @@ impl Doctor {
 }
 
 /// Lists the Swarm's services that need a task, each with its network and the Swarm's id.
-fn swarm_services_with_replicas(node: &Node) -> Vec<(NetworkId, String, ExpectedService)> {
-    let all = swarm_services::all(node).into_iter();
+fn swarm_services_with_replicas(state: &State) -> Vec<(NetworkId, String, ExpectedService)> {
+    let all = swarm_services::all(state).into_iter();
     let needed = all.filter(|(_, it)| it.replicas > 0 || it.is_global);
     let services = needed.map(|((network_id, name), SwarmService { id, aliases, .. })| {
         // In the stack `shop`, the service `shop_web` has the alias `web`.
         let stack = |alias: &String| name.strip_suffix(alias.as_str())?.strip_suffix('_');
         let project = aliases.iter().find_map(stack).map(str::to_owned);
-        let network = node.network_name(network_id);
+        let network = state.network_name(network_id);
         (network_id, id, ExpectedService { network, name, project, ..ExpectedService::default() })
     });
     services.collect()
 }
 
 /// Returns the names of a network's Swarm services that are known to have a working task.
-fn with_tasks(node: &Node, network: NetworkId) -> SortedSet<String> {
-    let known = node.catalog().network(network);
+fn with_tasks(state: &State, network: NetworkId) -> SortedSet<String> {
+    let known = state.catalog().network(network);
     let tasks =
-        known.records().filter(|(_, it)| it.is_ready != Some(false) && it.host.has_live_agent());
+        known.containers().filter(|(_, it)| it.is_ready != Some(false) && it.host.has_live_agent());
     let names = tasks.flat_map(|(_, it)| &it.names).filter_map(|name| name.strip_prefix(TASKS));
     names.map(str::to_ascii_lowercase).collect()
 }

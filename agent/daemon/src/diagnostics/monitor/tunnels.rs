@@ -115,16 +115,16 @@ impl Monitor {
     /// Drops the status of all other tunnels. No event is recorded, because a node's failure is
     /// already reported as a membership event.
     async fn targets(&self, verdicts: SortedMap<Tunnel, Verdict>) -> Answer<(Vec<Target>, u32)> {
-        let read = self.core.with_node(move |node, _| {
+        let read = self.core.read(move |state| {
             let targets = verdicts.into_iter().filter_map(|(tunnel, verdict)| {
                 let id = tunnel.node;
-                let member = node.db().member(id).filter(|one| one.state == MemberState::Alive)?;
-                let peer = Peer { asker: node.id(), address: member.addr.ip() };
-                let port = node.peers().get(id)?.selected_path(tunnel.transport)?.endpoint.port();
-                let (name, path) = (member.name.clone(), paths::of(node, id));
+                let member = state.member(id).filter(|one| one.state == MemberState::Alive)?;
+                let peer = Peer { asker: state.id(), address: member.addr.ip() };
+                let port = state.peers().get(id)?.selected_path(tunnel.transport)?.endpoint.port();
+                let (name, path) = (member.name.clone(), paths::of(state, id));
                 Some(Target { tunnel, name, peer, port, verdict, path })
             });
-            let mtus: Vec<_> = node.db().definitions().map(|one| one.mtu).collect();
+            let mtus: Vec<_> = state.definitions().map(|one| one.mtu).collect();
             (targets.collect::<Vec<_>>(), mtus)
         });
         let (targets, mtus) = read.await?;

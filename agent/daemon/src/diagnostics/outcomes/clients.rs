@@ -11,7 +11,7 @@ use weft_agent_docker::engine::Containers;
 use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::programs::outcomes::ClientId;
 use weft_names::service_of_task;
-use weft_node::Node;
+use weft_node::State;
 use weft_node::access::swarm_services;
 
 /// The label `weft.mute` as an endpoint option, for `weft attach` and CNI.
@@ -24,9 +24,9 @@ type SandboxKey = (String, String);
 pub(super) type Sandboxes = SortedMap<SandboxKey, Client>;
 
 /// Describes the containers that have a sandbox.
-pub(super) fn read(node: &Node, containers: &Containers) -> Sandboxes {
-    let (mut all, services) = (Sandboxes::new(), LazyCell::new(|| swarm_services::all(node)));
-    for endpoint in node.endpoints().all() {
+pub(super) fn read(state: &State, containers: &Containers) -> Sandboxes {
+    let (mut all, services) = (Sandboxes::new(), LazyCell::new(|| swarm_services::all(state)));
+    for endpoint in state.endpoints().all() {
         let Some(sandbox) = &endpoint.sandbox else { continue };
         let client = all.entry((sandbox.key.clone(), sandbox.id.clone())).or_default();
         client.endpoints.push((endpoint.network, endpoint.id));
@@ -37,7 +37,7 @@ pub(super) fn read(node: &Node, containers: &Containers) -> Sandboxes {
         if !client.name.is_empty() {
             continue;
         }
-        let known = node.catalog().container(endpoint.network, endpoint.id);
+        let known = state.catalog().container(endpoint.network, endpoint.id);
         let known = known.filter(|it| !it.names.is_empty());
         client.name = endpoint.called();
         client.workload = known.map_or_else(|| endpoint.called(), workload);

@@ -6,7 +6,7 @@ use weft_agent_diagnostics::outcomes::Client;
 use weft_agent_diagnostics::outcomes::connections::Surroundings;
 use weft_agent_diagnostics::outcomes::destination::{Destination, Directory, Layout, Owner};
 use weft_datapath::routing::host_paths::gateway_bridge_addresses;
-use weft_node::Node;
+use weft_node::State;
 use weft_node::access::swarm_services;
 use weft_policy::{Port, Protocol};
 
@@ -46,7 +46,7 @@ impl Surroundings for Known<'_> {
 
 /// Reads the cluster's layout. It is empty outside a cluster.
 pub(super) async fn layout(core: &CoreHandle) -> Layout {
-    let layout = core.with_node(|node, _| of_node(node)).await.unwrap_or_default();
+    let layout = core.read(of_node).await.unwrap_or_default();
     let gateway_bridge = gateway_bridge_addresses().await.unwrap_or_else(|error| {
         tracing::debug!(%error, "cannot read the addresses of docker_gwbridge");
         Vec::new()
@@ -54,20 +54,20 @@ pub(super) async fn layout(core: &CoreHandle) -> Layout {
     Layout { gateway_bridge, ..layout }
 }
 
-fn of_node(node: &Node) -> Layout {
-    let networks = node.db().definitions().map(|network| {
+fn of_node(state: &State) -> Layout {
+    let networks = state.definitions().map(|network| {
         (network.id, (network.name.clone(), network.subnets.iter().map(|it| it.pool).collect()))
     });
-    let members = node.db().members().filter(|member| !member.state.is_gone());
-    let services = swarm_services::all(node).into_iter().flat_map(|((network, _), service)| {
+    let members = state.members().filter(|member| !member.state.is_gone());
+    let services = swarm_services::all(state).into_iter().flat_map(|((network, _), service)| {
         service.addresses.into_iter().map(move |ip| ((network, ip), service.name.clone()))
     });
-    let gateways = node.db().definitions().flat_map(|network| {
+    let gateways = state.definitions().flat_map(|network| {
         network.subnets.iter().filter_map(|subnet| Some((network.id, subnet.gateway?)))
     });
     Layout {
         networks: networks.collect(),
-        nodes: members.map(|it| (it.id, (node.member_name(it.id), it.addr.ip()))).collect(),
+        nodes: members.map(|it| (it.id, (state.member_name(it.id), it.addr.ip()))).collect(),
         swarm_services: services.collect(),
         gateway_bridge: Vec::new(),
         gateways: gateways.collect(),

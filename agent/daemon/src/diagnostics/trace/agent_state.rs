@@ -106,7 +106,7 @@ impl Plan {
         let endpoint = node.endpoints().get(question.endpoint).cloned();
         let endpoint =
             endpoint.ok_or_else(|| AgentError::not_found("the endpoint no longer exists"))?;
-        let definition = node.db().definition(endpoint.network).cloned();
+        let definition = node.definition(endpoint.network).cloned();
         let definition = definition.ok_or_else(|| AgentError::not_found("no such network"))?;
         if !Definition::is_built_in(&definition.driver) {
             let error = format!("network `{}` uses a third-party driver", definition.name);
@@ -149,7 +149,7 @@ impl RemoteEndpoint {
         let key = far.endpoint.to_string();
         let entries = node.driver_entries(network, PEER_TABLE);
         let entry = entries.into_iter().find(|entry| *entry.key == key);
-        let member = node.db().member(far.node);
+        let member = node.member(far.node);
         let member = member.ok_or_else(|| {
             AgentError::not_found("the host of the remote container has left the cluster")
         })?;
@@ -271,7 +271,7 @@ impl Tracer {
         if protected.is_empty() {
             return Ok(SortedMap::new());
         }
-        let mut nodes = vec![self.core.with_node(|node, _| node.id()).await?];
+        let mut nodes = vec![self.core.state().await?.id()];
         if let Location::Elsewhere(far) = &plan.far
             && protected.contains_key(&plan.walk.definition.id)
         {
@@ -394,8 +394,7 @@ impl Tracer {
     async fn inspect_host_path(&self, request: HostPathRequest) -> Answer<HostPath> {
         let HostPathRequest { network: id, from, to, address } = request;
         let known = self.core.with_node(move |node, _| {
-            let network =
-                node.db().definition(id).filter(|it| Definition::is_built_in(&it.driver))?;
+            let network = node.definition(id).filter(|it| Definition::is_built_in(&it.driver))?;
             let (endpoint, far) = if to.node == node.id() {
                 (Some(node.endpoints().get(to.endpoint)?.clone()), FarEnd { node: from, ..to })
             } else {
@@ -478,7 +477,7 @@ pub(super) async fn explain(this: &Tracer, walk: &Walk, side: &mut SideReport) -
         return Ok(());
     };
     let network = engine.engine_network.clone();
-    let provider = this.core.with_endpoints(move |all| Some(all.hold(&network)?.way_out)).await?;
+    let provider = this.core.read_endpoints(move |all| Some(all.hold(&network)?.way_out)).await?;
     if provider == Some(EgressProvider::Engine) {
         set_hint(side, &HopKind::Firewall, FIREWALL_HINT);
         if walk.to.iter().all(|ip| ip.is_ipv6()) {

@@ -25,7 +25,7 @@ use weft_api::control::{AgentError, TraceEnd};
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SharedSort, SortedMap, SortedSet};
 use weft_datapath::kernel::namespace::Namespace;
-use weft_node::Node;
+use weft_node::State;
 
 use super::ends::{End, Pair, dns_name, end, machine, matching, own};
 use super::published::{AccessRecords, Backend, Entrance};
@@ -136,8 +136,7 @@ impl Tracer {
     ) -> Answer<Trace> {
         let port = destination.port.ok_or_else(|| AgentError::invalid("a port is required"))?;
         let (namespace, _) = self.namespace_of(from).await?;
-        let known =
-            self.core.with_node(move |node, _| (Client::of(node, from), Directory::local(node)));
+        let known = self.core.read(move |state| (Client::of(state, from), Directory::local(state)));
         let (client, mut directory) = known.await?;
         let mut hosts = self.trace_hosts().await?;
         if from.is_none() {
@@ -426,27 +425,27 @@ pub(super) struct Client {
 }
 
 impl Client {
-    pub(super) fn of(node: &Node, endpoint: Option<EndpointId>) -> Self {
-        let namespace = endpoint.and_then(|id| node.endpoints().get(id)?.sandbox.as_ref());
+    pub(super) fn of(state: &State, endpoint: Option<EndpointId>) -> Self {
+        let namespace = endpoint.and_then(|id| state.endpoints().get(id)?.sandbox.as_ref());
         let mut joined: Vec<_> =
-            node.endpoints().all().filter_map(|one| Some((one, one.sandbox.as_ref()?))).collect();
+            state.endpoints().all().filter_map(|one| Some((one, one.sandbox.as_ref()?))).collect();
         joined.retain(|(_, sandbox)| namespace.is_some_and(|own| own.key == sandbox.key));
         joined.shared_sort_by_key(|(_, sandbox)| !sandbox.is_primary());
-        let endpoints: Vec<_> = joined.into_iter().map(|(one, _)| own(node, one)).collect();
-        let host = node.member_name(node.id());
+        let endpoints: Vec<_> = joined.into_iter().map(|(one, _)| own(state, one)).collect();
+        let host = state.member_name(state.id());
         let end = match endpoints.iter().find(|one| Some(one.endpoint) == endpoint) {
             Some(one) => {
                 let all: Vec<_> = endpoints.iter().flat_map(|own| own.addresses.clone()).collect();
                 end(one, &all)
             }
             None => {
-                let address = node.db().member(node.id()).map(|own| own.addr.ip());
+                let address = state.member(state.id()).map(|own| own.addr.ip());
                 machine(host.clone(), Some(host), Vec::from_iter(address))
             }
         };
-        let encrypted = node.db().definitions().filter(|one| one.is_encrypted());
-        let (encrypted, access) = (encrypted.map(|one| one.id).collect(), AccessRecords::of(node));
-        Self { node: node.id(), end, endpoints, encrypted, access }
+        let encrypted = state.definitions().filter(|one| one.is_encrypted());
+        let (encrypted, access) = (encrypted.map(|one| one.id).collect(), AccessRecords::of(state));
+        Self { node: state.id(), end, endpoints, encrypted, access }
     }
 
     pub(super) fn host(&self) -> &str {

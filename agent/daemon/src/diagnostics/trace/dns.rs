@@ -94,7 +94,7 @@ impl Tracer {
         let (opened, sandbox) = match endpoint {
             None => (Namespace::current(), None),
             Some(id) => {
-                let sandbox = self.core.with_endpoints(move |all| all.get(id)?.sandbox.clone());
+                let sandbox = self.core.read_endpoints(move |all| all.get(id)?.sandbox.clone());
                 let sandbox = sandbox.await?;
                 let sandbox = sandbox
                     .ok_or_else(|| AgentError::not_found("the endpoint has no container"))?;

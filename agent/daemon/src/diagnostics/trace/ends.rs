@@ -16,7 +16,7 @@ use weft_agent_docker::engine::Inspection;
 use weft_api::control::{AgentError, TraceEnd, TraceRequest};
 use weft_api::definition::Subnet;
 use weft_api::{Definition, NetworkId};
-use weft_node::Node;
+use weft_node::State;
 use weft_node::endpoints::Endpoint;
 
 use super::Tracer;
@@ -118,7 +118,7 @@ impl Tracer {
             None => AgentError::not_found(error),
         };
         if let Ok(ip) = text.parse::<IpAddr>() {
-            let network = self.core.with_node(move |node, _| unused_in(node, ip)).await?;
+            let network = self.core.read(move |state| unused_in(state, ip)).await?;
             let Some(network) = network else { return Ok(Resolved::Outside(ip)) };
             let (error, hint) = self.unused_address(network, ip).await.describe();
             return Err(unknown(error).with_hint(hint));
@@ -144,15 +144,13 @@ impl Tracer {
         if text.len() < SHORT_ID && text.chars().all(|c| c.is_ascii_hexdigit()) {
             let name = text.to_owned();
             let is_called = move |one: &Endpoint| one.name == name || one.called() == name;
-            if !self.core.with_endpoints(move |all| all.all().any(is_called)).await? {
+            if !self.core.read_endpoints(move |all| all.all().any(is_called)).await? {
                 return find_sidecar().await;
             }
         }
         match self.endpoints.find(None, &EndpointRef::new(text)).await {
             Ok(endpoint) => {
-                self.core
-                    .with_node(move |node, _| Resolved::Containers(vec![own(node, &endpoint)]))
-                    .await
+                self.core.read(move |state| Resolved::Containers(vec![own(state, &endpoint)])).await
             }
             Err(error) if error.kind() == ErrorKind::NotFound => find_sidecar().await,
             Err(error) => Err(error),
@@ -208,15 +206,15 @@ pub(super) fn pair(request: &TraceRequest, from: Resolved, to: Resolved) -> Answ
 }
 
 /// Describes a local endpoint.
-pub(super) fn own(node: &Node, endpoint: &Endpoint) -> ContainerView {
+pub(super) fn own(state: &State, endpoint: &Endpoint) -> ContainerView {
     ContainerView {
         name: endpoint.called(),
         names: endpoint.hostnames(),
         network: endpoint.network_name.clone(),
         network_id: endpoint.network,
         endpoint: endpoint.id,
-        host: node.member_name(node.id()),
-        node: node.id(),
+        host: state.member_name(state.id()),
+        node: state.id(),
         addresses: endpoint.addresses().map(|address| address.ip()).collect(),
         since_s: None,
         serves: Vec::new(),
@@ -230,17 +228,17 @@ pub(super) fn own(node: &Node, endpoint: &Endpoint) -> ContainerView {
 /// Returns the id and name of the network in which `ip` could only be an allocated address.
 /// Returns `None` if `ip` is in no network, is a gateway, or is in a network in which containers
 /// may add addresses of their own.
-pub(super) fn unused_in(node: &Node, ip: IpAddr) -> Option<(NetworkId, String)> {
+pub(super) fn unused_in(state: &State, ip: IpAddr) -> Option<(NetworkId, String)> {
     let is_of = |subnet: &Subnet| subnet.pool.contains(ip) && subnet.gateway != Some(ip);
     let floats = |one: &Definition| one.is_multicast() || one.is_floating();
-    let found = node.db().definitions().find(|one| one.subnets.iter().any(is_of));
+    let found = state.definitions().find(|one| one.subnets.iter().any(is_of));
     found.filter(|one| !floats(one)).map(|one| (one.id, one.name.clone()))
 }
 
 /// Returns the name of the network whose gateway has the address `ip`.
-pub(super) fn gateway_of(node: &Node, ip: IpAddr) -> Option<String> {
+pub(super) fn gateway_of(state: &State, ip: IpAddr) -> Option<String> {
     let has_gateway = |one: &&Definition| one.subnets.iter().any(|it| it.gateway == Some(ip));
-    node.db().definitions().find(has_gateway).map(|one| one.name.clone())
+    state.definitions().find(has_gateway).map(|one| one.name.clone())
 }
 
 /// The hint for an unknown source or destination.
@@ -315,18 +313,18 @@ pub(super) async fn find(
 
 /// Lists the local endpoints that the container `name` shares.
 pub(crate) async fn local_endpoints(this: &Tracer, name: &str) -> Answer<Vec<ContainerView>> {
-    let has_containers = this.core.with_endpoints(|all| all.all().any(|it| it.engine.is_some()));
+    let has_containers = this.core.read_endpoints(|all| all.all().any(|it| it.engine.is_some()));
     let (Some(engine), true) = (&this.engine, has_containers.await?) else {
         return Ok(Vec::new());
     };
     let ids = timeout(ENGINE_TIMEOUT, shared_endpoints(engine, name)).await;
     let ids = ids.map_err(|_| AgentError::unavailable("Docker does not respond"))?;
     let ids = ids.map_err(|error| AgentError::unavailable(error.to_string()))?;
-    let shared = this.core.with_node(move |node, _| {
-        let shared = node.endpoints().all().filter(|endpoint| {
+    let shared = this.core.read(move |state| {
+        let shared = state.endpoints().all().filter(|endpoint| {
             endpoint.engine.as_ref().is_some_and(|it| ids.contains(&it.engine_endpoint))
         });
-        shared.map(|endpoint| own(node, endpoint)).collect()
+        shared.map(|endpoint| own(state, endpoint)).collect()
     });
     shared.await
 }

@@ -97,8 +97,7 @@ impl Tracer {
                 let is_encrypted = round.client.encrypted.contains(&container.network_id);
                 let transport = if is_encrypted { Transport::WireGuard } else { Transport::Vxlan };
                 let node = container.node;
-                let state =
-                    self.core.with_node(move |it, _| it.peers().state(node, Some(transport)));
+                let state = self.core.read(move |it| it.peers().state(node, Some(transport)));
                 let state = state.await.ok().filter(|_| node != round.client.node)?;
                 // Many UDP servers ignore the probe, so their silence needs no explanation.
                 let is_loss = code != TraceCode::DatagramUnanswered;
@@ -117,7 +116,7 @@ impl Tracer {
                     return self.closed_path(host, traffic).await;
                 }
                 let (node, transport) = (host.id, Some(Transport::Vxlan));
-                let state = self.core.with_node(move |it, _| it.peers().state(node, transport));
+                let state = self.core.read(move |it| it.peers().state(node, transport));
                 let state = state.await.ok().filter(|_| is_open && node != round.client.node)?;
                 known::host_fault(own, &host.name, state, false)
             }
@@ -125,7 +124,7 @@ impl Tracer {
                 if let Some(unused) = self.explain_address(address).await {
                     return Some(unused.finding(own));
                 }
-                let network = self.core.with_node(move |node, _| gateway_of(node, address)).await;
+                let network = self.core.read(move |state| gateway_of(state, address)).await;
                 if let Ok(Some(network)) = network
                     && !round.client.endpoints.is_empty()
                 {
@@ -195,8 +194,8 @@ impl Tracer {
         stalled: &TraceFinding,
     ) -> Option<TraceFinding> {
         let (network, endpoint) = (container.network_id, container.endpoint);
-        let state = self.core.with_node(move |node, _| {
-            node.catalog().container(network, endpoint).map(|known| known.state())
+        let state = self.core.read(move |state| {
+            state.catalog().container(network, endpoint).map(|known| known.state())
         });
         let state = state.await.ok()?.filter(|state| *state == BackendState::Paused)?;
         Some(TraceFinding {
@@ -208,7 +207,7 @@ impl Tracer {
 
     /// Describes an address if it is in a network, and certainly no container or service has it.
     async fn explain_address(&self, address: IpAddr) -> Option<UnusedAddress> {
-        let network = self.core.with_node(move |node, _| unused_in(node, address)).await.ok()??;
+        let network = self.core.read(move |state| unused_in(state, address)).await.ok()??;
         let all = self.listings.directory(Some(network.1.clone()), None).await.ok()?;
         let is_used = all.containers.iter().any(|it| it.addresses.contains(&address))
             || all.services.iter().any(|it| it.addresses.contains(&address));
@@ -267,7 +266,7 @@ impl Tracer {
         if !own.iter().any(|subnet| subnet.contains(ip)) {
             return Ok(None);
         }
-        let dockers = self.core.with_endpoints(|all| {
+        let dockers = self.core.read_endpoints(|all| {
             Vec::from_iter(all.all().filter(|one| one.engine.is_some()).cloned())
         });
         for endpoint in dockers.await? {

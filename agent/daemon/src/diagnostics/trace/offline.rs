@@ -58,7 +58,7 @@ impl OfflineTracer {
         let settings = Settings { name, advertise, rest: Duration::ZERO };
         let node = restore_node(&store, &identity, &settings, Instant::now())?;
         let mut networks = SortedMap::new();
-        for Definition { id, driver, .. } in node.db().definitions() {
+        for Definition { id, driver, .. } in node.definitions() {
             if Definition::is_built_in(driver) && node.endpoints().of(*id).next().is_some() {
                 let there = observe_network(&run_dir.join("netns"), &names::namespace(*id)).await?;
                 networks.insert(*id, there);
@@ -126,7 +126,7 @@ impl OfflineTracer {
             None => self.look_up(near, text).await.unwrap_or_default(),
         };
         for one in near {
-            let Some(network) = self.node.db().definition(one.network_id) else { continue };
+            let Some(network) = self.node.definition(one.network_id) else { continue };
             let is_inside = |ip: &IpAddr| {
                 network.subnets.iter().any(|of| of.pool.contains(*ip) && of.gateway != Some(*ip))
             };
@@ -142,7 +142,7 @@ impl OfflineTracer {
                 );
             }
             let vtep = self.entries(network.id, *first).and_then(|(_, vtep)| vtep);
-            let mut members = self.node.db().members().filter(|member| !member.state.is_gone());
+            let mut members = self.node.members().filter(|member| !member.state.is_gone());
             let host = members.find(|member| Some(member.addr.ip()) == vtep);
             // The container is known only from kernel state, which has no endpoint or node ids, so
             // use default ids.
@@ -189,7 +189,7 @@ impl OfflineTracer {
     async fn part(&self, own: &End, other: &End, to: &[IpAddr]) -> HostResult {
         let End::Container(own) = own else { return HostResult::External };
         let (Some(endpoint), Some(definition)) =
-            (self.node.endpoints().get(own.endpoint), self.node.db().definition(own.network_id))
+            (self.node.endpoints().get(own.endpoint), self.node.definition(own.network_id))
         else {
             return HostResult::NoLocalAgent;
         };

@@ -108,7 +108,7 @@ impl Tracer {
         &self,
         records: Vec<(u16, FlowRecord)>,
     ) -> Answer<Vec<(u16, TraceFinding)>> {
-        let host = self.core.with_node(|node, _| node.member_name(node.id())).await?;
+        let host = self.core.read(|state| state.member_name(state.id())).await?;
         let mut all = Vec::new();
         for (id, network) in self.enforcer.networks() {
             let denied =
@@ -138,7 +138,7 @@ impl Tracer {
         (to, port): (&[IpAddr], Port),
     ) -> Option<SortedMap<IpAddr, TraceFinding>> {
         let network = self.enforcer.networks().remove(&id)?;
-        let definition = self.core.with_node(move |node, _| node.db().definition(id).cloned());
+        let definition = self.core.read(move |state| state.definition(id).cloned());
         let definition = definition.await.ok()??;
         let survey = self.surveys.survey_cluster(&definition, SurveyDepth::Members);
         let site = tokio::time::timeout(SURVEY_TIMEOUT, survey).await.ok()?.ok()?.site;

@@ -27,7 +27,7 @@ use weft_api::control::{AgentError, HopState, TraceEnd};
 use weft_api::ranking::BackendState;
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::SortedMap;
-use weft_node::{Node, access};
+use weft_node::{State, access};
 use weft_planner::access::PublishedService;
 use weft_planner::publish;
 use weft_policy::Binding;
@@ -160,7 +160,7 @@ impl Tracer {
         (text, mut port): (&str, Port),
     ) -> Answer<Trace> {
         let own = hosts.first().ok_or_else(|| AgentError::unavailable("this node has left"))?;
-        let access = self.core.with_node(|node, _| AccessRecords::of(node)).await?;
+        let access = self.core.read(AccessRecords::of).await?;
         let mut name = text.to_owned();
         let address = if let Ok(address) = text.parse() {
             address
@@ -291,8 +291,8 @@ pub(super) struct AccessRecords {
 }
 
 impl AccessRecords {
-    pub(super) fn of(node: &Node) -> Self {
-        let networks = access::desired(node).networks;
+    pub(super) fn of(state: &State) -> Self {
+        let networks = access::desired(state).networks;
         let exposed =
             networks.iter().filter(|(_, one)| one.is_exposed).map(|(id, _)| *id).collect();
         let published = networks.into_iter().flat_map(|(id, one)| {
@@ -301,15 +301,15 @@ impl AccessRecords {
                 .map(move |(key, it)| (id, access::service_of(&key).to_owned(), it))
         });
         let published = published.collect();
-        let services = access::swarm_services::all(node).into_iter();
+        let services = access::swarm_services::all(state).into_iter();
         let mesh =
             services.filter(|(_, it)| !it.mesh_ports.is_empty()).map(|((network, _), it)| {
-                let mut nodes = node.db().attached(network);
-                nodes.retain(|id| node.db().member(*id).is_some_and(|one| one.state.is_live()));
+                let mut nodes = state.attached(network);
+                nodes.retain(|id| state.member(*id).is_some_and(|one| one.state.is_live()));
                 (it.mesh_ports, nodes)
             });
-        let network_names = node.db().definitions().map(|one| (one.id, one.name.clone())).collect();
-        Self { node: node.id(), network_names, exposed, published, mesh: mesh.collect() }
+        let network_names = state.definitions().map(|one| (one.id, one.name.clone())).collect();
+        Self { node: state.id(), network_names, exposed, published, mesh: mesh.collect() }
     }
 
     /// Lists the nodes to which the routing mesh may forward a host's port.

@@ -11,7 +11,7 @@ use weft_api::ranking::BackendState;
 use weft_api::{NetworkId, NodeId};
 use weft_collections::{SharedSort, SortedSet};
 use weft_names::InNetwork;
-use weft_node::Node;
+use weft_node::State;
 
 use super::Tracer;
 use super::ends::{dns_name, end};
@@ -79,7 +79,7 @@ impl Target<'_> {
 impl Tracer {
     /// Lists the cluster's hosts: this one first, and failed ones last.
     pub(super) async fn trace_hosts(&self) -> Answer<Vec<Host>> {
-        let mut all = self.core.with_node(|node, _| hosts(node)).await?;
+        let mut all = self.core.read(hosts).await?;
         if let Some(own) = all.first_mut() {
             own.other_addresses = super::walk::host_addresses().await;
         }
@@ -107,10 +107,10 @@ impl Tracer {
     }
 }
 
-fn hosts(node: &Node) -> Vec<Host> {
-    let mut members: Vec<_> = node.db().members().filter(|one| !one.state.is_gone()).collect();
+fn hosts(state: &State) -> Vec<Host> {
+    let mut members: Vec<_> = state.members().filter(|one| !one.state.is_gone()).collect();
     members.shared_sort_by_key(|one| {
-        (one.id != node.id(), one.state == weft_networkdb::MemberState::Failed)
+        (one.id != state.id(), one.state == weft_networkdb::MemberState::Failed)
     });
     let host = |one: &weft_networkdb::Member| Host {
         id: one.id,

@@ -11,7 +11,7 @@ use weft_agent_docker::swarm::Remnants;
 use weft_api::Definition;
 use weft_api::control::{AgentError, NetworkCreate};
 use weft_networkdb::SWARM_NETWORK_OPTION;
-use weft_node::Node;
+use weft_node::State;
 
 use super::{ENGINE_TIMEOUT, Provisioner};
 use crate::control::Answer;
@@ -98,7 +98,7 @@ async fn replace(
     networks.checked(request.clone()).await?;
     plugin.provisioner.routing.check_subnet_overlap(request).await?;
     let network = old.clone();
-    let is_gone = move |node: &Node, _| Remnants::of(node, &network, &[]).is_gone();
+    let is_gone = move |state: &State| Remnants::of(state, &network, &[]).is_gone();
     plugin.definitions.wait_for_sync().await?;
     plugin.core.wait_until(DEPARTURE_TIMEOUT, is_gone).await?;
     plugin.deletions.delete_predecessors(Some(&old.name), None).await?;
@@ -162,7 +162,7 @@ impl Provisioner {
         let role = timeout(ENGINE_TIMEOUT, self.read_role()).await;
         match role.map_err(|_| unknown("Docker does not respond"))? {
             Err(failure) if failure.kind != FailureKind::Response => {
-                let last = self.core.with_node(|node, _| node.declaration_of(node.id()).swarm);
+                let last = self.core.read(|state| state.declaration_of(state.id()).swarm);
                 last.await?.map_or(Ok(None), |_| Err(unknown("Docker is not running")))
             }
             Err(failure) => Err(unknown(&failure.reason)),

@@ -103,7 +103,7 @@ impl Attachments {
         let started = Instant::now();
         loop {
             changes.mark_unchanged();
-            let all = self.core.with_endpoints(|all| {
+            let all = self.core.read_endpoints(|all| {
                 Vec::from_iter(all.all().filter(|it| lost(it).is_some()).cloned())
             });
             // A node outside a cluster has no endpoints.
@@ -149,7 +149,7 @@ impl Attachments {
         };
         let (id, _lock) = (endpoint.id, self.lock(key).await);
         // Nomad may have sent ADD or DEL meanwhile.
-        let current = self.core.with_endpoints(move |all| all.get(id).cloned()).await?;
+        let current = self.core.read_endpoints(move |all| all.get(id).cloned()).await?;
         let Some(current) = current.filter(|it| lost(it).is_some()) else { return Ok(()) };
         match pause {
             None => {

@@ -41,7 +41,7 @@ impl DefaultRoutes {
         let (id, key) = (joined.id, &joined.sandbox.as_ref().ok_or_else(left)?.key);
         let _lock = self.locks.lock(LockKey::Namespace(key.clone())).await;
         self.elect(key).await?;
-        self.core.with_endpoints(move |all| all.get(id).cloned()).await?.ok_or_else(left)
+        self.core.read_endpoints(move |all| all.get(id).cloned()).await?.ok_or_else(left)
     }
 
     /// Moves the default routes and the ports to the chosen endpoints. The caller holds the lock of

@@ -13,7 +13,7 @@ use weft_api::{Mac, NetworkId};
 use weft_collections::SortedMap;
 use weft_datapath::executor::FlowRecord;
 use weft_names::{EgressFilter, QueryFlow};
-use weft_node::Node;
+use weft_node::State;
 use weft_node::endpoints::{EgressProvider, Endpoint, Sandbox};
 use weft_policy::{Class, Port, Protocol, Table, Verdict};
 
@@ -120,20 +120,20 @@ struct Client {
 }
 
 impl Client {
-    fn of(node: &Node, endpoint: &Endpoint) -> Option<Self> {
+    fn of(state: &State, endpoint: &Endpoint) -> Option<Self> {
         let (network, sandbox) = (endpoint.network, endpoint.sandbox.as_ref()?);
         let is_external =
-            |one: &Endpoint| node.db().definition(one.network).is_none_or(|it| !it.internal);
+            |one: &Endpoint| state.definition(one.network).is_none_or(|it| !it.internal);
         let is_gateway = |one: &Endpoint| match &one.engine {
             Some(engine) => {
-                let hold = node.endpoints().hold(&engine.engine_network);
+                let hold = state.endpoints().hold(&engine.engine_network);
                 is_external(one) && hold.is_none_or(|hold| hold.way_out == EgressProvider::Weft)
             }
             None => is_external(one) && one.sandbox.as_ref().is_some_and(Sandbox::is_primary),
         };
         let uses_bridge = endpoint.engine.is_some() && !is_gateway(endpoint);
         let has_gateway =
-            || node.endpoints().in_sandbox(&sandbox.key).any(|(one, _)| is_gateway(one));
+            || state.endpoints().in_sandbox(&sandbox.key).any(|(one, _)| is_gateway(one));
         let applies =
             is_gateway(endpoint) || (uses_bridge || is_external(endpoint)) && !has_gateway();
         let (address, mac) = (endpoint.addresses().next()?.ip(), endpoint.mac?);
@@ -151,10 +151,10 @@ impl Enforcer {
             return Ok(Vec::new());
         }
         let ids: Vec<NetworkId> = networks.keys().copied().collect();
-        let clients = self.core.with_core(move |core, _| {
-            let Some(node) = core.node() else { return Vec::new() };
-            let endpoints = ids.iter().flat_map(|id| node.endpoints().of(*id));
-            endpoints.filter_map(|endpoint| Client::of(node, endpoint)).collect()
+        let clients = self.core.read_snapshot(move |snapshot| {
+            let Some(state) = snapshot.state() else { return Vec::new() };
+            let endpoints = ids.iter().flat_map(|id| state.endpoints().of(*id));
+            endpoints.filter_map(|endpoint| Client::of(state, endpoint)).collect()
         });
         let (mut filters, clients) = (Vec::<EgressFilter>::new(), clients.await?);
         let mut clients = clients.into_iter().peekable();

@@ -9,7 +9,7 @@ use weft_api::{EndpointId, Mac, NetworkId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_node::policies::perimeter::{HostAddresses, PerimeterSource};
 use weft_node::policies::{self, TopologySource, Versions};
-use weft_node::{Node, access};
+use weft_node::{State, access};
 use weft_policy::{
     Compiler, Member, Mode, Perimeter, Policy, PolicySet, Port, Table, TooLarge, Topology, Verdict,
 };
@@ -187,7 +187,7 @@ pub(super) struct Inputs {
 impl Inputs {
     /// Reads the inputs of all networks that have a policy.
     pub(super) fn of_all(
-        node: &Node,
+        state: &State,
         versions: &Versions,
         known: &Networks,
         own: &HostAddresses,
@@ -196,18 +196,18 @@ impl Inputs {
             let present = versions.iter().filter_map(|(name, version)| {
                 let decoded = known.get(id).and_then(|network| network.decoded.get(name));
                 let is_known = decoded.map(|(digest, _)| *digest) == version.digest;
-                let json = if is_known { None } else { policies::read(node, *id, name) };
+                let json = if is_known { None } else { policies::read(state, *id, name) };
                 Some((name.clone(), (version.digest?, json)))
             });
             let present: SortedMap<_, _> = present.collect();
-            let network = node.db().definition(*id).filter(|_| !present.is_empty())?;
-            let revision = access::revision(node);
+            let network = state.definition(*id).filter(|_| !present.is_empty())?;
+            let revision = access::revision(state);
             let last = known.get(id).map(|it| &it.source).filter(|it| it.revision == revision);
-            let last = last.filter(|it| it.perimeter.addresses.get(&node.id()) == Some(own));
-            let read = || Arc::new(PerimeterSource::of(node, *id, own));
+            let last = last.filter(|it| it.perimeter.addresses.get(&state.id()) == Some(own));
+            let read = || Arc::new(PerimeterSource::of(state, *id, own));
             let perimeter = last.map_or_else(read, |it| it.perimeter.clone());
             let source =
-                Source { topology: TopologySource::of(node, network), perimeter, revision };
+                Source { topology: TopologySource::of(state, network), perimeter, revision };
             Some((*id, Self { name: network.name.clone(), source, policies: present }))
         });
         inputs.collect()
@@ -346,7 +346,7 @@ mod tests {
     async fn a_cancelled_update_leaves_no_compiler_that_is_ahead_of_its_table() {
         let fixture = Fixture::new().await;
         let (node, name) = (fixture.node(), "blue".to_owned());
-        let topology = TopologySource::of(node, node.db().definitions().next().unwrap());
+        let topology = TopologySource::of(node, node.definitions().next().unwrap());
         let source =
             Source { topology, perimeter: Arc::default(), revision: access::revision(node) };
         let policies = [(Policy::ICC.to_owned(), (0, Some(Policy::without_icc(&name).to_json())))];

@@ -100,11 +100,11 @@ impl OwnPerimeter {
     /// Lists the published ports of a network's local containers. A container keeps its recorded
     /// ports while the engine or the data path has not reported it.
     pub(crate) async fn ports(&self, network: NetworkId) -> Answer<ContainerPorts> {
-        let read = self.core.with_node(move |node, _| {
-            let joined = node.endpoints().of(network).filter(|it| it.sandbox.is_some());
+        let read = self.core.read(move |state| {
+            let joined = state.endpoints().of(network).filter(|it| it.sandbox.is_some());
             let ids =
                 joined.map(|it| (it.id, it.engine.as_ref().map(|e| e.engine_endpoint.clone())));
-            (Vec::from_iter(ids), perimeter::ports_of(node, network, node.id()))
+            (Vec::from_iter(ids), perimeter::ports_of(state, network, state.id()))
         });
         let (endpoints, recorded) = read.await?;
         let own = self.overlay.ports_of(network, endpoints.iter().map(|it| it.0).collect()).await;
@@ -135,12 +135,12 @@ impl OwnPerimeter {
             return;
         };
         ports.extend(requested);
-        let written = self.core.with_node(move |node, now| {
-            if node.db().definition(network).is_none() || addresses.shared.is_empty() {
-                return Ok(());
+        let written = self.core.write(move |state| {
+            if state.definition(network).is_none() || addresses.shared.is_empty() {
+                return Vec::new();
             }
-            perimeter::set_addresses(node, &addresses, now)?;
-            perimeter::set_ports(node, network, &ports, now)
+            let own = perimeter::set_addresses(state, &addresses);
+            [own, perimeter::set_ports(state, network, &ports)].concat()
         });
         if let Ok(Err(error)) = written.await {
             tracing::warn!(%error, "cannot publish the host's addresses and ports for policies");

@@ -47,9 +47,11 @@ pub(crate) async fn follow_labels(host: Arc<HostAccess>) -> Answer<()> {
         }
         host.services.set_label_checks(report.checks);
         sleep_until(Some(Instant::now() + ROUND_INTERVAL_MIN)).await;
-        let cluster_change = host.core.wait_until_core(Duration::MAX, move |core| {
-            core.revision() != revision
-                || core.node().is_some_and(|node| !node.catalog().is_unchanged_since(&catalog))
+        let cluster_change = host.core.wait_for_snapshot(Duration::MAX, move |snapshot| {
+            snapshot.revision() != revision
+                || snapshot
+                    .state()
+                    .is_some_and(|state| !state.catalog().is_unchanged_since(&catalog))
         });
         tokio::select! {
             changed = cluster_change => changed.map(drop)?,
@@ -75,7 +77,7 @@ async fn apply(host: &HostAccess, goal: &Goal) -> Answer<Option<AgentError>> {
         Setting::Ports(publication) => publication,
     };
     let _publishing = host.publishing.lock().await;
-    let mut records = host.core.with_node(|node, _| access::published(node)).await?;
+    let mut records = host.core.read(access::published).await?;
     let mut open = match records.remove(service) {
         Some(record) if record.labels_of.is_none() => return Ok(None),
         record => record.map(|record| record.publication.ports).unwrap_or_default(),

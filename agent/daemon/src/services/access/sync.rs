@@ -15,7 +15,7 @@ use weft_api::{EndpointId, Mac, NetworkId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::routing::reply_routes::{self, ReplyRoutes};
 use weft_node::endpoints::{Endpoint, PlacedBy};
-use weft_node::{Node, access};
+use weft_node::{State, access};
 use weft_planner::access::Access;
 
 use super::OwnPorts;
@@ -23,7 +23,7 @@ use super::host_servers::has_server;
 use super::new_ports::NewPorts;
 use crate::control::Answer;
 use crate::core::catalog::CatalogHandle;
-use crate::core::{Core, CoreHandle};
+use crate::core::{CoreHandle, Snapshot};
 use crate::drivers::overlay_driver::OverlayDriver;
 use crate::engine::EngineState;
 use crate::runtime::locks::locked;
@@ -55,12 +55,12 @@ pub(crate) struct AccessSync {
     pub(crate) engine: EngineState,
     pub(crate) access_changes: watch::Sender<()>,
     /// The state of the last update. The lock is held during an update, so updates run in order.
-    pub(crate) state: Mutex<State>,
+    pub(crate) state: Mutex<Applied>,
     pub(crate) new_ports: Arc<std::sync::Mutex<NewPorts>>,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct State {
+pub(crate) struct Applied {
     /// The state that was last applied to the data path.
     applied: Option<Arc<Access>>,
     /// What `applied` was derived from, and when.
@@ -74,7 +74,7 @@ pub(crate) struct State {
     wait_end: Option<Instant>,
 }
 
-impl State {
+impl Applied {
     /// Returns when the state must be derived again, even without a change.
     fn due(&self) -> Option<Instant> {
         let poll = self.source.as_ref().map(|(_, at)| *at + POLL_INTERVAL);
@@ -123,7 +123,7 @@ impl AccessSync {
     }
 
     /// Removes the ports of labels that must stay closed while this host starts.
-    async fn omit_waiting_ports(&self, desired: &mut Access, state: &mut State) -> Answer<()> {
+    async fn omit_waiting_ports(&self, desired: &mut Access, state: &mut Applied) -> Answer<()> {
         let restored = match state.applied {
             None => self.core.with_core(|core, _| core.restored_ports.take()).await?,
             Some(_) => None,
@@ -139,7 +139,8 @@ impl AccessSync {
         if state.wait_end.is_none() {
             return Ok(());
         }
-        let records = self.core.with_core(|core, _| core.node().map(access::published)).await?;
+        let records =
+            self.core.read_snapshot(|snapshot| snapshot.state().map(access::published)).await?;
         let mut new_ports = locked(&self.new_ports);
         for (id, network) in &mut desired.networks {
             for (key, service) in &mut network.published {
@@ -157,7 +158,8 @@ impl AccessSync {
         let mut changed = self.access_changes.subscribe();
         let mut router = ReplyRouter::default();
         loop {
-            let seen = self.core.with_core(|core, _| core.revision()).await.unwrap_or_default();
+            let seen =
+                self.core.read_snapshot(|snapshot| snapshot.revision()).await.unwrap_or_default();
             let is_outdated = self.is_outdated().await;
             if is_outdated {
                 // Ignore the error: the data path reports failures in its status, and retries them
@@ -167,12 +169,12 @@ impl AccessSync {
             self.close_busy_ports(is_outdated).await;
             let access = self.state.lock().await.applied.clone().unwrap_or_default();
             let containers = self.engine.containers();
-            let wanted = self.core.with_node(move |node, _| wanted(node, &access, &containers));
+            let wanted = self.core.read(move |state| wanted(state, &access, &containers));
             let retry_after = router.apply(wanted.await.unwrap_or_default()).await;
             let due = self.state.lock().await.due();
             let delays = retry_after.into_iter().chain(due.map(|at| at - Instant::now()));
             // Exposures can depend on the peers' attachments, which change without an event.
-            let follows = self.core.with_node(|node, _| access::waiting::follows_attachments(node));
+            let follows = self.core.read(access::waiting::follows_attachments);
             let follows = follows.await.unwrap_or(false);
             tokio::select! {
                 _ = changed.changed() => {}
@@ -194,7 +196,7 @@ impl AccessSync {
         else {
             return true;
         };
-        let unchanged = self.core.with_node(move |node, _| source.advance(node, &applied));
+        let unchanged = self.core.read(move |state| source.advance(state, &applied));
         state.source = unchanged.await.ok().flatten().filter(|_| !is_due).map(|it| (it, at));
         state.source.is_none()
     }
@@ -205,13 +207,11 @@ impl AccessSync {
         let mut busy = status.busy_ports;
         busy.retain(|port| !status.port_errors.contains_key(port) && has_server(port));
         let is_any_busy = !busy.is_empty();
-        let close = move |node: &mut _, now| {
-            if let Err(error) = access::lost_ports::close(node, &busy, now) {
-                tracing::warn!(%error, "cannot record the ports that are in use; will retry");
-            }
-        };
-        if is_any_busy || have_records_changed {
-            self.core.notify_node(close).await;
+        let close = move |state: &State| access::lost_ports::close(state, &busy);
+        if (is_any_busy || have_records_changed)
+            && let Ok(Err(error)) = self.core.write(close).await
+        {
+            tracing::warn!(%error, "cannot record the ports that are in use; will retry");
         }
         if is_any_busy {
             drop(self.apply().await);
@@ -222,16 +222,17 @@ impl AccessSync {
     /// it forwards traffic into. At start-up, call this before orphaned devices are removed.
     pub(crate) async fn apply_and_wait(&self) -> Answer<()> {
         self.apply().await?;
-        let is_ready = |core: &Core| core.node().is_none_or(|it| !it.endpoints().awaits_driver());
+        let is_ready =
+            |snapshot: &Snapshot| snapshot.state().is_none_or(|it| !it.endpoints().awaits_driver());
         let late = || AgentError::unavailable("the network's devices are not ready yet");
-        self.core.wait_until_core(DRIVER_TIMEOUT, is_ready).await?.then_some(()).ok_or_else(late)
+        self.core.wait_for_snapshot(DRIVER_TIMEOUT, is_ready).await?.then_some(()).ok_or_else(late)
     }
 
     /// Like [`Self::apply_and_wait`], and fails unless this host then forwards into the network.
     pub(super) async fn apply_to(&self, network: NetworkId) -> Answer<()> {
         self.apply_and_wait().await?;
         let refused =
-            self.core.with_endpoints(move |all| all.refused_by_driver().any(|id| id == network));
+            self.core.read_endpoints(move |all| all.refused_by_driver().any(|id| id == network));
         let error = if refused.await? {
             Some("the network's devices cannot be created; its MTU may be too large".to_owned())
         } else {
@@ -246,13 +247,13 @@ impl AccessSync {
     async fn apply(&self) -> Answer<()> {
         let mut state = self.state.lock().await;
         let address = self.address_behind_nat();
-        let reconcile = move |node: &mut _, now| access::waiting::reconcile(node, address, now);
-        if let Ok(Err(error)) = self.core.with_node(reconcile).await {
+        let reconcile = move |state: &State| access::waiting::reconcile(state, address);
+        if let Ok(Err(error)) = self.core.write(reconcile).await {
             tracing::warn!(%error, "cannot update this host's exposed networks");
         }
-        let read = |node: &Node| (access::desired(node), access::Source::of(node));
+        let read = |state: &State| (access::desired(state), access::Source::of(state));
         let (desired, source) =
-            self.core.with_core(move |core, _| core.node().map(read)).await?.unzip();
+            self.core.read_snapshot(move |snapshot| snapshot.state().map(read)).await?.unzip();
         let mut desired = desired.unwrap_or_default();
         state.source = source.map(|source| (source, Instant::now()));
         for service in desired.networks.values_mut().flat_map(|it| it.published.values_mut()) {
@@ -300,27 +301,27 @@ pub(super) struct ReplyRouter(SortedMap<EndpointId, Entry>);
 /// These are the endpoints in networks that hosts can access. An endpoint is omitted if Weft has
 /// set the container's default route through that endpoint when it joined.
 pub(super) fn wanted(
-    node: &Node,
+    state: &State,
     access: &Access,
     containers: &Containers,
 ) -> SortedMap<EndpointId, Interface> {
     if access.networks.is_empty() {
         return SortedMap::new();
     }
-    let exposures = weft_node::access::exposures(node);
+    let exposures = weft_node::access::exposures(state);
     let interface = |endpoint: &Endpoint| {
         let (network, sandbox) =
             (access.networks.get(&endpoint.network)?, endpoint.sandbox.as_ref()?);
         if sandbox.placed_by == PlacedBy::Driver && sandbox.default_route {
             return None;
         }
-        let subnets = &node.db().definition(endpoint.network)?.subnets;
+        let subnets = &state.definition(endpoint.network)?.subnets;
         let mut routes = ReplyRoutes::default();
         for address in endpoint.addresses().map(|address| address.ip()) {
             let subnet = subnets.iter().find(|subnet| subnet.pool.contains(address));
             routes.addresses.extend(subnet.and_then(|subnet| Some((address, subnet.gateway?))));
         }
-        let names = weft_node::projects::names_of(node, endpoint);
+        let names = weft_node::projects::names_of(state, endpoint);
         let names: SortedSet<_> = names.iter().map(|name| name.to_lowercase()).collect();
         let services =
             network.published.iter().filter(|(key, _)| names.contains(access::service_of(key)));
@@ -329,21 +330,21 @@ pub(super) fn wanted(
         // Some routing rules send UDP packets through this network if they are addressed to a host
         // that exposes it. Omit those rules if the container's default route uses another network
         // that hosts can access, because the rules would also divert that network's replies.
-        let has_other = node.endpoints().in_sandbox(&sandbox.key).any(|(other, its)| {
+        let has_other = state.endpoints().in_sandbox(&sandbox.key).any(|(other, its)| {
             its.placed_by == PlacedBy::Driver
                 && other.id != endpoint.id
                 && its.is_primary()
                 && access.networks.contains_key(&other.network)
         });
         let hosts = exposures.iter().filter(|((id, _), _)| *id == endpoint.network && !has_other);
-        let advertised = |id| Some(node.db().member(id)?.addr.ip());
+        let advertised = |id| Some(state.member(id)?.addr.ip());
         routes.hosts =
             hosts.filter_map(|((_, id), one)| one.local_address.or(advertised(*id))).collect();
         let report = endpoint.engine.as_ref().and_then(|it| containers.report(&it.engine_endpoint));
         routes.engine_ports = report.and_then(|places| Some(places.first()?.udp_ports.clone()));
         Some((endpoint.id, Interface { sandbox: sandbox.key.clone(), mac: endpoint.mac?, routes }))
     };
-    node.endpoints().all().filter_map(interface).collect()
+    state.endpoints().all().filter_map(interface).collect()
 }
 
 impl ReplyRouter {

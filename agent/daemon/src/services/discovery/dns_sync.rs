@@ -22,7 +22,7 @@ use weft_api::NetworkId;
 use weft_api::driver::Scope;
 use weft_collections::SortedMap;
 use weft_names::{EgressFilter, Host, InNetwork, SwarmRecord, Update};
-use weft_node::Node;
+use weft_node::State;
 use weft_node::access::{self, swarm_services};
 use weft_node::catalog::Catalog;
 
@@ -212,9 +212,10 @@ impl DnsSync {
             changes.push(Update::Host(served.host.insert(host).clone()));
         }
         let seen = served.swarm.as_ref().map(|(revision, _)| revision.clone());
-        let read = self.core.with_core(move |core, _| {
-            let revision = core.node().map(|it| (access::revision(it), it.db().own_attachments()));
-            (seen.as_ref() != Some(&revision)).then(|| (revision, core.node().map(swarm_records)))
+        let read = self.core.read_snapshot(move |snapshot| {
+            let revision = snapshot.state().map(|it| (access::revision(it), it.own_attachments()));
+            (seen.as_ref() != Some(&revision))
+                .then(|| (revision, snapshot.state().map(swarm_records)))
         });
         if let Some((revision, swarm)) = unless_stopping(read).await {
             let swarm = swarm.unwrap_or_default();
@@ -245,11 +246,11 @@ impl DnsSync {
     /// Returns the DNS settings for programs on this host.
     async fn host_names(&self) -> Host {
         let config::Names { listen, servers } = self.settings.names.clone();
-        let networks = self.core.with_core(|core, _| {
-            let Some(node) = core.node() else { return Vec::new() };
-            let attached = node.db().own_attachments().into_iter();
+        let networks = self.core.read_snapshot(|snapshot| {
+            let Some(state) = snapshot.state() else { return Vec::new() };
+            let attached = state.own_attachments().into_iter();
             let of = |network| {
-                let name = &node.db().definition(network)?.name;
+                let name = &state.definition(network)?.name;
                 // Reverse lookups return the first name.
                 let names = [format!("{name}.{DOMAIN}"), name.clone()];
                 Some(names.map(|name| InNetwork { network, name }))
@@ -263,7 +264,9 @@ impl DnsSync {
     /// Returns the endpoints that have changed, each with its sandbox if it has one.
     async fn endpoint_changes(&self, endpoints: &mut EndpointChanges) -> Vec<Change<Joined>> {
         let mut known = std::mem::take(endpoints);
-        let read = self.core.with_core(move |core, _| (known.read(core.node(), Joined::of), known));
+        let read = self
+            .core
+            .read_snapshot(move |snapshot| (known.read(snapshot.state(), Joined::of), known));
         let changes;
         (changes, *endpoints) = unless_stopping(read).await;
         changes
@@ -271,9 +274,9 @@ impl DnsSync {
 }
 
 /// Lists the Swarm services of the networks that this node is attached to.
-fn swarm_records(node: &Node) -> Vec<SwarmRecord> {
-    let all = swarm_services::all(node).into_iter();
-    let attached = all.filter(|((network, _), _)| node.db().is_attached(*network));
+fn swarm_records(state: &State) -> Vec<SwarmRecord> {
+    let all = swarm_services::all(state).into_iter();
+    let attached = all.filter(|((network, _), _)| state.is_attached(*network));
     let records = attached.map(|((network, name), service)| SwarmRecord {
         network,
         name,

@@ -13,9 +13,10 @@ use weft_agent_docker::engine::{Containers, Outage};
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SharedSort, SortedMap};
 use weft_names::Project;
+use weft_node::State;
 use weft_node::access::declarations::health_check_ports;
 use weft_node::access::stopping;
-use weft_node::backend_reports::{self, Fault, Report};
+use weft_node::backend_reports::{Fault, Report};
 use weft_node::catalog::{Catalog, Network};
 use weft_node::endpoints::Endpoint;
 use weft_node::services::scoped::{Scope, ScopedService};
@@ -125,7 +126,7 @@ impl HealthChecker {
         let ids: BTreeSet<_> = draining.keys().copied().collect();
         if !known.candidates.is_empty() && known.stopping.as_ref() != Some(&ids) {
             known.stopping = Some(ids.clone());
-            self.core.with_node(move |node, now| stopping::replace(node, &ids, now)).await?;
+            self.core.with_node(move |node, now| node.set_stopping(&ids, now)).await?;
         }
         let (mut ours, mut updates) = (Vec::new(), Vec::new());
         for one in known.candidates.values() {
@@ -199,9 +200,7 @@ impl HealthChecker {
             return Ok(());
         }
         let id = of.endpoint;
-        self.core
-            .with_node(move |node, now| backend_reports::publish(node, id, report, serves, now))
-            .await
+        self.core.with_node(move |node, now| node.publish_report(id, report, serves, now)).await
     }
 
     /// Passes the errors to doctor, and logs each new finding.
@@ -228,15 +227,15 @@ impl HealthChecker {
         if stopping.is_empty() {
             return Ok(SortedMap::new());
         }
-        let read = self.core.with_node(move |node, _| {
+        let read = self.core.read(move |state| {
             let kept = stopping.values().map(|candidate| {
                 let all = candidate.services.iter().flat_map(|(addresses, _)| addresses);
                 let mut kept: Vec<IpAddr> = all.copied().collect();
-                for (id, other) in node.catalog().network(candidate.network).containers() {
+                for (id, other) in state.catalog().network(candidate.network).containers() {
                     // Stopping backends on two hosts would otherwise take turns without end.
                     let is_stopping = || {
                         stopping.contains_key(&id)
-                            || stopping::contains(node, candidate.network, id)
+                            || stopping::contains(state, candidate.network, id)
                     };
                     let shares_service = kept.iter().any(|address| other.serves.contains(address));
                     if shares_service && other.host.has_live_agent() && !is_stopping() {
@@ -258,8 +257,11 @@ impl HealthChecker {
             let (node, revision) = (core.node(), core.revision());
             let changes = (revision != before).then(|| {
                 let catalog = node.map(|node| node.catalog().clone()).unwrap_or_default();
-                let ports = node.map(health_check_ports).unwrap_or_default();
-                (catalog, ports, endpoints.read(node, Candidate::of))
+                let ports = core.state().map(health_check_ports).unwrap_or_default();
+                (catalog, ports, {
+                    let derive = |_: &State, endpoint: &Endpoint| Candidate::of(node?, endpoint);
+                    endpoints.read(core.state(), derive)
+                })
             });
             (revision, endpoints, changes)
         });
@@ -322,7 +324,7 @@ impl Candidate {
             addresses: endpoint.addresses().map(|address| address.ip()).collect(),
             services: Vec::new(),
             published: sandbox.serves.clone(),
-            report: backend_reports::published(node, endpoint),
+            report: node.published_report(endpoint),
             is_task: weft_names::service_of_task(&endpoint.hostnames()).is_some(),
             needs_check: true,
         })
@@ -436,19 +438,19 @@ struct Version {
 
 impl EndpointChanges {
     /// Calls `derive` for each endpoint that has changed since the last call, or whose network has.
-    /// The result also lists the deleted endpoints. `node` is `None` outside a cluster.
+    /// The result also lists the deleted endpoints. `state` is `None` outside a cluster.
     pub(super) fn read<T>(
         &mut self,
-        node: Option<&Node>,
-        derive: impl Fn(&Node, &Endpoint) -> Option<T>,
+        state: Option<&State>,
+        derive: impl Fn(&State, &Endpoint) -> Option<T>,
     ) -> Vec<Change<T>> {
         let (mut changes, mut versions) = (Vec::new(), Vec::new());
-        if let Some(node) = node {
-            for (endpoint, revision) in node.endpoints().revisions() {
-                let has_definition = node.db().definition(endpoint.network).is_some();
-                let version = Version { node: node.id(), revision, has_definition };
+        if let Some(state) = state {
+            for (endpoint, revision) in state.endpoints().revisions() {
+                let has_definition = state.definition(endpoint.network).is_some();
+                let version = Version { node: state.id(), revision, has_definition };
                 if self.0.remove(&endpoint.id).as_ref() != Some(&version) {
-                    changes.push((endpoint.id, derive(node, endpoint)));
+                    changes.push((endpoint.id, derive(state, endpoint)));
                 }
                 versions.push((endpoint.id, version));
             }

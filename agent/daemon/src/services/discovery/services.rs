@@ -14,7 +14,7 @@ use weft_api::{Definition, NetworkId, Subnet};
 use weft_collections::SharedSort;
 use weft_ipam::Want;
 use weft_names::Project;
-use weft_node::Node;
+use weft_node::State;
 use weft_node::access::declarations::{self, Settings};
 use weft_node::access::{self, Published, locality, stopping};
 use weft_node::services::ServiceName;
@@ -76,10 +76,10 @@ impl Services {
         }
         let (key, port, is_new) =
             ((definition.id, name.name.clone()), name.port, existing.is_empty());
-        let taken_over = self.core.with_node(move |node, now| {
-            let old = declarations::settings(node, key.0, &key.1).filter(|_| !is_new);
+        let taken_over = self.core.write(move |state| {
+            let old = declarations::settings(state, key.0, &key.1).filter(|_| !is_new);
             let new = old.map(|_| Settings { port, follows_labels: false });
-            declarations::set_settings(node, (key.0, &key.1), new, now)
+            declarations::set_settings(state, (key.0, &key.1), new)
         });
         taken_over.await?.map_err(|error| record_error("the service", &error))?;
         let held = Vec::from_iter(existing.iter().flat_map(|one| &one.addresses).copied());
@@ -105,7 +105,7 @@ impl Services {
         held: &[IpAddr],
     ) -> Answer<()> {
         if held.is_empty() {
-            let room = self.core.with_node(|node, _| weft_node::limits::check_room(node)).await?;
+            let room = self.core.read(weft_node::limits::check_room).await?;
             room.map_err(|error| record_error(&format!("service `{}`", name.name), &error))?;
         }
         for (subnet, want) in requests(network, fixed)? {
@@ -118,9 +118,7 @@ impl Services {
                 self.addresses.allocate_held(network.id, subnet.pool, want, within, purpose);
             if let Err(error) = allocated.await {
                 if held.is_empty() {
-                    let definition = network.clone();
-                    let all = move |node: &mut Node, _| scoped::reservations(node, &definition);
-                    let mut partial = self.core.with_node(all).await?;
+                    let mut partial = scoped::reservations(&*self.core.state().await?, network);
                     partial.retain(|it| it.name.name == name.name && it.scope == *scope);
                     self.release(network, &partial).await?;
                 }
@@ -156,11 +154,12 @@ impl Services {
     async fn delete(&self, network: &Definition, name: &str, only: Option<Scope>) -> Answer<()> {
         let (id, own, scope) = (network.id, name.to_owned(), only.clone());
         let removed = self.core.with_node(move |node, now| {
-            scoped::remove_records(node, (id, &own), scope.as_ref(), now)
+            let (held, writes) = scoped::remove_records(node, (id, &own), scope.as_ref());
+            node.write(writes, now).map(|()| held)
         });
         let held = removed.await?.map_err(|error| record_error("the service", &error))?;
         let mut was_published = false;
-        for (of, key) in self.core.with_node(|node, _| access::published(node)).await?.keys() {
+        for (of, key) in self.core.read(access::published).await?.keys() {
             if only.is_none() && *of == id && access::service_of(key) == name {
                 was_published |= self.set_published(id, key, None).await?;
             }
@@ -177,7 +176,7 @@ impl Services {
     /// Finds the service that a user means by a name, such as `web` or `blog_web`.
     async fn find(&self, definition: &Definition, name: &str) -> Answer<Option<ScopedService>> {
         let id = definition.id;
-        let network = self.core.with_node(move |node, _| node.catalog().network(id)).await?;
+        let network = self.core.state().await?.catalog().network(id);
         let mut found = network.find_services(name);
         if found.iter().any(|it| it.scope.project().is_none()) {
             found.retain(|it| it.scope.project().is_none());
@@ -208,8 +207,8 @@ impl Services {
         let (id, key) =
             (definition.id, service.ok_or_else(|| no_service(&definition, name))?.key());
         let value = Some(locality.prefer_local);
-        let write = move |node: &mut Node, now| locality::set(node, (id, &key), value, now);
-        self.core.with_node(write).await?.map_err(|error| record_error("the service", &error))
+        let written = self.core.write(move |state| locality::set(state, (id, &key), value));
+        written.await?.map_err(|error| record_error("the service", &error))
     }
 
     /// Writes the record of a service's published ports. Returns whether they have changed.
@@ -227,7 +226,8 @@ impl Services {
             if before == published {
                 return Ok(false);
             }
-            access::set_published(node, (network, &key.1), published, now).map(|()| has_changed)
+            let writes = access::set_published(node, (network, &key.1), published);
+            node.write(writes, now).map(|()| has_changed)
         });
         written.await?.map_err(|error| record_error("the service", &error))
     }
@@ -243,7 +243,7 @@ impl Services {
 
     async fn services_named(&self, network: &Definition, name: &str) -> Answer<Vec<ScopedService>> {
         let id = network.id;
-        let network = self.core.with_node(move |node, _| node.catalog().network(id)).await?;
+        let network = self.core.state().await?.catalog().network(id);
         Ok(network.services_named(name).to_vec())
     }
 
@@ -254,11 +254,10 @@ impl Services {
             None => None,
         };
         self.core
-            .with_node(move |node, _| {
-                let networks =
-                    node.db().definitions().filter(|d| only.is_none_or(|only| only == d.id));
+            .read(move |state| {
+                let networks = state.definitions().filter(|d| only.is_none_or(|only| only == d.id));
                 let mut all: Vec<_> =
-                    networks.flat_map(|network| services(node, network)).collect();
+                    networks.flat_map(|network| services(state, network)).collect();
                 all.shared_sort_by(|one, other| {
                     (&one.network, &one.name).cmp(&(&other.network, &other.name))
                 });
@@ -284,7 +283,8 @@ impl Services {
         }
         let (id, own) = (network.id, (name.to_owned(), scope.clone()));
         let recorded = self.core.with_node(move |node, now| {
-            scoped::follow_labels(node, (id, &own.0), &own.1, port, now)
+            let followed = scoped::follow_labels(node, (id, &own.0), &own.1, port);
+            followed.map(|(held, writes)| node.write(writes, now).map(|()| held)).transpose()
         });
         let recorded = recorded.await?.map_err(|error| record_error("the service", &error))?;
         let Some(held) = recorded else { return Ok(()) };
@@ -325,14 +325,14 @@ impl Services {
         ips: &[IpAddr],
     ) -> Answer<()> {
         let (id, own, ips) = (definition.id, (name.to_owned(), scope.clone()), ips.to_vec());
-        let unused = self.core.with_node(move |node, _| {
-            let network = node.catalog().network(id);
+        let unused = self.core.read(move |state| {
+            let network = state.catalog().network(id);
             let is_unused = |it: &&ScopedService| {
-                let (name, mut all) = (&it.name.name, network.records().map(|(_, one)| one));
+                let (name, mut all) = (&it.name.name, network.containers().map(|(_, one)| one));
                 ips.iter().any(|ip| it.addresses.contains(ip))
                     && *name != own.0
                     && it.scope.includes(own.1.project())
-                    && declarations::settings(node, id, name).is_some_and(|it| it.follows_labels)
+                    && declarations::settings(state, id, name).is_some_and(|it| it.follows_labels)
                     && !all.any(|one| one.has_name(name) && it.scope.includes(one.project()))
             };
             Vec::from_iter(network.services().iter().filter(is_unused).cloned())
@@ -372,22 +372,22 @@ fn no_service(network: &Definition, name: &str) -> AgentError {
 }
 
 /// Prepares a service for the decision whether it is down.
-pub(crate) fn monitored(node: &Node, mut view: ServiceView) -> Monitored {
+pub(crate) fn monitored(state: &State, mut view: ServiceView) -> Monitored {
     let (network, is_served) = (view.network_id, view.is_served());
     if let Some(unhealthy) = &mut view.unhealthy {
         // Doctor reports these separately. Without a backend, they show that the service is needed.
         unhealthy.retain(|one| !is_served || one.faults.state != BackendState::Standby);
         unhealthy.retain(|one| !is_served || one.faults.state != BackendState::Starting);
-        unhealthy.retain(|one| !stopping::contains(node, network, one.endpoint));
+        unhealthy.retain(|one| !stopping::contains(state, network, one.endpoint));
     }
-    let settings = declarations::settings(node, network, view.short_name());
+    let settings = declarations::settings(state, network, view.short_name());
     // `docker system prune` removes a stopped database, whose project still needs it.
-    let known = node.catalog().network(network);
+    let known = state.catalog().network(network);
     let single = known.single(view.short_name(), view.project.as_ref());
     let is_needed = single.filter(|_| !is_served).is_some_and(|single| {
         let is_own = |project: &Project| single.projects().any(|it| it == project);
         // The names end with a deleted project, whose service then costs no pass over the network.
-        let mut names = node.catalog().project_names();
+        let mut names = state.catalog().project_names();
         names.any(|(project, names)| is_own(project) && names.networks.contains_key(&network))
             && known.containers().filter_map(|(_, it)| it.project()).any(is_own)
     });
@@ -396,10 +396,10 @@ pub(crate) fn monitored(node: &Node, mut view: ServiceView) -> Monitored {
 
 /// Omits the Swarm tasks that are starting or stopping, if their service has a healthy backend.
 /// Every rolling update has such tasks, and the Swarm itself replaces those that fail.
-pub(crate) fn without_pending_tasks(node: &Node, mut view: ServiceView) -> ServiceView {
+pub(crate) fn without_pending_tasks(state: &State, mut view: ServiceView) -> ServiceView {
     if let Some(unhealthy) = view.unhealthy.as_mut().filter(|_| !view.containers.is_empty()) {
         unhealthy.retain(|one| {
-            let task = node.catalog().container(view.network_id, one.endpoint);
+            let task = state.catalog().container(view.network_id, one.endpoint);
             !one.reachable || task.is_none_or(|task| task.is_ready != Some(false))
         });
     }
@@ -433,8 +433,8 @@ fn requests<'d>(network: &'d Definition, fixed: &[IpAddr]) -> Answer<Vec<(&'d Su
 }
 
 /// Returns a network's services, including Swarm services, as far as this node's tables show them.
-fn services(node: &Node, network: &Definition) -> Vec<ServiceView> {
-    let containers = containers(node, network);
-    let own = scoped::of_network(node, network);
+fn services(state: &State, network: &Definition) -> Vec<ServiceView> {
+    let containers = containers(state, network);
+    let own = scoped::of_network(state, network);
     health::services::of_network(network, &own, Some(&containers))
 }

@@ -12,11 +12,11 @@ use weft_api::control::{AgentError, MemberResource};
 use weft_api::ranking::BackendState;
 use weft_api::{Definition, NetworkId, NodeId};
 use weft_collections::SortedSet;
-use weft_node::Node;
 use weft_node::access::declarations;
 use weft_node::catalog::Single;
 use weft_node::services::scoped::{Scope, ScopedService};
 use weft_node::services::single;
+use weft_node::{Node, State};
 
 use crate::control::Answer;
 use crate::core::CoreHandle;
@@ -57,7 +57,7 @@ pub(crate) async fn check_creation(
     running: Option<NodeId>,
 ) -> Answer<()> {
     let (network, name) = (network.clone(), name.to_owned());
-    core.with_node(move |node, _| check_sharing(node, (&network, Some(&name)), running)).await?
+    core.read(move |state| check_sharing(state, (&network, Some(&name)), running)).await?
 }
 
 /// Declares a service single, with the result of [`first_container`].
@@ -66,9 +66,9 @@ pub(crate) async fn declare(
     (network, name): (Definition, String),
     first: Option<ContainerView>,
 ) -> Answer<()> {
-    let written = core.with_node(move |node, now| {
+    let written = core.write(move |state| {
         let running = first.as_ref().map(|it| (it.node, &it.names[..]));
-        single::declare_by_command(node, (&network, &name), running, now)
+        single::declare_by_command(state, (&network, &name), running)
     });
     written.await?.map_err(|error| record_error("the service", &error))
 }
@@ -83,7 +83,7 @@ pub(crate) fn move_service(
     let mut moves = Vec::new();
     for (network, service) in find(node, only, &name.to_ascii_lowercase())? {
         let from = (service.owner != Some(to.id)).then(|| owner_of(node, &service));
-        let written = single::move_to(node, (&network, &service), to.id, now);
+        let written = node.write(single::move_to(node, (&network, &service), to.id), now);
         written.map_err(|error| record_error("the service's owner", &error))?;
         let state = if to.state.is_live() { OwnerState::Alive } else { OwnerState::Unreachable };
         let to = Owner { host: Some(to.name.clone()), state };
@@ -93,14 +93,14 @@ pub(crate) fn move_service(
 }
 
 /// Finds the single service that matches a lower-case name, in each of its networks.
-fn find(node: &Node, only: Option<NetworkId>, name: &str) -> Answer<Vec<(Definition, Single)>> {
+fn find(state: &State, only: Option<NetworkId>, name: &str) -> Answer<Vec<(Definition, Single)>> {
     let has_unique_name = |single: &Single| {
         single.unique_name() == name
             || single.projects().any(|it| it.is_qualified_name(&single.name, name))
     };
     let mut found = Vec::new();
-    for network in node.db().definitions().filter(|it| only.is_none_or(|id| id == it.id)) {
-        let known = node.catalog().network(network.id);
+    for network in state.definitions().filter(|it| only.is_none_or(|id| id == it.id)) {
+        let known = state.catalog().network(network.id);
         let named = known.singles().iter().filter(|it| it.name == name || has_unique_name(it));
         found.extend(named.map(|it| (network.clone(), it.clone())));
     }
@@ -150,7 +150,12 @@ pub(super) async fn end(
                 && found.scope.includes(it.project.as_ref())
         });
         let only = Some(&found.scope).filter(|it| **it != Scope::Network);
-        if is_labelled { Ok(true) } else { single::end(node, (&network, &found.name), only, now) }
+        if is_labelled {
+            return Ok(true);
+        }
+        let writes = single::end(node, (&network, &found.name), only);
+        let was_single = !writes.is_empty();
+        node.write(writes, now).map(|()| was_single)
     });
     ended.await?.map_err(|error| record_error("the service", &error))
 }

@@ -64,7 +64,7 @@ pub(crate) async fn reset_standby_connections(
             if schedule.due.is_none_or(|due| due > now) {
                 continue;
             }
-            let Some(endpoint) = core.with_endpoints(move |all| all.get(id).cloned()).await? else {
+            let Some(endpoint) = core.read_endpoints(move |all| all.get(id).cloned()).await? else {
                 schedule.succeeded(now);
                 continue;
             };

@@ -29,7 +29,7 @@ pub(super) fn run(nodes: &mut Nodes, rng: &mut ChaCha8Rng, knobs: &Knobs) {
     nodes.enable_quorum(permanent[0]);
     nodes.run(VOTING_TIME);
     if nodes.planted.is(Mutation::HidesUpgrade) {
-        nodes.before_0_5.insert(permanent[0]);
+        nodes.stale_records.insert(permanent[0]);
         restart(nodes, permanent[0]);
     }
     nodes.forget_after_seconds = Some(rng.random_range(10..20));

@@ -13,7 +13,7 @@ use weft_api::NetworkId;
 use weft_api::access::Publication;
 use weft_networkdb::{MemberState, Reach, RecordError, RecordKind};
 use weft_node::access::{self, Published};
-use weft_node::{Node, limits, policies};
+use weft_node::{Node, policies};
 use weft_policy::Policy;
 
 use super::{CONVERGENCE_TIMEOUT, Knobs};
@@ -154,7 +154,7 @@ impl Operator<'_> {
     fn configure(&mut self, host: usize, network: NetworkId, name: &str) {
         let policy = Policy { name: name.to_owned(), ..Policy::default() };
         self.command(host, |node, now| {
-            policies::write(node, (network, name), Some(&policy), now).map(|_| ())
+            node.write(policies::edit(node, (network, name), Some(&policy)).1, now)
         });
         self.publish(host, network, name, true);
     }
@@ -164,7 +164,7 @@ impl Operator<'_> {
         publication.ports.push("8080:80".parse().expect("a port"));
         let published = is_on.then_some(Published { publication, labels_of: None });
         self.command(host, |node, now| {
-            access::set_published(node, (network, name), published, now)
+            node.write(access::set_published(node, (network, name), published), now)
         });
     }
 
@@ -178,7 +178,9 @@ impl Operator<'_> {
         let networks = node.db().definitions().filter(|one| !node.db().is_barred(one.id));
         let networks: Vec<_> = networks.map(|one| (one.id, one.name.clone())).collect();
         for one in waiting.iter().filter(|one| is_old(&one.network)) {
-            self.command(host, |node, now| policies::waiting::remove_all(node, &one.network, now));
+            self.command(host, |node, now| {
+                node.write(policies::waiting::remove_all(node, &one.network), now)
+            });
         }
         for (network, name) in services.keys().filter(|(_, name)| is_old(name)) {
             self.publish(host, *network, name, false);
@@ -186,7 +188,7 @@ impl Operator<'_> {
         for (network, name) in networks.iter().filter(|(_, name)| is_old(name)) {
             if self.rng.random_bool(0.5) {
                 self.command(host, |node, now| {
-                    policies::write(node, (*network, name), None, now).map(|_| ())
+                    node.write(policies::edit(node, (*network, name), None).1, now)
                 });
             }
             self.nodes.delete(host, *network);
@@ -234,7 +236,7 @@ impl Operator<'_> {
         // A stack has a policy by name, a service in `shared`, and at most two edits of it.
         let holds = bytes(networks) == 20 * deleted && bytes(names) <= 4 * 16 * deleted;
         self.check(holds, || format!("{deleted} stacks take {:?}", [networks, names].map(bytes)));
-        let [records, ..] = limits::usage(self.nodes.node(0));
+        let [records, ..] = self.nodes.node(0).usage();
         let kinds =
             [RecordKind::DELETED, RecordKind::POLICY, RecordKind::ACCESS, RecordKind::TUNNEL_END];
         let counts = kinds.map(|kind| db.records(kind).count());

@@ -11,7 +11,7 @@ use weft_agent_docker::engine::{ContainerNetwork, Containers};
 use weft_api::{Definition, EndpointId, NetworkId, Stamp};
 use weft_collections::{SharedSort, SortedMap, SortedSet};
 use weft_names::{Inspection, Sandbox, Update, Upstream, View, ViewNetwork};
-use weft_node::Node;
+use weft_node::State;
 use weft_node::endpoints::{Endpoint, PlacedBy};
 
 use crate::services::discovery::health_checks::Change;
@@ -37,7 +37,7 @@ pub(super) struct Joined {
 }
 
 impl Joined {
-    pub(super) fn of(node: &Node, endpoint: &Endpoint) -> Option<Self> {
+    pub(super) fn of(state: &State, endpoint: &Endpoint) -> Option<Self> {
         let sandbox = endpoint.sandbox.as_ref()?;
         let (behind, id) = match sandbox.placed_by {
             PlacedBy::Engine => (Upstream::Engine, String::new()),
@@ -49,7 +49,7 @@ impl Joined {
         let netns = netns.filter(|_| endpoint.container.is_none()).and_then(Path::to_str);
         let mut network = ViewNetwork::weft(endpoint.network, endpoint.network_name.clone());
         network.endpoint = Some(endpoint.id);
-        let definition = node.db().definition(endpoint.network);
+        let definition = state.definition(endpoint.network);
         if let Some(definition) = definition {
             if behind == Upstream::Host && !has_resolver(definition) {
                 return None;

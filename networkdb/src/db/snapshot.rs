@@ -1,0 +1,179 @@
+//! An immutable copy of what a node knows about its cluster's members and networks.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use weft_api::{Definition, NetworkId, NodeId};
+use weft_collections::{Shared, SortedMap};
+
+use crate::RecordKind;
+use crate::db::NetworkDb;
+use crate::membership::removed_nodes::Gone;
+use crate::output::{Member, MemberState};
+use crate::proposals::Networks;
+use crate::records::removals::Removals;
+
+/// The members and networks at one moment. It shares its memory with the database, so it is cheap
+/// to take and to clone. Each query returns what the [`NetworkDb`] method of its name did then.
+#[derive(Debug, Clone, Default)]
+pub struct Snapshot {
+    node: NodeId,
+    is_ready: bool,
+    lamport: u64,
+    record_count: usize,
+    members: Shared<SortedMap<NodeId, Member>>,
+    gone: Shared<SortedMap<NodeId, Gone>>,
+    refused: Shared<SortedMap<NodeId, &'static str>>,
+    /// Sorted.
+    synced: Shared<Vec<NodeId>>,
+    networks: Networks,
+    barred: Vec<NetworkId>,
+    attached: Shared<SortedMap<NetworkId, BTreeSet<NodeId>>>,
+    exchanges: Shared<SortedMap<NetworkId, (NodeId, Instant)>>,
+    removals: Shared<Removals>,
+}
+
+impl NetworkDb {
+    /// Brings a snapshot up to date. Its clones do not change.
+    pub fn update_snapshot(&self, snapshot: &mut Snapshot) {
+        let (roster, sync) = (self.membership.roster(), &self.sync);
+        if !sync.peers.synced().eq(snapshot.synced.iter().copied()) {
+            snapshot.synced = Vec::from_iter(sync.peers.synced()).into();
+        }
+        *snapshot = Snapshot {
+            node: sync.node(),
+            is_ready: self.is_ready(),
+            lamport: self.lamport(),
+            record_count: sync.records.counted(),
+            members: roster.members.clone(),
+            gone: roster.gone.clone(),
+            refused: self.admission.refused.clone(),
+            synced: snapshot.synced.clone(),
+            networks: self.definitions.networks.clone(),
+            barred: self.proposals.barred().collect(),
+            attached: sync.attached.clone(),
+            exchanges: sync.exchanges.clone(),
+            removals: sync.records.removals.clone(),
+        };
+    }
+}
+
+impl Snapshot {
+    /// Returns this node's id.
+    pub const fn id(&self) -> NodeId {
+        self.node
+    }
+
+    /// Returns whether this node has synchronised with its peers since it started.
+    pub const fn is_ready(&self) -> bool {
+        self.is_ready
+    }
+
+    /// Returns a Lamport time greater than any that this node has seen.
+    pub const fn lamport(&self) -> u64 {
+        self.lamport
+    }
+
+    /// Returns the number of cluster-wide records that count against their limit.
+    pub const fn record_count(&self) -> usize {
+        self.record_count
+    }
+
+    /// Lists the members by id, including this node and the last ones that were removed.
+    pub fn members(&self) -> impl Iterator<Item = &Member> {
+        self.members.values()
+    }
+
+    /// Looks up a member.
+    pub fn member(&self, node: NodeId) -> Option<&Member> {
+        self.members.get(&node)
+    }
+
+    /// Returns a node's state, also if it was removed too long ago to be listed as a member.
+    pub fn standing(&self, node: NodeId) -> Option<MemberState> {
+        let gone = self.gone.get(&node).copied().map(MemberState::from);
+        gone.or_else(|| self.member(node).map(|member| member.state))
+    }
+
+    /// Lists all nodes that have left or were removed.
+    pub fn gone(&self) -> impl Iterator<Item = (NodeId, MemberState)> {
+        self.gone.iter().map(|(node, gone)| (*node, MemberState::from(*gone)))
+    }
+
+    /// Returns why a member's last handshake was refused, if its release was the cause.
+    pub fn release_refusal(&self, member: NodeId) -> Option<&'static str> {
+        self.refused.get(&member).copied()
+    }
+
+    /// Returns whether the cluster-wide records have been synchronised with a peer since it last
+    /// came up.
+    pub fn records_synced(&self, node: NodeId) -> bool {
+        self.synced.binary_search(&node).is_ok()
+    }
+
+    /// Lists the existing networks by id.
+    pub fn definitions(&self) -> impl Iterator<Item = &Definition> {
+        self.networks.iter()
+    }
+
+    /// Looks up an existing network.
+    pub fn definition(&self, network: NetworkId) -> Option<&Definition> {
+        self.networks.get(network)
+    }
+
+    /// Returns the oldest network with a name.
+    pub fn definition_by_name(&self, name: &str) -> Option<&Definition> {
+        self.networks.by_name(name)
+    }
+
+    /// Returns the older network that conflicts with a network after a partition.
+    pub fn frozen_by(&self, network: NetworkId) -> Option<&Definition> {
+        self.networks.frozen_by(network)
+    }
+
+    /// Returns whether [`Self::frozen_by`] has a result.
+    pub fn is_frozen(&self, network: NetworkId) -> bool {
+        self.frozen_by(network).is_some()
+    }
+
+    /// Returns whether a network's deletion has been proposed, and is not decided yet.
+    pub fn is_barred(&self, network: NetworkId) -> bool {
+        self.barred.contains(&network)
+    }
+
+    /// Returns whether a network was deleted.
+    pub fn is_deleted(&self, network: NetworkId) -> bool {
+        self.removals.is_deleted(network)
+    }
+
+    /// Returns the version of the latest archived removal of one of a network's records.
+    pub fn removed_version(
+        &self,
+        network: NetworkId,
+        kind: RecordKind,
+        subject: &[u8],
+    ) -> Option<u64> {
+        self.removals.removed_version(network, kind, subject)
+    }
+
+    /// Lists the nodes that are attached to a network, by id.
+    pub fn attached(&self, network: NetworkId) -> Vec<NodeId> {
+        self.attached.get(&network).into_iter().flatten().copied().collect()
+    }
+
+    /// Returns whether this node is attached to a network.
+    pub fn is_attached(&self, network: NetworkId) -> bool {
+        self.attached.get(&network).is_some_and(|nodes| nodes.contains(&self.node))
+    }
+
+    /// Lists the networks that this node is attached to.
+    pub fn own_attachments(&self) -> Vec<NetworkId> {
+        let own = self.attached.iter().filter(|(_, nodes)| nodes.contains(&self.node));
+        own.map(|(network, _)| *network).collect()
+    }
+
+    /// Returns whether this node is waiting for a peer's tables of a network.
+    pub fn is_fetching(&self, network: NetworkId, now: Instant) -> bool {
+        self.exchanges.get(&network).is_some_and(|(_, until)| *until > now)
+    }
+}
