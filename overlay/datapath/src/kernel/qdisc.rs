@@ -109,7 +109,7 @@ async fn redirect_to_shaper(
             .change(|| format!("redirect `{port}` to its bandwidth-limiting device"), request)
             .await?;
     }
-    tc::detach(network, index, tc::OLD_LIMIT).await
+    Ok(())
 }
 
 /// Makes all frames that a link receives arrive on `target` instead.

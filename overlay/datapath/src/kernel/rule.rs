@@ -18,17 +18,6 @@ use super::identifiers::PRIORITIES;
 /// Priorities of each namespace's initial rules, for the tables `local`, `main` and `default`.
 pub(crate) const KERNELS_OWN: [u32; 3] = [0, 32766, 32767];
 
-/// The rule `to DESTINATION lookup TABLE` at a priority.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Rule {
-    /// The destination prefix.
-    pub to: IpNetwork,
-    /// The routing table.
-    pub table: u32,
-    /// Rules with lower numbers come first.
-    pub priority: u32,
-}
-
 /// A policy routing rule that looks up a table, optionally with `fwmark` and
 /// `suppress_prefixlength`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,14 +34,7 @@ pub struct Lookup {
     pub suppress: Option<u8>,
 }
 
-impl From<&Rule> for Lookup {
-    fn from(rule: &Rule) -> Self {
-        let Rule { to, table, priority } = *rule;
-        Self { to, table, priority, mark: None, suppress: None }
-    }
-}
-
-/// A routing rule with extra attributes that are not part of this crate's public API.
+/// A [`Lookup`] with the attributes that only the host's rules use.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Policy {
     pub(crate) lookup: Lookup,
@@ -100,15 +82,7 @@ fn message(policy: &Policy) -> RuleMessage {
     message
 }
 
-/// Adds a rule if it is missing: `ip rule add to POOL lookup TABLE priority NUMBER`.
-///
-/// # Errors
-/// When the kernel refuses.
-pub async fn ensure(connection: &mut Connection, rule: &Rule) -> Result<(), NetlinkError> {
-    ensure_lookup(connection, &rule.into()).await
-}
-
-/// Adds a rule with its optional attributes, if it is missing.
+/// Adds a rule if it is missing: `ip rule add`.
 ///
 /// # Errors
 /// When the kernel refuses.
@@ -126,15 +100,7 @@ pub(crate) async fn ensure_policy(
     added.tolerate(&[Errno::EEXIST])
 }
 
-/// Removes a rule if it exists: `ip rule delete to POOL lookup TABLE`.
-///
-/// # Errors
-/// When the kernel refuses.
-pub async fn remove(connection: &mut Connection, rule: &Rule) -> Result<(), NetlinkError> {
-    remove_lookup(connection, &rule.into()).await
-}
-
-/// Removes a rule with these optional attributes, if it exists.
+/// Removes a rule if it exists: `ip rule delete`.
 ///
 /// # Errors
 /// When the kernel refuses.
@@ -150,16 +116,6 @@ pub(crate) async fn remove_policy(
     let removed =
         connection.change(|| format!("remove the rule for {}", rule.lookup.to), (request, 0));
     removed.await.tolerate(&[Errno::ENOENT])
-}
-
-/// Reads the rules that look up `table` and have a destination prefix: `ip rule show table TABLE`.
-///
-/// # Errors
-/// When the kernel refuses.
-pub async fn list(connection: &mut Connection, table: u32) -> Result<Vec<Rule>, NetlinkError> {
-    let found = lookups(connection).await?.into_iter();
-    let of_table = found.filter(|rule| rule.table == table && rule.to.prefix() > 0);
-    Ok(of_table.map(|Lookup { to, table, priority, .. }| Rule { to, table, priority }).collect())
 }
 
 /// Reads all rules that look up a table: `ip rule show`.

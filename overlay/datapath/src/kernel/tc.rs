@@ -44,7 +44,7 @@ pub(crate) const fn engine_policy(to_container: bool, number: u16) -> Slot {
     Slot { handle: number, parent: if to_container { EGRESS_FILTERS } else { FILTERS }, ..POLICY }
 }
 
-/// The slot that release 0.2.0 used for the [`LIMIT`] filter.
+/// The former slot of the [`LIMIT`] filter, which the migration at startup clears.
 pub(crate) const OLD_LIMIT: Slot = ingress(1, 0);
 pub(crate) const PORT_FILTER: Slot = ingress(7900, 1);
 pub(crate) const PROBE_REPLY: Slot = ingress(7901, 1);

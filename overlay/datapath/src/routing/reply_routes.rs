@@ -35,7 +35,6 @@ const PRIORITY: u32 = 32761;
 
 /// Selects the replies that must leave through one interface of a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ReplyRoutes {
     /// The interface's addresses, each with its gateway. If the list is empty, the routing rules
     /// are removed.

@@ -20,7 +20,6 @@ const LINK_GROUPS: u32 = 1 | 1 << 23 | 1 << 24;
 const IPSEC_POLICY_GROUP: u32 = 8;
 /// A change in the kernel.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Notification {
     /// The link that was deleted, set down or taken off its bridge; `None` for other changes.
     pub link: Option<String>,
