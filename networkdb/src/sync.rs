@@ -73,7 +73,7 @@ pub struct Sync {
     /// The logs that this node stores, by network: all nodes' attachment logs, all logs of attached
     /// networks, and this node's own logs of networks that it has detached from.
     replicas: SortedMap<NetworkId, Replica>,
-    pub(crate) attached: Shared<SortedMap<NetworkId, BTreeSet<NodeId>>>,
+    pub(crate) attached: Shared<SortedMap<NetworkId, Shared<BTreeSet<NodeId>>>>,
     pub(crate) records: Store,
     archiver: archiving::Archiver,
     watches: Watches,
@@ -165,11 +165,10 @@ impl Sync {
         if self.peers.is_gone(node) || !self.has_room_for(node) {
             return;
         }
-        let peer = self.peers.add(node);
-        peer.is_up = is_up;
+        self.peers.add(node).is_up = is_up;
         // The peer may receive new cluster-wide records while it is unreachable, so synchronise
         // again when it returns.
-        peer.records_synced = false;
+        self.peers.set_synced(node, false);
         if is_up {
             self.forget_confirmed(|_, peer| peer == node);
             self.unhide(node);

@@ -342,7 +342,11 @@ impl Node {
                 limits::check_room(&self.state)?;
             }
             if let Err(error) = write.store(&mut self.db, now) {
-                write.fallback().ok_or_else(|| error.clone())?.store(&mut self.db, now)?;
+                let removal = write.fallback().ok_or_else(|| error.clone())?;
+                // A new marker for each attempt would wake the writer again, for ever.
+                if removal.replaces_value(&self.db) {
+                    removal.store(&mut self.db, now)?;
+                }
                 result = Err(error);
             }
             self.outputs.extend(write.exceeded_limit.map(|it| Effect::Overflow(it.to_owned())));
@@ -355,11 +359,13 @@ impl Node {
         let has_writes = !writes.is_empty();
         let Err(error) = self.store(writes, now) else { return has_writes };
         self.outputs.push_back(Effect::Alarm(format!("{failure}: {error}")));
+        // The earlier writes of the batch are stored.
+        self.exchange(now);
         false
     }
 
     fn update_snapshot(&mut self) {
-        self.db.update_snapshot(&mut self.state.cluster);
+        self.state.cluster = self.db.snapshot();
         self.validate_introductions();
     }
 

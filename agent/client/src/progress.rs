@@ -29,10 +29,7 @@ pub async fn show_progress(what: &str) -> ! {
     let style = ProgressStyle::with_template("{msg} ... {elapsed}").expect("a valid template");
     let bar = ProgressBar::new_spinner().with_style(style).with_elapsed(PROGRESS_DELAY);
     if bar.is_hidden() {
-        write_stderr(&format!(
-            "{what} ...
-"
-        ));
+        write_stderr(&format!("{what} ...\n"));
         std::future::pending::<!>().await;
     }
     bar.set_message(what.to_owned());

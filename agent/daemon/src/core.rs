@@ -404,11 +404,15 @@ impl Core {
     }
 
     /// Collects the outputs of the `Node` and commits its disk writes. Only then applies the other
-    /// outputs, such as packets to send.
+    /// outputs, such as packets to send. Callers and subscribers are notified last.
     fn drain(&mut self) -> Result<(), StoreError> {
         // Repeat, because applying an output can produce further outputs. For example, once a
         // leaving node has handed over its address ranges, it starts to leave the cluster.
         while self.drain_once()? {}
+        for answer in std::mem::take(&mut self.deferred) {
+            answer();
+        }
+        self.send_events();
         if readmission::is_running(self) {
             return Ok(());
         }
@@ -434,9 +438,10 @@ impl Core {
         self.mark_joined(&effects);
         self.keep_keys(&effects);
         self.commit()?;
+        let any = !effects.is_empty();
+        self.batches += u64::from(!any && !self.pending_events.is_empty());
         // A task that receives an output must find a snapshot that has its cause.
         self.publish();
-        let any = !effects.is_empty();
         // Apply the outputs that end the cluster membership last, because they may replace the
         // `Node`. The other outputs belong to the old `Node`. If one of them opened a stream after
         // the replacement, the stream would be attributed to the new `Node`.
@@ -444,16 +449,6 @@ impl Core {
         for effect in rest.into_iter().chain(ends) {
             readmission::apply(self, effect)?;
         }
-        // If the cluster membership ended, commit the removal of its records before callers and
-        // subscribers are notified.
-        self.commit()?;
-        if any {
-            self.publish();
-        }
-        for answer in std::mem::take(&mut self.deferred) {
-            answer();
-        }
-        self.send_events();
         Ok(any)
     }
 
@@ -477,7 +472,6 @@ impl Core {
         if self.pending_events.is_empty() {
             return;
         }
-        self.batches += 1;
         let batch = std::mem::take(&mut self.pending_events);
         self.events_missed = match self.event_sender.try_send(batch) {
             Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => None,

@@ -37,7 +37,7 @@ const CACHED_FOR: Duration = Duration::from_secs(10);
 const CACHED_CHUNKS_MAX: usize = 2 * CHUNKS_MAX;
 
 /// Capacity of each request's reply queue. A peer sends up to `WINDOW` response chunks at a time,
-/// and release 0.5.0 may send each chunk twice.
+/// and repeats them if the request is repeated.
 const REPLIES_QUEUED_MAX: usize = 2 * WINDOW;
 const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(100);
 /// They leave time for a node to load its eBPF programs, or to compile large policies.

@@ -29,7 +29,6 @@ use weft_node::State;
 use weft_node::policies::waiting::{self, Unbound};
 use weft_node::policies::{self, Version};
 use weft_node::records::BY_NAME;
-use weft_node::release::{UNSUPPORTED, unsupported_members};
 use weft_policy::{
     Interfaces, Isolation, Mode, Perimeter, Policy, PolicySet, Port, Predictor, Selector, Site,
     TooLarge, Verdict, keep_general_rules, omit_project_flows,
@@ -155,19 +154,6 @@ impl Policies {
         let Policy { name, network, .. } = policy;
         check_network_name(network)?;
         check_name(name)?;
-        // Beside such a member, releases 0.4.0 and 0.5.0 mark every waiting policy as lost. Any
-        // peer can be rolled back to them.
-        let unsupported =
-            self.core.read(|state| unsupported_members(state).next().map(|one| one.name.clone()));
-        if let Some(member) = unsupported.await? {
-            return Err(AgentError::forbidden(format!(
-                "policy `{name}` cannot wait for network `{network}`, because node `{member}` last \
-                 ran {UNSUPPORTED}"
-            ))
-            .with_hint(format!(
-                "create the network first, upgrade that node, or run `weft forget {member}`"
-            )));
-        }
         let current = self.unbound(network).await?;
         let current = current.iter().filter(|one| !one.is_lost).map(decode);
         let current = current.collect::<Answer<Vec<_>>>()?;

@@ -23,7 +23,7 @@ use crate::swarm::{
 const RELEASE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Returns whether the agent must follow the engine without waiting for a plugin call, which an
-/// idle engine never makes. `node` is `None` outside a cluster.
+/// idle engine never makes. `state` is `None` outside a cluster.
 pub fn needs_engine(state: Option<&State>, joins_through_swarm: bool) -> bool {
     let Some(state) = state else { return joins_through_swarm };
     let mut networks = state.definitions();

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use weft_api::{Definition, NetworkId, NodeId};
-use weft_collections::{Shared, SortedMap};
+use weft_collections::{Shared, SortedMap, SortedSet};
 
 use crate::RecordKind;
 use crate::db::NetworkDb;
@@ -24,23 +24,19 @@ pub struct Snapshot {
     members: Shared<SortedMap<NodeId, Member>>,
     gone: Shared<SortedMap<NodeId, Gone>>,
     refused: Shared<SortedMap<NodeId, &'static str>>,
-    /// Sorted.
-    synced: Shared<Vec<NodeId>>,
+    synced: Shared<SortedSet<NodeId>>,
     networks: Networks,
     barred: Vec<NetworkId>,
-    attached: Shared<SortedMap<NetworkId, BTreeSet<NodeId>>>,
+    attached: Shared<SortedMap<NetworkId, Shared<BTreeSet<NodeId>>>>,
     exchanges: Shared<SortedMap<NetworkId, (NodeId, Instant)>>,
     removals: Shared<Removals>,
 }
 
 impl NetworkDb {
-    /// Brings a snapshot up to date. Its clones do not change.
-    pub fn update_snapshot(&self, snapshot: &mut Snapshot) {
+    /// Takes a snapshot.
+    pub fn snapshot(&self) -> Snapshot {
         let (roster, sync) = (self.membership.roster(), &self.sync);
-        if !sync.peers.synced().eq(snapshot.synced.iter().copied()) {
-            snapshot.synced = Vec::from_iter(sync.peers.synced()).into();
-        }
-        *snapshot = Snapshot {
+        Snapshot {
             node: sync.node(),
             is_ready: self.is_ready(),
             lamport: self.lamport(),
@@ -48,13 +44,13 @@ impl NetworkDb {
             members: roster.members.clone(),
             gone: roster.gone.clone(),
             refused: self.admission.refused.clone(),
-            synced: snapshot.synced.clone(),
+            synced: sync.peers.synced.clone(),
             networks: self.definitions.networks.clone(),
             barred: self.proposals.barred().collect(),
             attached: sync.attached.clone(),
             exchanges: sync.exchanges.clone(),
             removals: sync.records.removals.clone(),
-        };
+        }
     }
 }
 
@@ -108,7 +104,7 @@ impl Snapshot {
     /// Returns whether the cluster-wide records have been synchronised with a peer since it last
     /// came up.
     pub fn records_synced(&self, node: NodeId) -> bool {
-        self.synced.binary_search(&node).is_ok()
+        self.synced.contains(&node)
     }
 
     /// Lists the existing networks by id.
@@ -158,7 +154,7 @@ impl Snapshot {
 
     /// Lists the nodes that are attached to a network, by id.
     pub fn attached(&self, network: NetworkId) -> Vec<NodeId> {
-        self.attached.get(&network).into_iter().flatten().copied().collect()
+        self.attached.get(&network).into_iter().flat_map(|it| it.iter()).copied().collect()
     }
 
     /// Returns whether this node is attached to a network.

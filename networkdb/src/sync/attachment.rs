@@ -79,7 +79,7 @@ impl Sync {
 
     /// Returns the nodes attached to a network, including failed ones, sorted.
     pub fn attached(&self, network: NetworkId) -> Vec<NodeId> {
-        self.attached.get(&network).into_iter().flatten().copied().collect()
+        self.attached.get(&network).into_iter().flat_map(|it| it.iter()).copied().collect()
     }
 
     /// Returns the networks that a node is attached to, sorted.
@@ -103,9 +103,13 @@ impl Sync {
         for Effect { by, at, .. } in effects {
             let Ok(subject) = at.key.parse::<NetworkId>() else { continue };
             let held = self.replicas[&ATTACHMENTS].log(*by).and_then(|log| log.held(at));
-            if held.is_some_and(|held| held.value.is_some()) {
-                let is_new = self.attached.entry(subject).or_default().insert(*by);
-                if is_new && *by != self.node && self.written.contains_key(&subject) {
+            let is_attached = held.is_some_and(|held| held.value.is_some());
+            if is_attached == self.takes_part(*by, subject) {
+                continue;
+            }
+            if is_attached {
+                self.attached.entry(subject).or_default().insert(*by);
+                if *by != self.node && self.written.contains_key(&subject) {
                     self.late.push((subject, *by));
                 }
             } else if let Some(nodes) = self.attached.get_mut(&subject) {

@@ -186,7 +186,7 @@ impl Sync {
             if *network == ATTACHMENTS || self.is_attached(*network) || head == 0 {
                 continue;
             }
-            let attached = self.attached.get(network).into_iter().flatten();
+            let attached = self.attached.get(network).into_iter().flat_map(|it| it.iter());
             due.extend(
                 attached
                     .filter(|peer| self.peers.is_up(**peer))

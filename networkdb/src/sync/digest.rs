@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use weft_api::{NetworkId, NodeId};
-use weft_collections::SortedSet;
+use weft_collections::{Shared, SortedSet};
 
 use super::message::{Message, ReplyMode};
 use super::output::Carrier;
@@ -51,7 +51,7 @@ impl Sync {
 
     /// Sends a peer one hash of all shared state.
     pub(crate) fn check(&mut self, peer: NodeId) {
-        let synced = self.peers.get(peer).is_some_and(|peer| peer.records_synced);
+        let synced = self.records_synced(peer);
         let wish = if synced { ReplyMode::Difference } else { ReplyMode::Word };
         let hash = self.shared_hash(peer);
         self.send(vec![peer], Message::Check { hash, wish }, Carrier::Datagram);
@@ -139,7 +139,7 @@ impl Sync {
     /// Returns the networks that both this node and a peer are attached to, sorted. The list starts
     /// with `ATTACHMENTS`, which all nodes share.
     fn shared(&self, peer: NodeId) -> Vec<NetworkId> {
-        let both = |(_, nodes): &(&NetworkId, &BTreeSet<NodeId>)| {
+        let both = |(_, nodes): &(&NetworkId, &Shared<BTreeSet<NodeId>>)| {
             nodes.contains(&peer) && nodes.contains(&self.node)
         };
         let networks = self.attached.iter().filter(both).map(|(network, _)| *network);

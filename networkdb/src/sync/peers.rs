@@ -5,7 +5,7 @@ use std::time::Instant;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use weft_api::NodeId;
-use weft_collections::{SortedMap, SortedSet};
+use weft_collections::{Shared, SortedMap, SortedSet};
 
 /// One member.
 #[derive(Debug, Clone)]
@@ -14,14 +14,15 @@ pub(crate) struct Peer {
     pub(crate) is_up: bool,
     /// Whether the peer has been failed for so long that reads hide its entries.
     pub(crate) hidden: bool,
-    /// Whether the cluster-wide records have been synchronised with the peer since it last came up.
-    pub(crate) records_synced: bool,
 }
 
 /// All members but this node.
 #[derive(Debug)]
 pub(crate) struct Peers {
     known: SortedMap<NodeId, Peer>,
+    /// The peers with which the cluster-wide records have been synchronised since they last came
+    /// up.
+    pub(crate) synced: Shared<SortedSet<NodeId>>,
     /// Failed members that are to be hidden, and when.
     to_hide: SortedMap<NodeId, Instant>,
     /// The items of `to_hide`, sorted by time, because the next deadline is read after every input.
@@ -36,6 +37,7 @@ impl Peers {
     pub(crate) fn new(seed: [u8; 32]) -> Self {
         Self {
             known: SortedMap::new(),
+            synced: Shared::default(),
             to_hide: SortedMap::new(),
             by_time: SortedSet::new(),
             gone: SortedSet::new(),
@@ -57,16 +59,13 @@ impl Peers {
 
     /// Adds a peer unless it is already known.
     pub(crate) fn add(&mut self, node: NodeId) -> &mut Peer {
-        self.known.entry(node).or_insert(Peer {
-            is_up: false,
-            hidden: false,
-            records_synced: false,
-        })
+        self.known.entry(node).or_insert(Peer { is_up: false, hidden: false })
     }
 
     /// Removes a peer permanently. Returns false if it was already removed.
     pub(crate) fn remove(&mut self, node: NodeId) -> bool {
         self.known.remove(&node);
+        self.set_synced(node, false);
         self.hide_never(node);
         self.gone.insert(node)
     }
@@ -87,12 +86,17 @@ impl Peers {
         self.known.iter().filter(|(_, peer)| peer.is_up).map(|(node, _)| *node)
     }
 
-    pub(crate) fn synced(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.known.iter().filter(|(_, peer)| peer.records_synced).map(|(node, _)| *node)
+    /// Copies the set for its snapshots only if it changes.
+    pub(crate) fn set_synced(&mut self, node: NodeId, is_synced: bool) {
+        match (self.synced.contains(&node), is_synced && self.known.contains_key(&node)) {
+            (false, true) => _ = self.synced.insert(node),
+            (true, false) => _ = self.synced.remove(&node),
+            (true, true) | (false, false) => {}
+        }
     }
 
     pub(crate) fn unsynced(&self) -> Vec<NodeId> {
-        self.up().filter(|node| !self.known[node].records_synced).collect()
+        self.up().filter(|node| !self.synced.contains(node)).collect()
     }
 
     /// When the next failed member is to be hidden.

@@ -94,12 +94,12 @@ impl Sync {
     /// Returns whether the cluster-wide records were synchronised with a peer since this node or
     /// the peer last came up.
     pub fn records_synced(&self, node: NodeId) -> bool {
-        self.peers.get(node).is_some_and(|peer| peer.records_synced)
+        self.peers.synced.contains(&node)
     }
 
     pub(crate) fn resync_records(&mut self) {
         for node in self.peers.up().collect::<Vec<_>>() {
-            self.peers.add(node).records_synced = false;
+            self.peers.set_synced(node, false);
             self.check(node);
         }
     }
@@ -293,9 +293,7 @@ impl Sync {
     }
 
     pub(crate) fn mark_synced(&mut self, node: NodeId) {
-        if let Some(peer) = self.peers.get_mut(node) {
-            peer.records_synced = true;
-        }
+        self.peers.set_synced(node, true);
     }
 }
 

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weft_api::{EndpointId, NetworkId, NodeId};
-use weft_collections::SortedMap;
+use weft_collections::{Shared, SortedMap};
 use weft_ipam::{Ipam, Space};
 use weft_networkdb::{Cause, Change, Entry, NetworkDb, SWARM_NETWORK_OPTION, TableEvent};
 use weft_planner::{PEER_TABLE, PeerRecord, conflict_winner};
@@ -19,7 +19,7 @@ use super::{Container, Network, Tracker};
 #[derive(Debug, Clone, Default)]
 pub(super) struct Duplicates {
     /// The records that are kept out of the catalog.
-    pub(super) excluded: SortedMap<NetworkId, Vec<(EndpointId, Container)>>,
+    pub(super) excluded: Shared<SortedMap<NetworkId, Vec<(EndpointId, Container)>>>,
     /// The endpoints whose forwarding entries the network driver does not have.
     withheld: SortedMap<NetworkId, BTreeSet<EndpointId>>,
     unchecked: SortedMap<NetworkId, BTreeSet<IpAddr>>,

@@ -42,6 +42,7 @@ pub(super) struct Outdated {
     mode_records: bool,
     owner_copies: bool,
     archive: bool,
+    departures: bool,
     has_singles: bool,
     /// Some single service waits for its first host.
     has_vacancy: bool,
@@ -63,6 +64,7 @@ impl Outdated {
             mode_records: true,
             owner_copies: true,
             archive: true,
+            departures: true,
             has_singles: false,
             has_vacancy: false,
             vacancy_retry: None,
@@ -87,6 +89,7 @@ impl Node {
         )]
         match change {
             Change::Archive => outdated.archive = true,
+            Change::Departure => outdated.departures = true,
             Change::Ranges(network) | Change::Allocation(network) => {
                 outdated.services.extend(*network);
             }
@@ -175,6 +178,10 @@ impl Node {
         if take(&mut self.outdated.owner_copies) {
             let writes = single::repairs(&self.state);
             is_written |= self.store_or_alarm("cannot copy the owner of a service", writes, now);
+        }
+        if take(&mut self.outdated.departures) {
+            let writes = self.state.records.remove_overflow_of_departed(&self.state);
+            is_written |= self.store_or_alarm("cannot remove a node's record", writes, now);
         }
         is_written || self.maintain_archive(now)
     }

@@ -26,7 +26,7 @@ impl Node {
     }
 
     /// Returns a table as a network driver needs it: with the entries of failed nodes, and with
-    /// those from the stored catalog. [`Effect::Table`] reports the changes to all of them.
+    /// those from the stored catalog. [`crate::Effect::Table`] reports the changes to all of them.
     pub fn driver_entries(&self, network: NetworkId, table: &str) -> Vec<Entry> {
         self.state.tracker.entries(&self.db, network, table)
     }

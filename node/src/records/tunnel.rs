@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use weft_api::{Boot, NodeId};
 use weft_networkdb::quorum::Rank;
-use weft_networkdb::{Join, JoinError, Joined, RecordKind};
+use weft_networkdb::{Join, JoinError, Joined, RecordKind, Snapshot};
 
 use super::{ENDPOINTS_MAX, Endpoint, RecordWrite, Records, Writes};
 use crate::codec;
@@ -245,6 +245,13 @@ impl Records {
     fn overflow(&self, node: NodeId) -> Option<&TunnelOverflow> {
         let version = self.tunnel(node)?.version;
         self.tunnel_overflow.get(&node).filter(|it| it.version == version)
+    }
+
+    /// The overflow does not end with its node by itself, because release 0.6.0 would keep it.
+    pub(crate) fn remove_overflow_of_departed(&self, cluster: &Snapshot) -> Writes {
+        let nodes = self.tunnel_overflow.iter(cluster).map(|(node, _)| node);
+        let gone = nodes.filter(|node| cluster.standing(**node).is_some_and(|it| it.is_gone()));
+        gone.map(|node| self.tunnel_overflow.put(node, None)).collect()
     }
 
     /// Returns the valid endpoints that a node has published.

@@ -101,7 +101,12 @@ impl RecordWrite {
     pub(crate) fn needs_room(&self, db: &NetworkDb) -> bool {
         self.is_limited
             && !matches!(self.content, Content::Value { json: None, .. })
-            && !db.record_store().has_value(self.kind, &self.subject)
+            && !self.replaces_value(db)
+    }
+
+    /// Returns whether the record exists, and is no removal marker.
+    pub(crate) fn replaces_value(&self, db: &NetworkDb) -> bool {
+        db.record_store().has_value(self.kind, &self.subject)
     }
 
     pub(crate) fn store(&self, db: &mut NetworkDb, now: Instant) -> Result<(), RecordError> {

@@ -312,7 +312,7 @@ impl Core {
         self.mesh.join = None;
         self.other_seeds.clear();
         if let Some(answer) = self.joining.take() {
-            drop(answer.send(Ok(())));
+            self.deferred.push(Box::new(|| drop(answer.send(Ok(())))));
         }
     }
 

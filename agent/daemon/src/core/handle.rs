@@ -147,14 +147,20 @@ impl CoreHandle {
     ) -> BoxFuture<'a, Answer<bool>> {
         Box::pin(async move {
             let mut snapshots = self.snapshots.clone();
+            snapshots.mark_unchanged();
             if holds(&self.snapshot().await?) {
                 return Ok(true);
             }
-            let wait = snapshots.wait_for(move |latest| latest.as_ref().is_some_and(&mut holds));
-            match tokio::time::timeout(timeout, wait).await {
-                Ok(found) => found.map(|_| true).map_err(|_| stopping()),
-                Err(_) => Ok(false),
-            }
+            // The condition runs outside the channel's lock, which the core needs.
+            let wait = async {
+                loop {
+                    snapshots.changed().await.map_err(|_| stopping())?;
+                    if holds(&self.snapshot().await?) {
+                        return Ok(true);
+                    }
+                }
+            };
+            tokio::time::timeout(timeout, wait).await.unwrap_or(Ok(false))
         })
     }
 

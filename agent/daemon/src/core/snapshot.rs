@@ -43,10 +43,13 @@ impl Core {
             self.snapshots.send_replace(None);
             return;
         }
-        if let Some(catalog) = &mut self.catalog {
-            catalog.publish(self.node.as_deref());
-        }
         let state = self.node.as_deref().cloned().map(Arc::new);
-        self.snapshots.send_replace(Some(Snapshot { state, revision: self.revision() }));
+        // Readers wait meanwhile, so neither the catalog nor the snapshot is ahead of the other.
+        self.snapshots.clone().send_modify(|latest| {
+            if let Some(catalog) = &mut self.catalog {
+                catalog.publish(state.as_deref());
+            }
+            *latest = Some(Snapshot { state, revision: self.revision() });
+        });
     }
 }

@@ -208,7 +208,7 @@ impl Plugin {
     }
 
     /// Refuses a second network for a name with policies. The holder's Swarm may only seem alive,
-    /// because a host on 0.4.0 does not declare that it has left (ADR 78).
+    /// because a failed host cannot declare that it has left (ADR 78).
     async fn check_has_no_policy(&self, holder: &Definition) -> Answer<()> {
         let id = holder.id;
         let read = self.core.read(move |state| policies::versions(state).remove(&id));
@@ -223,8 +223,8 @@ impl Plugin {
             holder.name
         ))
         .with_hint(
-            "if that network's Swarm is lost, upgrade Weft on its former hosts, or remove them \
-             from the cluster; otherwise set the driver option `network` to another name",
+            "if that network's Swarm is lost, remove its former hosts from the cluster; \
+             otherwise set the driver option `network` to another name",
         ))
     }
 

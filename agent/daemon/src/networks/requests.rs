@@ -88,7 +88,7 @@ async fn settings_summary(core: &CoreHandle, id: NetworkId) -> String {
 
 async fn silent_members(core: &CoreHandle, members: &[NodeId], names: &Names) -> AgentError {
     let message = format!("no answer from {}", listed(members, names));
-    // A peer of release 0.5.0 still counts such a member as alive, so the proposal needs it.
+    // A peer of release 0.6.0 still counts such a member as alive, so the proposal needs it.
     let unsupported =
         core.read(|state| unsupported_members(state).map(|one| one.id).collect::<Vec<_>>());
     let mut unsupported = unsupported.await.unwrap_or_default();

@@ -120,7 +120,7 @@ impl ClusterView {
 }
 
 impl EngineView {
-    /// Converts the engine's networks. `node` is `None` outside a cluster.
+    /// Converts the engine's networks. `state` is `None` outside a cluster.
     pub fn of(listed: &[Network], drivers: &Drivers, state: Option<&State>) -> Self {
         let networks = listed.iter().map(|network| {
             let (is_swarms, target) = (network.is_swarms(), network.target());

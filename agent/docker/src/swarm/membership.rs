@@ -37,9 +37,9 @@ impl SwarmIdentity {
     /// Returns the identity that a member has declared.
     pub fn of(state: &State, member: NodeId) -> Option<Self> {
         let text = state.declaration_of(member).swarm?;
-        let (swarm, state) = text.split_once('/')?;
+        let (swarm, node) = text.split_once('/')?;
         let is_id = |id: &str| !id.is_empty() && id.bytes().all(|one| one.is_ascii_alphanumeric());
-        (is_id(swarm) && is_id(state)).then(|| Self { swarm: swarm.into(), node: state.into() })
+        (is_id(swarm) && is_id(node)).then(|| Self { swarm: swarm.into(), node: node.into() })
     }
 }
 

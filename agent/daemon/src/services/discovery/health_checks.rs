@@ -214,7 +214,7 @@ impl HealthChecker {
     }
 
     /// Returns the containers that are stopping, each with the virtual IPs that have no other
-    /// backends. It stays in `serves` for those, because release 0.5.0 knows no last resort.
+    /// backends. It stays in `serves` for those.
     async fn draining(&self, known: &LastRound) -> Answer<SortedMap<EndpointId, Vec<IpAddr>>> {
         let stopping: SortedMap<_, _> = {
             let containers = self.engine.containers();
