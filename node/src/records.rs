@@ -5,7 +5,7 @@
 //!
 //! | Kind | Key | Value | Written by |
 //! | --- | --- | --- | --- |
-//! | `DEFINITION`, `DELETED` | Network | A network, or its deletion | `networkdb`, after a proposal |
+//! | `DEFINITION`, `DELETED` | Network | A network, or its deletion | `networkdb` |
 //! | `LEFT`, `FORGOTTEN` | Node | A node's departure | `networkdb` |
 //! | `KEYS`, `KEY_USE` | None; node | Key rotations, and each node's keys | `networkdb` |
 //! | `ARCHIVING` | None | The switch to the archive | Any node |

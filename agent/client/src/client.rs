@@ -17,11 +17,9 @@ use weft_api::control::{
     EndpointJoin, EndpointResource, EntryCreate, EntryResource, EntryUpdate, ForgetRequest,
     InitRequest, IpamPool, JoinRequest, KeyQuery, KeyResource, LeaveRequest, ListFilter,
     MemberResource, NamedAttachmentAdd, NetworkCreate, NetworkOverlap, NetworkResource,
-    PingRequest, PingResource, RotateRequest, SandboxId, ServiceCreate, StatusResource,
-    TableResource, TokenResponse, TrafficReport, WatchQuery,
+    PingRequest, PingResource, RotateRequest, SandboxId, StatusResource, TableResource,
+    TokenResponse, TrafficReport, WatchQuery,
 };
-
-use crate::views::ServiceView;
 
 pub(crate) use transport::Target;
 pub use transport::segment;
@@ -182,17 +180,6 @@ impl Client {
             HeldByEngine::Forget => target.query("force", "true"),
         })
         .await
-    }
-
-    /// Creates a service, or changes the published ports of an existing one.
-    pub async fn create_service(&self, request: &ServiceCreate) -> Called<ServiceView> {
-        self.send(Method::POST, Target::new("/services"), request).await
-    }
-
-    /// Removes a service.
-    pub async fn delete_service(&self, network: &str, service: &str) -> Called<()> {
-        let (network, service) = (segment(network), segment(service));
-        self.delete(Target::new(format!("/networks/{network}/services/{service}"))).await
     }
 
     /// Lists the endpoints of the agent's node, in one network or in all.

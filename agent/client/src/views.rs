@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use hyper::Method;
 use serde::{Deserialize, Serialize};
 use weft_api::EndpointId;
-use weft_api::control::{ContainerQuery, EventQuery, ServiceQuery, TraceRequest};
+use weft_api::control::{ContainerQuery, EventQuery, ServiceCreate, ServiceQuery, TraceRequest};
 use weft_collections::SortedMap;
 use weft_policy::{Binding, Selector};
 
@@ -59,6 +59,17 @@ impl Client {
     pub async fn service(&self, name: &str, query: &ServiceQuery) -> Called<Listing<ServiceView>> {
         let target = Target::new(format!("/cluster/services/{}", segment(name)));
         self.get(target.optional("network", &query.network)).await
+    }
+
+    /// Creates a service, or changes the published ports of an existing one.
+    pub async fn create_service(&self, request: &ServiceCreate) -> Called<ServiceView> {
+        self.send(Method::POST, Target::new("/services"), request).await
+    }
+
+    /// Removes a service.
+    pub async fn delete_service(&self, network: &str, service: &str) -> Called<()> {
+        let (network, service) = (segment(network), segment(service));
+        self.delete(Target::new(format!("/networks/{network}/services/{service}"))).await
     }
 
     /// Lists the other nodes' stopped standalone containers in a Docker network, with their nodes.

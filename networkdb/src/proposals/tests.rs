@@ -15,6 +15,7 @@ mod messages;
 mod partitions;
 mod property;
 mod rotations;
+mod view;
 
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);

@@ -23,8 +23,8 @@ pub(crate) struct Reuse {
 }
 
 impl Node {
-    /// Like [`Node::book_address`], but an automatic assignment prefers the addresses that the engine
-    /// has released, even during their reuse delay. `name` is the container's name.
+    /// Like [`Node::book_address`], but an automatic assignment prefers the addresses that the
+    /// engine has released, even during their reuse delay. `name` is the container's name.
     pub fn reserve_reusing(
         &mut self,
         request: ReservationRequest,

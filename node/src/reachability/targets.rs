@@ -19,7 +19,8 @@ pub struct Target {
     pub reply_mac: Mac,
     /// The tunnel leads to a backend, or to a container that shares a name with another host's.
     pub is_used: bool,
-    /// The peer's agent has set its kernel up to answer, so a first reply need not allow for stalls.
+    /// The peer's agent has set its kernel up to answer, so a first reply need not allow for
+    /// stalls.
     pub expects_kernel: bool,
     /// Gossip reaches the peer's agent.
     pub is_live: bool,

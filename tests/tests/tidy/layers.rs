@@ -73,7 +73,7 @@ fn production_code(source: &str) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// Counts these patterns in each production file below a directory, and omits the files without any.
+/// Counts these patterns in each production file below a directory that has any.
 fn occurrences(directory: &str, patterns: &[&str]) -> BTreeMap<String, usize> {
     let files = texts(&[".rs"]).into_iter();
     let files = files.filter(|(path, _)| path.starts_with(directory) && !path.contains("tests"));

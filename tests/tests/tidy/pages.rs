@@ -219,7 +219,7 @@ fn counters() -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for (path, text) in texts(&[".rs"]).into_iter().filter(|(path, _)| !path.ends_with("/tests.rs"))
     {
-        if path == "node/src/counters.rs" {
+        if path == "node/src/node/counters.rs" {
             for group in text.split("named!(").skip(1) {
                 let prefix = group.split('"').nth(1).unwrap();
                 let fields = group.split('{').nth(1).unwrap().split('}').next().unwrap();

@@ -1,7 +1,8 @@
 //! Runs the readmission of a locked-out node (ADR 75) in place of the `Node`.
 //!
-//! Other tasks see nothing of the temporary node: their calls and reads wait, and the data path stays as it
-//! is. Afterwards the agent restarts, which restores the endpoints from the new records.
+//! Other tasks see nothing of the temporary node: their calls and reads wait, and the data path
+//! stays as it is. Afterwards the agent restarts, which restores the endpoints from the new
+//! records.
 
 use std::time::Instant;
 

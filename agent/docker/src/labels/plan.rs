@@ -399,7 +399,7 @@ impl Group<'_> {
                 same.is_none().then(|| Deployment::of(self.key.0, first, self.declarers));
             plan.goals.push(Goal {
                 is_met: same.is_some_and(|record| record.labels_of == Some(first.endpoint)),
-                refusal: deployment.as_ref().and_then(|it| it.refusal(self.state).map(Into::into)),
+                refusal: deployment.as_ref().and_then(|it| it.refusal(self.state)),
                 deployment,
                 project: first.project.clone(),
                 ..Goal::new(self.key.clone(), first.endpoint, PUBLISH, setting)

@@ -143,7 +143,7 @@ pub fn abandoned_networks(state: &State, engine: &Snapshot) -> Vec<(String, bool
         let mut listed = engine.networks.get().into_iter().flat_map(|all| all.iter());
         let is_taken =
             listed.any(|it| it.name == *name && !it.driver.is_empty() && it.target().is_none());
-        (name.clone(), is_provisioned(&options), is_taken)
+        (name.clone(), is_provisioned(options), is_taken)
     });
     described.collect()
 }

@@ -28,11 +28,11 @@ pub(super) struct Lease {
 }
 
 impl Node {
-    /// Ends the lease if the host or the agent was suspended. Call this before each batch of inputs,
-    /// with the Unix time.
+    /// Ends the lease if the host or the agent was suspended. Call this before each batch of
+    /// inputs, with the Unix time.
     ///
-    /// The monotonic clock stops during a suspension, and replies from before it may still be queued.
-    /// Setting the wall clock forward ends the lease too, until the voters reply again.
+    /// The monotonic clock stops during a suspension, and replies from before it may still be
+    /// queued. Setting the wall clock forward ends the lease too, until the voters reply again.
     pub fn note_wall_clock(&mut self, wall_clock: Duration, now: Instant) {
         // A lease ends long before the removal, so a short gap, such as a slow commit, is harmless.
         let gap_max = self.lease_duration().map_or(GAP_MAX, |lease| GAP_MAX.max(lease / 4));
