@@ -15,7 +15,7 @@ use weft_node::endpoints::{
     EngineEndpoint, FamilyPolicy, Leave, Operation, Place, PlacedBy, Refusal, Reply,
 };
 use weft_node::labels::EngineLabels;
-use weft_node::projects::COMPOSE_PROJECT;
+use weft_node::projects::{COMPOSE_PROJECT, is_membership_unknown};
 use weft_node::{Effect, HOSTNAMES_TABLE, Hostnames, Node, NodeConfig, ReservationRequest};
 use weft_policy::Labels;
 
@@ -494,27 +494,28 @@ fn an_endpoint_is_found_by_its_names_while_it_is_in_a_sandbox() {
 }
 
 #[test]
-fn a_container_of_release_0_5_stays_in_its_project_until_the_engine_reports_it() {
+fn a_container_that_release_0_5_has_stored_has_no_known_project_until_the_engine_reports_it() {
     let mut host = Host::new();
     let (blue, id) = (host.network(), EndpointId::from_bytes([5; 16]));
     let endpoint = of_engine(&blue, 5, &["10.1.0.4".parse().unwrap()]);
     host.ask(|node, call, now| node.make_endpoint(endpoint, call, now));
     let place = Box::new(Place { placed_by: PlacedBy::Engine, ..*place(5) });
     host.ask(|node, call, now| node.order(id, EndpointCommand::Join(place), Some(call), now));
-    let mut project_with = |labels: Labels| {
+    let mut is_unknown_with = |labels: Labels| {
         let membership = Membership::default();
         host.node
             .set_labels(id, EngineLabels { container: Some(labels), service: None, membership });
         let rename = EndpointCommand::Rename(vec!["blog-web-1".to_owned()]);
         host.ask(|node, call, now| node.order(id, rename, Some(call), now));
         host.restart();
-        host.node.catalog().container(blue.id, id).unwrap().project().map(ToString::to_string)
+        assert_eq!(host.node.catalog().container(blue.id, id).unwrap().project(), None);
+        is_membership_unknown(host.node.endpoints().get(id).unwrap())
     };
     let reported = Labels::of([(COMPOSE_PROJECT, "blog")]).unwrap();
     let (of_release_0_5, _) = reported.clone().without_hashes();
 
-    assert_eq!(project_with(of_release_0_5).as_deref(), Some("blog"));
-    assert_eq!(project_with(reported), None, "the engine's report has no project");
+    assert!(is_unknown_with(of_release_0_5));
+    assert!(!is_unknown_with(reported), "the engine's report has no project");
 }
 
 #[test]
