@@ -41,6 +41,7 @@ fn a_name_keeps_its_mode_through_restarts_and_redeployments() {
         let mut nodes = Nodes::formed(seed, 3);
         let early = create(&mut nodes, 0, "early");
         nodes.crash(2, Crash::Now);
+        nodes.run(SETTLE);
         let late = create(&mut nodes, 1, "late");
         nodes.restart(2);
         nodes.quiet(SETTLE);
