@@ -155,7 +155,8 @@ impl Classes {
         let matching = all.filter(|(_, classes)| classes.iter().any(|id| ids.contains(id)));
         let matching: SortedSet<_> = matching.map(|(selector, _)| selector.clone()).collect();
         move |rule| {
-            let splits_zones = !rule.except_from.is_empty() || !rule.except_to.is_empty();
+            let splits_zones =
+                rule.same.is_some() || !rule.except_from.is_empty() || !rule.except_to.is_empty();
             let names =
                 |it: &Selector| (splits_zones || zones(it).is_none()) && matching.contains(it);
             is_uncertain || rule.from.iter().chain(&rule.to).any(names)

@@ -81,3 +81,12 @@ fn only_shared_addresses_and_new_kinds_of_backends_need_a_full_compilation() {
         assert_eq!(compare(&policies, vec![vec![(0, db)], vec![(15, db)], vec![(0, None)]]), 1);
     }
 }
+
+#[test]
+fn a_new_value_of_a_compared_label_gets_its_rules_without_a_full_compilation() {
+    let allow = json!([{"from": ["containers"], "to": ["containers"], "same": "label:env"}]);
+    let policy = policy(json!({"isolate": {"ingress": ["all"]}, "allow": allow}));
+    let (prod, test) = (Some(0), Some(1));
+    let changes = [(1, prod), (2, test), (3, test), (1, None)].map(|it| vec![it]);
+    assert_eq!(compare(&[policy], changes.to_vec()), 4);
+}

@@ -124,6 +124,8 @@ fn an_attach_cut_off_between_commit_and_send_is_finished_or_undone() {
         nodes.run(seconds(1));
         assert!(nodes.is_down(2), "the attach wrote, so the crash came");
         nodes.restart(2);
+        // An engine's first call only reserves an address, which lasts until it expires.
+        nodes.with_node(2, |node, now| node.expire_bookings((0, 0), u64::MAX, now));
         nodes.quiet(seconds(60));
     }
 }
