@@ -382,7 +382,7 @@ async fn restore(controller: &Controller) -> crate::control::Answer<()> {
         }
         // Without a cluster there is nothing to restore.
         Err(error) if error.kind() == ErrorKind::Unavailable => Ok(()),
-        Err(error) => Err(error.into()),
+        Err(error) => Err(error),
     }
 }
 
