@@ -53,8 +53,8 @@ impl Node {
         Ok(node)
     }
 
-    /// Returns whether this node comes from [`Self::for_readmission`]. Such a node knows none of the
-    /// host's endpoints.
+    /// Returns whether this node comes from [`Self::for_readmission`]. Such a node knows none of
+    /// the host's endpoints.
     pub const fn is_readmitting(&self) -> bool {
         self.readmission.is_some()
     }
