@@ -9,7 +9,7 @@ mod member;
 mod messages;
 mod operations;
 
-pub use formats::{cni, config, facts, plugin, policy, record, token};
+pub use formats::{cluster_records, cni, config, plugin, policy, record, token};
 pub use introduction::introduction;
 pub use invitation::invitation;
 pub use lookup::lookup;
@@ -22,10 +22,10 @@ pub type Target = fn(&[u8]);
 
 /// All targets by name. A target's corpus has the same name.
 pub const TARGETS: [(&str, Target); 16] = [
+    ("cluster_records", cluster_records),
     ("cni", cni),
     ("config", config),
     ("datagram", datagram),
-    ("facts", facts),
     ("frame", frame),
     ("introduction", introduction),
     ("invitation", invitation),

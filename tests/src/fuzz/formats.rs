@@ -36,7 +36,7 @@ pub fn token(bytes: &[u8]) {
 
 /// Splits the input into two values of a replicated IPAM record (address ranges or allocations).
 /// Merging the two values must be commutative and idempotent.
-pub fn facts(bytes: &[u8]) {
+pub fn cluster_records(bytes: &[u8]) {
     let _space = Space::from_subject(bytes);
     let Some((cut, bytes)) = bytes.split_first() else { return };
     let (one, other) = bytes.split_at(usize::from(*cut).min(bytes.len()));
