@@ -19,12 +19,11 @@ tests:
         values: 5x60
       - { series: 'weft_pool_available_ratio{job="weft", network="blue", pool="p"}', values: 0.05x60 }
       - { series: 'weft_pool_available_ratio{job="weft", network="swarm", pool="10.0.1.0/24"}', values: 0.05x60 }
-      - { series: 'weft_pool_available_ratio{job="weft", network="old", pool="10.0.2.1/32"}', values: 0x60 }
       - { series: 'weft_kernel_operations_failed_total{job="weft", instance="b"}', values: 0+1x60 }
       - { series: 'weft_repairs_total{job="weft", instance="b", fault="missing"}', values: 0+1x60 }
       - { series: 'weft_tunnel_up{job="weft", instance="b", peer="a"}', values: 0x60 }
       - { series: 'weft_cluster_limit_used_ratio{job="weft", limit="records"}', values: 0.8x60 }
-      - { series: 'weft_service_backends{job="weft", service="web", state="healthy"}', values: 0x60 }
+      - { series: 'weft_service_down{job="weft", service="web"}', values: 1x60 }
       - { series: 'weft_failing_destinations{job="weft", instance="b", kind="connection"}', values: 1x60 }
       - { series: 'weft_policy_dropped_packets_total{job="weft", network="blue"}', values: 0+9x60 }
       - { series: 'weft_alarms{job="weft", instance="b"}', values: 1x60 }

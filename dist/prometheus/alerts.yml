@@ -71,14 +71,8 @@ groups:
           summary: The tunnel from {{ $labels.instance }} to {{ $labels.peer }} fails
           description: Run `weft doctor --cluster`, which shows the cause and a fix.
 
-      # The second part applies to release 0.5.0, which lacks `weft_service_down`.
       - alert: WeftServiceDown
-        expr: >-
-          max by (job, network, service) (weft_service_down{job="weft"}) == 1
-          or (
-            max by (job, network, service) (weft_service_backends{job="weft", state=~"healthy|unchecked"}) == 0
-            unless on (job, network, service) weft_service_down
-          )
+        expr: max by (job, network, service) (weft_service_down{job="weft"}) == 1
         for: 2m
         labels:
           severity: critical
@@ -118,13 +112,12 @@ groups:
             `weft flows --denied` lists the denied connections. If they are legitimate, add an allow rule, and
             test it with `weft policy apply --dry-run`.
 
-      # Only the ratio counts the addresses that a Swarm allocates. For such a network, release 0.3.0
-      # reports the gateway's address as a full pool.
+      # Only the ratio counts the addresses that a Swarm allocates.
       - alert: WeftPoolNearlyFull
         expr: >-
           sum by (job, network, pool) (weft_pool_addresses{job="weft", network!="", state="used"})
           > 0.9 * sum by (job, network, pool) (weft_pool_addresses{job="weft", network!=""})
-          or min by (job, network, pool) (weft_pool_available_ratio{job="weft", pool!~"[0-9.]+/32|.+/128"}) < 0.1
+          or min by (job, network, pool) (weft_pool_available_ratio{job="weft"}) < 0.1
         for: 10m
         labels:
           severity: warning
