@@ -197,7 +197,10 @@ fn send_request(
                 NetlinkPayload::Done(_) if interrupted => {
                     return Err(io::ErrorKind::Interrupted.into());
                 }
-                NetlinkPayload::Done(_) => return Ok(answer),
+                NetlinkPayload::Done(done) => {
+                    let error = done.code.filter(|code| *code < 0);
+                    return error.map_or(Ok(answer), |it| Err(io::Error::from_raw_os_error(-it)));
+                }
                 NetlinkPayload::Error(error) if error.is_ack() => return Ok(answer),
                 NetlinkPayload::Error(error) => return Err(error.to_io()),
                 NetlinkPayload::InnerMessage(object) => answer.push(object),
