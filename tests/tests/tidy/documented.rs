@@ -14,11 +14,10 @@ use weft_policy::ReasonCode;
 use super::{none, read};
 
 /// Codes that report only a node older than 0.6.0, which no cluster admits.
-const IMPOSSIBLE_CODES: [&str; 7] = [
+const IMPOSSIBLE_CODES: [&str; 6] = [
     "doctor policy_name_unsupported",
     "doctor policy_needs_upgrade",
     "doctor published_ports_unsupported",
-    "doctor quorum_needs_upgrade",
     "doctor release_refused",
     "doctor single_service_unsupported",
     "gap agent_outdated",

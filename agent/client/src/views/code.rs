@@ -219,8 +219,7 @@ codes! {
     LimitNear: Cluster, "cluster limits";
     /// A cluster-wide limit is reached.
     LimitReached: Cluster, "cluster limits";
-    /// A failed node may run a release that the cluster refuses.
-    ReleaseRefused(name): Node, "cluster limits";
+
 
     // Tunnels
 
