@@ -70,8 +70,7 @@ pub(crate) enum AskWant {
         ranges: Vec<(u128, u128)>,
         /// The number of local requests that are waiting for this grant on the requesting node.
         need: u64,
-        /// Half the size of the range that the requester wants. Weft 0.2.0 instead sends the size
-        /// of the last range that it received, initially zero. The special value `u128::MAX` means
+        /// Half the size of the range that the requester wants. The special value `u128::MAX` means
         /// that no node has a free address, so the requester accepts a recently released one.
         last: u128,
         urgency: Urgency,

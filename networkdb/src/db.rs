@@ -134,7 +134,7 @@ impl std::fmt::Debug for NetworkDb {
             .field("dialer", &self.dialer)
             .field("streams", &self.streams)
             .field("channels", &self.channels)
-            .field("claims", &self.proposals)
+            .field("proposals", &self.proposals)
             .field("keyring", &self.keyring)
             .field("definitions", &self.definitions)
             .field("leave", &self.leave)

@@ -55,10 +55,8 @@ impl Shares {
         }
     }
 
-    /// Half the size of the range to request from a peer, for the request's `last` field. Peers of
-    /// every Weft version grant twice this value, so each request doubles what this node owns. The
-    /// value is never zero, because version 0.2.0 responds to zero by granting a large part of the
-    /// pool.
+    /// Half the size of the range to request from a peer, for the request's `last` field. Peers
+    /// grant twice this value, so each request doubles what this node owns.
     pub(super) fn half_of_next_grant(&self) -> u128 {
         self.own.clamp(self.first_grant(), GRANT_MAX).div_ceil(2)
     }

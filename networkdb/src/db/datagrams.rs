@@ -18,8 +18,7 @@ use crate::wire::codec;
 use crate::wire::envelope::{self, End, EnvelopeError, Header, OVERHEAD};
 use crate::wire::replay::Window;
 
-/// The boot counter that marks an empty datagram as a request for a stream. Releases up to 0.4.0
-/// take it for a restart of the sender, so they dial the sender too.
+/// The boot counter that marks an empty datagram as a request for a stream.
 const STREAM_REQUEST: u64 = u64::MAX;
 
 /// The replay window and send counter for one peer.

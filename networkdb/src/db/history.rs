@@ -16,8 +16,7 @@ use crate::membership::roster::Roster;
 use crate::output::{Member, RestoreError};
 use crate::wire::{Message, codec};
 
-/// The `App` channel of [`Report`]s. Releases up to 0.4.0 ignore it, whereas a new kind of message
-/// would make them drop the whole datagram.
+/// The `App` channel of [`Report`]s.
 const CHANNEL: u8 = 4;
 /// Key prefixes in [`Space::Node`]. Earlier releases ignore unknown keys in that space.
 const OWN_PREFIX: &[u8] = b"history/own/";

@@ -120,7 +120,7 @@ impl Store {
         let WireRecord { kind, subject, state } = record;
         let join = self.joins.get(kind).ok_or(RecordError::Kind(*kind))?;
         bound("subject", subject.len(), limits.subject_bytes)?;
-        bound("fact", state.len(), limits.cluster_record_bytes)?;
+        bound("record", state.len(), limits.cluster_record_bytes)?;
         if self.is_obsolete(*kind, subject, state, limits) {
             return Ok(None);
         }
@@ -139,7 +139,7 @@ impl Store {
         match join.join(current, state)? {
             Joined::Unchanged => Ok(None),
             Joined::Changed(state) => {
-                bound("fact", state.len(), limits.cluster_record_bytes)?;
+                bound("record", state.len(), limits.cluster_record_bytes)?;
                 self.set(*kind, subject, &state);
                 let key = disk_key(*kind, subject);
                 Ok(Some(Write { space: Space::Records, key, value: Some(state) }))

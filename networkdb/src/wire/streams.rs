@@ -130,8 +130,7 @@ impl Streams {
         ids.find(|id| self.streams.get(id).is_some_and(fresh))
     }
 
-    /// Returns a stream to close if a peer has too many. Replayed datagrams can make a peer of
-    /// release 0.4.0 dial without end.
+    /// Returns a stream to close if a peer has too many.
     pub(crate) fn surplus(&self, node: NodeId) -> Option<StreamId> {
         const PER_PEER_MAX: usize = 16;
         let all = || self.peers.range((node, StreamId::FIRST)..=(node, StreamId::LAST));
