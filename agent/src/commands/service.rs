@@ -86,11 +86,14 @@ async fn create(args: ServiceCreateArgs) -> Result<(), Failure> {
 async fn wait_for_backends(client: &Client, mut view: ServiceView) -> Result<ServiceView, Failure> {
     let (begun, query) =
         (Instant::now(), ServiceQuery { network: Some(view.network_id.to_string()) });
-    while !view.is_served() && begun.elapsed() < BACKENDS_TIMEOUT {
-        tokio::time::sleep(POLL_INTERVAL).await;
+    loop {
+        // Only this view has the published ports and the owner.
         view = client.service(&view.name, &query).await?.items.pop().unwrap_or(view);
+        if view.is_served() || begun.elapsed() >= BACKENDS_TIMEOUT {
+            return Ok(view);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    Ok(view)
 }
 
 async fn list(args: ServiceLsArgs) -> Result<(), Failure> {
