@@ -65,6 +65,30 @@ pub struct Endpoints {
 }
 
 impl Endpoints {
+    pub(crate) fn is_unchanged_since(&self, earlier: &Self) -> bool {
+        let Self {
+            by_id,
+            names,
+            holds,
+            bookings,
+            used_addresses,
+            usages,
+            forwarded,
+            revision,
+            is_closed,
+            is_from_before,
+        } = earlier;
+        (self.revision, self.is_closed) == (*revision, *is_closed)
+            && self.is_from_before == *is_from_before
+            && self.by_id.is_unchanged_since(by_id)
+            && self.names.is_unchanged_since(names)
+            && self.holds.is_unchanged_since(holds)
+            && self.bookings.is_unchanged_since(bookings)
+            && self.used_addresses.is_unchanged_since(used_addresses)
+            && self.usages.is_unchanged_since(usages)
+            && self.forwarded.is_unchanged_since(forwarded)
+    }
+
     /// Loads the records of a previous run. The drivers do not know of them yet.
     ///
     /// # Errors

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use weft_names::Membership;
 use weft_policy::Labels;
 
-use crate::endpoints::{Endpoint, Endpoints};
+use crate::endpoints::Endpoint;
 
 /// The endpoint option that stores the [`Membership`] that a container engine reported, as JSON.
 pub(crate) const MEMBERSHIP_OPTION: &str = "weft.endpoint.project";
@@ -16,7 +16,7 @@ pub(crate) const MEMBERSHIP_OPTION: &str = "weft.endpoint.project";
 /// The prefix of the endpoint options that are labels: `weft.label.KEY=VALUE`.
 const LABEL_OPTION: &str = "weft.label.";
 /// The endpoint option that stores the digests of the labels that a container engine reported.
-const ENGINE_LABELS: &str = "weft.endpoint.label_digests";
+pub(crate) const ENGINE_LABELS: &str = "weft.endpoint.label_digests";
 /// The endpoint option that stores the digests of a task's `deploy.labels`.
 const SERVICE_LABELS: &str = "weft.endpoint.service_label_digests";
 
@@ -53,21 +53,6 @@ pub(crate) fn labels_of(endpoint: &Endpoint) -> Option<Labels> {
         Some(service) => own.completed(&service.parse().ok()?),
         None => Some(own),
     }
-}
-
-/// Returns the labels of an engine's container if release 0.5.0 or earlier stored them. The
-/// engine's next report replaces them.
-pub(crate) fn unhashed_labels_of(endpoint: &Endpoint) -> Option<Labels> {
-    endpoint.options.get(ENGINE_LABELS)?.parse().ok().filter(Labels::lacks_hashes)
-}
-
-/// Lists the labels that release 0.5.0 or earlier stored for an engine's containers, each with the
-/// engine's id of the endpoint.
-pub fn unhashed_labels(endpoints: &Endpoints) -> Vec<(String, Labels)> {
-    let stored = endpoints.all().filter_map(|endpoint| {
-        Some((endpoint.engine.as_ref()?.engine_endpoint.clone(), unhashed_labels_of(endpoint)?))
-    });
-    stored.collect()
 }
 
 /// Returns an endpoint's options with the labels that an engine has reported.

@@ -31,6 +31,7 @@ mod hostnames;
 pub mod labels;
 pub mod limits;
 pub mod mesh;
+pub mod migrations;
 mod node;
 pub mod origin;
 pub mod paths;
@@ -53,7 +54,7 @@ pub use declaration::{DECLARATIONS_TABLE, STOPPING_TABLE};
 pub use effect::Effect;
 pub use hostnames::is_hostname;
 pub use hostnames::{HOSTNAMES_TABLE, Hostnames, SERVES_MAX};
-pub use node::{AGENTS_CHANNEL, Expired, Node, ReservationRequest, first_host};
+pub use node::{AGENTS_CHANNEL, Expired, Node, Observation, ReservationRequest, first_host};
 pub use state::{QuorumStatus, State};
 
 /// The built-in driver's name, which is the type of the networks whose data path Weft itself sets

@@ -9,6 +9,7 @@ mod encryption;
 mod entries;
 mod holders;
 mod in_flight;
+mod observations;
 mod orphans;
 mod queries;
 mod readmission;
@@ -36,6 +37,7 @@ pub use self::definitions::first_host;
 use self::derived::Outdated;
 use self::encryption::Encryption;
 use self::in_flight::{Due, InFlight, Requester, is_own};
+pub use self::observations::Observation;
 use self::readmission::Readmission;
 pub use self::reservations::{Expired, ReservationRequest};
 use self::voting::Voting;
@@ -43,11 +45,10 @@ use crate::catalog::{Catalog, Tracker};
 use crate::config::{NodeConfig, RestoreError, db_config};
 use crate::effect::Effect;
 use crate::endpoints::Endpoints;
-use crate::peers::Verdicts;
 use crate::records::{self, RecordWrite, Records, Writes};
 use crate::state::entries::Entries;
 use crate::state::{State, descriptions};
-use crate::{limits, projects, release};
+use crate::{limits, migrations, projects, release};
 
 /// The channel number that marks messages between the address allocators of different nodes.
 const IPAM_CHANNEL: u8 = 1;
@@ -108,7 +109,7 @@ impl Node {
         let allocations: Vec<_> =
             of(Space::Ipam).map(|(_, key, value)| (key.clone(), value.clone())).collect();
         let kept = of(Space::Controller).map(|(_, key, value)| (&key[..], &value[..]));
-        let endpoints = Endpoints::restore(kept)?;
+        let endpoints = migrations::migrate(Endpoints::restore(kept)?);
         let quorum = voting::restore(id, &restored)?;
         let is_readmitted = of(Space::Node).any(|(_, key, _)| key == readmission::UNCHECKED);
         let encryption = Encryption::restore(config.boot, &restored);
@@ -128,6 +129,7 @@ impl Node {
             mesh: tunnels::restore_mesh(mesh_names, &records, id).into(),
             virtual_ips: Shared::default(),
             quorum: Shared::default(),
+            leaving: Vec::new(),
             records_max: limits::RECORDS_MAX,
             revision: 0,
             records: records.into(),
@@ -217,11 +219,6 @@ impl Node {
     pub fn restore_catalog(&mut self, stored: &Catalog, now: Instant) {
         self.state.tracker.restore(&self.db, &self.state.records, self.id, stored, now);
         self.settle(now);
-    }
-
-    /// Steers new connections by the verdicts of the tunnel probes.
-    pub fn set_verdicts(&mut self, verdicts: &Verdicts, now: Instant) {
-        self.state.tracker.set_verdicts(&self.db, verdicts, now);
     }
 
     /// Read access to the address allocator.

@@ -240,6 +240,11 @@ pub struct PeerTable {
 }
 
 impl PeerTable {
+    pub(crate) fn is_unchanged_since(&self, earlier: &Self) -> bool {
+        self.peers.is_unchanged_since(&earlier.peers)
+            && self.mesh_paths.is_unchanged_since(&earlier.mesh_paths)
+    }
+
     pub(crate) fn new(db: &NetworkDb, records: &Records, own: NodeId, now: Instant) -> Self {
         let mut table = Self { own, ..Self::default() };
         table.update(db, records, now);

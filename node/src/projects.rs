@@ -9,7 +9,8 @@ use weft_policy::Labels;
 
 use crate::endpoints::Endpoint;
 use crate::hostnames::{NAMES_MAX, is_hostname};
-use crate::labels::{MEMBERSHIP_OPTION, unhashed_labels_of};
+use crate::labels::MEMBERSHIP_OPTION;
+use crate::migrations::is_membership_unknown;
 use crate::state::State;
 
 /// The label with a container's Compose project.
@@ -30,12 +31,6 @@ pub fn membership_of(endpoint: &Endpoint) -> Membership {
     let label = |key| endpoint.options.get(&format!("weft.label.{key}"));
     let project = label(COMPOSE_PROJECT).and_then(|name| name.parse().ok());
     Membership { service: project.as_ref().and(label(COMPOSE_SERVICE)).cloned(), project }
-}
-
-/// Whether a local endpoint's membership is unknown. Release 0.5.0 stored none, so after an upgrade
-/// this lasts until the engine reports the container.
-pub fn is_membership_unknown(endpoint: &Endpoint) -> bool {
-    !endpoint.options.contains_key(MEMBERSHIP_OPTION) && unhashed_labels_of(endpoint).is_some()
 }
 
 /// Returns the membership to publish with a local endpoint's `labels`. Release 0.6.0 guesses a

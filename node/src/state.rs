@@ -5,14 +5,14 @@ pub(crate) mod entries;
 pub(crate) mod mesh;
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::ops::Deref;
 use std::sync::Arc;
 
 use weft_api::{NetworkId, NodeId};
 use weft_collections::{Shared, SortedMap};
 use weft_ipam::Purpose;
-use weft_networkdb::{Member, Snapshot};
+use weft_networkdb::{Member, MemberState, Snapshot};
 
 use self::entries::Entries;
 use self::mesh::Mesh;
@@ -37,6 +37,8 @@ pub struct State {
     pub(crate) mesh: Shared<Mesh>,
     pub(crate) virtual_ips: Shared<SortedMap<NetworkId, VirtualIps>>,
     pub(crate) quorum: Shared<QuorumStatus>,
+    /// The peers that have announced that they are leaving.
+    pub(crate) leaving: Vec<NodeId>,
     /// The number of records at which commands are refused.
     pub(crate) records_max: usize,
     /// See [`crate::access::revision`].
@@ -66,6 +68,34 @@ impl Deref for State {
 }
 
 impl State {
+    /// Returns `true` only if all features read the same as from an earlier clone.
+    pub fn is_unchanged_since(&self, earlier: &Self) -> bool {
+        // A field that is missing here causes a compile error.
+        let Self {
+            records,
+            cluster,
+            entries,
+            tracker,
+            endpoints,
+            mesh,
+            virtual_ips,
+            quorum,
+            leaving,
+            records_max,
+            revision,
+        } = earlier;
+        (self.records_max, self.revision, &self.leaving) == (*records_max, *revision, leaving)
+            && self.records.is_unchanged_since(records)
+            && self.cluster.is_unchanged_since(cluster)
+            && self.entries.is_unchanged_since(entries)
+            && self.catalog().is_unchanged_since(&tracker.catalog)
+            && self.peers().is_unchanged_since(&tracker.peers)
+            && self.endpoints.is_unchanged_since(endpoints)
+            && self.mesh.is_unchanged_since(mesh)
+            && self.virtual_ips.is_unchanged_since(virtual_ips)
+            && self.quorum.is_unchanged_since(quorum)
+    }
+
     /// Returns the decoded containers and services.
     pub const fn catalog(&self) -> &Catalog {
         &self.tracker.catalog
@@ -84,6 +114,30 @@ impl State {
     /// Returns the state of the quorum.
     pub fn quorum_status(&self) -> QuorumStatus {
         QuorumStatus::clone(&self.quorum)
+    }
+
+    /// Whether at least one peer is unreachable, and no peer is available to take over this node's
+    /// data. If this node left in that state, the data that only it has would be lost.
+    pub fn is_cut_off(&self) -> bool {
+        let others = || self.members().filter(|member| member.id != self.id());
+        let is_unreachable = |member: &Member| match member.state {
+            MemberState::Suspect | MemberState::Failed => true,
+            MemberState::Alive | MemberState::Left | MemberState::Forgotten => false,
+        };
+        // A peer cannot take over this node's data if the peer is leaving too, or has not synced
+        // the cluster-wide records since it became reachable again.
+        let is_available = |member: &Member| {
+            member.state == MemberState::Alive
+                && self.records_synced(member.id)
+                && !self.leaving.contains(&member.id)
+        };
+        others().any(is_unreachable) && !others().any(is_available)
+    }
+
+    /// Returns whether no current member has this address. The node connects to such an address
+    /// only if it is explicitly given as a join address.
+    pub fn is_unknown_address(&self, address: SocketAddr) -> bool {
+        self.members().all(|member| member.addr != address || member.state == MemberState::Left)
     }
 
     /// Returns the declaration that a node has published.

@@ -59,9 +59,9 @@ use crate::host::vxlan_guard::VxlanGuard;
 use crate::networks::addresses::{Addresses, LINGERING_S_MAX};
 use crate::runtime::cloned::cloned;
 use crate::runtime::journal::{Journal, JournalWriter};
+use crate::runtime::migrations;
 use crate::runtime::readiness::Readiness;
 use crate::runtime::supervisor::{Supervisor, TaskGroup};
-use crate::runtime::{capacities, image_trust};
 use crate::services::access::{HostAccess, follow_labels};
 use crate::services::discovery::{Balancing, DnsSync, HealthChecker, reset_standby_connections};
 
@@ -140,14 +140,7 @@ impl App {
         mesh::check_host_address(config.advertise)?;
         let runtime = describe(&config);
         runtime.save(&config.socket);
-        let is_new = !runtime.state.exists();
-        if is_new {
-            image_trust::distrust_by_default(&config.data_dir)?;
-        }
-        let store = state_guard::open(&runtime.state, &config.run_dir)?;
-        if is_new {
-            capacities::scale_defaults(&config.data_dir);
-        }
+        let store = state_guard::open(&runtime.state, &config.data_dir, &config.run_dir)?;
         let mut settings = crate::core::Settings {
             name: config.name.clone(),
             advertise: config.advertise_addr(),
@@ -174,8 +167,8 @@ impl App {
         mesh::configure(&mut core, mesh::Options::new(&config, incoming.clone()), start);
         let catalog = core.open_catalog(&config.run_dir, now);
         let planner = Planner::new(Host {
-            node: core.identity().map(|identity| identity.node).unwrap_or_default(),
-            vtep: core.settings().advertise.ip(),
+            node: core.local.identity.as_ref().map(|own| own.node).unwrap_or_default(),
+            vtep: core.local.settings.advertise.ip(),
             vxlan_port: config.vxlan_port,
             uplink_mtu,
         })
@@ -188,7 +181,9 @@ impl App {
             .with_hint("run `weft doctor` to check for missing kernel features")
         })?;
         executor.set_engine_socket(config.docker.as_ref().map(|docker| docker.engine.clone()));
-        executor.filters_mut().set_capacities(capacities::select(&config.limits, &config.data_dir));
+        executor
+            .filters_mut()
+            .set_capacities(migrations::capacities(&config.limits, &config.data_dir));
         let shortcut = config
             .shortcut
             .then_some(LocalVtep { address: config.local_address, port: config.vxlan_port });
@@ -246,7 +241,7 @@ impl App {
         controller.cluster.accept_plaintext.store(config.accept_plaintext, Ordering::Relaxed);
         controller.accept_firewall_blocks = config.accept_firewall_blocks;
         controller.enforcer.inherit(&catalog).await;
-        let trust = image_trust::select(config.trust_image_labels, &config.data_dir);
+        let trust = migrations::image_trust(config.trust_image_labels, &config.data_dir);
         let docker = config
             .docker
             .as_ref()
@@ -352,9 +347,11 @@ impl App {
             controller.journal.record((Severity::Info, Topic::Agent), None, "the agent", text)
         };
         note("started");
+        let readmission =
+            controller.core.wait_for_snapshot(Duration::MAX, |it| it.local.needs_restart);
         let needs_restart = tokio::select! {
             () = tasks.wait(&stop) => false,
-            Ok(true) = controller.core.wait_until_core(Duration::MAX, |it| it.needs_restart) => {
+            Ok(true) = readmission => {
                 stop.cancel();
                 true
             }

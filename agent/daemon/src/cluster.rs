@@ -11,8 +11,8 @@ use weft_agent_client::failure::Failure;
 use weft_agent_client::quorum::QuorumStatus;
 use weft_agent_client::token::{Credential, Token};
 use weft_api::control::{
-    AgentError, ClusterResource, ClusterState, InitRequest, IpamPool, IpamShare, JoinRequest,
-    LeaveRequest, MemberCounts, MemberResource, MemberState, Secret, StatusResource, TokenResponse,
+    AgentError, ClusterResource, InitRequest, IpamPool, IpamShare, JoinRequest, LeaveRequest,
+    MemberCounts, MemberResource, MemberState, Secret, StatusResource, TokenResponse,
 };
 use weft_api::mesh::is_mesh_address;
 use weft_api::{ClusterId, EndpointId};
@@ -28,7 +28,7 @@ use crate::core::cluster::{MembershipError, is_connected};
 use crate::core::definitions::Definitions;
 use crate::core::gossip::noise::Secrets;
 use crate::core::mesh::outer_address;
-use crate::core::{Core, CoreHandle, failed_nodes, quorum};
+use crate::core::{CoreHandle, Snapshot, failed_nodes, quorum};
 use crate::drivers::ipam_driver::GLOBAL_SPACE;
 use crate::drivers::overlay_driver::{DataPathStatus, OverlayDriver};
 use crate::host::WireGuard;
@@ -82,14 +82,9 @@ impl Cluster {
         if is_encrypted {
             self.require_wireguard("create an encrypted cluster").await?;
         }
-        self.core
-            .with_core(move |core, now| {
-                core.init(&pools, is_encrypted, now)?;
-                Ok(cluster_resource(core))
-            })
-            .await?
-            .map_err(membership_error)?
-            .ok_or_else(no_cluster)
+        let created = self.core.with_core(move |core, now| core.init(&pools, is_encrypted, now));
+        created.await?.map_err(membership_error)?;
+        self.resource().await
     }
 
     pub(crate) async fn join(&self, request: JoinRequest) -> Answer<ClusterResource> {
@@ -109,34 +104,41 @@ impl Cluster {
                 self.join_invited(&invitation, seeds, &options).await?
             }
         }
-        if self.core.with_core(|core, _| core.needs_restart).await? {
+        if self.core.snapshot().await?.local.needs_restart {
             // The client waits for the restart, so the marker must precede the response.
             weft_agent_client::runtime_info::set_restart_marker(&self.settings.socket);
         }
         // Wait for the sync, so that `weft attach blue` works right after `weft join`.
         self.definitions.wait_for_sync().await?;
-        self.core.with_core(|core, _| cluster_resource(core)).await?.ok_or_else(no_cluster)
+        self.resource().await
+    }
+
+    async fn resource(&self) -> Answer<ClusterResource> {
+        let snapshot = self.core.snapshot().await?;
+        let (own, settings) =
+            (snapshot.identity().ok_or_else(no_cluster)?, &snapshot.local.settings);
+        let (name, advertise) = (settings.name.clone(), settings.advertise);
+        Ok(ClusterResource { id: own.cluster, node: own.node, name, advertise })
     }
 
     /// Returns whether this node is in `cluster`, and has no reason to reconnect through `seeds`.
     /// Fails if this node is in another cluster.
-    async fn has_joined(&self, cluster: ClusterId, seeds: Vec<SocketAddr>) -> Answer<bool> {
-        let checked = self.core.with_core(move |core, _| {
-            let is_idle = core.in_transit() == (false, false);
-            let Some(own) = core.identity().filter(|_| is_idle) else { return Ok(false) };
-            if own.cluster == cluster {
-                let reaches = core.node().is_some_and(|node| is_connected(node, &seeds));
-                return Ok(own.joined && reaches && !core.can_rejoin(cluster, &seeds));
-            }
-            let error = format!(
-                "this node is already in cluster {}, but the invitation or token is for another \
-                 cluster, {cluster}",
-                own.cluster
-            );
-            Err(AgentError::conflict(error)
-                .with_hint("to move this node, run `weft leave`, then repeat this command"))
-        });
-        checked.await?
+    async fn has_joined(&self, cluster: ClusterId, seeds: &[SocketAddr]) -> Answer<bool> {
+        let snapshot = self.core.snapshot().await?;
+        let Some(own) = snapshot.identity().filter(|_| !snapshot.is_in_transit()) else {
+            return Ok(false);
+        };
+        if own.cluster == cluster {
+            let reaches = snapshot.state().is_some_and(|state| is_connected(state, seeds));
+            return Ok(own.joined && reaches && !snapshot.can_rejoin(cluster, seeds));
+        }
+        let error = format!(
+            "this node is already in cluster {}, but the invitation or token is for another \
+             cluster, {cluster}",
+            own.cluster
+        );
+        Err(AgentError::conflict(error)
+            .with_hint("to move this node, run `weft leave`, then repeat this command"))
     }
 
     /// Joins at this node's advertised address.
@@ -146,8 +148,8 @@ impl Cluster {
         mut seeds: Vec<SocketAddr>,
     ) -> Answer<Result<(), OneWay>> {
         let key = Key::from_bytes(token.key);
-        if self.has_joined(token.cluster, seeds.clone()).await?
-            && self.core.with_node(move |node, _| node.key_ring().contains(&key)).await?
+        let has_key = |it: &Snapshot| it.secrets.get().is_some_and(|own| own.keys.contains(&key));
+        if self.has_joined(token.cluster, &seeds).await? && self.core.read_snapshot(has_key).await?
         {
             return Ok(Ok(()));
         }
@@ -168,11 +170,7 @@ impl Cluster {
                 Err(one_way) => return Ok(Err(one_way)),
             }
         }
-        let credentials = (token.cluster, FIRST_KEY, token.key);
-        let joined = self.core.call_later(move |core, answer, now| {
-            core.join(credentials, &seeds, answer, now);
-        });
-        let joined = joined.await.map_err(|_| stopping())?;
+        let joined = join_through(&self.core, token, seeds).await?;
         if let Err(MembershipError::Refused(refusal)) = &joined
             && let Some(reason) = refusal.dial_back_failure()
         {
@@ -189,7 +187,7 @@ impl Cluster {
                     "stop them or run `weft detach`; `weft leave --force` disconnects them",
                 ));
         }
-        if !request.force && self.core.with_node(|node, _| node.is_cut_off()).await? {
+        if !request.force && self.core.state().await?.is_cut_off() {
             return Err(AgentError::unavailable(
                 "no peer is reachable, so data that only this node has would be lost",
             )
@@ -223,20 +221,13 @@ impl Cluster {
     }
 
     pub(crate) async fn join_token(&self) -> Answer<TokenResponse> {
-        self.core
-            .with_core(|core, _| {
-                let identity = core.identity()?;
-                let token = Token { cluster: identity.cluster, key: identity.key };
-                let mut seeds: Vec<SocketAddr> = vec![outer_address(core)];
-                if let Some(node) = core.node() {
-                    let others = node.members().filter(|member| member.id != node.id());
-                    let live = others.filter(|m| m.state.is_live()).map(|m| m.addr);
-                    seeds.extend(live.filter(|address| !is_mesh_address(address.ip())).take(4));
-                }
-                Some(TokenResponse { token: Secret::new(token.to_text()), seeds })
-            })
-            .await?
-            .ok_or_else(no_cluster)
+        let snapshot = self.core.snapshot().await?;
+        let (own, state) = snapshot.identity().zip(snapshot.state()).ok_or_else(no_cluster)?;
+        let token = Token { cluster: own.cluster, key: own.key };
+        let peers = state.members().filter(|it| it.id != own.node && it.state.is_live());
+        let peers = peers.map(|peer| peer.addr).filter(|address| !is_mesh_address(address.ip()));
+        let seeds = [outer_address(&snapshot)].into_iter().chain(peers.take(4)).collect();
+        Ok(TokenResponse { token: Secret::new(token.to_text()), seeds })
     }
 
     pub(crate) async fn members(&self) -> Answer<Vec<MemberResource>> {
@@ -279,40 +270,29 @@ impl Cluster {
         path: Option<&DataPathStatus>,
     ) -> Answer<StatusResource> {
         let uptime_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let mut status = self
-            .core
-            .with_core(move |core, _| {
-                let mut members = MemberCounts::default();
-                let (mut networks, mut endpoints) = (0, 0);
-                let mut counters = core.counters().clone();
-                if let Some(node) = core.node() {
-                    for member in node.members() {
-                        match member.state {
-                            MemberState::Alive => members.alive += 1,
-                            MemberState::Suspect => members.suspect += 1,
-                            MemberState::Failed => members.failed += 1,
-                            MemberState::Left | MemberState::Forgotten => {}
-                        }
-                    }
-                    networks = node.definitions().count() as u64;
-                    endpoints = node.endpoints().all().count() as u64;
-                    counters.extend(node.counters());
-                }
-                StatusResource {
-                    version: env!("CARGO_PKG_VERSION").to_owned(),
-                    node: core.identity().map(|identity| identity.node),
-                    name: core.settings().name.clone(),
-                    cluster: core.identity().map(|identity| identity.cluster),
-                    state: state_of(core),
-                    advertise: core.settings().advertise,
-                    uptime_ms,
-                    members,
-                    networks,
-                    endpoints,
-                    counters,
-                }
-            })
-            .await?;
+        let (counters, snapshot) = (self.core.counters().await?, self.core.snapshot().await?);
+        let (state, mut members) = (snapshot.state(), MemberCounts::default());
+        for member in state.into_iter().flat_map(|state| state.members()) {
+            match member.state {
+                MemberState::Alive => members.alive += 1,
+                MemberState::Suspect => members.suspect += 1,
+                MemberState::Failed => members.failed += 1,
+                MemberState::Left | MemberState::Forgotten => {}
+            }
+        }
+        let mut status = StatusResource {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            node: snapshot.identity().map(|identity| identity.node),
+            name: snapshot.local.settings.name.clone(),
+            cluster: snapshot.identity().map(|identity| identity.cluster),
+            state: snapshot.cluster_state(),
+            advertise: snapshot.local.settings.advertise,
+            uptime_ms,
+            members,
+            networks: state.map_or(0, |state| state.definitions().count() as u64),
+            endpoints: state.map_or(0, |state| state.endpoints().all().count() as u64),
+            counters,
+        };
         if let Some(path) = path {
             status.counters.extend(
                 path.repairs.iter().map(|(name, count)| (format!("repaired_{name}"), *count)),
@@ -338,22 +318,20 @@ impl Cluster {
     }
 
     pub(crate) async fn list_ipam(&self) -> Answer<Vec<IpamPool>> {
-        let pools = self.core.with_node(|node, _| {
-            let mut pools: SortedMap<Space, IpamPool> = SortedMap::new();
-            for holding in node.ipam().holdings() {
-                let space = holding.space;
-                let pool = pools.entry(space).or_insert_with(|| empty_pool(node, &space));
-                add_holding(node, pool, &holding);
-            }
-            pools.into_values().collect()
-        });
-        pools.await
+        let (holdings, state) = (self.core.holdings().await?, self.core.state().await?);
+        let mut pools: SortedMap<Space, IpamPool> = SortedMap::new();
+        for holding in holdings {
+            let pool =
+                pools.entry(holding.space).or_insert_with(|| empty_pool(&state, &holding.space));
+            add_holding(&state, pool, &holding);
+        }
+        Ok(pools.into_values().collect())
     }
 
     /// If this node started at a new address, waits until a probe of its previous address shows
     /// whether the node moved or was cloned. The probe's timeout bounds the wait.
     pub(crate) async fn move_verified(&self) {
-        drop(self.core.wait_until_node(Duration::MAX, |node| !node.is_verifying_move()).await);
+        drop(self.core.wait_until(Duration::MAX, |state| !state.is_verifying_move()).await);
     }
 
     pub(crate) async fn quorum_status(&self) -> Answer<QuorumStatus> {
@@ -371,6 +349,18 @@ impl Cluster {
         )
         .with_hint("`weft doctor` names unreachable peers; it is safe to repeat this command"))
     }
+}
+
+/// Joins or reconnects through the seeds. The inner error is the cluster's or the core's refusal.
+async fn join_through(
+    core: &CoreHandle,
+    token: &Token,
+    seeds: Vec<SocketAddr>,
+) -> Answer<Result<(), MembershipError>> {
+    let credentials = (token.cluster, FIRST_KEY, token.key);
+    let joined =
+        core.call_later(move |core, answer, now| core.join(credentials, &seeds, answer, now));
+    joined.await.map_err(|_| stopping())
 }
 
 fn add_holding(state: &State, pool: &mut IpamPool, holding: &Holding) {
@@ -408,26 +398,6 @@ fn empty_pool(state: &State, space: &Space) -> IpamPool {
         free: 0,
         shares: Vec::new(),
     }
-}
-
-pub(crate) fn state_of(core: &Core) -> ClusterState {
-    match (core.node(), core.in_transit()) {
-        (None, _) => ClusterState::None,
-        (Some(_), (true, _)) => ClusterState::Joining,
-        (Some(_), (_, true)) => ClusterState::Leaving,
-        (Some(node), _) if node.is_ready() => ClusterState::Ready,
-        (Some(_), _) => ClusterState::Syncing,
-    }
-}
-
-fn cluster_resource(core: &Core) -> Option<ClusterResource> {
-    let identity = core.identity()?;
-    Some(ClusterResource {
-        id: identity.cluster,
-        node: identity.node,
-        name: core.settings().name.clone(),
-        advertise: core.settings().advertise,
-    })
 }
 
 /// Overrides the configured pools with the request's values, and validates the result.

@@ -6,7 +6,7 @@
 //! disk. Inputs that arrive during a commit share the next one.
 //!
 //! Other tasks read the snapshot that the core publishes after each commit. They call the core only
-//! to change something, or for what a snapshot lacks.
+//! to change something, or with one of the `queries`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -16,10 +16,11 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use weft_api::access::PortMapping;
 use weft_api::{Definition, NetworkId, NodeId, Space, Write};
-use weft_collections::SortedMap;
+use weft_collections::{Shared, SortedMap};
 use weft_networkdb::{MemberEvent, ProposalId, StreamId, StreamInput, TableEvent, WatchId};
 use weft_node::endpoints::Call;
 use weft_node::{Effect, Node};
@@ -49,6 +50,7 @@ pub mod identity;
 pub mod invitations;
 pub(crate) mod mesh;
 mod operations;
+pub(crate) mod queries;
 pub(crate) mod quorum;
 mod rate_limit;
 mod readmission;
@@ -108,8 +110,7 @@ pub enum CoreEvent {
 
 /// A closure that runs on the core's state. Its result is sent after the commit.
 type Job = Box<dyn FnOnce(&mut Core, Instant) + Send>;
-/// A caller's condition. It returns `true` once the caller no longer waits.
-type Waiter = Box<dyn FnMut(&Core) -> bool + Send>;
+
 /// An action that runs after the commit.
 type Deferred = Box<dyn FnOnce() + Send>;
 
@@ -124,13 +125,27 @@ pub struct Settings {
     pub rest: Duration,
 }
 
+/// What other tasks read about this host, besides the node's state. It rarely changes.
+#[derive(Debug, Clone)]
+pub(crate) struct Local {
+    pub(crate) settings: Settings,
+    /// `None` outside a cluster.
+    pub(crate) identity: Option<Identity>,
+    pub(crate) mesh: mesh::MeshState,
+    /// The alarms for the operator, and how often each was raised.
+    pub(crate) alarms: BTreeMap<String, u64>,
+    /// The `Node` was replaced, and only a restart of the agent restores its endpoints.
+    pub(crate) needs_restart: bool,
+}
+
 /// The state that the core task owns: the `Node` state machine, the state file and the gossip
 /// sockets.
 pub struct Core {
-    settings: Settings,
+    pub(crate) local: Shared<Local>,
     /// `None` until [`quorum::configure`].
     declared: Option<quorum::Declared>,
-    pub(crate) mesh: mesh::MeshState,
+    /// Accepts streams in the WireGuard namespace.
+    tunnel_listener: JoinSet<()>,
     journal: Journal,
     store: Store,
     udp: Arc<UdpSocket>,
@@ -138,7 +153,6 @@ pub struct Core {
     streams: Streams,
     secrets: SharedSecrets,
     next_accepted: u64,
-    identity: Option<Identity>,
     tunnel_keys: Option<TunnelKeys>,
     node: Option<Node>,
     pub(crate) invitations: Ledger,
@@ -148,7 +162,6 @@ pub struct Core {
     /// The number of event batches.
     batches: u64,
     deferred: Vec<Deferred>,
-    waiters: Vec<Waiter>,
     pending_events: Vec<CoreEvent>,
     event_sender: mpsc::Sender<Vec<CoreEvent>>,
     /// `Some` if events were dropped because the receiver's queue was full. The value is `true` if
@@ -176,14 +189,12 @@ pub struct Core {
     other_seeds: Vec<SocketAddr>,
     /// The addresses of the last `weft join` on this member, which a readmission uses again.
     rejoin_seeds: Vec<SocketAddr>,
-    /// The `Node` was replaced, and only a restart of the agent restores its endpoints.
-    pub(crate) needs_restart: bool,
+
     /// This host's published ports in the state file, before any peer's records have arrived.
     /// `None` if the agent started outside a cluster.
     pub(crate) restored_ports: Option<Vec<PortMapping>>,
     leaving: Option<oneshot::Sender<Result<(), cluster::MembershipError>>>,
     counters: BTreeMap<String, u64>,
-    alarms: BTreeMap<String, u64>,
 }
 
 /// The other components' ends of the core's channels.
@@ -207,7 +218,7 @@ pub struct Inputs {
 
 impl std::fmt::Debug for Core {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Core").field("identity", &self.identity).finish_non_exhaustive()
+        f.debug_struct("Core").field("identity", &self.local.identity).finish_non_exhaustive()
     }
 }
 
@@ -228,10 +239,17 @@ impl Core {
         let (stream_sender, streams) = mpsc::channel(STREAM_INPUTS_QUEUED_MAX);
         let (event_sender, events) = mpsc::channel(EVENT_BATCHES_QUEUED_MAX);
         let (queue, operations) = OperationQueue::new(OPERATIONS_PENDING_MAX);
-        let mut core = Self {
+        let local = Local {
             settings,
-            declared: None,
+            identity: None,
             mesh: mesh::MeshState::default(),
+            alarms: BTreeMap::new(),
+            needs_restart: false,
+        };
+        let mut core = Self {
+            local: local.into(),
+            declared: None,
+            tunnel_listener: JoinSet::new(),
             journal: Journal::default(),
             store,
             udp: Arc::new(udp),
@@ -239,7 +257,6 @@ impl Core {
             streams: Streams::new(secrets.clone(), stream_sender),
             secrets,
             next_accepted: 1,
-            identity: None,
             tunnel_keys: None,
             node: None,
             invitations: Ledger::default(),
@@ -247,7 +264,6 @@ impl Core {
             commits: 0,
             batches: 0,
             deferred: Vec::new(),
-            waiters: Vec::new(),
             pending_events: Vec::new(),
             event_sender,
             events_missed: None,
@@ -264,11 +280,9 @@ impl Core {
             joining: None,
             other_seeds: Vec::new(),
             rejoin_seeds: Vec::new(),
-            needs_restart: false,
             restored_ports: None,
             leaving: None,
             counters: BTreeMap::new(),
-            alarms: BTreeMap::new(),
         };
         core.resume(now)?;
         core.invitations = Ledger::restore(core.store.load(Space::Node)?);
@@ -413,12 +427,7 @@ impl Core {
             answer();
         }
         self.send_events();
-        if readmission::is_running(self) {
-            return Ok(());
-        }
-        let mut waiters = std::mem::take(&mut self.waiters);
-        waiters.retain_mut(|is_done| !is_done(self));
-        self.waiters = waiters;
+
         Ok(())
     }
 

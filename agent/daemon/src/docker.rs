@@ -145,8 +145,7 @@ struct State {
     pool_retries: Mutex<PoolRetries>,
     /// Held while a pool is selected and reserved.
     pools: tokio::sync::Mutex<()>,
-    /// Held by the reconciler, which two released methods of `Plugin` start.
-    reconciling: tokio::sync::Mutex<()>,
+
     /// Wakes the reconciler.
     wake: Notify,
     /// Wakes the garbage collection of pools and networks.

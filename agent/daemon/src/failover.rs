@@ -13,6 +13,7 @@ use weft_api::NodeId;
 use weft_api::mesh::is_mesh_pair;
 use weft_collections::SortedMap;
 use weft_networkdb::{Member, MemberState};
+use weft_node::Observation;
 use weft_node::State;
 use weft_node::reachability::Targets;
 use weft_planner::FailedHosts;
@@ -80,7 +81,7 @@ impl Failover {
         while updates.changed().await.is_ok() {
             let verdicts = updates.borrow_and_update().clone();
             let hosts = verdicts.hosts.clone();
-            self.core.notify_node(move |node, now| node.set_verdicts(&verdicts, now)).await;
+            self.core.notify(Observation::Verdicts(verdicts)).await;
             if hosts != applied {
                 self.overlay.set_failed_hosts(hosts.clone()).await;
                 applied = hosts;

@@ -16,19 +16,20 @@ use weft_api::control::{
 use weft_api::driver::Scope;
 use weft_api::{Definition, NetworkId, Vni};
 use weft_collections::SharedSort;
-use weft_networkdb::ProposalError;
+use weft_networkdb::{Entry, ProposalError};
 use weft_node::State;
 use weft_node::encryption::Plaintext;
 use weft_node::endpoints::{Endpoint, Reply};
 use weft_node::policies::{self, ICC_OPTION};
 use weft_node::swarm::swarm_network_id;
 use weft_node::{Node, access};
-use weft_planner::{PEER_TABLE, PeerRecord};
+use weft_planner::PeerRecord;
 
 use crate::control::{Answer, Detail, ErrorKind, NetworkRef};
 use crate::core::CoreHandle;
 use crate::core::definitions::Definitions;
 use crate::core::identity::random_id;
+use crate::core::queries::Entries;
 use crate::drivers::overlay_driver::options::VXLAN_IDS;
 use crate::drivers::registry::IpamDriver;
 use crate::drivers::third_party::{self, ThirdParty};
@@ -78,15 +79,12 @@ impl Networks {
         detail: Detail,
     ) -> Answer<NetworkResource> {
         let definition = self.definitions.resolve(network).await?;
-        let is_encrypted = definition.is_encrypted();
-        let mut network = self
-            .core
-            .with_node(move |node, _| {
-                let is_verbose = detail == Detail::Verbose;
-                let detail = is_verbose.then(|| network_detail(node, definition.id));
-                NetworkResource { detail, ..resource(node, &definition) }
-            })
-            .await?;
+        let (is_encrypted, state) = (definition.is_encrypted(), self.core.state().await?);
+        let mut network = resource(&state, &definition);
+        if detail == Detail::Verbose {
+            let records = self.core.peer_records(definition.id, Entries::Live).await?;
+            network.detail = Some(network_detail(&state, definition.id, &records));
+        }
         if let Some(detail) = network.detail.as_mut().filter(|_| is_encrypted) {
             let mut tunnels = self.wireguard.tunnels().await;
             detail.nodes.iter_mut().for_each(|node| node.encrypted = tunnels.remove(&node.id));
@@ -447,12 +445,12 @@ fn resource(state: &State, definition: &Definition) -> NetworkResource {
     }
 }
 
-fn network_detail(node: &Node, id: NetworkId) -> NetworkDetail {
-    let nodes = node
+fn network_detail(state: &State, id: NetworkId, records: &[(Entry, PeerRecord)]) -> NetworkDetail {
+    let nodes = state
         .attached(id)
         .into_iter()
         .map(|id| {
-            let member = node.member(id);
+            let member = state.member(id);
             AttachedNode {
                 id,
                 name: member.map(|member| member.name.clone()).unwrap_or_default(),
@@ -461,10 +459,9 @@ fn network_detail(node: &Node, id: NetworkId) -> NetworkDetail {
             }
         })
         .collect();
-    let peers = node
-        .walk(id, PEER_TABLE)
-        .filter_map(|entry| {
-            let record = PeerRecord::decode(&entry.value).ok()?;
+    let peers = records
+        .iter()
+        .filter_map(|(entry, record)| {
             Some(NetworkPeer {
                 endpoint: entry.key.parse().ok()?,
                 addresses: record.v4.into_iter().chain(record.v6).collect(),

@@ -73,11 +73,7 @@ pub(crate) enum RequestError {
 impl From<RequestError> for AgentError {
     fn from(error: RequestError) -> Self {
         match error {
-            RequestError::Silent => Self::new(
-                ErrorKind::Timeout,
-                "the agent does not respond, or runs an older release",
-            ),
-            // The peer acknowledged the request, so callers must not suggest an upgrade.
+            RequestError::Silent => Self::new(ErrorKind::Timeout, "the agent does not respond"),
             RequestError::Failed(reason) => Self::new(ErrorKind::Timeout, reason)
                 .with_hint("try again, or run `weft doctor` on that node"),
         }
@@ -267,9 +263,7 @@ impl PeerCalls {
     }
 
     pub(crate) async fn send_to_peer(&self, to: NodeId, message: PeerMessage) {
-        let bytes = message.encode();
-        // This fails only while the agent is stopping.
-        drop(self.core.with_core(move |core, now| core.send_to_peer(to, bytes, now)).await);
+        self.core.send_to_peer(to, message.encode()).await;
     }
 
     /// Serves peers' requests, and routes replies to local requesters, until the core stops.

@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 use weft_agent_client::docker_names::is_swarm_network;
 use weft_api::{NetworkId, NodeId};
 use weft_node::access::swarm_services::SwarmServices;
+use weft_node::endpoints::EndpointCommand;
 use weft_node::swarm::swarm_network_id;
 use weft_node::{Node, State};
 
-use crate::engine::Status;
+use crate::engine::{Snapshot, Status};
 use crate::orphans::Orphans;
 use crate::plan::{Inputs, Plan, Query, Step};
 use crate::project_names::ProjectNamesWriter;
@@ -72,13 +73,9 @@ impl Coordinator {
             self.session = engine.session;
             plan.steps.push(Step::RecoverEngine);
         }
-        self.services.decide(node, inputs, &mut self.records, &mut plan, now);
-        self.project_names.decide(node, engine, &mut plan, now);
-        self.readiness.decide(node, engine, &self.records, &mut self.lookups, &mut plan, now);
-        self.aliases.decide(node, inputs, &self.records, &mut self.lookups, &mut plan, now);
-        plan.steps.extend(self.lookups.end_round().into_iter().map(Step::Resolve));
-        self.members.decide(node, engine, &mut plan, now);
-        self.down_nodes.decide(node, engine, &mut plan, now);
+        self.update_records(node, inputs, &mut plan, now);
+        self.update_tasks(node, inputs, &mut plan, now);
+        self.update_members(node, engine, &mut plan, now);
         self.networks.decide(node, engine, &mut plan, now);
         self.allocations.decide(node, inputs, &mut plan, now);
         // Deleting an endpoint writes to this node's tables, which must wait for the sync.
@@ -93,6 +90,70 @@ impl Coordinator {
     /// Handles the result of a [`Step::Resolve`]. `None` is a failure, unlike an empty answer.
     pub fn handle_answer(&mut self, query: Query, addresses: Option<Vec<IpAddr>>) {
         self.lookups.handle_answer(query, addresses);
+    }
+
+    /// Publishes the Swarm's services and the projects' names.
+    fn update_records(
+        &mut self,
+        node: &mut Node,
+        inputs: &Inputs<'_>,
+        plan: &mut Plan,
+        now: Instant,
+    ) {
+        let outdated = self.services.decide(node, inputs, &mut self.records, plan, now);
+        let results =
+            outdated.into_iter().map(|(id, writes)| (id, node.write(writes, now))).collect();
+        self.services.handle_writes(node, results, &mut self.records);
+        for (project, writes) in self.project_names.decide(node, inputs.engine, plan, now) {
+            if let Err(error) = node.write(writes, now) {
+                let project = project.as_str();
+                tracing::warn!(project, %error, "cannot store a project's names; will retry");
+            }
+        }
+    }
+
+    /// Gives the local tasks their virtual IPs, names and labels.
+    fn update_tasks(
+        &mut self,
+        node: &mut Node,
+        inputs: &Inputs<'_>,
+        plan: &mut Plan,
+        now: Instant,
+    ) {
+        let Self { records, lookups, readiness, aliases, .. } = self;
+        let is_held = |network, address| node.live_holder(network, address).is_some();
+        let backends =
+            readiness.decide((node, &is_held), inputs.engine, records, lookups, plan, now);
+        for (id, addresses) in backends {
+            node.order(id, EndpointCommand::Serve(addresses), None, now);
+        }
+        for task in aliases.decide(node, inputs, records, lookups, plan, now) {
+            if node.set_labels(task.id, task.labels) || task.has_new_names {
+                node.order(task.id, EndpointCommand::Rename(task.names), None, now);
+            }
+        }
+        plan.steps.extend(lookups.end_round().into_iter().map(Step::Resolve));
+    }
+
+    /// Publishes what the engine knows about its Swarm's nodes.
+    fn update_members(
+        &mut self,
+        node: &mut Node,
+        engine: &Snapshot,
+        plan: &mut Plan,
+        now: Instant,
+    ) {
+        if let Some(declaration) = self.members.declaration(node, engine) {
+            node.declare(declaration, now);
+        }
+        if let Some(declaration) = self.members.follow_departures(node, engine, plan, now) {
+            node.declare(declaration, now);
+        }
+        if let Some(removed) = self.members.removals(node, engine, plan, now) {
+            node.set_swarm_removals(removed, now);
+        }
+        let down = self.down_nodes.decide(node, engine, plan, now);
+        node.report_swarm_nodes_down(&down, now);
     }
 
     /// Prepares the engine's local networks for their first container.

@@ -18,17 +18,18 @@ use weft_api::EndpointId;
 use weft_api::control::AgentError;
 use weft_collections::SortedMap;
 use weft_names::Project;
+use weft_networkdb::RecordError;
 use weft_node::Node;
 
-pub use self::new_services::{declare_new_singles, new_services};
+pub use self::new_services::new_services;
 pub use self::placement::{check_gateway, check_service_support, check_single_support};
 pub use self::plan::{Goal, Setting};
 use self::plan::{LabelPorts, Plan, ServiceKey};
-use self::reader::Reader;
+use self::reader::{Declared, Reader};
 pub use self::reports::Report;
 use self::reports::{Cause, Noun, Problem, Reports, Subject};
 pub use self::syntax::is_replica;
-use crate::engine::Snapshot;
+use crate::engine::{Containers, Snapshot};
 use crate::swarm::unattached_labels;
 
 /// The minimum interval between rounds.
@@ -90,18 +91,18 @@ pub struct Labels {
 }
 
 impl Labels {
-    /// `started_s` is the agent's start time, in seconds since 1970.
-    pub fn new(started_s: u64) -> Self {
-        Self { reader: Reader { started_s, ..Reader::default() }, ..Self::default() }
-    }
-
     /// Writes the local containers' declarations, and returns the remaining work.
     pub fn decide(&mut self, node: &mut Node, engine: &Snapshot, now: Instant) -> Steps {
         let mut containers = engine.containers.labelled();
         let mut subjects = network_labels(&containers);
         subjects.extend(containers.iter().filter_map(image_labels));
         subjects.extend(containers.extract_if(.., |(one, _)| one.is_one_off).map(one_off));
-        self.reader.read(node, containers, now);
+        for declared in self.reader.read(node, containers, now) {
+            let problems = store(node, &declared, now);
+            if let Some(reading) = self.reader.readings.get_mut(&declared.container.name) {
+                reading.subject.problems.extend(problems);
+            }
+        }
         self.record_refusals(node, now);
         let read = self.reader.readings.values().flat_map(|one| &one.endpoints).copied().collect();
         let mut plan = Plan::new(node, &read, now);
@@ -227,6 +228,41 @@ impl Labels {
         }
         keys
     }
+}
+
+/// Stores a container's declarations, each after the owner of its single service.
+fn store(node: &mut Node, declared: &Declared, now: Instant) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for (id, declaration) in &declared.endpoints {
+        if let Some(single) = declaration.as_ref().filter(|it| it.is_single) {
+            let written = node.write(declared.declare_single(node, *id, &single.service), now);
+            problems.extend(match written {
+                Ok(()) => declared.blocked_single(node, *id, &single.service),
+                Err(error) => {
+                    Some(Problem::new(syntax::SINGLE, Cause::Conflict, error.to_string()))
+                }
+            });
+        }
+        if let Err(error) = node.set_declaration(*id, declaration.clone(), now) {
+            let problem = |key| Problem::new(key, Cause::Conflict, error.to_string());
+            problems.extend([syntax::SERVICE, syntax::PUBLISH].map(problem));
+        }
+    }
+    problems
+}
+
+/// Stores the owners of the single services that new containers declare.
+///
+/// # Errors
+/// The replicated database refused a record.
+pub fn declare_new_singles(
+    node: &mut Node,
+    containers: &Containers,
+    now: Instant,
+) -> Result<(), RecordError> {
+    // Each declaration must see the earlier ones, because containers can share a service.
+    let all = new_services::new_declarations(node, containers);
+    all.iter().try_for_each(|it| node.write(it.declare_single(node), now))
 }
 
 /// Reports the `deploy.labels` of a Swarm service that has no Weft network.

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use weft_collections::{SortedMap, SortedSet};
 use weft_names::{NameKind, Project, ProjectNames};
-use weft_node::Node;
 use weft_node::State;
 use weft_node::projects::STACK;
 use weft_node::projects::names::{self, Source};
+use weft_node::records::Writes;
 
 use crate::engine::{Network, ProjectContainers, Service, Snapshot};
 use crate::plan::Plan;
@@ -19,10 +19,6 @@ use crate::plan::Plan;
 const LINGER: Duration = Duration::from_secs(60);
 /// The interval for comparing the records although the engine has not changed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// The most that JSON adds to a name.
-const JSON_BYTES: usize = 15;
-/// The room for the names in one record.
-const RECORD_BYTES_MAX: usize = 14 << 10;
 
 type Records = SortedMap<(Source, Project), ProjectNames>;
 type Services = SortedMap<String, Arc<Service>>;
@@ -32,6 +28,8 @@ type Services = SortedMap<String, Arc<Service>>;
 pub(crate) struct ProjectNamesWriter {
     /// Since when each published name has had no container or service.
     missing: SortedMap<(Source, Project, String), Instant>,
+    /// How many names did not fit into each record.
+    omitted: SortedMap<(Source, Project), usize>,
     /// The inputs of the last round, and when to repeat it with the same inputs.
     last: Option<(Inputs, Option<Instant>)>,
 }
@@ -66,41 +64,40 @@ impl Inputs {
 }
 
 impl ProjectNamesWriter {
+    /// Returns the writes of each project's records.
     pub(crate) fn decide(
         &mut self,
-        node: &mut Node,
+        state: &State,
         engine: &Snapshot,
         plan: &mut Plan,
         now: Instant,
-    ) {
-        let inputs = Inputs::of(node, engine);
+    ) -> Vec<(Project, Writes)> {
+        let inputs = Inputs::of(state, engine);
         let is_current = self.last.as_ref().is_some_and(|(last, due)| {
             last.is_same(&inputs) && due.is_none_or(|due| !plan.is_due(due, now))
         });
-        if is_current || !node.is_ready() {
-            return;
+        if is_current || !state.is_ready() {
+            return Vec::new();
         }
-        let stored = names::all(node);
-        let (mut wanted, mut complete) = of_swarm(node, engine);
-        wanted.extend(of_containers(node, engine, &stored));
-        complete.extend(inputs.containers.is_complete().then(|| Source::Engine(node.id())));
+        let stored = names::all(state);
+        let (mut wanted, mut complete) = of_swarm(state, engine);
+        wanted.extend(of_containers(state, engine, &stored));
+        complete.extend(inputs.containers.is_complete().then(|| Source::Engine(state.id())));
         self.keep_missing(&stored, &mut wanted, &complete, now);
         let check = (!wanted.is_empty()).then_some(now + CHECK_INTERVAL);
-        let gone = stored.keys().filter(|(source, _)| names::is_gone(node, *source));
+        let gone = stored.keys().filter(|(source, _)| names::is_gone(state, *source));
         wanted.extend(gone.map(|key| (key.clone(), ProjectNames::default())));
-        for (key, new) in wanted {
-            let new = truncated(new);
-            if stored.get(&key) != Some(&new)
-                && let Err(error) = node.write(names::set(node, (key.0, &key.1), &new), now)
-            {
-                let project = key.1.as_str();
-                tracing::warn!(project, %error, "cannot store a project's names; will retry");
-            }
-        }
+
         let expiries = self.missing.values().map(|since| *since + LINGER).filter(|at| *at > now);
         let due = expiries.chain(check).min();
         due.into_iter().for_each(|due| plan.wake_at(due));
         self.last = Some((inputs, due));
+        self.omitted.retain(|key, _| wanted.contains_key(key));
+        let write = |(key, new): ((Source, Project), _)| {
+            let omitted = self.omitted.entry(key.clone()).or_default();
+            (key.1.clone(), names::set(state, &key, new, omitted))
+        };
+        wanted.into_iter().map(write).collect()
     }
 
     /// Adds the stored names that must not end yet. Only the names of the `complete` sources can
@@ -133,28 +130,6 @@ impl ProjectNamesWriter {
             }
         }
     }
-}
-
-/// Keeps the valid names, and the shortest if not all fit into a record. A service's name is
-/// usually among them.
-fn truncated(mut names: ProjectNames) -> ProjectNames {
-    names.all.retain(|name| weft_node::is_hostname(name));
-    let copies = |name: &String| names.networks.values().filter(|it| it.contains_key(name)).count();
-    let size = |name: &String| (name.len() + JSON_BYTES) * (1 + copies(name));
-    if names.all.iter().map(size).sum::<usize>() > RECORD_BYTES_MAX {
-        let by_length: SortedSet<_> = names.all.iter().map(|it| (size(it), it.clone())).collect();
-        let mut total = 0;
-        for (size, name) in by_length {
-            total += size;
-            if total > RECORD_BYTES_MAX {
-                names.all.remove(&name);
-            }
-        }
-    }
-    for unique in names.networks.values_mut() {
-        unique.retain(|name, _| names.all.contains(name));
-    }
-    names
 }
 
 /// Collects the names of the projects that have a container in a Weft network, on any host.

@@ -38,8 +38,8 @@ impl PortRange {
         ranges
     }
 
-    /// Joins only more than [`PORTS_MAX`] ports, because release 0.5.0 cannot read ranges.
-    pub fn for_peers(ports: &[PortMapping]) -> Vec<Self> {
+    /// Joins only more than [`PORTS_MAX`] ports, which is the form of replicated records.
+    pub fn for_records(ports: &[PortMapping]) -> Vec<Self> {
         Self::merge_above(PORTS_MAX, ports)
     }
 
@@ -127,8 +127,7 @@ impl From<PortRange> for String {
     }
 }
 
-/// The JSON of a [`Publication`]. More than [`PORTS_MAX`] ports are in `port_ranges`. Release 0.5.0
-/// ignores that field, and can therefore still read the declaration that contains the publication.
+/// The JSON of a [`Publication`]. More than [`PORTS_MAX`] ports are in `port_ranges`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Encoded {

@@ -117,8 +117,12 @@ impl Ipam {
         self.departing.get(&node).is_some_and(|leaver| leaver.last)
     }
 
-    /// Whether a peer has announced that it is leaving the cluster.
-    pub fn leaves(&self, node: NodeId) -> bool {
+    /// Lists the peers that have announced that they are leaving the cluster.
+    pub fn leaving_peers(&self) -> impl Iterator<Item = NodeId> {
+        self.departing.keys().copied()
+    }
+
+    pub(super) fn leaves(&self, node: NodeId) -> bool {
         self.departing.contains_key(&node)
     }
 }

@@ -118,7 +118,10 @@ impl NetworkDb {
         }
         match refusal.filter(|_| is_member) {
             Some(reason) => self.admission.refused.insert(peer.node, reason),
-            None => self.admission.refused.remove(&peer.node),
+            None if self.admission.refused.contains_key(&peer.node) => {
+                self.admission.refused.remove(&peer.node)
+            }
+            None => None,
         };
         refusal
     }

@@ -1,17 +1,19 @@
 //! An immutable copy of what a node knows about its cluster's members and networks.
 
 use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use weft_api::{Definition, NetworkId, NodeId};
 use weft_collections::{Shared, SortedMap, SortedSet};
 
-use crate::RecordKind;
 use crate::db::NetworkDb;
+use crate::db::source_addresses::SourceAddresses;
 use crate::membership::removed_nodes::Gone;
 use crate::output::{Member, MemberState};
 use crate::proposals::Networks;
 use crate::records::removals::Removals;
+use crate::{Eviction, RecordKind};
 
 /// The members and networks at one moment. It shares its memory with the database, so it is cheap
 /// to take and to clone. Each query returns what the [`NetworkDb`] method of its name did then.
@@ -30,6 +32,11 @@ pub struct Snapshot {
     attached: Shared<SortedMap<NetworkId, Shared<BTreeSet<NodeId>>>>,
     exchanges: Shared<SortedMap<NetworkId, (NodeId, Instant)>>,
     removals: Shared<Removals>,
+    unheard: Shared<SortedSet<NodeId>>,
+    sources: SourceAddresses,
+    is_verifying_move: bool,
+    second_cluster: Option<(SocketAddr, Instant)>,
+    eviction: Option<Eviction>,
 }
 
 impl NetworkDb {
@@ -50,11 +57,55 @@ impl NetworkDb {
             attached: sync.attached.clone(),
             exchanges: sync.exchanges.clone(),
             removals: sync.records.removals.clone(),
+            unheard: roster.unheard.clone(),
+            sources: self.sources.clone(),
+            is_verifying_move: self.is_verifying_move(),
+            second_cluster: self.second_cluster,
+            eviction: self.unfinished_eviction().cloned(),
         }
     }
 }
 
 impl Snapshot {
+    /// Returns `true` only if all queries have the same results as in an earlier snapshot.
+    pub fn is_unchanged_since(&self, earlier: &Self) -> bool {
+        // A field that is missing here causes a compile error.
+        let Self {
+            node,
+            is_ready,
+            lamport,
+            record_count,
+            members,
+            gone,
+            refused,
+            synced,
+            networks,
+            barred,
+            attached,
+            exchanges,
+            removals,
+            unheard,
+            sources,
+            is_verifying_move,
+            second_cluster,
+            eviction,
+        } = earlier;
+        (self.node, self.is_ready, self.lamport) == (*node, *is_ready, *lamport)
+            && (self.record_count, self.second_cluster) == (*record_count, *second_cluster)
+            && self.is_verifying_move == *is_verifying_move
+            && (&self.barred, &self.eviction) == (barred, eviction)
+            && self.members.is_unchanged_since(members)
+            && self.gone.is_unchanged_since(gone)
+            && self.refused.is_unchanged_since(refused)
+            && self.synced.is_unchanged_since(synced)
+            && self.networks.is_unchanged_since(networks)
+            && self.attached.is_unchanged_since(attached)
+            && self.exchanges.is_unchanged_since(exchanges)
+            && self.removals.is_unchanged_since(removals)
+            && self.unheard.is_unchanged_since(unheard)
+            && self.sources.is_unchanged_since(sources)
+    }
+
     /// Returns this node's id.
     pub const fn id(&self) -> NodeId {
         self.node
@@ -105,6 +156,37 @@ impl Snapshot {
     /// came up.
     pub fn records_synced(&self, node: NodeId) -> bool {
         self.synced.contains(&node)
+    }
+
+    /// Returns whether a member is alive, and has been heard since this node started.
+    pub fn is_in_contact(&self, node: NodeId) -> bool {
+        let is_alive = self.member(node).is_some_and(|it| it.state == MemberState::Alive);
+        is_alive && !self.unheard.contains(&node)
+    }
+
+    /// Returns the addresses from which a member's packets arrive.
+    pub fn source_addresses(&self, member: &Member) -> impl Iterator<Item = IpAddr> {
+        self.sources.of(member)
+    }
+
+    /// Returns whether [`Self::source_addresses`] is complete.
+    pub const fn knows_source_addresses(&self) -> bool {
+        self.sources.is_complete()
+    }
+
+    /// Returns whether this node has a new address, and has not ruled out being a clone.
+    pub const fn is_verifying_move(&self) -> bool {
+        self.is_verifying_move
+    }
+
+    /// Returns from where and when another cluster last contacted this node.
+    pub const fn second_cluster(&self) -> Option<(SocketAddr, Instant)> {
+        self.second_cluster
+    }
+
+    /// Returns the eviction that is in progress.
+    pub const fn unfinished_eviction(&self) -> Option<&Eviction> {
+        self.eviction.as_ref()
     }
 
     /// Lists the existing networks by id.

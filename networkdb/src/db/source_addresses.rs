@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use weft_api::{Boot, NodeId, Space, Write};
-use weft_collections::SortedMap;
+use weft_collections::{Shared, SortedMap};
 
 use crate::output::{Member, RestoreError};
 use crate::wire::codec;
@@ -24,7 +24,7 @@ const REQUEST_INTERVALS: [Duration; 2] = [Duration::from_millis(200), Duration::
 /// How long a node that has just been upgraded learns, once it has contacted all its peers.
 const FIRST_LEARNING: Duration = Duration::from_secs(3);
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 struct Learned {
     node: NodeId,
     /// The peer's advertised address. The sources are void once the peer has moved.
@@ -34,11 +34,11 @@ struct Learned {
     sources: Vec<IpAddr>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct SourceAddresses {
-    learned: SortedMap<NodeId, Learned>,
+    learned: Shared<SortedMap<NodeId, Learned>>,
     /// The time before which a peer gets no further request, and the last interval.
-    requests: SortedMap<NodeId, (Instant, Duration)>,
+    requests: Shared<SortedMap<NodeId, (Instant, Duration)>>,
     /// `false` while peers that joined under an earlier release may have unknown sources.
     is_complete: bool,
     complete_at: Option<Instant>,
@@ -52,12 +52,16 @@ impl SourceAddresses {
         let Some((_, _, value)) = stored else { return Ok(Self::default()) };
         let learned: Vec<Learned> = codec::decode(value)
             .map_err(|_| RestoreError::Undecodable { what: "source addresses" })?;
-        let learned = learned.into_iter().map(|one| (one.node, one)).collect();
+        let learned = SortedMap::from_iter(learned.into_iter().map(|one| (one.node, one))).into();
         Ok(Self { learned, is_complete: true, ..Self::default() })
     }
 
     pub(crate) const fn is_complete(&self) -> bool {
         self.is_complete
+    }
+
+    pub(crate) fn is_unchanged_since(&self, earlier: &Self) -> bool {
+        self.is_complete == earlier.is_complete && self.learned.is_unchanged_since(&earlier.learned)
     }
 
     /// `None` if the peer has opened no stream since it has its address.

@@ -68,7 +68,7 @@ pub(crate) struct Roster {
     /// Nodes loaded from disk and not seen since startup. Proposals of cluster-wide changes and the
     /// readiness check wait for them as for live nodes, until the first attempt to contact them
     /// fails.
-    unheard: SortedSet<NodeId>,
+    pub(crate) unheard: Shared<SortedSet<NodeId>>,
     /// The last identities of nodes that a peer reported as removed with `weft forget`. Each is
     /// kept here until the cluster-wide `Forgotten` record confirms the removal.
     former: SortedMap<NodeId, Identity>,
@@ -83,7 +83,7 @@ impl Roster {
         limit: usize,
     ) -> Self {
         restored.remove(&own.node);
-        let unheard = restored
+        let unheard: SortedSet<_> = restored
             .values()
             .filter(|member| member.state == MemberState::Failed)
             .map(|member| member.id)
@@ -95,6 +95,7 @@ impl Roster {
         let last_gone = gone.keys().copied().collect();
         let former = SortedMap::new();
         let (members, gone) = (restored.into(), gone.into());
+        let unheard = Shared::from(unheard);
         let mut roster = Self { members, gone, last_gone, limit, unheard, former, revision: 0 };
         roster.set_own(own);
         roster
@@ -195,7 +196,8 @@ impl Roster {
     /// Marks as failed a node that was loaded from disk and not heard from since startup, after an
     /// unsuccessful attempt to contact it.
     pub(crate) fn set_unreachable(&mut self, node: NodeId) -> Option<Change> {
-        self.unheard.remove(&node).then_some(Change::Failed(node))
+        // Mutable access would make the snapshots differ after each failed dial.
+        (self.is_unheard(node) && self.unheard.remove(&node)).then_some(Change::Failed(node))
     }
 
     /// Stores this node's current identity.

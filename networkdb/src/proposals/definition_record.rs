@@ -159,6 +159,10 @@ pub(crate) enum Change {
 pub(crate) struct Networks(Shared<SortedMap<NetworkId, Arc<Definition>>>);
 
 impl Networks {
+    pub(crate) fn is_unchanged_since(&self, earlier: &Self) -> bool {
+        self.0.is_unchanged_since(&earlier.0)
+    }
+
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Definition> {
         self.0.values().map(Arc::as_ref)
     }

@@ -93,7 +93,7 @@ pub fn close(state: &State, busy: &BTreeSet<PortMapping>) -> Writes {
         ports.retain(|port| busy.contains(port) || before.contains(port));
         let (own, labels_of) = ((key.0, state.id(), key.1.clone()), record.labels_of);
         if ports != before || table.get(&own).is_some_and(|it| it.labels_of != labels_of) {
-            let ports = PortRange::for_peers(&ports);
+            let ports = PortRange::for_records(&ports);
             let closed = (!ports.is_empty()).then_some(ClosedPorts { labels_of, ports });
             writes.push(table.put(&own, closed.as_ref()));
         }

@@ -161,8 +161,8 @@ impl Commands {
         Ok(CommandId(round))
     }
 
-    pub(crate) fn is_running(&self, id: CommandId) -> bool {
-        self.running.contains_key(&id)
+    pub(crate) fn running(&self) -> impl Iterator<Item = CommandId> {
+        self.running.keys().copied()
     }
 
     pub(crate) fn take_outcome(&mut self, id: CommandId) -> Option<Outcome> {

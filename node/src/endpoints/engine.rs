@@ -130,7 +130,6 @@ pub struct EngineEndpoint {
     /// Addresses that a Swarm's leader allocated.
     pub borrowed: Vec<IpAddr>,
     /// The addresses from this node's allocator that the container engine requested explicitly.
-    /// Only release 0.1.0 reads them, to keep them reserved after the endpoint is deleted.
     #[serde(default)]
     pub named: Vec<IpAddr>,
     /// The ports published on this host, as resolved by the driver.

@@ -7,7 +7,6 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use weft_api::{NetworkId, Space, Write};
-use weft_collections::SortedSet;
 use weft_ipam::{Granted, Purpose};
 
 use super::in_flight::Requester;
@@ -36,23 +35,10 @@ impl Node {
         self.settle(now);
     }
 
-    /// Drops the addresses of deleted networks, and adds those that an earlier release assigned.
-    pub fn reconcile_used_addresses(&mut self) {
-        let networks = self.state.endpoints.used_addresses.keys().copied();
-        for network in
-            SortedSet::from_iter(networks.chain(self.state.endpoints.all().map(|it| it.network)))
-        {
-            let mut missing = SortedSet::new();
-            for endpoint in self.state.endpoints.of(network) {
-                let Some(engine) = &endpoint.engine else { continue };
-                let is_automatic =
-                    |ip: &_| !engine.named.contains(ip) && !engine.borrowed.contains(ip);
-                missing.extend(endpoint.addresses().map(|it| it.ip()).filter(is_automatic));
-            }
-            edit(self, network, |all| {
-                all.iter().for_each(|(ip, _)| _ = missing.remove(ip));
-                all.extend(missing.into_iter().map(|ip| (ip, None)));
-            });
+    /// Forgets the used addresses that this node no longer owns, as in a deleted network.
+    pub(super) fn prune_used_addresses(&mut self) {
+        for network in Vec::from_iter(self.state.endpoints.used_addresses.keys().copied()) {
+            edit(self, network, |_| ());
         }
     }
 }

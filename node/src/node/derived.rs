@@ -150,6 +150,7 @@ impl Node {
 
     /// Completes the state after the database's outputs have been handled.
     pub(super) fn finish_exchange(&mut self) {
+        self.state.leaving = self.ipam.leaving_peers().collect();
         for network in take(&mut self.outdated.entries) {
             self.state.entries.reload(&self.db, network);
         }

@@ -65,9 +65,9 @@ impl Node {
         self.encryption.commands.start(&self.state, scope, now)
     }
 
-    /// Returns whether a command has ended.
-    pub fn has_encryption_outcome(&self, id: CommandId) -> bool {
-        !self.encryption.commands.is_running(id)
+    /// Lists the commands that have not ended.
+    pub fn running_encryptions(&self) -> Vec<CommandId> {
+        self.encryption.commands.running().collect()
     }
 
     /// Takes the outcome of a command that has ended. Commit the node's writes before reporting it.
@@ -94,7 +94,12 @@ impl Node {
     }
 
     /// Reports what an inspection has found.
-    pub fn finish_inspection(&mut self, of: &Inspection, obstacles: Vec<Obstacle>, now: Instant) {
+    pub(crate) fn finish_inspection(
+        &mut self,
+        of: &Inspection,
+        obstacles: Vec<Obstacle>,
+        now: Instant,
+    ) {
         self.send_encryption_message(of.report(&self.state, obstacles), now);
         self.settle(now);
     }

@@ -41,7 +41,7 @@ impl Node {
     }
 
     /// Records that this host cannot enforce policies, so that its peers distrust its containers.
-    pub fn give_up_enforcing(&mut self, now: Instant) {
+    pub(crate) fn give_up_enforcing(&mut self, now: Instant) {
         if std::mem::replace(&mut self.can_enforce, false) {
             for id in self.state.endpoints.all().map(|one| one.id).collect::<Vec<_>>() {
                 // An endpoint in transition publishes its entry when it has joined its sandbox.
@@ -53,8 +53,7 @@ impl Node {
         }
     }
 
-    /// Sets or removes the declaration of a local endpoint that is in a sandbox. Returns whether
-    /// the endpoint has just got its first declaration.
+    /// Sets or removes the declaration of a local endpoint that is in a sandbox.
     ///
     /// # Errors
     /// The network is deleted, or the table's limits are exceeded.
@@ -63,21 +62,16 @@ impl Node {
         id: EndpointId,
         declaration: Option<Declaration>,
         now: Instant,
-    ) -> Result<bool, TableError> {
-        let Some(network) = self.state.endpoints.get(id).map(|it| it.network) else {
-            return Ok(false);
-        };
+    ) -> Result<(), TableError> {
         let Some(entry) = declarations::next_entry(&self.state, id, declaration, now) else {
-            return Ok(false);
+            return Ok(());
         };
-        let is_first = self.state.entries.declaration(network, id).is_none();
         let value = entry.map(|it| serde_json::to_vec(&it).expect("it has no maps"));
-        self.set_entry(id, DECLARATIONS_TABLE, value, now)?;
-        Ok(is_first)
+        self.set_entry(id, DECLARATIONS_TABLE, value, now)
     }
 
     /// Marks exactly these local endpoints as shutting down.
-    pub fn set_stopping(&mut self, marked: &BTreeSet<EndpointId>, now: Instant) {
+    pub(crate) fn set_stopping(&mut self, marked: &BTreeSet<EndpointId>, now: Instant) {
         let changed = self.state.endpoints.all().filter(|it| {
             stopping::contains(&self.state, it.network, it.id) != marked.contains(&it.id)
         });
@@ -89,7 +83,7 @@ impl Node {
 
     /// Publishes a local endpoint's report together with the virtual IPs that it serves. With
     /// `None`, those stay as they are.
-    pub fn publish_report(
+    pub(crate) fn publish_report(
         &mut self,
         id: EndpointId,
         mut report: Report,
@@ -151,7 +145,7 @@ impl Node {
             return None;
         }
         let addresses: Vec<IpAddr> = endpoint.addresses().map(|address| address.ip()).collect();
-        let mut serves = sandbox.serves.clone();
+        let mut serves = Vec::from_iter(sandbox.serves.iter().copied().take(SERVES_MAX));
         // A ready Swarm task without a virtual IP serves its own address.
         let is_ready = weft_names::service_of_task(&names).map(|_| !serves.is_empty());
         serves.retain(|address| is_ready.is_none() || !addresses.contains(address));
@@ -192,7 +186,6 @@ impl Node {
         let Some(sandbox) = &mut life.endpoint.sandbox else { return };
         sandbox.serves = addresses;
         if sandbox.serves.len() > SERVES_MAX {
-            sandbox.serves.truncate(SERVES_MAX);
             self.outputs.push_back(Effect::Overflow(VIRTUAL_IPS.to_owned()));
         }
         self.publish_hostnames(id, now);

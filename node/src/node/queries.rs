@@ -1,14 +1,13 @@
 //! What the [`State`](crate::State) does not have: secrets, statistics that change with every
 //! packet, and the undecoded tables of drivers.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
 use weft_api::{NetworkId, NodeId};
 use weft_networkdb::{
-    Counters, DurationHistogram, Entry, Eviction, Key, KeyRing, KeyStatus, Member, MemberState,
-    Probing, Symptoms,
+    Counters, DurationHistogram, Entry, Key, KeyRing, KeyStatus, Probing, Symptoms,
 };
 
 use super::{Node, counters};
@@ -31,24 +30,6 @@ impl Node {
         self.state.tracker.entries(&self.db, network, table)
     }
 
-    /// Whether at least one peer is unreachable, and no peer is available to take over this node's
-    /// data. If this node left in that state, the data that only it has would be lost.
-    pub fn is_cut_off(&self) -> bool {
-        let others = || self.db.members().filter(|member| member.id != self.id());
-        let is_unreachable = |member: &Member| match member.state {
-            MemberState::Suspect | MemberState::Failed => true,
-            MemberState::Alive | MemberState::Left | MemberState::Forgotten => false,
-        };
-        // A peer cannot take over this node's data if the peer is leaving too, or has not synced
-        // the cluster-wide records since it became reachable again.
-        let is_available = |member: &Member| {
-            member.state == MemberState::Alive
-                && self.db.records_synced(member.id)
-                && !self.ipam.leaves(member.id)
-        };
-        others().any(is_unreachable) && !others().any(is_available)
-    }
-
     /// Returns the cluster's keys.
     pub fn key_ring(&self) -> &KeyRing {
         self.db.key_ring()
@@ -59,29 +40,9 @@ impl Node {
         self.db.keys()
     }
 
-    /// Returns the eviction that is in progress.
-    pub fn unfinished_eviction(&self) -> Option<&Eviction> {
-        self.db.unfinished_eviction()
-    }
-
-    /// Returns whether a member is alive, and has been heard since this node started.
-    pub fn is_in_contact(&self, node: NodeId) -> bool {
-        self.db.is_in_contact(node)
-    }
-
-    /// Returns whether this node has a new address, and has not ruled out being a clone.
-    pub fn is_verifying_move(&self) -> bool {
-        self.db.is_verifying_move()
-    }
-
     /// Returns the address of the peer that reported this node's removal or rollback.
     pub fn told_by(&self) -> Option<SocketAddr> {
         self.db.told_by()
-    }
-
-    /// Returns from where and when another cluster last contacted this node.
-    pub fn second_cluster(&self) -> Option<(SocketAddr, Instant)> {
-        self.db.second_cluster()
     }
 
     /// Returns the numbers of recent gossip probes that were sent and missed.
@@ -102,16 +63,6 @@ impl Node {
     /// Returns how often a member has returned recently, if it is flapping.
     pub fn flapping(&self, node: NodeId, symptoms: Symptoms, now: Instant) -> Option<u32> {
         self.db.flapping(node, symptoms, now)
-    }
-
-    /// Returns the addresses from which a member's packets arrive.
-    pub fn source_addresses(&self, member: &Member) -> impl Iterator<Item = IpAddr> {
-        self.db.source_addresses(member)
-    }
-
-    /// Returns whether [`Self::source_addresses`] is complete.
-    pub fn knows_source_addresses(&self) -> bool {
-        self.db.knows_source_addresses()
     }
 
     /// Returns whether a node was just refused because its address is unreachable.

@@ -328,6 +328,7 @@ impl Node {
         now_s: u64,
         now: Instant,
     ) -> Expired {
+        self.prune_used_addresses();
         let mut expired = Expired::default();
         let bookings: Vec<Reservation> = self.state.endpoints.bookings().cloned().collect();
         for mut booking in bookings {
@@ -342,13 +343,9 @@ impl Node {
                 booking.since_s = now_s;
                 self.state.endpoints.put_reservation(booking.clone());
             }
-            let age_s_max = match (booking.standing, booking.by) {
-                (ReservationState::Waiting, _) => waiting_s_max,
-                (ReservationState::Lingering, AllocatedBy::SwarmLeader) => lingering_s_max,
-                // This release frees such an address as soon as it is released, so the reservation
-                // was stored by an older release. Let it expire at once: a container engine can
-                // still request the address explicitly.
-                (ReservationState::Lingering, AllocatedBy::ThisNode) => 0,
+            let age_s_max = match booking.standing {
+                ReservationState::Waiting => waiting_s_max,
+                ReservationState::Lingering => lingering_s_max,
             };
             let left = (booking.since_s + age_s_max).saturating_sub(now_s);
             if left == 0 || self.db.definition(booking.network).is_none() {

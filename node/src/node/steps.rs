@@ -98,7 +98,12 @@ impl Node {
 
     /// Records the gateways of the default routes that an endpoint provides, if it is still in the
     /// sandbox of `new`.
-    pub fn set_gateways(&mut self, id: EndpointId, new: &crate::endpoints::Sandbox, now: Instant) {
+    pub(crate) fn set_gateways(
+        &mut self,
+        id: EndpointId,
+        new: &crate::endpoints::Sandbox,
+        now: Instant,
+    ) {
         let Some(life) = self.state.endpoints.life_mut(id) else { return };
         let Some(old) = life.endpoint.sandbox.as_mut().filter(|it| it.id == new.id) else { return };
         (old.gateway, old.gateway_ipv6) = (new.gateway, new.gateway_ipv6);
@@ -109,7 +114,7 @@ impl Node {
 
     /// Updates the recorded MTU of local endpoints whose network has no configured MTU, and so
     /// follows the host's MTU. `of` returns the current MTU for such a network.
-    pub fn note_mtu(&mut self, of: impl Fn(&Definition) -> u32, now: Instant) {
+    pub(crate) fn note_mtu(&mut self, of: impl Fn(&Definition) -> u32, now: Instant) {
         let follows = |definition: &&Definition| {
             definition.mtu.is_none() && Definition::is_built_in(&definition.driver)
         };

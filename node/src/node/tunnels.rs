@@ -6,7 +6,6 @@ use std::time::Instant;
 
 use ipnetwork::IpNetwork;
 use weft_api::{NodeId, Space, Write};
-use weft_collections::SortedMap;
 use weft_networkdb::{Fingerprint, Key, RecordError};
 use weft_planner::wireguard::{Peer, PublicKey};
 
@@ -15,7 +14,7 @@ use crate::effect::Effect;
 use crate::mesh::endpoints::{self, Destination};
 use crate::mesh::introduction::{self, LIFETIME, Refusal, Reply, Request};
 use crate::mesh::{self, Contact, Settings, own_contact};
-use crate::paths::{Announcement, PathStatus};
+use crate::paths::Announcement;
 use crate::records::{EncryptedEnd, Extension, Records};
 use crate::state::mesh::{Introduced, Link, Mesh, Names, OwnEndpoints};
 use crate::tunnel_ends;
@@ -93,7 +92,7 @@ impl Node {
     }
 
     /// Sets the addresses of the host's uplink, and updates the tunnel record.
-    pub fn set_local_addresses(&mut self, addresses: &[IpAddr], now: Instant) {
+    pub(crate) fn set_local_addresses(&mut self, addresses: &[IpAddr], now: Instant) {
         if let Some(local) = endpoints::local(&self.state, addresses) {
             self.state.mesh.own.local = local;
             self.republish_tunnel("this node's endpoints", now);
@@ -101,7 +100,7 @@ impl Node {
     }
 
     /// Sets the subnets of the host's interfaces.
-    pub fn set_host_subnets(&mut self, subnets: Vec<IpNetwork>) {
+    pub(crate) fn set_host_subnets(&mut self, subnets: Vec<IpNetwork>) {
         if self.state.mesh.subnets != subnets {
             self.state.mesh.subnets = subnets;
             self.outputs.extend(mesh::is_mesh_node(&self.state).then_some(Effect::TunnelEnds));
@@ -109,7 +108,7 @@ impl Node {
     }
 
     /// Stores the addresses of an endpoint's DNS name.
-    pub fn set_resolved(&mut self, name: &str, addresses: &[IpAddr]) {
+    pub(crate) fn set_resolved(&mut self, name: &str, addresses: &[IpAddr]) {
         let Some(names) = endpoints::with_resolved(&self.state, name, addresses) else { return };
         let value = serde_json::to_vec(&names.0).expect("all keys are text");
         self.state.mesh.names = names;
@@ -118,15 +117,9 @@ impl Node {
     }
 
     /// Publishes the result of [`Paths::announcement`](crate::paths::Paths::announcement).
-    pub fn announce_paths(&mut self, announcement: Announcement, now: Instant) {
+    pub(crate) fn announce_paths(&mut self, announcement: Announcement, now: Instant) {
         self.state.mesh.announcement = announcement;
         self.republish_tunnel("this node's paths", now);
-    }
-
-    /// Stores the results of [`Paths::statuses`](crate::paths::Paths::statuses) in the table of
-    /// peers.
-    pub fn set_path_statuses(&mut self, statuses: SortedMap<NodeId, PathStatus>) {
-        self.state.tracker.set_mesh_paths(statuses);
     }
 
     /// Derives WireGuard's pre-shared key from an operator's cluster key, and adds the member that
@@ -215,7 +208,7 @@ impl Node {
     }
 
     /// Starts the handshake with an introduced peer. Call it once the data path has the peer.
-    pub fn greet(&mut self, peer: &Contact, now: Instant) {
+    pub(crate) fn greet(&mut self, peer: &Contact, now: Instant) {
         let is_known = self.db.member(peer.node).is_some_and(|it| it.addr == peer.address);
         self.db.redial(now);
         if !is_known {

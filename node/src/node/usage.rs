@@ -41,7 +41,7 @@ impl Node {
 
     /// Updates the record that a container engine uses a network. Does nothing if there is no such
     /// record.
-    pub fn renew_hold(&mut self, hold: Hold) {
+    pub(crate) fn renew_hold(&mut self, hold: Hold) {
         let known = self.state.endpoints.hold(&hold.engine_network);
         if known.is_some_and(|known| known.network == hold.network) {
             self.persist(hold.to_write());
@@ -64,7 +64,7 @@ impl Node {
 
     /// Keeps this node attached to the networks that its host forwards traffic into. Also retries
     /// any of these networks that the driver could not create. The set is not stored on disk.
-    pub fn forward_into(&mut self, mut networks: BTreeSet<NetworkId>, now: Instant) {
+    pub(crate) fn forward_into(&mut self, mut networks: BTreeSet<NetworkId>, now: Instant) {
         if self.state.endpoints.is_closed {
             networks.clear();
         }

@@ -25,6 +25,10 @@ impl Entries {
     /// The tables whose changes need a [`Self::reload`].
     pub(crate) const TABLES: [&str; 2] = [DECLARATIONS_TABLE, STOPPING_TABLE];
 
+    pub(crate) fn is_unchanged_since(&self, earlier: &Self) -> bool {
+        self.0.is_unchanged_since(&earlier.0)
+    }
+
     /// Reads a network's tables again, and decodes the entries that have changed.
     pub(crate) fn reload(&mut self, db: &NetworkDb, network: NetworkId) {
         let known = self.0.remove(&network).unwrap_or_default();

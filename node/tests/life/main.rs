@@ -1,5 +1,6 @@
 //! Tests of a single node, with a simulated disk and a scripted driver.
 
+mod project_names;
 mod swarm_services;
 
 use std::collections::BTreeMap;
@@ -15,7 +16,8 @@ use weft_node::endpoints::{
     EngineEndpoint, FamilyPolicy, Leave, Operation, Place, PlacedBy, Refusal, Reply,
 };
 use weft_node::labels::EngineLabels;
-use weft_node::projects::{COMPOSE_PROJECT, is_membership_unknown};
+use weft_node::migrations::is_membership_unknown;
+use weft_node::projects::COMPOSE_PROJECT;
 use weft_node::{Effect, HOSTNAMES_TABLE, Hostnames, Node, NodeConfig, ReservationRequest};
 use weft_policy::Labels;
 

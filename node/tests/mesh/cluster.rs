@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use weft_api::mesh::{Family, is_mesh_pair, mesh_address};
 use weft_api::{Boot, ClusterId, NodeId};
 use weft_networkdb::{Key, KeyRing, StreamId, StreamInput};
+use weft_node::Observation;
 use weft_node::mesh;
 use weft_node::mesh::endpoints::Destination;
 use weft_node::mesh::introduction::{self, Refusal, Request};
@@ -137,7 +138,11 @@ impl Cluster {
             introduction::decode(&introduction::encode(&reply)).unwrap();
         let sender = &mut self.hosts[from].node;
         let result = sender.handle_introduction_reply(request, &reply, key, self.now);
-        Some(result.map(|()| sender.greet(&reply.responder, self.now)))
+        Some(
+            result.map(|()| {
+                sender.observe(Observation::TunnelReady(reply.responder.clone()), self.now)
+            }),
+        )
     }
 
     pub(crate) fn has_tunnel(&self, one: usize, other: usize) -> bool {

@@ -12,6 +12,7 @@ use weft_api::{Boot, NodeId};
 use weft_ipam::{BlockPool, ClusterPools};
 use weft_networkdb::{EvictionStep, Key, MemberState, Outcome, Reach, RolledBackBy};
 use weft_node::Effect;
+use weft_node::Observation;
 use weft_node::mesh::introduction::{LIFETIME, Refusal, Request, STRANGERS_MAX};
 use weft_node::mesh::schedule::{CONCURRENT_MAX, Schedule};
 use weft_node::mesh::{self, CandidateKind, Contact, endpoints};
@@ -277,7 +278,9 @@ fn repairs_at_changing_interface_addresses_keep_the_dialled_address() {
     };
     dial(&mut cluster, public.clone());
     for own in ["2001:db8::1", "2001:db8::2"].map(destination) {
-        cluster.hosts[0].node.set_local_addresses(&[own.address.ip()], cluster.now);
+        cluster.hosts[0]
+            .node
+            .observe(Observation::UplinkAddresses(vec![own.address.ip()]), cluster.now);
         dial(&mut cluster, own);
     }
     assert!(endpoints::own_destinations(&cluster.hosts[0].node).contains(&public));
@@ -295,7 +298,7 @@ fn a_name_keeps_its_last_address_while_dns_fails() {
     assert_eq!(endpoints::names(node), ["a.example"]);
     let moved = destination("203.0.113.7").address;
     for found in [&[moved.ip()][..], &[]] {
-        node.set_resolved("a.example", found);
+        node.observe(Observation::Resolved("a.example".to_owned(), found.to_vec()), cluster.now);
         assert_eq!(endpoints::destinations(node)[0].1[0].address, moved);
     }
 }

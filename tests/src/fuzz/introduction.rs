@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use weft_api::mesh::{Family, mesh_address};
 use weft_api::{Boot, ClusterId, NodeId};
 use weft_networkdb::{Key, KeyRing, RecordKind};
+use weft_node::Observation;
 use weft_node::mesh;
 use weft_node::mesh::endpoints::{self, Destination};
 use weft_node::mesh::introduction::{self, LIFETIME, Reply, Request, STRANGERS_MAX};
@@ -54,7 +55,7 @@ fn receive(node: &mut Node, line: &[u8], key: &Key, now: Instant) {
         if let Some(request) = node.introduction(dialled, key)
             && node.handle_introduction_reply(&request, &reply, key, now).is_ok()
         {
-            node.greet(&reply.responder, now);
+            node.observe(Observation::TunnelReady(reply.responder.clone()), now);
         }
     } else {
         let record = node.db().record(RecordKind::TUNNEL_END, OWN.as_bytes()).expect("its record");

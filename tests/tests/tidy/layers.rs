@@ -141,6 +141,11 @@ fn features_take_the_state_and_not_the_node() {
     assert!(found.remove("node/src/node.rs").is_some(), "uses are found");
     found.retain(|path, _| !path.starts_with("node/src/node/"));
     assert_eq!(found, BTreeMap::new());
+    // These two apply the results of the Docker decisions.
+    let appliers = ["agent/docker/src/coordinator.rs", "agent/docker/src/labels.rs"];
+    let found = occurrences("agent/docker/", &["&Node,", "&Node)", "&mut Node"]);
+    assert_eq!(Vec::from_iter(found.keys()), appliers);
+    assert_eq!(occurrences("agent/diagnostics/", &["&Node,", "&Node)"]), BTreeMap::new());
 }
 
 #[test]

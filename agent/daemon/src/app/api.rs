@@ -45,6 +45,7 @@ use crate::networks::tables::Tables;
 use crate::peer_calls::PeerCalls;
 use crate::policies::Policies;
 use crate::policies::enforcer::Enforcer;
+use crate::runtime::errors::record_error;
 use crate::runtime::supervisor::{RequestTasks, TaskFailures};
 use crate::services::access::HostAccess;
 use crate::services::discovery::{Services, singles};
@@ -224,10 +225,13 @@ impl Handlers {
             None => None,
         };
         let to = find_member(&self.cluster, &to).await?;
-        let moves = self
-            .core
-            .with_node(move |node, now| singles::move_service(node, (only, &name), &to, now));
-        let moves = moves.await??;
+        let moves = self.core.write_with(move |state| {
+            match singles::move_service(state, (only, &name), &to) {
+                Ok((moves, writes)) => (Ok(moves), writes),
+                Err(error) => (Err(error), Vec::new()),
+            }
+        });
+        let moves = moves.await?.map_err(|error| record_error("the service's owner", &error))??;
         for Moved { name, network, to, .. } in moves.iter().filter(|it| it.from.is_some()) {
             let text = format!("moved the single service `{name}` to {}", to.describe());
             self.services.journal.note_network(network, &text);

@@ -145,7 +145,7 @@ impl Restorer {
     async fn delete_orphans(&self, id: NodeId) -> Answer<()> {
         // While this node can reach no peer, its state may only look unused because its disk lacks
         // data that peers have. The restore also needs some of the state from before the restart.
-        let may_delete = |node: &Node| !node.is_cut_off() && !node.endpoints().is_from_before();
+        let may_delete = |state: &State| !state.is_cut_off() && !state.endpoints().is_from_before();
         loop {
             tokio::time::sleep(TABLE_SYNC_DELAY).await;
             // A node that has rejoined with a new id does not know all its peers yet.
@@ -159,7 +159,7 @@ impl Restorer {
             if self.core.with_node(delete).await?.is_some() {
                 return Ok(());
             }
-            self.core.wait_until_node(Duration::MAX, may_delete).await?;
+            self.core.wait_until(Duration::MAX, may_delete).await?;
         }
     }
 

@@ -12,13 +12,14 @@ use weft_agent_client::backoff::Backoff;
 use weft_agent_client::config::StartUp;
 use weft_agent_client::token::{TokenSource, read_credential};
 use weft_api::control::{AgentError, InitRequest, JoinRequest, Secret};
+use weft_node::Observation;
 use weft_node::State;
 use weft_node::mesh::is_mesh_node;
 
 use super::{Cluster, invalid_credential};
 use crate::control::ErrorKind;
 use crate::core::Snapshot;
-use crate::core::cluster::{is_isolated, is_unknown_address, misses_peers};
+use crate::core::cluster::{is_isolated, misses_peers};
 
 /// The delays between join attempts at start-up.
 const JOIN_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
@@ -64,18 +65,14 @@ pub(crate) async fn redial_seeds(cluster: Arc<Cluster>, bootstrap: Bootstrap) {
     while cluster.core.wait_for_snapshot(Duration::MAX, has_lost_peer).await.is_ok() {
         let mut backoff = REDIAL_BACKOFF;
         while cluster.core.read(misses_peers).await.unwrap_or(false) {
-            let (mut addresses, errors) = bootstrap.resolve(seeds).await;
+            let (addresses, errors) = bootstrap.resolve(seeds).await;
             tracing::debug!(seeds = addresses.len(), errors = errors.join("; "), "dialling seeds");
             if cluster.core.read(lacks_entry).await == Ok(true) {
                 cluster.mesh.try_addresses(&addresses).await;
                 backoff.wait().await;
                 continue;
             }
-            let dialled = cluster.core.notify_node(move |node, now| {
-                addresses.retain(|seed| !is_mesh_node(node) && is_unknown_address(node, *seed));
-                node.with_db(now, |db| db.dial_seeds(&addresses, now));
-            });
-            dialled.await;
+            cluster.core.notify(Observation::Seeds(addresses)).await;
             backoff.wait().await;
         }
     }

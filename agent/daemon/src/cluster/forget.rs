@@ -124,20 +124,28 @@ impl Cluster {
         self.eviction_step(plan, EvictionStep::Fence).await?;
         self.forget_once_failed(plan.evicted(), force).await?;
         let keys = self.rotate_key(RotateRequest { force }).await?;
-        let remaining = plan.remaining().clone();
-        let unconfirmed = move |node: &Node| -> Vec<NodeId> {
-            let missing = node.keys().into_iter().take(1).flat_map(|primary| primary.missing);
-            missing.filter(|node| remaining.contains(node)).collect()
-        };
-        let pending = unconfirmed.clone();
-        if !self.core.wait_until_node(STEP_TIMEOUT, move |node| pending(node).is_empty()).await? {
-            let silent = self.core.with_node(move |node, _| unconfirmed(node)).await?;
-            self.require_answers(&silent).await?;
-        }
+        self.require_answers(&self.unconfirmed(plan).await?).await?;
         for old in keys.into_iter().filter(|key| key.role == KeyRole::Accepted) {
             self.retire_key(old.id, KeyQuery { force }).await?;
         }
         self.eviction_step(plan, EvictionStep::Finish).await
+    }
+
+    /// Waits until the remaining nodes use the new key, and returns those that still do not.
+    async fn unconfirmed(&self, plan: &Eviction) -> Answer<Vec<NodeId>> {
+        let deadline = tokio::time::Instant::now() + STEP_TIMEOUT;
+        loop {
+            let seen = self.core.snapshot().await?.revision();
+            let missing = self.core.keys().await?.into_iter().take(1).flat_map(|it| it.missing);
+            let missing = Vec::from_iter(missing.filter(|node| plan.remaining().contains(node)));
+            let changed = tokio::time::timeout_at(deadline, self.core.changed_since(seen));
+            if missing.is_empty()
+                || tokio::time::Instant::now() >= deadline
+                || changed.await.is_err()
+            {
+                return Ok(missing);
+            }
+        }
     }
 
     /// Permanently removes the evicted nodes from the cluster. Retries for up to `FAILURE_TIMEOUT`

@@ -28,9 +28,8 @@ use weft_networkdb::Key;
 
 use super::both_ways::public_addresses_hint;
 use super::mesh::JoinOptions;
-use super::{Cluster, is_connected, membership_error, state_of};
+use super::{Cluster, is_connected, membership_error};
 use crate::control::Answer;
-use crate::core::Core;
 use crate::core::gossip::noise::{
     HANDSHAKE_TIMEOUT, NoiseError, OK, UNKNOWN_KEY, read_reply, within,
 };
@@ -41,6 +40,7 @@ use crate::core::gossip::streams::Issuer;
 use crate::core::identity::random_id;
 use crate::core::invitations::{Conditions, Nonce, Refusal};
 use crate::core::mesh::{host_address, invitation_endpoints};
+use crate::core::{Core, Snapshot};
 use crate::runtime::clock::now_s;
 use crate::runtime::errors::no_cluster;
 
@@ -103,14 +103,14 @@ impl Cluster {
         seeds.retain(|seed| *seed != invitation.issuer);
         seeds.insert(0, invitation.issuer);
         // Do not spend a use on a join that is unnecessary, or that this node would refuse.
-        if self.has_joined(invitation.cluster, seeds.clone()).await? {
+        if self.has_joined(invitation.cluster, &seeds).await? {
             return Ok(());
         }
-        let (cluster, addresses) = (invitation.cluster, seeds.clone());
-        let allowed = self.core.with_core(move |core, _| {
-            if core.can_rejoin(cluster, &addresses) { Ok(()) } else { core.no_membership() }
-        });
-        allowed.await?.map_err(membership_error)?;
+        let cluster = invitation.cluster;
+        let check = |it: &Snapshot| {
+            if it.can_rejoin(cluster, &seeds) { Ok(()) } else { it.check_no_cluster() }
+        };
+        self.core.read_snapshot(check).await?.map_err(membership_error)?;
 
         let (directory, fresh) = (self.settings.data_dir.join(NONCES), random_id()?);
         let nonce = tokio::task::block_in_place(|| stored_nonce(&directory, invitation.id, fresh));
@@ -144,11 +144,12 @@ impl Cluster {
         self.definitions.wait_for_sync().await?;
         let (id, secret) = (InvitationId(random_id()?), random_id()?);
         let issued = self.core.with_core(move |core, _| -> Answer<InviteResponse> {
-            let cluster = core.identity().ok_or_else(no_cluster)?.cluster;
+            let snapshot = core.snapshot();
+            let cluster = snapshot.identity().ok_or_else(no_cluster)?.cluster;
             let key = available_key(core).map_err(|refusal| {
                 AgentError::unavailable(format!("cannot create an invitation: {refusal}"))
             })?;
-            let (issuer, endpoints) = (host_address(core), invitation_endpoints(core));
+            let (issuer, endpoints) = (host_address(&snapshot), invitation_endpoints(&snapshot));
             let invitation = Invitation { cluster, id, secret, issuer, endpoints };
             Ok(InviteResponse {
                 token: Secret::new(invitation.to_text()),
@@ -325,7 +326,8 @@ fn available_key(core: &Core) -> Verdict {
     }
     let key = node.key_ring().primary().1;
     let is_current = node.keys().first().is_some_and(|primary| primary.id == key.fingerprint());
-    let has_joined = core.identity().is_some_and(|identity| identity.joined);
-    let is_ready = is_current && has_joined && state_of(core) == ClusterState::Ready;
+    let snapshot = core.snapshot();
+    let has_joined = snapshot.identity().is_some_and(|identity| identity.joined);
+    let is_ready = is_current && has_joined && snapshot.cluster_state() == ClusterState::Ready;
     is_ready.then(|| key.clone()).ok_or(Refusal::NotReady)
 }

@@ -8,7 +8,7 @@ use weft_api::control::AgentError;
 use super::Cluster;
 use super::mesh::{JoinOptions, Offer};
 use crate::control::Answer;
-use crate::core::Core;
+use crate::core::Snapshot;
 
 impl Cluster {
     /// Returns whether this is a mesh node that has reached its cluster with its own keys, and so
@@ -38,8 +38,8 @@ impl Cluster {
         if self.mesh.is_member_of(token.cluster).await? {
             return self.mesh.readmit(&token, &seeds, options).await;
         }
-        let is_configured = |core: &mut Core, _| core.mesh.options.iter().any(|it| it.is_requested);
-        let is_requested = options.is_requested || self.core.with_core(is_configured).await?;
+        let is_configured = |it: &Snapshot| it.local.mesh.options.iter().any(|it| it.is_requested);
+        let is_requested = options.is_requested || self.core.read_snapshot(is_configured).await?;
         if is_requested && !seeds.is_empty() && !self.core.is_member().await {
             return self.accept(&token, self.mesh.inquire(&token, &seeds, options).await?).await;
         }
@@ -51,7 +51,7 @@ impl Cluster {
         match self.mesh.inquire(&token, &seeds, options).await {
             Ok(offer) if offer.is_encrypted() => self.accept(&token, offer).await,
             Ok(_) => Err(suggest_mesh(error)),
-            // A member of an older release leaves only the remedies for a direct node.
+            // Without an offer, only the remedies for a direct node remain.
             Err(_) => Err(error),
         }
     }

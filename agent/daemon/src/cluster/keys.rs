@@ -13,7 +13,7 @@ use crate::runtime::errors::{Names, listed, name};
 impl Cluster {
     pub(crate) async fn list_keys(&self) -> Answer<Vec<KeyResource>> {
         let names = self.core.node_names().await;
-        let keys = self.core.with_node(|node, _| node.keys()).await?;
+        let keys = self.core.keys().await?;
         Ok(keys.into_iter().map(|key| resource(key, &names)).collect())
     }
 
@@ -32,7 +32,7 @@ impl Cluster {
     }
 
     pub(crate) async fn retire_key(&self, wanted: String, query: KeyQuery) -> Answer<()> {
-        let keys = self.core.with_node(|node, _| node.keys()).await?;
+        let keys = self.core.keys().await?;
         let describe = |key: &KeyStatus| (key.id.to_string(), key.id.to_string());
         let key = resolve("key", &wanted, keys, describe)?.id;
         let reach = reach(query.force);

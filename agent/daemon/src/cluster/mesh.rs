@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::select_ok;
 use weft_networkdb::Fingerprint;
+use weft_node::Observation;
 use weft_node::mesh::Contact;
 use weft_node::mesh::endpoints::Destination;
 use weft_node::mesh::introduction::{self, Refusal, Reply, Request};
@@ -117,7 +118,7 @@ impl Mesh {
         destinations: &[Destination],
         resets: bool,
     ) -> Result<Contact, IntroductionError> {
-        let secrets = self.core.with_core(|core, _| core::cluster::stream_secrets(core)).await;
+        let secrets = self.core.read_snapshot(|it| it.secrets.get()).await;
         let secrets = secrets.ok().flatten().ok_or(IntroductionError::NoCluster)?;
         let connection = Connection::open(self.source(), destinations, &secrets).await?;
         let (dialled, key) = (connection.dialled.clone(), connection.writer.key());
@@ -131,8 +132,7 @@ impl Mesh {
             .with_node(move |node, now| node.handle_introduction_reply(&request, &reply, key, now));
         handled.await.map_err(|_| IntroductionError::NoCluster)??;
         self.apply().await;
-        let greeted = peer.clone();
-        self.core.notify_node(move |node, now| node.greet(&greeted, now)).await;
+        self.core.notify(Observation::TunnelReady(peer.clone())).await;
         Ok(peer)
     }
 }

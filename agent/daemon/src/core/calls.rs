@@ -1,19 +1,17 @@
 //! The operations that other components call on the core.
 
-use std::collections::BTreeMap;
 use std::time::Instant;
 
 use tokio::sync::{mpsc, oneshot};
+use weft_api::NodeId;
 use weft_api::control::AgentError;
-use weft_api::{NodeId, Space};
 use weft_ipam::{BlockWant, Granted, Request, Ticket};
 use weft_networkdb::{ProposalId, TableEvent, WatchFilter, WatchId};
+use weft_node::Node;
 use weft_node::State;
 use weft_node::endpoints::{Answer, Call, Done, OperationId};
-use weft_node::{AGENTS_CHANNEL, Node};
 
 use super::{Core, PEER_MESSAGES_QUEUED_MAX, WATCH_QUEUED_MAX};
-use crate::core::store::{Record, StoreError};
 use crate::core::tunnel_keys::TunnelKeys;
 
 /// The result of an IPAM request.
@@ -47,19 +45,6 @@ impl Core {
     /// Returns the node mutably, or `None` outside a cluster.
     pub const fn node_mut(&mut self) -> Option<&mut Node> {
         self.node.as_mut()
-    }
-
-    /// Returns the core's settings.
-    pub const fn settings(&self) -> &super::Settings {
-        &self.settings
-    }
-
-    /// Reads the records in one key space of the state file.
-    ///
-    /// # Errors
-    /// The store failed.
-    pub fn load(&self, space: Space) -> Result<Vec<Record>, StoreError> {
-        self.store.load(space)
     }
 
     /// Requests an address. Outside a cluster, `answer` is dropped.
@@ -163,22 +148,5 @@ impl Core {
         let (sender, receiver) = mpsc::channel(PEER_MESSAGES_QUEUED_MAX);
         self.peer_message_sender = Some(sender);
         receiver
-    }
-
-    /// Sends a message to a peer agent. Delivery is not guaranteed.
-    pub(crate) fn send_to_peer(&mut self, to: NodeId, bytes: Vec<u8>, now: Instant) {
-        if let Some(node) = &mut self.node {
-            node.with_db(now, |db| db.send(to, AGENTS_CHANNEL, bytes, now));
-        }
-    }
-
-    /// Returns the core's own counters.
-    pub const fn counters(&self) -> &BTreeMap<String, u64> {
-        &self.counters
-    }
-
-    /// Returns the alarms for the operator, and how often each was raised.
-    pub const fn alarms(&self) -> &BTreeMap<String, u64> {
-        &self.alarms
     }
 }

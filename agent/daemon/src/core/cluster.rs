@@ -5,10 +5,8 @@ use std::time::Instant;
 
 use anyhow::Context;
 use tokio::sync::oneshot;
-use weft_agent_client::encryption::is_encrypted_cluster;
 use weft_agent_client::views::{Severity, Topic};
-use weft_agent_diagnostics::other_clusters::ForeignHost;
-use weft_api::{Space, Write};
+use weft_api::Space;
 use weft_ipam::ClusterPools;
 use weft_networkdb::{JoinRefusal, Key, KeyRing, MemberState, NetworkDb, RolledBackBy};
 use weft_node::State;
@@ -63,12 +61,6 @@ pub(crate) fn is_connected(state: &State, addresses: &[SocketAddr]) -> bool {
     live.len() > failed.len() && live.iter().any(|member| addresses.contains(&member.addr))
 }
 
-/// Returns whether no current member has this address. The node connects to such an address only if
-/// it is explicitly given as a join address.
-pub(crate) fn is_unknown_address(state: &State, address: SocketAddr) -> bool {
-    state.members().all(|member| member.addr != address || member.state == MemberState::Left)
-}
-
 /// Restores the node from the store.
 pub(crate) fn restore_node(
     store: &Store,
@@ -107,13 +99,6 @@ pub(super) fn node_config(identity: &Identity, settings: &Settings) -> anyhow::R
     })
 }
 
-/// Returns whether `weft init --encrypted` or `weft network encrypt --all` has made encryption the
-/// cluster's default.
-pub(crate) fn cluster_encrypts(core: &Core) -> bool {
-    core.identity().is_some_and(|own| is_encrypted_cluster(own.cluster))
-        || core.state().is_some_and(weft_node::encryption::is_default)
-}
-
 impl Core {
     /// Resumes the cluster membership that the state file records. The incremented counter of agent
     /// starts is committed before any packet is sent.
@@ -128,14 +113,14 @@ impl Core {
         }
         identity.next_boot().context("cannot get random bytes")?;
         self.store.commit(&[identity.to_write()])?;
-        let node = restore_node(&self.store, &identity, &self.settings, now)?;
+        let node = restore_node(&self.store, &identity, &self.local.settings, now)?;
         self.restored_ports = Some(access::lost_ports::remaining(&node));
         self.run_node(node, identity, now)
     }
 
     fn start_node(&mut self, identity: Identity, now: Instant) -> anyhow::Result<()> {
         mesh::choose_address(self, identity.node);
-        let node = restore_node(&self.store, &identity, &self.settings, now)?;
+        let node = restore_node(&self.store, &identity, &self.local.settings, now)?;
         self.run_node(node, identity, now)
     }
 
@@ -158,7 +143,7 @@ impl Core {
         self.secrets.set(Some(Secrets { cluster: identity.cluster, keys }));
         let Identity { node, cluster, boot, .. } = &identity;
         tracing::info!(%node, %cluster, boot = boot.counter, "node started");
-        self.identity = Some(identity);
+        self.local.identity = Some(identity);
         mesh::declare(self);
         quorum::declare(self, now);
         Ok(())
@@ -175,7 +160,7 @@ impl Core {
         is_encrypted: bool,
         now: Instant,
     ) -> Result<(), MembershipError> {
-        self.no_membership()?;
+        self.snapshot().check_no_cluster()?;
         let identity = Identity::found_with(is_encrypted).context("cannot get random bytes")?;
         self.writes.push(identity.to_write());
         self.start_node(identity, now)?;
@@ -194,10 +179,11 @@ impl Core {
         answer: oneshot::Sender<Result<(), MembershipError>>,
         now: Instant,
     ) {
-        if self.can_rejoin(cluster, seeds) {
+        if self.snapshot().can_rejoin(cluster, seeds) {
             return self.rejoin(Key::from_bytes(key), seeds, answer, now);
         }
-        let begun = self.no_membership().and_then(|()| {
+        let checked = self.snapshot().check_no_cluster();
+        let begun = checked.and_then(|()| {
             let identity =
                 Identity::new(cluster, key_id, key).context("cannot get random bytes")?;
             self.writes.push(identity.to_write());
@@ -212,19 +198,6 @@ impl Core {
             }
             Err(error) => drop(answer.send(Err(error))),
         }
-    }
-
-    /// Returns whether `weft join` should reconnect this node to the cluster that it is already in.
-    /// That is useful if some peer is unreachable, or if none of the join addresses (`seeds`)
-    /// belongs to a known member.
-    pub(crate) fn can_rejoin(&self, cluster: weft_api::ClusterId, seeds: &[SocketAddr]) -> bool {
-        let joined = self.identity.as_ref().is_some_and(|identity| identity.joined);
-        let own = self.identity.as_ref().is_some_and(|identity| identity.cluster == cluster);
-        let idle = self.joining.is_none() && self.leaving.is_none();
-        let useful = |node: &Node| {
-            misses_peers(node) || seeds.iter().all(|seed| is_unknown_address(node, *seed))
-        };
-        joined && own && idle && self.node.as_ref().is_some_and(useful)
     }
 
     /// Reconnects this node to its cluster with the key from a new join token. This is needed if
@@ -252,7 +225,9 @@ impl Core {
             .iter()
             .rev()
             .find_map(|effect| if let Effect::Keys(ring) = effect { Some(ring) } else { None });
-        if let (Some(ring), Some(identity)) = (last, &mut self.identity) {
+        if let Some(ring) = last
+            && let Some(identity) = &mut self.local.identity
+        {
             let (id, key) = ring.primary();
             (identity.key_id, identity.key) = (id, *key.as_bytes());
             self.writes.push(identity.to_write());
@@ -260,18 +235,8 @@ impl Core {
     }
 
     pub(super) fn use_keys(&mut self, keys: KeyRing) {
-        if let Some(identity) = &self.identity {
+        if let Some(identity) = &self.local.identity {
             self.secrets.set(Some(Secrets { cluster: identity.cluster, keys }));
-        }
-    }
-
-    pub(crate) fn no_membership(&self) -> Result<(), MembershipError> {
-        match &self.identity {
-            Some(_) if self.joining.is_some() || self.leaving.is_some() => {
-                Err(MembershipError::Busy)
-            }
-            Some(identity) => Err(MembershipError::Member(identity.cluster)),
-            None => Ok(()),
         }
     }
 
@@ -293,7 +258,7 @@ impl Core {
     /// received.
     pub(super) fn mark_joined(&mut self, effects: &[Effect]) {
         if effects.contains(&Effect::Joined)
-            && let Some(identity) = &mut self.identity
+            && let Some(identity) = &mut self.local.identity
         {
             identity.joined = true;
             self.writes.push(identity.to_write());
@@ -309,7 +274,7 @@ impl Core {
             node.with_db(now, |db| db.end_join(now));
         }
         quorum::publish(self, Instant::now());
-        self.mesh.join = None;
+        self.local.mesh.join = None;
         self.other_seeds.clear();
         if let Some(answer) = self.joining.take() {
             self.deferred.push(Box::new(|| drop(answer.send(Ok(())))));
@@ -330,7 +295,7 @@ impl Core {
         // rejoin, such as after this node's disk was restored from an older copy, has no such
         // caller, and `networkdb` keeps retrying it.
         if let Some(answer) = self.joining.take() {
-            let goes_on = self.identity.as_ref().is_some_and(|identity| identity.joined)
+            let goes_on = self.local.identity.as_ref().is_some_and(|identity| identity.joined)
                 && !matches!(refusal, JoinRefusal::Left(_) | JoinRefusal::Forgotten(_));
             match &mut self.node {
                 Some(node) if goes_on => {
@@ -374,7 +339,7 @@ impl Core {
     /// The old node id must no longer write records, allocate addresses or give address ranges to
     /// peers.
     pub(super) fn rolled_back(&mut self, reason: RolledBackBy) {
-        let Some(identity) = self.identity.clone() else { return };
+        let Some(identity) = self.local.identity.clone() else { return };
         let others = self.live_members();
         // Prefer to rejoin through the peer that reported the problem to this node. The cluster may
         // have removed the other known peers too, without their knowledge.
@@ -382,9 +347,9 @@ impl Core {
         let seeds = told_by.map_or_else(|| others.clone(), |seed| vec![seed]);
         let mesh_join = mesh::next_join(self);
         self.end_membership();
-        self.mesh.join = mesh_join;
+        self.local.mesh.join = mesh_join;
         self.other_seeds = others;
-        let became = rollback_explanation(&self.settings.name, identity.node, reason);
+        let became = rollback_explanation(&self.local.settings.name, identity.node, reason);
         let removals = std::mem::take(&mut self.writes);
         if let Err(error) = self.store.commit(&removals) {
             // It is safe not to rejoin now. At its next start the agent loads the old identity, the
@@ -410,7 +375,7 @@ impl Core {
             }
         };
         tracing::error!("{text}");
-        self.alarms.insert(text, 1);
+        self.local.alarms.insert(text, 1);
         let now = Instant::now();
         if let Some(node) = &mut self.node {
             node.with_db(now, |db| db.join(&seeds, now));
@@ -428,7 +393,7 @@ impl Core {
 
     fn end_membership(&mut self) {
         drop_node(self);
-        self.identity = None;
+        self.local.identity = None;
         mesh::reset(self);
         self.invitations = Ledger::default();
         self.secrets.set(None);
@@ -437,25 +402,6 @@ impl Core {
         self.writes.clear();
         self.wipe(&CLUSTER_SPACES);
         self.pending_events.push(CoreEvent::Ended);
-    }
-
-    /// Returns this node's identity, or `None` outside a cluster.
-    pub const fn identity(&self) -> Option<&Identity> {
-        self.identity.as_ref()
-    }
-
-    pub(crate) fn foreign_hosts(&self) -> Vec<ForeignHost> {
-        self.secrets.foreign_hosts()
-    }
-
-    /// Returns two flags: whether a join is in progress, and whether a leave is in progress.
-    pub const fn in_transit(&self) -> (bool, bool) {
-        (self.joining.is_some(), self.leaving.is_some())
-    }
-
-    /// Adds writes to the state file transaction that is committed at the end of the current call.
-    pub fn persist(&mut self, writes: impl IntoIterator<Item = Write>) {
-        self.writes.extend(writes);
     }
 }
 
@@ -467,15 +413,10 @@ pub(super) fn report_failed_dial_back(core: &mut Core) {
         let text =
             format!("was refused as a direct node, because its address is unreachable: {cause}");
         // In such a cluster, the host goes on to join as a mesh node.
-        let severity = if cluster_encrypts(core) { Severity::Info } else { Severity::Warning };
+        let severity =
+            if core.snapshot().cluster_encrypts() { Severity::Info } else { Severity::Warning };
         core.journal.record((severity, Topic::Member), None, &name, &text);
     }
-}
-
-/// Returns the credentials for a stream to a peer.
-pub(crate) fn stream_secrets(core: &Core) -> Option<Secrets> {
-    let keys = core.node()?.key_ring().clone();
-    Some(Secrets { cluster: core.identity()?.cluster, keys })
 }
 
 /// Drops the `Node` with its streams and pending requests. The data path stays unchanged.

@@ -36,7 +36,7 @@ impl Core {
             Effect::Member(event) => {
                 log_member(self.node.as_ref(), &event);
                 for alarm in ended_alarms(self.node.as_ref(), &event).into_iter().flatten() {
-                    self.alarms.remove(&alarm);
+                    self.local.alarms.remove(&alarm);
                 }
                 self.pending_events.push(CoreEvent::Member(event));
             }
@@ -78,11 +78,11 @@ impl Core {
             }
             Effect::Alarm(alarm) => {
                 tracing::warn!(%alarm, "alarm");
-                if !self.alarms.contains_key(&alarm) {
+                if !self.local.alarms.contains_key(&alarm) {
                     let text = format!("raised an alarm: {alarm}");
                     self.journal.record((Severity::Error, Topic::Agent), None, "the agent", &text);
                 }
-                *self.alarms.entry(alarm).or_default() += 1;
+                *self.local.alarms.entry(alarm).or_default() += 1;
             }
             Effect::Operation { id, operation } => self.start_operation(id, operation),
             Effect::Answered { call, answer } => {

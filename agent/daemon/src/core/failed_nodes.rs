@@ -2,11 +2,11 @@
 
 use weft_agent_client::failed_nodes::{self, Capacity, FailedNode, FailedNodes};
 use weft_agent_client::quorum::RECONNECT;
+use weft_api::control::Answer;
 use weft_api::{NetworkId, NodeId};
 use weft_collections::{SharedSort, SortedMap};
 use weft_ipam::{BlockWant, Error, Holding, Space};
 use weft_networkdb::{Member, MemberState};
-use weft_node::Node;
 use weft_node::State;
 use weft_node::swarm::has_swarm_ipam;
 
@@ -35,8 +35,15 @@ impl Pools {
 }
 
 /// Returns the failed nodes with their shares of all pools.
-pub(crate) fn all(node: &Node) -> FailedNodes {
-    count(node, |_| true)
+pub(crate) async fn all(core: &CoreHandle) -> Answer<FailedNodes> {
+    let state = core.state().await?;
+    Ok(count(&state, &holdings(core, &state).await?))
+}
+
+/// Returns all nodes' shares of all pools, or nothing if no node has failed.
+pub(crate) async fn holdings(core: &CoreHandle, state: &State) -> Answer<Vec<Holding>> {
+    let has_failed = state.members().any(|member| member.state == MemberState::Failed);
+    if has_failed { core.holdings().await } else { Ok(Vec::new()) }
 }
 
 /// Returns the hint with the command that removes all failed nodes.
@@ -57,8 +64,10 @@ pub(crate) async fn allocation_hint(
     } else {
         return quorum::is_pause(core, error).await.then(|| RECONNECT.to_owned());
     };
-    let failed = core.with_node(move |node, _| count(node, |space| pools.contains(space)));
-    let failed = failed.await.ok()?;
+    let state = core.state().await.ok()?;
+    let mut holdings = holdings(core, &state).await.ok()?;
+    holdings.retain(|holding| pools.contains(holding.space));
+    let failed = count(&state, &holdings);
     failed.nodes.iter().find(|one| owners.contains(&one.id))?;
     Some(format!("{}; {}", failed.summary()?, failed.remedy()))
 }
@@ -70,8 +79,8 @@ fn needs_force(state: &State) -> bool {
         || (!quorum::decides(state) && failed_nodes::needs_force(states))
 }
 
-fn count(node: &Node, is_counted: impl Fn(Space) -> bool) -> FailedNodes {
-    let failed = node.members().filter(|member| member.state == MemberState::Failed);
+fn count(state: &State, holdings: &[Holding]) -> FailedNodes {
+    let failed = state.members().filter(|member| member.state == MemberState::Failed);
     let failed = failed.map(|member| {
         let (id, name, address) = (member.id, member.name.clone(), member.addr);
         (id, FailedNode { id, name, address, holds: Capacity::default() })
@@ -81,7 +90,7 @@ fn count(node: &Node, is_counted: impl Fn(Space) -> bool) -> FailedNodes {
         return FailedNodes::default();
     }
     let (mut total, mut pools) = (Capacity::default(), SortedMap::<Space, (u128, u128)>::new());
-    for holding in node.ipam().holdings().iter().filter(|one| is_counted(one.space)) {
+    for holding in holdings {
         let (held, size) = pools.entry(holding.space).or_default();
         *size = size.saturating_add(holding.owned);
         if let Some(owner) = nodes.get_mut(&holding.owner) {
@@ -91,10 +100,10 @@ fn count(node: &Node, is_counted: impl Fn(Space) -> bool) -> FailedNodes {
         }
     }
     let most = pools.into_iter().filter(|(_, (held, size))| *held > size / 2);
-    let most_of = most.filter_map(|(space, counts)| describe(node, space, counts)).collect();
+    let most_of = most.filter_map(|(space, counts)| describe(state, space, counts)).collect();
     let mut nodes: Vec<FailedNode> = nodes.into_values().collect();
     nodes.shared_sort_by(|one, other| one.name.cmp(&other.name));
-    FailedNodes { nodes, total, most_of, needs_force: needs_force(node) }
+    FailedNodes { nodes, total, most_of, needs_force: needs_force(state) }
 }
 
 fn add(capacity: &mut Capacity, holding: &Holding) {

@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot, watch};
-use weft_api::control::{AgentError, Answer};
-use weft_api::{NodeId, Space, Write};
+use weft_api::control::Answer;
+use weft_api::{NodeId, Write};
 use weft_networkdb::RecordError;
 use weft_node::endpoints::Endpoints;
 use weft_node::records::Writes;
-use weft_node::{Node, State};
+use weft_node::{AGENTS_CHANNEL, Node, Observation, State};
 
 use super::{Core, Job, Revision, Snapshot};
 use crate::runtime::errors::{Names, no_cluster, stopping};
@@ -18,9 +18,6 @@ use crate::runtime::type_erasure::{AnyValue, Typed};
 
 /// A closure for the core task. It returns `None` if it needs a cluster and the node has none.
 type Request = Box<dyn FnOnce(&mut Core, Instant) -> Option<AnyValue> + Send>;
-
-/// A condition for the core task. It returns `None` until the wait is over.
-type Condition = Box<dyn FnMut(&Core) -> Option<Answer<()>> + Send>;
 
 /// The core task has ended, because the agent is stopping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -96,13 +93,42 @@ impl CoreHandle {
         let (Ok(()) | Err(_)) = self.with_node(work).await;
     }
 
+    /// Passes an observation to the node, and returns once its effects are on disk.
+    pub(crate) fn observe(&self, observation: Observation) -> Typed<'_, ()> {
+        self.with_node(|node, now| node.observe(observation, now))
+    }
+
+    /// Like [`Self::observe`], for an observation that does not matter outside a cluster.
+    pub(crate) async fn notify(&self, observation: Observation) {
+        let (Ok(()) | Err(_)) = self.observe(observation).await;
+    }
+
     /// Stores the writes that a feature derives from the current state, and returns once they are
     /// on disk.
     pub(crate) fn write(
         &self,
         feature: impl FnOnce(&State) -> Writes + Send + 'static,
     ) -> Typed<'_, Result<(), RecordError>> {
-        self.with_node(|node, now| node.write(feature(node), now))
+        self.write_with(|state| ((), feature(state)))
+    }
+
+    /// Like [`Self::write`], for a feature that also has a result.
+    pub(crate) fn write_with<T: Send + 'static>(
+        &self,
+        feature: impl FnOnce(&State) -> (T, Writes) + Send + 'static,
+    ) -> Typed<'_, Result<T, RecordError>> {
+        self.with_node(|node, now| {
+            let (result, writes) = feature(node);
+            node.write(writes, now).map(|()| result)
+        })
+    }
+
+    /// Sends a message to a peer agent. Delivery is not guaranteed.
+    pub(crate) async fn send_to_peer(&self, to: NodeId, bytes: Vec<u8>) {
+        self.notify_node(move |node, now| {
+            node.with_db(now, |db| db.send(to, AGENTS_CHANNEL, bytes, now));
+        })
+        .await;
     }
 
     /// Returns the latest snapshot. It has the effects of all calls that have returned, and of all
@@ -138,8 +164,8 @@ impl CoreHandle {
 
     /// Waits for a snapshot in which a condition holds. Returns `false` if `timeout` passes first.
     ///
-    /// The condition is checked at least once, and then after commits. A state that lasts only for
-    /// one commit can be missed.
+    /// The condition is checked at the start, after changes, and at the timeout. A state that lasts
+    /// only for one commit can be missed.
     pub(crate) fn wait_for_snapshot<'a>(
         &'a self,
         timeout: Duration,
@@ -160,7 +186,10 @@ impl CoreHandle {
                     }
                 }
             };
-            tokio::time::timeout(timeout, wait).await.unwrap_or(Ok(false))
+            match tokio::time::timeout(timeout, wait).await {
+                Ok(result) => result,
+                Err(_) => Ok(holds(&self.snapshot().await?)),
+            }
         })
     }
 
@@ -179,53 +208,9 @@ impl CoreHandle {
         if is_member { Ok(has_ended) } else { Err(no_cluster()) }
     }
 
-    /// Like [`Self::wait_until`], for a condition that needs more than a snapshot has. The core
-    /// checks it after each commit, so it must be cheap.
-    pub(crate) fn wait_until_node(
-        &self,
-        timeout: Duration,
-        mut holds: impl FnMut(&Node) -> bool + Send + 'static,
-    ) -> BoxFuture<'_, Answer<bool>> {
-        let condition = move |core: &Core| match core.node() {
-            Some(node) => holds(node).then_some(Ok(())),
-            None => Some(Err(no_cluster())),
-        };
-        self.wait(timeout, Box::new(condition))
-    }
-
-    /// Like [`Self::wait_until_node`], for a condition that can also hold outside a cluster.
-    pub(crate) fn wait_until_core(
-        &self,
-        timeout: Duration,
-        mut holds: impl FnMut(&Core) -> bool + Send + 'static,
-    ) -> BoxFuture<'_, Answer<bool>> {
-        self.wait(timeout, Box::new(move |core| holds(core).then_some(Ok(()))))
-    }
-
     /// Waits until [`Core::revision`] differs from `seen`.
     pub(crate) async fn changed_since(&self, seen: Option<Revision>) -> Answer<()> {
         self.wait_for_snapshot(Duration::MAX, move |it| it.revision() != seen).await.map(drop)
-    }
-
-    fn wait(&self, timeout: Duration, mut condition: Condition) -> BoxFuture<'_, Answer<bool>> {
-        Box::pin(async move {
-            let (sender, mut receiver) = mpsc::channel(1);
-            let waiter = move |core: &Core| {
-                sender.is_closed() || condition(core).map(|it| sender.try_send(it)).is_some()
-            };
-            let start = tokio::time::Instant::now();
-            self.with_core(|core, _| core.waiters.push(Box::new(waiter))).await?;
-            match tokio::time::timeout(timeout.saturating_sub(start.elapsed()), receiver.recv())
-                .await
-            {
-                Ok(result) => result.ok_or_else(stopping)?.map(|()| true),
-                // The first check may still be pending. It precedes the response to a further call.
-                Err(_) => {
-                    self.with_core(|_, _| ()).await?;
-                    receiver.try_recv().map_or(Ok(false), |result| result.map(|()| true))
-                }
-            }
-        })
     }
 
     fn submit(&self, request: Request) -> BoxFuture<'_, Answer<AnyValue>> {
@@ -262,15 +247,6 @@ impl CoreHandle {
     /// once they are on disk.
     pub(crate) async fn persist(&self, writes: impl IntoIterator<Item = Write>) -> Answer<()> {
         let writes: Vec<Write> = writes.into_iter().collect();
-        self.with_core(move |core, _| core.persist(writes)).await
-    }
-
-    /// Reads the records whose keys start with `prefix`.
-    pub(crate) async fn records(&self, prefix: &'static [u8]) -> Answer<Vec<(Vec<u8>, Vec<u8>)>> {
-        let records = self
-            .with_core(|core, _| core.load(Space::Controller))
-            .await?
-            .map_err(|error| AgentError::internal(error.to_string()))?;
-        Ok(records.into_iter().filter(|(key, _)| key.starts_with(prefix)).collect())
+        self.with_core(move |core, _| core.writes.extend(writes)).await
     }
 }

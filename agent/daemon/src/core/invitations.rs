@@ -143,10 +143,10 @@ impl Ledger {
         Ok(resource)
     }
 
-    /// Returns whether a host may still redeem an invitation, or repeat its redemption.
-    pub(crate) fn has_open(&self) -> bool {
-        let now_s = crate::runtime::clock::now_s;
-        self.records.values().any(|record| !record.is_final() && now_s() < record.expires_s)
+    /// Returns until when a host may redeem an invitation, or repeat its redemption.
+    pub(crate) fn open_until_s(&self) -> u64 {
+        let open = self.records.values().filter(|record| !record.is_final());
+        open.map(|record| record.expires_s).max().unwrap_or_default()
     }
 
     fn drop_oldest_inactive(&mut self) -> Answer<()> {

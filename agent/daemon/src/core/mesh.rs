@@ -20,15 +20,15 @@ use weft_networkdb::JoinRefusal;
 use weft_node::mesh;
 use weft_node::mesh::endpoints::{self, Destination, Endpoint};
 use weft_node::swarm::swarm_network_id;
-use weft_node::{Node, State};
+use weft_node::{Observation, State};
 use weft_planner::wireguard::NAMESPACE;
 
 use super::cluster::restore_node;
-use super::gossip::routes::{Routes, TunnelPort};
+use super::gossip::routes::TunnelPort;
 use super::gossip::streams::{Incoming, listen};
 use super::identity::Identity;
 use super::store::{Store, StoreError};
-use super::{Core, INPUTS_PER_ROUND, Settings};
+use super::{Core, INPUTS_PER_ROUND, Settings, Snapshot};
 use crate::runtime::errors::no_cluster;
 
 /// The reason for a join that has timed out inside WireGuard.
@@ -85,14 +85,12 @@ pub(crate) struct Join {
     pub(crate) destinations: Vec<Destination>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct MeshState {
     /// `None` until [`configure`].
     pub(crate) options: Option<Options>,
     /// Makes the next identity a mesh node.
     pub(crate) join: Option<Join>,
-    /// Accepts streams in the WireGuard namespace.
-    listener: JoinSet<()>,
     /// When this node last refused each of a Swarm's unencrypted networks.
     refused: SortedMap<NetworkId, Instant>,
 }
@@ -175,40 +173,38 @@ pub(crate) fn configure(core: &mut Core, options: Options, start: StartAddress) 
     if let Some(obstacle) = start.obstacle {
         let text = format!("this node ignores `mesh = true` until its next start: {obstacle}");
         tracing::warn!("{text}");
-        core.alarms.insert(text, 1);
+        core.local.alarms.insert(text, 1);
     }
-    core.mesh.options = Some(options);
+    core.local.mesh.options = Some(options);
     declare(core);
 }
 
 /// Passes the settings to a new `Node`.
 pub(super) fn declare(core: &mut Core) {
-    core.streams.routes.own = Some(core.settings.advertise.ip());
+    core.streams.routes.own = Some(core.local.settings.advertise.ip());
     let (Some(node), Some(options), Some(keys)) =
-        (&mut core.node, &core.mesh.options, &core.tunnel_keys)
+        (&mut core.node, &core.local.mesh.options, &core.tunnel_keys)
     else {
         return;
     };
     node.configure_mesh(mesh::Settings { key: *keys.public.as_bytes(), ..options.node.clone() });
     if mesh::is_mesh_node(node) {
-        read_subnets(node);
+        host_subnets().into_iter().for_each(|subnets| node.observe(subnets, Instant::now()));
         let value = Some(options.host_address.to_string().into_bytes());
         core.writes.push(Write { space: Space::Node, key: HOST_ADDRESS_KEY.to_vec(), value });
     }
 }
 
-/// Passes the host's subnets to the node. After a failed read, the node keeps the last ones.
-pub(crate) fn read_subnets(node: &mut Node) {
-    match SystemHost::subnets() {
-        Ok(subnets) => node.set_host_subnets(subnets),
-        Err(error) => tracing::warn!(%error, "cannot read the host's subnets"),
-    }
+/// Reads the host's subnets. After a failed read, the node keeps the last ones.
+pub(crate) fn host_subnets() -> Option<Observation> {
+    let warn = |error: &_| tracing::warn!(%error, "cannot read the host's subnets");
+    SystemHost::subnets().inspect_err(warn).ok().map(Observation::HostSubnets)
 }
 
 /// Selects the address of a new identity.
 pub(super) fn choose_address(core: &mut Core, node: NodeId) {
-    if let Some(join) = &core.mesh.join {
-        core.settings.advertise.set_ip(mesh_address(node, join.family));
+    if let Some(family) = core.local.mesh.join.as_ref().map(|join| join.family) {
+        core.local.settings.advertise.set_ip(mesh_address(node, family));
     }
 }
 
@@ -216,22 +212,22 @@ pub(super) fn choose_address(core: &mut Core, node: NodeId) {
 pub(super) fn next_join(core: &Core) -> Option<Join> {
     let node = core.node().filter(|node| mesh::is_mesh_node(node))?;
     let known = endpoints::destinations(node).into_iter().flat_map(|(_, all)| all);
-    let given = core.mesh.join.iter().flat_map(|join| join.destinations.clone());
-    let family = Family::of(core.settings.advertise.ip());
+    let given = core.local.mesh.join.iter().flat_map(|join| join.destinations.clone());
+    let family = Family::of(core.local.settings.advertise.ip());
     Some(Join { family, destinations: given.chain(known).collect() })
 }
 
 /// Returns to the host's address at the end of a membership.
 pub(super) fn reset(core: &mut Core) {
-    core.mesh.join = None;
-    if let Some(options) = &core.mesh.options {
-        core.settings.advertise = options.host_address;
+    core.local.mesh.join = None;
+    if let Some(address) = core.local.mesh.options.as_ref().map(|it| it.host_address) {
+        core.local.settings.advertise = address;
     }
     close_tunnel_port(core);
 }
 
 fn close_tunnel_port(core: &mut Core) {
-    core.mesh.listener = JoinSet::new();
+    core.tunnel_listener = JoinSet::new();
     core.streams.routes.tunnel.send_replace(None);
 }
 
@@ -240,11 +236,11 @@ fn close_tunnel_port(core: &mut Core) {
 /// would keep a deleted namespace and its device alive.
 pub(crate) fn update_tunnel_port(core: &mut Core) -> std::io::Result<()> {
     let is_needed = core.state().is_some_and(mesh::is_active);
-    let Some(options) = core.mesh.options.clone().filter(|_| is_needed) else {
+    let Some(options) = core.local.mesh.options.clone().filter(|_| is_needed) else {
         close_tunnel_port(core);
         return Ok(());
     };
-    let (own, tunnel) = (core.settings.advertise, core.streams.routes.tunnel.clone());
+    let (own, tunnel) = (core.local.settings.advertise, core.streams.routes.tunnel.clone());
     let (namespace, open) = (Namespace::open(&options.namespace), tunnel.borrow().clone());
     let inode = namespace.as_ref().map(Namespace::inode).ok();
     match open {
@@ -255,7 +251,7 @@ pub(crate) fn update_tunnel_port(core: &mut Core) -> std::io::Result<()> {
             close_tunnel_port(core);
             let (port, listener) =
                 TunnelPort::bind(namespace.map_err(std::io::Error::other)?, own)?;
-            core.mesh.listener.spawn(listen(listener, core.secrets.clone(), options.incoming));
+            core.tunnel_listener.spawn(listen(listener, core.secrets.clone(), options.incoming));
             tunnel.send_replace(Some(port));
         }
     }
@@ -264,12 +260,13 @@ pub(crate) fn update_tunnel_port(core: &mut Core) -> std::io::Result<()> {
 
 /// Returns whether the gossip port is open in the current WireGuard namespace, at this node's
 /// address.
-pub(crate) fn is_tunnel_port_current(core: &Core) -> bool {
-    let path = core.mesh.options.as_ref().map(|options| &options.namespace);
+pub(crate) fn is_tunnel_port_current(snapshot: &Snapshot) -> bool {
+    let path = snapshot.local.mesh.options.as_ref().map(|options| &options.namespace);
     let inode = path.and_then(|path| Namespace::open(path).ok()).map(|it| it.inode());
-    let port = core.streams.routes.tunnel.borrow();
+    let port = snapshot.routes.tunnel.borrow();
     port.as_ref().is_some_and(|port| {
-        Some(port.namespace.inode()) == inode && port.address == core.settings.advertise.ip()
+        Some(port.namespace.inode()) == inode
+            && port.address == snapshot.local.settings.advertise.ip()
     })
 }
 
@@ -293,8 +290,8 @@ pub(super) fn take_datagrams(core: &mut Core, socket: Option<&UdpSocket>, buffer
 
 /// Returns whether a join goes on after this refusal, because its first dial can precede its
 /// tunnel. The caller of such a join ends it with [`abandon_join`].
-pub(super) const fn retries(core: &Core, refusal: &JoinRefusal) -> bool {
-    core.mesh.join.is_some()
+pub(super) fn retries(core: &Core, refusal: &JoinRefusal) -> bool {
+    core.local.mesh.join.is_some()
         && core.joining.is_some()
         && matches!(refusal, JoinRefusal::Unreachable(_))
 }
@@ -302,7 +299,7 @@ pub(super) const fn retries(core: &Core, refusal: &JoinRefusal) -> bool {
 /// Ends a mesh join that has not succeeded in time.
 pub(crate) fn abandon_join(core: &mut Core) {
     if core.joining.is_some() {
-        core.mesh.join = None;
+        core.local.mesh.join = None;
         core.join_failed(JoinRefusal::Unreachable(NO_ANSWER.to_owned()));
     }
 }
@@ -320,38 +317,33 @@ pub(crate) fn check_network(state: &State, network: &Definition) -> Answer<()> {
 pub(crate) fn admit_network(core: &mut Core, network: &Definition, now: Instant) -> Answer<()> {
     let checked = check_network(core.node().ok_or_else(no_cluster)?, network);
     if checked.is_err() && swarm_network_id(network).is_some() {
-        core.mesh.refused.retain(|_, at| now < *at + REFUSAL_PERIOD);
-        core.mesh.refused.insert(network.id, now);
+        core.local.mesh.refused.retain(|_, at| now < *at + REFUSAL_PERIOD);
+        core.local.mesh.refused.insert(network.id, now);
     }
     checked
 }
 
 /// Names the Swarm's networks that this node has just refused, and still would.
-pub(crate) fn recently_refused(core: &Core, now: Instant) -> Vec<String> {
-    let Some(node) = core.node() else { return Vec::new() };
-    let recent = core.mesh.refused.iter().filter(|(_, at)| now < **at + REFUSAL_PERIOD);
-    let networks = recent.filter_map(|(id, _)| node.definition(*id));
-    networks.filter(|it| mesh::is_unusable(node, it)).map(|it| it.name.clone()).collect()
-}
-
-/// Returns how gossip reaches this node's peers.
-pub(crate) fn routes(core: &Core) -> Routes {
-    core.streams.routes.clone()
+pub(crate) fn recently_refused(snapshot: &Snapshot, now: Instant) -> Vec<String> {
+    let Some(state) = snapshot.state() else { return Vec::new() };
+    let recent = snapshot.local.mesh.refused.iter().filter(|(_, at)| now < **at + REFUSAL_PERIOD);
+    let networks = recent.filter_map(|(id, _)| state.definition(*id));
+    networks.filter(|it| mesh::is_unusable(state, it)).map(|it| it.name.clone()).collect()
 }
 
 /// Returns the address at which other hosts can try to reach this agent outside of WireGuard.
-pub(crate) fn outer_address(core: &Core) -> SocketAddr {
-    let Some(node) = core.node().filter(|node| mesh::is_mesh_node(node)) else {
-        return core.settings.advertise;
+pub(crate) fn outer_address(snapshot: &Snapshot) -> SocketAddr {
+    let Some(state) = snapshot.state().filter(|state| mesh::is_mesh_node(state)) else {
+        return snapshot.local.settings.advertise;
     };
-    let public = endpoints::own_destinations(node).first().map(|it| it.address);
-    public.unwrap_or_else(|| host_address(core))
+    let public = endpoints::own_destinations(state).first().map(|it| it.address);
+    public.unwrap_or_else(|| host_address(snapshot))
 }
 
 /// Lists where an invited host can try to reach this agent, besides [`host_address`].
-pub(crate) fn invitation_endpoints(core: &Core) -> Vec<Seed> {
-    let own = host_address(core).to_string();
-    let all = core.state().into_iter().flat_map(endpoints::for_invitation);
+pub(crate) fn invitation_endpoints(snapshot: &Snapshot) -> Vec<Seed> {
+    let own = host_address(snapshot).to_string();
+    let all = snapshot.state().into_iter().flat_map(endpoints::for_invitation);
     let all = all.map(|Endpoint { host, gossip_port, .. }| match host.parse() {
         Ok(address) => SocketAddr::new(address, *gossip_port).to_string(),
         Err(_) => format!("{host}:{gossip_port}"),
@@ -360,6 +352,11 @@ pub(crate) fn invitation_endpoints(core: &Core) -> Vec<Seed> {
 }
 
 /// Returns the address that this node would advertise as a direct node.
-pub(crate) fn host_address(core: &Core) -> SocketAddr {
-    core.mesh.options.as_ref().map_or(core.settings.advertise, |it| it.host_address)
+pub(crate) fn host_address(snapshot: &Snapshot) -> SocketAddr {
+    snapshot
+        .local
+        .mesh
+        .options
+        .as_ref()
+        .map_or(snapshot.local.settings.advertise, |it| it.host_address)
 }

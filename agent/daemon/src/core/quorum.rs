@@ -104,14 +104,14 @@ pub(super) fn declare(core: &mut Core, now: Instant) {
     );
 }
 
-/// Publishes the declaration of a new member, which may die before it has synchronised with all
-/// peers.
-pub(super) fn publish(core: &mut Core, now: Instant) {
+/// Publishes this node's tunnel record with its declaration. A new member does so at once, because
+/// it may die before it has synchronised with all peers.
+pub(crate) fn publish(core: &mut Core, now: Instant) {
     if let (Some(node), Some(own), Some(keys)) = (&mut core.node, core.declared, &core.tunnel_keys)
     {
         let encrypted = (*keys.public.as_bytes(), own.wireguard_port);
         if let Err(error) = node.publish_tunnel(own.vxlan_port, encrypted, now) {
-            tracing::warn!(%error, "cannot publish the tunnel ports; will retry when ready");
+            tracing::warn!(%error, "cannot publish this host's tunnel endpoint");
         }
     }
 }

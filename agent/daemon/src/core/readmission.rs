@@ -9,9 +9,9 @@ use std::time::Instant;
 use weft_networkdb::{JoinRefusal, Key, KeyRing};
 use weft_node::{Effect, Node};
 
-use super::Core;
 use super::cluster::{MembershipError, drop_node, load_records, node_config};
 use super::store::StoreError;
+use super::{Core, Local};
 
 pub(super) fn is_running(core: &Core) -> bool {
     core.node.as_ref().is_some_and(Node::is_readmitting)
@@ -33,11 +33,11 @@ pub(super) fn apply(core: &mut Core, effect: Effect) -> Result<(), StoreError> {
 }
 
 fn start(core: &mut Core, key: Key, now: Instant) -> anyhow::Result<()> {
-    let Some(identity) = &mut core.identity else { return Ok(()) };
+    let Local { identity: Some(identity), settings, .. } = &mut *core.local else { return Ok(()) };
     tracing::warn!("this node was locked out; replacing its records with the cluster's");
     identity.next_boot().map_err(anyhow::Error::new)?;
     core.writes.push(identity.to_write());
-    let mut config = node_config(identity, &core.settings)?;
+    let mut config = node_config(identity, settings)?;
     config.keys = KeyRing::of_token(identity.key_id, key);
     core.commit()?;
     drop_node(core);
@@ -54,7 +54,7 @@ fn finish(core: &mut Core, result: Result<(), JoinRefusal>) -> anyhow::Result<()
     if let (Err(_), Some(catalog), Some(node)) = (&result, &mut core.catalog, &mut core.node) {
         catalog.carry_over(node, Instant::now());
     }
-    core.needs_restart = true;
+    core.local.needs_restart = true;
     if let Some(answer) = core.joining.take() {
         core.deferred.push(Box::new(|| drop(answer.send(result.map_err(MembershipError::from)))));
     }

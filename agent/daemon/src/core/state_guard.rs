@@ -8,13 +8,14 @@ use weft_datapath::kernel::namespace::list_pinned;
 use weft_planner::names;
 
 use crate::core::store::{Store, StoreError};
+use crate::runtime::migrations;
 
 /// A file in the run directory with which the operator permits one start without state.
 const CONSENT: &str = "discard-networks";
 
 /// Opens the state file. Refuses to create one while networks exist on the host, because the
 /// reconciler would delete them as orphans.
-pub(crate) fn open(state: &Path, run_dir: &Path) -> Result<Store, Failure> {
+pub(crate) fn open(state: &Path, data_dir: &Path, run_dir: &Path) -> Result<Store, Failure> {
     let consent = run_dir.join(CONSENT);
     let condition = match fs::metadata(state) {
         Ok(file) => (file.len() == 0).then_some("empty"),
@@ -35,6 +36,9 @@ pub(crate) fn open(state: &Path, run_dir: &Path) -> Result<Store, Failure> {
              disconnect this host's containers, run `touch {}` and start the agent again",
             on_host.unwrap_or(consent).display()
         )));
+    }
+    if !state.exists() {
+        migrations::mark_new_installation(data_dir)?;
     }
     let store = Store::open(state)
         .map_err(|error| Failure::failed(error.to_string()).with_hint(error.hint()))?;

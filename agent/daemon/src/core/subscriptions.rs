@@ -12,6 +12,7 @@ use weft_planner::PEER_TABLE;
 
 use crate::control::Answer;
 use crate::core::CoreHandle;
+use crate::core::queries::Entries;
 use crate::runtime::locks::locked;
 
 /// The tables that drivers subscribe to, and the keys that each driver has received.
@@ -82,13 +83,9 @@ impl Subscriptions {
     /// order, so the driver ends up with the newest value.
     async fn replay(&self, network: NetworkId, table: &str) -> Answer<()> {
         let _delivery = self.delivery.lock().await;
-        let name = table.to_owned();
-        let entries = self.core.with_node(move |node, _| {
-            let mut entries = node.driver_entries(network, &name);
-            entries.retain(|entry| !is_local_peer_record(node, entry));
-            entries
-        });
-        let entries = entries.await?;
+        let mut entries = self.core.table(network, table, Entries::OfDriver).await?;
+        let state = self.core.state().await?;
+        entries.retain(|entry| !is_local_peer_record(&state, entry));
         let current: BTreeSet<String> = entries.iter().map(|entry| entry.key.to_string()).collect();
         let gone: Vec<String> = locked(&self.all)
             .get(&(network, table.to_owned()))

@@ -17,7 +17,7 @@ use weft_planner::{Host, Planner};
 
 use super::{Channels, Core, Inputs, refused};
 use crate::app::controller::{self, Controller};
-use crate::control::{Answer, NetworkRef};
+use crate::control::NetworkRef;
 use crate::core::Settings;
 use crate::core::gossip::streams::SharedSecrets;
 use crate::core::store::Store;
@@ -174,24 +174,30 @@ async fn table_write_takes_one_core_iteration_as_root() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wait_ends_when_its_condition_holds_or_at_its_timeout_as_root() {
+async fn only_a_change_wakes_the_readers_of_snapshots_as_root() {
     let mut fixture = Fixture::new().await;
-    let (tables, core) = (fixture.controller.tables.clone(), fixture.controller.core.clone());
-    let has_entry = |node: &weft_node::Node| node.walk(definition().id, "t").next().is_some();
-    let (waits, _) = fixture
-        .rounds(async move {
-            let before = core.wait_until_node(Duration::ZERO, has_entry).await?;
-            let entry = EntryCreate { key: "k".to_owned(), value: TableValue::Text("v".into()) };
-            let blue = NetworkRef::new("blue");
-            let create = tables.create_entry(&blue, "t".to_owned(), entry);
-            let (during, created) =
-                tokio::join!(core.wait_until_node(Duration::MAX, has_entry), create);
-            created?;
-            Answer::Ok([before, during?, core.wait_until_node(Duration::ZERO, has_entry).await?])
-        })
-        .await;
-    assert_eq!(waits, Ok([false, true, true]));
-    assert!(fixture.core.waiters.is_empty(), "a wait that timed out is dropped too");
+    let (core, network) = (&mut fixture.core, definition().id);
+    let mut snapshots = core.snapshots.subscribe();
+    let mut wakes = |core: &mut Core, change: &dyn Fn(&mut Core)| {
+        snapshots.mark_unchanged();
+        change(core);
+        core.drain().unwrap();
+        snapshots.has_changed().unwrap()
+    };
+    let reject = |core: &mut Core| {
+        let from = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
+        core.node_mut().unwrap().handle_datagram(from, &[0xff; 32], Instant::now());
+    };
+    let write = |core: &mut Core| {
+        let node = core.node_mut().unwrap();
+        node.write(access::add_docker(node, network), Instant::now()).unwrap();
+    };
+    assert!(!wakes(core, &reject));
+    assert!(wakes(core, &write));
+    assert!(wakes(core, &|core| core.local.needs_restart = true));
+    assert!(wakes(core, &|core| core.joining = Some(oneshot::channel().0)));
+    assert!(wakes(core, &|core| drop(core.node_mut().unwrap().close())));
+    assert!(!wakes(core, &reject));
 }
 
 #[tokio::test(flavor = "multi_thread")]

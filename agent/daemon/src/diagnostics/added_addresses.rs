@@ -16,10 +16,10 @@ use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::error::NetlinkError;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_node::endpoints::{Endpoint, Endpoints};
-use weft_planner::{PEER_TABLE, PeerRecord};
 
 use super::Doctor;
 use crate::control::Answer;
+use crate::core::queries::Entries;
 
 /// The loopback interface's index. Swarm puts service addresses there on purpose.
 const LOOPBACK: u32 = 1;
@@ -80,19 +80,9 @@ impl Doctor {
     ) -> Answer<BTreeSet<IpAddr>> {
         let gateways: BTreeSet<IpAddr> =
             definition.subnets.iter().filter_map(|subnet| subnet.gateway).collect();
-        let network = definition.id;
-        self.core
-            .with_node(move |node, _| {
-                let records = node.walk(network, PEER_TABLE);
-                let records = records.filter_map(|entry| PeerRecord::decode(&entry.value).ok());
-                let allocated = records.flat_map(|record| record.v4.into_iter().chain(record.v6));
-                allocated
-                    .map(|address| address.ip())
-                    .chain(gateways)
-                    .filter(|ip| of.contains(ip))
-                    .collect()
-            })
-            .await
+        let records = self.core.peer_records(definition.id, Entries::Live).await?.into_iter();
+        let allocated = records.flat_map(|(_, record)| record.v4.into_iter().chain(record.v6));
+        Ok(allocated.map(|it| it.ip()).chain(gateways).filter(|ip| of.contains(ip)).collect())
     }
 }
 

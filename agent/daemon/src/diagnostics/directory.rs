@@ -256,8 +256,8 @@ impl Listings {
                 state.is_ready() && state.is_attached(id) && !state.is_fetching(id, now);
             let all = containers(state, state.definition(id).filter(|_| is_complete)?).into_iter();
             Some(
-                all.map(|it| ListedContainer {
-                    membership: it.membership.clone(),
+                all.map(|mut it| ListedContainer {
+                    membership: std::mem::take(&mut it.membership),
                     faults: it.faults.clone(),
                     container: it,
                 })

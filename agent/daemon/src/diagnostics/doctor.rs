@@ -34,20 +34,22 @@ use weft_collections::SharedSort;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_datapath::kernel::neighbour_tables;
 use weft_datapath::routing::uplink::{self, FeatureKind};
+use weft_networkdb::Entry;
 use weft_node::endpoints::Endpoint;
 use weft_node::peers::{HostState, Transport};
-use weft_node::{NAMES_TABLE, Node, State, access};
+use weft_node::{NAMES_TABLE, State, access};
 use weft_planner::{Claimant, Conflict, Subject};
 
 use self::host_paths::Probing;
 use super::directory::{Directory, Listings};
-use super::monitor::pool_usage;
+use super::monitor::Pools;
 use super::tunnels::find_member;
 use super::{Monitor, Outcomes, Prober};
 use crate::cluster::Cluster;
 use crate::control::{Answer, ErrorKind};
-use crate::core::CoreHandle;
 use crate::core::definitions::Definitions;
+use crate::core::queries::Entries;
+use crate::core::{CoreHandle, failed_nodes};
 use crate::docker::Plugin;
 use crate::drivers::overlay_driver::OverlayDriver;
 use crate::endpoints::dns_state::DnsState;
@@ -145,8 +147,7 @@ impl Doctor {
         let failure = path.shortcut_failure.as_deref();
         checks.push(doctor::programs::shortcut(path.shortcut.as_ref(), failure));
         checks.extend(self.engine_checks().await?);
-        let alarms = self.core.with_core(|core, _| core.alarms().clone()).await?;
-        checks.extend(doctor::alarms(alarms));
+        checks.extend(doctor::alarms(self.core.snapshot().await?.local.alarms.clone()));
         let restarts = self.failures.restarts().into_iter();
         checks.extend(restarts.filter_map(|one| doctor::tasks::check(one, Instant::now())));
         // For `--cluster`, only the requesting node collects the stopped services.
@@ -187,8 +188,8 @@ impl Doctor {
         let mut checks =
             vec![doctor::mtu(self.uplink.mtu(), self.settings.advertise.ip(), &networks)];
         let members = self.cluster.members().await?;
-        let foreign = self.core.with_core(|core, _| core.foreign_hosts()).await?;
-        let failed = self.core.with_node(|node, _| crate::core::failed_nodes::all(node)).await?;
+        let foreign = self.core.snapshot().await?.secrets.foreign_hosts();
+        let failed = failed_nodes::all(&self.core).await?;
         let unsupported = self.core.read(|state| {
             weft_node::release::unsupported_members(state).map(|one| one.id).collect::<Vec<_>>()
         });
@@ -203,10 +204,10 @@ impl Doctor {
         membership::explain_refusals(&mut checks, &refused);
         membership::note_silent_agents(&mut checks, &silent);
         checks.extend(membership::other_clusters(&foreign, &members));
-        if let Some((from, at)) = self.core.with_node(|node, _| node.second_cluster()).await? {
+        if let Some((from, at)) = self.core.state().await?.second_cluster() {
             checks.extend(membership::second_cluster(from, at.elapsed(), &members));
         }
-        let eviction = self.core.with_node(|node, _| node.unfinished_eviction().cloned()).await?;
+        let eviction = self.core.state().await?.unfinished_eviction().cloned();
         checks.extend(eviction.map(|plan| membership::unfinished_eviction(plan.evicted())));
         // Skip the tunnel checks if this host has lost its underlay address. Every probe would
         // fail, and the hint would wrongly blame the firewall.
@@ -234,15 +235,16 @@ impl Doctor {
         let encryption = self.cluster.encryption_status().await?;
         checks.extend(doctor::encryption::unfinished(&encryption));
         checks.extend(doctor::encryption::plaintext(&encryption));
-        let (sent, missed) = self.core.with_node(|node, _| node.probes()).await?;
+        let statistics = self.core.statistics().await?;
+        let (sent, missed) = statistics.recent_probes;
         checks.push(doctor::probes(sent, missed));
         self.note_one_way_paths(&mut checks, seen_at).await?;
         membership::note_mesh_pairs(&mut checks, &members, failed.remedy());
         let quorum = self.core.read(crate::core::quorum::status).await?;
         checks.push(doctor::quorum::check(&quorum));
         checks.extend(membership::failed_nodes(&failed));
-        checks.extend(self.core.with_node(|node, _| doctor::limits::of_node(node)).await?);
-        let conflicts = self.core.with_node(|node, _| open(node)).await?;
+        checks.extend(doctor::limits::checks(&statistics.limits));
+        let conflicts = self.core.read(open).await?;
         checks.extend(conflicts.into_iter().map(|conflict| conflict.finding));
         let endpoints =
             self.core.read_endpoints(|all| all.all().map(Endpoint::resource).collect::<Vec<_>>());
@@ -254,34 +256,7 @@ impl Doctor {
         checks.extend(doctor::services(&self.dns.service_errors()));
         let balancer = self.overlay.balancer_status().await;
         checks.extend(balancer.as_ref().and_then(doctor::load_balancer));
-        let evictions = self.overlay.evictions().await;
-        let health = self.core.with_node(move |node, _| {
-            let local = Directory::known(node);
-            let swarm = weft_node::access::swarm_services::all(node);
-            // This node knows the containers of its own networks, and others may have none.
-            let networks = node
-                .definitions()
-                .filter(|one| node.is_attached(one.id) || node.attached(one.id).is_empty());
-            let pools =
-                networks.flat_map(|network| pool_usage(node, network, &local.containers, &swarm));
-            let evictions = evictions.into_iter().filter_map(|eviction| {
-                doctor::programs::eviction(eviction, local.containers.iter(), Instant::now())
-            });
-            let services = local.services.iter().cloned();
-            let services = services.map(|view| monitored(node, without_pending_tasks(node, view)));
-            // A replaced task's record can outlive the task after its node has returned.
-            let is_down = |id| node.peers().get(id).is_some_and(|peer| peer.is_swarm_node_down());
-            let on_down_nodes = local.containers.iter().filter(|it| is_down(it.node));
-            let on_down_nodes = Vec::from_iter(on_down_nodes.cloned());
-            [
-                evictions.collect(),
-                doctor::nomad::ambiguous_names(&local.containers),
-                doctor::endpoints::swarm_nodes_down(&on_down_nodes),
-                doctor::backends::checks(&services.collect::<Vec<_>>()),
-                doctor::pools(&pools.collect::<Vec<_>>()),
-            ]
-        });
-        checks.extend(health.await?.concat());
+        checks.extend(self.workload_checks().await?);
         checks.extend(self.services.health_check_findings());
         checks.extend(self.services.label_checks());
         checks.extend(self.access_checks().await?);
@@ -302,6 +277,34 @@ impl Doctor {
         checks.extend(doctor::overlaps(&networks, &routes));
         checks.extend(self.outcomes.checks());
         Ok(checks)
+    }
+
+    /// Checks the containers, services and address pools that this node knows.
+    async fn workload_checks(&self) -> Answer<Vec<Finding>> {
+        let evictions = self.overlay.evictions().await;
+        let state = &*self.core.state().await?;
+        // This node knows the containers of its own networks, and others may have none.
+        let is_known = |id| state.is_attached(id) || state.attached(id).is_empty();
+        let networks = Vec::from_iter(state.definitions().filter(|it| is_known(it.id)));
+        let pools = Pools::read(&self.core, state, &networks).await?;
+        let local = Directory::known(state);
+        let pools = networks.iter().flat_map(|it| pools.usage(state, it, &local.containers));
+        let evictions = evictions.into_iter().filter_map(|eviction| {
+            doctor::programs::eviction(eviction, local.containers.iter(), Instant::now())
+        });
+        let services = local.services.iter().cloned();
+        let services = services.map(|view| monitored(state, without_pending_tasks(state, view)));
+        // A replaced task's record can outlive the task after its node has returned.
+        let is_down = |id| state.peers().get(id).is_some_and(|peer| peer.is_swarm_node_down());
+        let on_down_nodes = local.containers.iter().filter(|it| is_down(it.node));
+        let checks = [
+            evictions.collect(),
+            doctor::nomad::ambiguous_names(&local.containers),
+            doctor::endpoints::swarm_nodes_down(&Vec::from_iter(on_down_nodes.cloned())),
+            doctor::backends::checks(&services.collect::<Vec<_>>()),
+            doctor::pools(&pools.collect::<Vec<_>>()),
+        ];
+        Ok(checks.concat())
     }
 
     async fn ports(&self) -> Answer<[Finding; 2]> {
@@ -370,11 +373,16 @@ impl Doctor {
 
     /// Describes each address conflict, and names the endpoints that have the address.
     async fn describe_conflicts(&self, conflicts: Vec<Conflict>) -> Vec<String> {
-        let describe = self
-            .core
-            .with_node(move |node, _| conflicts.iter().map(|c| describe(node, c)).collect());
-        // A node that has just left its cluster has no conflicts.
-        describe.await.unwrap_or_default()
+        let mut described = Vec::new();
+        for conflict in conflicts {
+            let names = self.core.table(conflict.network, NAMES_TABLE, Entries::All).await;
+            // A node that has just left its cluster has no conflicts.
+            let (Ok(names), Ok(state)) = (names, self.core.state().await) else {
+                return Vec::new();
+            };
+            described.push(describe(&state, &names, &conflict));
+        }
+        described
     }
 
     /// Returns the `weft doctor` checks of this node's exposed networks and published ports.
@@ -481,20 +489,21 @@ fn read(path: &str) -> String {
     std::fs::read_to_string(path).unwrap_or_default()
 }
 
-fn describe(node: &Node, conflict: &Conflict) -> String {
+/// `names` is the network's table of endpoint names.
+fn describe(state: &State, names: &[Entry], conflict: &Conflict) -> String {
     let what = match conflict.subject {
         Subject::Address(address) => address.to_string(),
         Subject::Mac(mac) => format!("MAC {mac}"),
     };
     let name = |claimant: &Claimant| {
-        let endpoint = endpoint_name(node, conflict, claimant.endpoint);
-        format!("`{endpoint}` on `{}`", host_name(node, claimant.vtep))
+        let endpoint = endpoint_name(state, names, conflict, claimant.endpoint);
+        format!("`{endpoint}` on `{}`", host_name(state, claimant.vtep))
     };
     let losers: Vec<String> = conflict.losers.iter().map(name).collect();
     format!(
         "{what} in network `{}` is used by both {} and {}; packets go to the first of these \
          endpoints",
-        node.network_name(conflict.network),
+        state.network_name(conflict.network),
         name(&conflict.winner),
         losers.join(" and ")
     )
@@ -503,13 +512,17 @@ fn describe(node: &Node, conflict: &Conflict) -> String {
 /// Returns the name to show for an endpoint in a conflict: its container's name, or else its own
 /// name from the network's names table (as for an endpoint without a sandbox), or else its short
 /// id.
-fn endpoint_name(node: &Node, conflict: &Conflict, endpoint: EndpointId) -> String {
+fn endpoint_name(
+    state: &State,
+    names: &[Entry],
+    conflict: &Conflict,
+    endpoint: EndpointId,
+) -> String {
     let id = endpoint.to_string();
-    if let Some(container) = node.container_name(conflict.network, &id) {
+    if let Some(container) = state.container_name(conflict.network, &id) {
         return container;
     }
-    let names = node.walk_counting(conflict.network, NAMES_TABLE);
-    let entry = names.into_iter().find(|entry| *entry.value == *id.as_bytes());
+    let entry = names.iter().find(|entry| *entry.value == *id.as_bytes());
     entry.map_or_else(|| endpoint.short(), |entry| entry.key.to_string())
 }
 

@@ -11,9 +11,8 @@ use weft_collections::SortedMap;
 use weft_datapath::executor::Denials;
 use weft_datapath::filters::{Health, ProgramStatus};
 use weft_datapath::kernel::traffic::{Traffic, TunnelTraffic};
-use weft_networkdb::{DurationHistogram, Probing};
-use weft_node::Node;
-use weft_node::limits::{Resource, Usage};
+use weft_node::State;
+use weft_node::limits::Resource;
 use weft_node::swarm::has_swarm_ipam;
 
 use super::{Monitor, Outcomes, Prober, TrafficMeter};
@@ -22,6 +21,7 @@ use crate::control::Answer;
 use crate::control::metrics::families as f;
 use crate::control::metrics::{Calls, Page};
 use crate::core::CoreHandle;
+use crate::core::queries::Statistics;
 use crate::drivers::overlay_driver::OverlayDriver;
 use crate::host::WireGuard;
 use crate::runtime::supervisor::TaskFailures;
@@ -48,37 +48,33 @@ struct NodeSnapshot {
     segments: Vec<(NetworkId, Vec<Vni>)>,
     peers: SortedMap<NodeId, String>,
     endpoints: SortedMap<(NetworkId, EndpointState), u64>,
-    probing: Probing,
-    write_spread: DurationHistogram,
-    limits: [Usage; 5],
+    statistics: Statistics,
 }
 
 impl NodeSnapshot {
-    fn read(node: &Node) -> Self {
-        let networks = node.definitions().map(|network| (network.id, network.name.clone()));
+    fn read(state: &State, statistics: Statistics) -> Self {
+        let networks = state.definitions().map(|network| (network.id, network.name.clone()));
         let segments =
-            node.definitions().filter(|network| Definition::is_built_in(&network.driver));
+            state.definitions().filter(|network| Definition::is_built_in(&network.driver));
         let vnis = |network: &Definition| network.subnets.iter().map(|subnet| subnet.vni).collect();
         let mut endpoints = SortedMap::new();
-        for endpoint in node.endpoints().all() {
+        for endpoint in state.endpoints().all() {
             *endpoints.entry((endpoint.network, endpoint.state())).or_default() += 1;
         }
         Self {
             networks: disambiguate(networks.collect(), NetworkId::short),
-            swarm_allocated: node
+            swarm_allocated: state
                 .definitions()
                 .filter(|one| has_swarm_ipam(one))
                 .map(|one| one.id)
                 .collect(),
             segments: segments.map(|network| (network.id, vnis(network))).collect(),
             peers: disambiguate(
-                node.members().map(|member| (member.id, member.name.clone())).collect(),
+                state.members().map(|member| (member.id, member.name.clone())).collect(),
                 NodeId::short,
             ),
             endpoints,
-            probing: node.probing().clone(),
-            write_spread: node.write_spread().clone(),
-            limits: node.usage(),
+            statistics,
         }
     }
 }
@@ -125,12 +121,10 @@ impl Metrics {
         let path = self.overlay.status().await.unwrap_or_default();
         let mut status = self.cluster.status_with(Some(&path)).await?;
         self.failures.add_counter(&mut status);
-        let (alarms, known) = self
-            .core
-            .with_core(|core, _| {
-                (core.alarms().values().sum(), core.node().map(NodeSnapshot::read))
-            })
-            .await?;
+        let snapshot = self.core.snapshot().await?;
+        let alarms = snapshot.local.alarms.values().sum();
+        let known = snapshot.state().zip(self.core.statistics().await.ok());
+        let known = known.map(|(state, statistics)| NodeSnapshot::read(state, statistics));
         let name = [status.name.clone(), status.version.clone()];
         page.each(&f::NODE_INFO, ["name", "version"], [(name, 1.0)]);
         page.one(&f::START_TIME, self.prober.started_at.as_secs_f64());
@@ -267,10 +261,10 @@ fn write_members(page: &mut Page, status: &StatusResource) {
 }
 
 fn write_snapshot(page: &mut Page, known: &NodeSnapshot) {
-    page.one(&f::PROBES, number(known.probing.sent));
-    page.one(&f::PROBES_FAILED, number(known.probing.missed));
-    page.times(&f::PROBE_ROUND_TRIP, &known.probing.round_trips);
-    page.times(&f::WRITE_SPREAD, &known.write_spread);
+    page.one(&f::PROBES, number(known.statistics.probing.sent));
+    page.one(&f::PROBES_FAILED, number(known.statistics.probing.missed));
+    page.times(&f::PROBE_ROUND_TRIP, &known.statistics.probing.round_trips);
+    page.times(&f::WRITE_SPREAD, &known.statistics.write_spread);
     let endpoints = known.networks.iter().flat_map(|(id, name)| {
         ENDPOINT_STATES.map(|(state, label)| {
             let count = known.endpoints.get(&(*id, state)).copied().unwrap_or_default();
@@ -278,7 +272,7 @@ fn write_snapshot(page: &mut Page, known: &NodeSnapshot) {
         })
     });
     page.each(&f::ENDPOINTS, ["network", "state"], endpoints);
-    let limits = known.limits.iter().filter(|usage| usage.max > 0).map(|usage| {
+    let limits = known.statistics.limits.iter().filter(|usage| usage.max > 0).map(|usage| {
         let name = match usage.resource {
             Resource::Records => "records",
             Resource::Nodes => "nodes",

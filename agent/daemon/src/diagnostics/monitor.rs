@@ -7,6 +7,7 @@
 
 mod tunnels;
 
+use std::cell::OnceCell;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -18,19 +19,20 @@ use weft_agent_diagnostics::health::tracker::{Condition, Tracker};
 use weft_agent_diagnostics::health::{conflicts, rank_changes, services};
 use weft_api::{Definition, NodeId};
 use weft_collections::SortedMap;
-use weft_ipam::Space;
-use weft_networkdb::MemberState;
-use weft_node::Node;
+use weft_ipam::{Holding, Space};
 use weft_node::State;
 use weft_node::access::swarm_services::{self, SwarmServices};
 use weft_node::peers::{Transport, Tunnel};
 use weft_node::swarm::has_swarm_ipam;
 
 use super::Prober;
+use crate::control::Answer;
 use crate::control::metrics::{Page, families as f};
-use crate::core::CoreHandle;
 use crate::core::catalog::{CatalogHandle, Snapshot};
 use crate::core::containers::containers;
+use crate::core::queries::Allocations;
+use crate::core::{CoreHandle, Revision, failed_nodes};
+use crate::runtime::errors::no_cluster;
 use crate::runtime::locks::locked;
 use crate::runtime::settings::Settings;
 use crate::services::discovery::monitored;
@@ -60,45 +62,83 @@ struct Gauges {
     swarm_addresses: Vec<([String; 3], f64)>,
 }
 
-/// Returns the usage of a network's subnets. `containers` may include those of other networks.
-pub(in crate::diagnostics) fn pool_usage(
-    node: &Node,
-    network: &Definition,
-    containers: &[ContainerView],
-    swarm: &SwarmServices,
-) -> Vec<PoolUsage> {
-    let own = Vec::from_iter(containers.iter().filter(|one| one.network_id == network.id));
-    let swarm = swarm.range((network.id, String::new())..);
-    let swarm = swarm.map_while(|((id, _), service)| (*id == network.id).then_some(service));
-    let mut running = SortedMap::<&str, u128>::new();
-    for service in own.iter().filter_map(|one| services::swarm_service(one)) {
-        *running.entry(service).or_default() += 1;
+/// The result of one check of the networks.
+struct Round {
+    revision: Option<Revision>,
+    conditions: Vec<Condition>,
+    gauges: Gauges,
+    cpu_time: Duration,
+}
+
+/// What the usage of subnets depends on, besides the containers.
+pub(super) struct Pools {
+    allocations: Allocations,
+    /// Empty unless a node has failed.
+    holdings: Vec<Holding>,
+    /// Decoded at the first use, so that it counts as a check's CPU time.
+    swarm: OnceCell<SwarmServices>,
+}
+
+impl Pools {
+    pub(super) async fn read(
+        core: &CoreHandle,
+        state: &State,
+        networks: &[&Definition],
+    ) -> Answer<Self> {
+        let subnets = networks.iter().flat_map(|network| {
+            network.subnets.iter().map(|it| Space::Subnet { network: network.id, pool: it.pool })
+        });
+        let subnets = Vec::from_iter(subnets);
+        let allocations = core.allocations(subnets).await?;
+        let holdings = failed_nodes::holdings(core, state).await?;
+        Ok(Self { allocations, holdings, swarm: OnceCell::new() })
     }
-    // The Swarm allocates a task's address before it finds a node for the task.
-    let pending = swarm.clone().map(|service| {
-        let running = running.get(service.name.as_str()).copied().unwrap_or_default();
-        u128::from(service.replicas).saturating_sub(running)
-    });
-    let mut pending: u128 = if has_swarm_ipam(network) { pending.sum() } else { 0 };
-    let has_failed = node.members().any(|member| member.state == MemberState::Failed);
-    let holdings = if has_failed { node.ipam().holdings() } else { Vec::new() };
-    let usage = |subnet: &weft_api::definition::Subnet| {
-        let space = Space::Subnet { network: network.id, pool: subnet.pool };
-        let reserved = node.ipam().allocations(space).into_iter().map(|(address, _)| address);
-        let failed = holdings.iter().filter(|of| of.space == space && !is_live(node, of.owner));
-        let failed = failed.map(|of| (of.owner, (node.member_name(of.owner), of.owned)));
-        let reserved = reserved.chain(swarm.clone().flat_map(|one| one.addresses.iter().copied()));
-        // An endpoint has its addresses before it joins a container.
-        let local = node.endpoints().of(network.id).flat_map(|one| [one.address, one.address_ipv6]);
-        let reserved = reserved.chain(local.flatten().map(|address| address.ip()));
-        let mut usage = PoolUsage::count(&network.name, subnet, &own, reserved, failed.collect());
-        if subnet.pool.is_ipv4() {
-            let allocated = pending.min(usage.available());
-            (usage.used, pending) = (usage.used + allocated, pending - allocated);
+
+    /// Returns the usage of a network's subnets. `containers` may include those of other networks.
+    pub(super) fn usage(
+        &self,
+        state: &State,
+        network: &Definition,
+        containers: &[ContainerView],
+    ) -> Vec<PoolUsage> {
+        let own = Vec::from_iter(containers.iter().filter(|one| one.network_id == network.id));
+        let swarm = self
+            .swarm
+            .get_or_init(|| swarm_services::all(state))
+            .range((network.id, String::new())..);
+        let swarm = swarm.map_while(|((id, _), service)| (*id == network.id).then_some(service));
+        let mut running = SortedMap::<&str, u128>::new();
+        for service in own.iter().filter_map(|one| services::swarm_service(one)) {
+            *running.entry(service).or_default() += 1;
         }
-        usage
-    };
-    network.subnets.iter().map(usage).collect()
+        // The Swarm allocates a task's address before it finds a node for the task.
+        let pending = swarm.clone().map(|service| {
+            let running = running.get(service.name.as_str()).copied().unwrap_or_default();
+            u128::from(service.replicas).saturating_sub(running)
+        });
+        let mut pending: u128 = if has_swarm_ipam(network) { pending.sum() } else { 0 };
+        let usage = |subnet: &weft_api::definition::Subnet| {
+            let space = Space::Subnet { network: network.id, pool: subnet.pool };
+            let reserved = self.allocations.get(&space).into_iter().flatten().map(|(ip, _)| *ip);
+            let failed =
+                self.holdings.iter().filter(|of| of.space == space && !is_live(state, of.owner));
+            let failed = failed.map(|of| (of.owner, (state.member_name(of.owner), of.owned)));
+            let reserved =
+                reserved.chain(swarm.clone().flat_map(|one| one.addresses.iter().copied()));
+            // An endpoint has its addresses before it joins a container.
+            let local =
+                state.endpoints().of(network.id).flat_map(|one| [one.address, one.address_ipv6]);
+            let reserved = reserved.chain(local.flatten().map(|address| address.ip()));
+            let mut usage =
+                PoolUsage::count(&network.name, subnet, &own, reserved, failed.collect());
+            if subnet.pool.is_ipv4() {
+                let allocated = pending.min(usage.available());
+                (usage.used, pending) = (usage.used + allocated, pending - allocated);
+            }
+            usage
+        };
+        network.subnets.iter().map(usage).collect()
+    }
 }
 
 /// Runs the background checks.
@@ -170,24 +210,19 @@ impl Monitor {
             if !tracker.is_waiting() {
                 drop(self.core.changed_since(version).await);
             }
-            let read = self.core.with_core(move |core, now| {
-                let (node, begun) = (core.node()?, cpu_time());
-                let current = core.revision();
-                let is_due = node.is_ready() && version != current;
-                let all = is_due.then(|| evaluate(node, now)).flatten();
-                Some(all.map(|all| (current, all, cpu_time().saturating_sub(begun))))
-            });
             pause = INTERVAL_MIN;
-            match read.await.ok().flatten() {
-                Some(Some((current, (now, gauges), took))) => {
-                    (version, conditions) = (current, now);
-                    *locked(&self.results.networks) = gauges;
-                    pause = (took * PAUSE_FACTOR).clamp(INTERVAL_MIN, INTERVAL_MAX);
+            match self.check_networks(version).await {
+                Ok(Some(round)) => {
+                    (version, conditions) = (round.revision, round.conditions);
+                    *locked(&self.results.networks) = round.gauges;
+                    pause = (round.cpu_time * PAUSE_FACTOR).clamp(INTERVAL_MIN, INTERVAL_MAX);
                 }
-                Some(None) if tracker.is_waiting() => {}
-                Some(None) => continue,
+                Ok(None) if tracker.is_waiting() => {}
+                Ok(None) => continue,
                 // The node is in no cluster.
-                None => (version, conditions, *locked(&self.results.networks)) = Default::default(),
+                Err(_) => {
+                    (version, conditions, *locked(&self.results.networks)) = Default::default()
+                }
             }
             for (subject, severity, text) in tracker.update(conditions.clone(), Instant::now()) {
                 let (journal, network) = (&self.settings.journal, &subject.network);
@@ -195,6 +230,37 @@ impl Monitor {
             }
         }
     }
+
+    /// Returns `None` if nothing has changed since `checked`, or while this node is still fetching
+    /// the cluster's records or a network's tables.
+    async fn check_networks(&self, checked: Option<Revision>) -> Answer<Option<Round>> {
+        let snapshot = self.core.snapshot().await?;
+        let (state, revision) = (snapshot.state().ok_or_else(no_cluster)?, snapshot.revision());
+        if !state.is_ready() || revision == checked {
+            return Ok(None);
+        }
+        let networks = reported_networks(state);
+        if networks.iter().any(|network| state.is_fetching(network.id, Instant::now())) {
+            return Ok(None);
+        }
+        let pools = Pools::read(&self.core, state, &networks).await?;
+        let begun = cpu_time();
+        let (conditions, gauges) = evaluate(state, &networks, &pools);
+        Ok(Some(Round { revision, conditions, gauges, cpu_time: cpu_time().saturating_sub(begun) }))
+    }
+}
+
+/// Lists the networks for which this node is the reporting node.
+fn reported_networks(state: &State) -> Vec<&Definition> {
+    let first_live = state.members().map(|member| member.id).find(|id| is_live(state, *id));
+    let is_reported = |network: &&Definition| {
+        let attached = state.attached(network.id);
+        let reporter = attached.iter().copied().find(|id| is_live(state, *id));
+        // If no node is attached to the network, the first live node reports on it. The network
+        // then has no containers, so that node does not need the network's tables.
+        reporter.or(first_live.filter(|_| attached.is_empty())) == Some(state.id())
+    };
+    state.definitions().filter(is_reported).collect()
 }
 
 fn is_live(state: &State, id: NodeId) -> bool {
@@ -206,33 +272,21 @@ fn cpu_time() -> Duration {
     clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map(Duration::from).unwrap_or_default()
 }
 
-/// Checks the services and address pools of the networks for which this node is the reporting node.
-/// Returns `None` while this node is still fetching a network's tables.
+/// Checks the services and address pools of these networks.
 #[expect(clippy::cast_precision_loss, reason = "Prometheus values are floats")]
-fn evaluate(node: &Node, now: Instant) -> Option<(Vec<Condition>, Gauges)> {
-    let first_live = node.members().map(|member| member.id).filter(|id| is_live(node, *id)).min();
+fn evaluate(state: &State, networks: &[&Definition], pools: &Pools) -> (Vec<Condition>, Gauges) {
     let (mut conditions, mut gauges) = (Vec::new(), Gauges::default());
-    let swarm = swarm_services::all(node);
-    let mut losers = conflicts::overruled_ports(node);
-    losers.extend(conflicts::open(node).into_iter().map(|one| (one.network, one.conflict)));
-    for network in node.definitions() {
-        let attached = node.attached(network.id);
-        let reporter = attached.iter().copied().find(|id| is_live(node, *id));
-        // If no node is attached to the network, the first live node reports on it. The network
-        // then has no containers, so that node does not need the network's tables.
-        if reporter.or(first_live.filter(|_| attached.is_empty())) != Some(node.id()) {
-            continue;
-        }
-        if node.is_fetching(network.id, now) {
-            return None;
-        }
+    let mut losers = conflicts::overruled_ports(state);
+    losers.extend(conflicts::open(state).into_iter().map(|one| (one.network, one.conflict)));
+    for network in networks {
         let lost = losers.iter().filter(|(id, _)| *id == network.id);
-        let all = lost.map(|(_, one)| one.clone()).chain(conflicts::merged_services(node, network));
+        let all =
+            lost.map(|(_, one)| one.clone()).chain(conflicts::merged_services(state, network));
         conditions.extend(all.map(|conflict| Condition::of_conflict(&network.name, conflict)));
-        let containers = containers(node, network);
-        let own = node.catalog().network(network.id).services().to_vec();
+        let containers = containers(state, network);
+        let own = state.catalog().network(network.id).services().to_vec();
         for view in services::of_network(network, &own, Some(&containers)) {
-            let services = [monitored(node, view.clone())];
+            let services = [monitored(state, view.clone())];
             let outage =
                 outages::find(Evidence { services: &services, ..Evidence::default() }).pop();
             conditions.extend(Condition::of_service(&services[0].view, outage.as_ref()));
@@ -249,7 +303,7 @@ fn evaluate(node: &Node, now: Instant) -> Option<(Vec<Condition>, Gauges)> {
                 gauges.backends.push((labels, count as f64));
             }
         }
-        let pools = pool_usage(node, network, &containers, &swarm);
+        let pools = pools.usage(state, network, &containers);
         for usage in &pools {
             conditions.push(Condition::of_pool(usage, &pools));
             let labels = [network.name.clone(), usage.pool.to_string()];
@@ -264,5 +318,5 @@ fn evaluate(node: &Node, now: Instant) -> Option<(Vec<Condition>, Gauges)> {
             }
         }
     }
-    Some((conditions, gauges))
+    (conditions, gauges)
 }

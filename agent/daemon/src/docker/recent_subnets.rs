@@ -11,9 +11,8 @@ use ipnetwork::IpNetwork;
 use weft_agent_diagnostics::doctor::overlap;
 use weft_api::Definition;
 use weft_collections::SortedMap;
-use weft_ipam::Space;
-use weft_node::Node;
-use weft_node::host_routes;
+use weft_ipam::{Holding, Space};
+use weft_node::{State, host_routes};
 
 use super::network_match::{has_name_or_subnet, is_created_by_docker};
 use super::pools::Pools;
@@ -65,19 +64,19 @@ impl Pools {
     /// Returns the subnet that a network of this name just had, if Weft could choose it now.
     pub(super) async fn recent_subnet(&self, name: &str, v6: bool) -> Answer<Option<IpNetwork>> {
         let Some(pool) = self.state.recent_subnets.latest(name, v6) else { return Ok(None) };
-        let name = name.to_owned();
-        self.core.with_node(move |node, _| is_free_default(node, &name, pool).then_some(pool)).await
+        let (holdings, state) = (self.core.holdings().await?, self.core.state().await?);
+        Ok(is_free_default(&state, &holdings, name, pool).then_some(pool))
     }
 }
 
 /// Returns whether `pool` is a default subnet that overlaps no host route and no other network.
-fn is_free_default(node: &Node, name: &str, pool: IpNetwork) -> bool {
-    let is_default = node.ipam().holdings().iter().any(|holding| {
+fn is_free_default(state: &State, holdings: &[Holding], name: &str, pool: IpNetwork) -> bool {
+    let is_default = holdings.iter().any(|holding| {
         matches!(holding.space, Space::Blocks(blocks)
             if blocks.block_prefix == pool.prefix() && blocks.pool.contains(pool.ip()))
     });
-    let mut others = node.definitions().filter(|other| other.name != name);
+    let mut others = state.definitions().filter(|other| other.name != name);
     is_default
         && !others.any(|other| has_name_or_subnet(other, None, Some(pool)))
-        && !host_routes::of_members(node).iter().any(|route| overlap(route.to, pool))
+        && !host_routes::of_members(state).iter().any(|route| overlap(route.to, pool))
 }

@@ -53,7 +53,6 @@ pub(crate) struct Reconciler {
 impl Reconciler {
     /// Runs until the agent stops.
     pub(crate) async fn run(self: Arc<Self>) -> Answer<()> {
-        let _running = self.state.reconciling.lock().await;
         let (mut coordinator, mut snapshots) =
             (Coordinator::default(), self.engine_state.0.subscribe());
         let mut steps = JoinSet::new();

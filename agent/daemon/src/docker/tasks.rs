@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::BoxFuture;
 use weft_agent_docker::coordinator::needs_engine;
 use weft_agent_docker::engine::Follower;
-use weft_node::labels::unhashed_labels;
+use weft_node::migrations::unhashed_labels;
 
 use super::State;
 use super::deletions::{Attempts, Deletions};

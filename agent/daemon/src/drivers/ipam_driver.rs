@@ -13,6 +13,7 @@ use std::str::FromStr;
 use async_trait::async_trait;
 use ipnetwork::IpNetwork;
 use weft_agent_diagnostics::doctor::overlap;
+use weft_api::control::Answer;
 use weft_api::ipam::{
     ALLOC_SERIAL_PREFIX, AllocatedPool, GATEWAY, Ipam, IpamError, PoolRequest, REQUEST_ADDRESS_TYPE,
 };
@@ -97,6 +98,11 @@ impl WeftIpam {
     pub const fn new(core: CoreHandle) -> Self {
         Self { core }
     }
+
+    /// Converts the result of a release. Outside a cluster, there is nothing to release.
+    fn released(&self, result: Answer<()>) -> Result<(), IpamError> {
+        result.or_else(|_| (!self.core.has_ended()).ok_or_else(|| no_cluster(Stopped)))
+    }
 }
 
 #[async_trait]
@@ -145,16 +151,7 @@ impl Ipam for WeftIpam {
             // deleted.
             return Ok(());
         }
-        self.core
-            .call(move |core, now| {
-                if let Some(node) = core.node_mut() {
-                    node.with_ipam(now, |ipam| {
-                        ipam.return_block(Block::Pool(id.pool), ReturnReason::Unused, now);
-                    });
-                }
-            })
-            .await
-            .map_err(no_cluster)
+        self.released(return_pool(&self.core, id.pool).await)
     }
 
     async fn request_address(
@@ -176,22 +173,36 @@ impl Ipam for WeftIpam {
     /// Swarm leader or another node allocated must stay allocated.
     async fn release_address(&self, pool_id: &str, address: IpAddr) -> Result<(), IpamError> {
         let space = pool_id.parse::<PoolId>()?.space_of(address)?;
-        self.core
-            .call(move |core, now| {
-                let Some(node) = core.node_mut() else { return };
-                let Some(purpose @ Purpose::Endpoint(_)) = node.ipam().purpose(space, address)
-                else {
-                    return;
-                };
-                node.with_ipam(now, |ipam| ipam.release(space, address, &purpose, now));
-            })
-            .await
-            .map_err(no_cluster)
+        self.released(release(&self.core, (space, address), None).await)
     }
 
     fn is_built_in(&self) -> bool {
         true
     }
+}
+
+/// Gives a reserved subnet that no network has used back to the default pools.
+pub(crate) async fn return_pool(core: &CoreHandle, pool: IpNetwork) -> Answer<()> {
+    core.with_node(move |node, now| {
+        node.with_ipam(now, |ipam| ipam.return_block(Block::Pool(pool), ReturnReason::Unused, now));
+    })
+    .await
+}
+
+/// Releases an address if it is allocated for `purpose`, or with `None` for any local endpoint.
+pub(crate) async fn release(
+    core: &CoreHandle,
+    (space, address): (Space, IpAddr),
+    purpose: Option<Purpose>,
+) -> Answer<()> {
+    core.with_node(move |node, now| {
+        let of_endpoint = node.ipam().purpose(space, address);
+        let of_endpoint = of_endpoint.filter(|it| matches!(it, Purpose::Endpoint(_)));
+        if let Some(purpose) = purpose.or(of_endpoint) {
+            node.with_ipam(now, |ipam| ipam.release(space, address, &purpose, now));
+        }
+    })
+    .await
 }
 
 /// Allocates an address. A refusal for failed nodes has a hint.
@@ -247,11 +258,11 @@ fn request_of(
 }
 
 async fn overlaps_a_network(core: &CoreHandle, pool: IpNetwork) -> Result<bool, IpamError> {
-    let overlaps = core.call(move |core, _| {
-        let networks = core.node().into_iter().flat_map(|node| node.definitions());
+    let overlaps = core.read_snapshot(|snapshot| {
+        let networks = snapshot.state().into_iter().flat_map(|state| state.definitions());
         networks.flat_map(|network| &network.subnets).any(|subnet| overlap(subnet.pool, pool))
     });
-    overlaps.await.map_err(no_cluster)
+    overlaps.await.map_err(|_| no_cluster(Stopped))
 }
 
 /// Builds the error for a request that the core did not answer, because the node is not in a

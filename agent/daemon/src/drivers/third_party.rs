@@ -19,7 +19,7 @@ use weft_api::discovery::{Discovery, NodeDiscoveryData};
 use weft_api::driver::{Driver, NetworkRegistration};
 use weft_api::error::Error;
 use weft_api::ipam::{GATEWAY, Ipam, IpamError, PoolRequest, REQUEST_ADDRESS_TYPE};
-use weft_api::{Definition, EndpointId, Kind, Mac, NetworkId, Space};
+use weft_api::{Definition, EndpointId, Kind, Mac, NetworkId};
 use weft_collections::SortedMap;
 use weft_networkdb::MemberState;
 
@@ -86,8 +86,7 @@ impl ThirdParty {
 
     /// Loads the ledger of the previous run. Fails with `Unavailable` outside a cluster.
     pub(crate) async fn restore(&self) -> Answer<()> {
-        let records = self.core.with_core(|core, _| core.load(Space::Controller)).await?;
-        let records = records.map_err(|error| AgentError::internal(error.to_string()))?;
+        let records = self.core.records(&[]).await?;
         self.ledger().restore(&records).map_err(|error| {
             AgentError::internal(format!("cannot decode a stored plugin resource: {error}"))
         })?;
@@ -145,12 +144,12 @@ impl ThirdParty {
     async fn store(&self, record: Record) -> Answer<()> {
         let write = record.to_write();
         self.ledger().put(record);
-        self.core.with_core(move |core, _| core.persist([write])).await
+        self.core.persist([write]).await
     }
 
     async fn remove(&self, key: Key) {
         self.ledger().remove(key);
-        if self.core.call(move |core, _| core.persist([key.removal()])).await.is_err() {
+        if self.core.persist([key.removal()]).await.is_err() {
             tracing::debug!(
                 "the agent is stopping; it releases the plugin's resource again at the next start"
             );

@@ -25,15 +25,15 @@ use weft_datapath::kernel::error::NetlinkError;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_datapath::kernel::{address, link, route};
 use weft_ipam::{Holding, Space};
+use weft_node::State;
 use weft_node::endpoints::{Container, End, Endpoint, EndpointCommand, FamilyPolicy, Sandbox};
 
 use super::default_routes::podman_routes;
 use super::{EndpointSpec, Endpoints, checked_ifname, find, interfaces, open};
-use crate::cluster::state_of;
 use crate::control::{Answer, ErrorKind};
+use crate::core::CoreHandle;
 use crate::core::cluster::is_isolated;
 use crate::core::definitions::Definitions;
-use crate::core::{Core, CoreHandle};
 use crate::drivers::overlay_driver::options::{
     EGRESS_BURST, EGRESS_RATE, INGRESS_BURST, INGRESS_RATE,
 };
@@ -292,24 +292,26 @@ impl Attachments {
     }
 
     pub(crate) async fn status(&self, network: Option<String>) -> Answer<AttachmentStatus> {
-        let found = self.core.with_core(move |core, _| match state_of(core) {
-            _ if core.node().is_some_and(|node| node.endpoints().is_closed()) => {
-                Err(unready("this node is leaving its cluster"))
+        let snapshot = self.core.snapshot().await?;
+        let Some(state) = snapshot.state() else {
+            return Ok(unready("this node is not in a cluster"));
+        };
+        let found = match snapshot.cluster_state() {
+            _ if state.endpoints().is_closed() => Err(unready("this node is leaving its cluster")),
+            ClusterState::None | ClusterState::Joining => {
+                Err(unready("this node is joining its cluster"))
             }
-            ClusterState::None => Err(unready("this node is not in a cluster")),
-            ClusterState::Joining => Err(unready("this node is joining its cluster")),
             ClusterState::Leaving => Err(unready("this node is leaving its cluster")),
             ClusterState::Syncing => {
-                let limited_connectivity = core.state().is_some_and(is_isolated);
                 let syncing = unready("this node is still syncing with its cluster");
-                Err(AttachmentStatus { limited_connectivity, ..syncing })
+                Err(AttachmentStatus { limited_connectivity: is_isolated(state), ..syncing })
             }
-            ClusterState::Ready if core.state().is_some_and(crate::core::quorum::is_paused) => {
+            ClusterState::Ready if crate::core::quorum::is_paused(state) => {
                 Err(AttachmentStatus { limited_connectivity: true, ..unready(PAUSED) })
             }
-            ClusterState::Ready => of_network(core, network.as_deref()),
-        });
-        let lack = match found.await? {
+            ClusterState::Ready => of_network(&self.core, state, network.as_deref()).await,
+        };
+        let lack = match found {
             Err(status) => return Ok(status),
             Ok(true) => self.wireguard.support_error().await.map(|error| error.text),
             Ok(false) => None,
@@ -335,19 +337,13 @@ impl Attachments {
             }
             Err(error) => vec![error.to_string()],
         };
-        let (network, entries) = (endpoint.network, sandbox.entries.clone());
-        let missing = self
-            .core
-            .with_node(move |node, _| {
-                let own = node.id();
-                let is_there = |(table, key): &(String, String)| {
-                    node.entry(network, table, key).is_some_and(|entry| entry.owner == own)
-                };
-                entries.iter().filter(|entry| !is_there(entry)).count()
-            })
-            .await?;
-        if missing > 0 {
-            faults.push("the endpoint is not announced to other nodes".to_owned());
+        let own = self.core.node_id().await?;
+        for (table, key) in &sandbox.entries {
+            if self.core.entry(endpoint.network, table, key).await?.is_none_or(|it| it.owner != own)
+            {
+                faults.push("the endpoint is not announced to other nodes".to_owned());
+                break;
+            }
         }
         Ok(faults)
     }
@@ -448,18 +444,22 @@ fn unready(reason: impl Into<String>) -> AttachmentStatus {
 
 /// Returns whether the network is encrypted, or the reason why containers cannot attach to it. A
 /// missing network is fine, because its first container creates it.
-fn of_network(core: &Core, network: Option<&str>) -> Result<bool, AttachmentStatus> {
-    let node = core.node().ok_or_else(|| unready("this node is not in a cluster"))?;
-    let named = network.and_then(|network| weft_node::conflicts::named(node, network));
+async fn of_network(
+    core: &CoreHandle,
+    state: &State,
+    network: Option<&str>,
+) -> Result<bool, AttachmentStatus> {
+    let named = network.and_then(|network| weft_node::conflicts::named(state, network));
     let Some(definition) = named else { return Ok(false) };
     let name = &definition.name;
-    if !weft_node::conflicts::accepts_endpoints(node, definition.id) {
+    if !weft_node::conflicts::accepts_endpoints(state, definition.id) {
         return Err(unready(format!(
             "network `{name}` is frozen on this host: it conflicts with another network"
         )));
     }
-    crate::core::mesh::check_network(node, definition).map_err(|error| unready(error.message))?;
-    if is_full(definition, &node.ipam().holdings()) {
+    crate::core::mesh::check_network(state, definition).map_err(|error| unready(error.message))?;
+    let holdings = core.holdings().await.map_err(|error| unready(error.message))?;
+    if is_full(definition, &holdings) {
         return Err(unready(format!("network `{name}` has no address left")));
     }
     Ok(definition.is_encrypted())

@@ -18,6 +18,7 @@ use weft_api::{Definition, EndpointId};
 use weft_collections::SharedSort;
 use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::route;
+use weft_node::Observation;
 use weft_node::endpoints::{Endpoint, EndpointCommand, PlacedBy, Sandbox};
 use weft_planner::op::Route;
 
@@ -104,8 +105,8 @@ impl DefaultRoutes {
 
     /// Stores the gateways first, so that a restart completes an interrupted or failed change.
     async fn apply(&self, endpoint: &Endpoint, sandbox: &Sandbox) -> Answer<()> {
-        let (id, stored) = (endpoint.id, sandbox.clone());
-        self.core.with_node(move |node, now| node.set_gateways(id, &stored, now)).await?;
+        let id = endpoint.id;
+        self.core.observe(Observation::Gateways(id, Box::new(sandbox.clone()))).await?;
         self.enforcer.resolver.note_change();
         self.access_changes.send_replace(());
         self.overlay.set_routes(endpoint.network, id, of(sandbox)).await.map_err(driver_error)?;

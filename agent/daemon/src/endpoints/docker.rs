@@ -17,6 +17,7 @@ use weft_api::control::AgentError;
 use weft_api::plugin::network::{InterfaceName, JoinResponse, StaticRoute};
 use weft_api::{Definition, EndpointId, Mac, NetworkId, Subnet};
 use weft_collections::SortedSet;
+use weft_node::Observation;
 use weft_node::endpoints::{
     AddressPlan, CreateEndpoint, EgressProvider, End, Endpoint, EndpointCommand, Endpoints,
     EngineEndpoint, FamilyPolicy, Hold, Leave, Place, PlacedBy,
@@ -323,7 +324,7 @@ impl Holds {
     /// Updates the record that the Docker Engine uses a network (the `Hold`) with the engine's
     /// latest data.
     pub(crate) async fn update(&self, hold: Hold) -> Answer<()> {
-        self.core.with_node(move |node, _| node.renew_hold(hold)).await
+        self.core.observe(Observation::Hold(hold)).await
     }
 
     /// Deletes the record that the Docker Engine uses a network, and detaches this node from the

@@ -12,8 +12,8 @@ use weft_agent_docker::engine::{Image, Inspection};
 use weft_policy::Labels;
 
 use super::image_store::ImageStore;
-use crate::runtime::image_trust;
 use crate::runtime::locks::locked;
+use crate::runtime::migrations;
 
 /// The minimum interval between two searches for unused images.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
@@ -31,7 +31,7 @@ impl Images {
     /// `inherited` has the labels that an earlier release stored for each endpoint.
     pub(crate) fn open(data_dir: &Path, mut inherited: Vec<(String, Labels)>) -> Self {
         // An agent that trusted images stored their labels like the operator's.
-        if !image_trust::is_distrusted_by_default(data_dir)
+        if !migrations::distrusts_images(data_dir)
             && !inherited.iter().any(|(_, labels)| labels.has_untrusted())
         {
             inherited.clear();

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use weft_agent_diagnostics::doctor::encryption::remedy;
 use weft_node::Node;
+use weft_node::Observation;
 use weft_node::encryption::{Inspection, Obstacle, Step, Task};
 
 use super::{Uplink, WireGuard, kernel_release};
 use crate::control::Answer;
-use crate::core::{Core, CoreHandle};
+use crate::core::{CoreHandle, Snapshot};
 use crate::drivers::overlay_driver::OverlayDriver;
 use crate::runtime::errors::driver_error;
 
@@ -25,9 +26,9 @@ pub(crate) struct EncryptionTasks {
 impl EncryptionTasks {
     /// Runs until the agent stops.
     pub(crate) async fn run(self) {
-        let has_task = |core: &Core| core.node().is_some_and(Node::has_encryption_task);
+        let has_task = |it: &Snapshot| it.activity.has_encryption_task;
         let (mut switched, mut last_step) = (Vec::new(), None);
-        while self.core.wait_until_core(Duration::MAX, has_task).await.is_ok() {
+        while self.core.wait_for_snapshot(Duration::MAX, has_task).await.is_ok() {
             let task = self.core.with_node(Node::poll_encryption_task).await;
             let Ok(Some(Task { plan, inspections })) = task else { continue };
             for Inspection { step, .. } in &inspections {
@@ -47,10 +48,7 @@ impl EncryptionTasks {
                     Err(error) => Err(error.clone()),
                 };
                 let found = found.unwrap_or_else(|error| vec![Obstacle::Kernel(error.message)]);
-                let finish = move |node: &mut Node, now| {
-                    node.finish_inspection(&inspection, found, now);
-                };
-                self.core.notify_node(finish).await;
+                self.core.notify(Observation::Inspected(inspection, found)).await;
             }
         }
     }

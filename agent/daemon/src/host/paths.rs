@@ -12,6 +12,7 @@ use weft_agent_diagnostics::peer_messages::PeerMessage;
 use weft_agent_prober::paths::{PathProber, Reply};
 use weft_api::NodeId;
 use weft_collections::{SortedMap, SortedSet};
+use weft_node::Observation;
 use weft_node::paths::{Message, OBSERVE_INTERVAL, Output, PathStatus, Paths, Topology};
 
 use crate::core::CoreHandle;
@@ -155,15 +156,14 @@ impl MeshPaths {
         // A probe that cannot be sent counts as lost, as a container's packet would be.
         probes.into_iter().for_each(|(to, size)| drop(prober.send(to, size)));
         for (to, bytes) in messages {
-            // This fails only while the agent is stopping.
-            drop(self.core.with_core(move |core, now| core.send_to_peer(to, bytes, now)).await);
+            self.core.send_to_peer(to, bytes).await;
         }
         has_changes
     }
 
     async fn announce(&self) {
         if let Some(new) = self.with_selection(|it, now| it.paths.announcement(now)).flatten() {
-            self.core.notify_node(move |node, now| node.announce_paths(new, now)).await;
+            self.core.notify(Observation::Paths(new)).await;
         }
     }
 
@@ -174,17 +174,16 @@ impl MeshPaths {
             return;
         }
         let before = std::mem::replace(published, statuses.clone());
-        let events = self.core.with_core(move |core, _| {
-            let node = core.node_mut()?;
+        let events = self.core.read(|state| {
             let events = statuses.iter().filter_map(|(id, status)| {
                 let before = before.get(id).map(|before| before.selected);
-                Some((node.member_name(*id), event(node, *id, before, status)?))
+                Some((state.member_name(*id), event(state, *id, before, status)?))
             });
-            let events: Vec<_> = events.collect();
-            node.set_path_statuses(statuses);
-            Some(events)
+            Vec::from_iter(events)
         });
-        for (name, (severity, text)) in events.await.ok().flatten().unwrap_or_default() {
+        let events = events.await.unwrap_or_default();
+        self.core.notify(Observation::PathStatuses(statuses)).await;
+        for (name, (severity, text)) in events {
             let subject = format!("path to {name}");
             self.settings.journal.record((severity, Topic::Tunnel), None, &subject, &text);
         }

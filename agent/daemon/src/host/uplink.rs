@@ -12,6 +12,7 @@ use weft_datapath::kernel::link::Link;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_datapath::kernel::neighbour_tables::{self, LowThreshold};
 use weft_datapath::routing::uplink;
+use weft_node::Observation;
 
 use crate::core::CoreHandle;
 use crate::drivers::overlay_driver::OverlayDriver;
@@ -81,8 +82,7 @@ impl Uplink {
     pub(crate) async fn record_mtus(&self) {
         let [plain, encrypted] = [Definition::OVERLAY, Definition::ENCRYPTED_OVERLAY]
             .map(|driver| self.largest_mtu(driver));
-        let of = move |network: &Definition| if network.is_encrypted() { encrypted } else { plain };
-        self.core.notify_node(move |node, now| node.note_mtu(of, now)).await;
+        self.core.notify(Observation::Mtus { plain, encrypted }).await;
     }
 
     /// Returns the largest MTU for a network with this driver: the uplink's MTU minus the

@@ -10,9 +10,9 @@ use weft_api::{Definition, Vni};
 use weft_collections::SortedSet;
 use weft_datapath::firewall::senders::Senders;
 use weft_networkdb::{Member, MemberState};
-use weft_node::Node;
+use weft_node::State;
 
-use crate::core::{Core, CoreHandle};
+use crate::core::{CoreHandle, Snapshot};
 use crate::drivers::overlay_driver::OverlayDriver;
 
 /// Keeps the firewall rules up to date. The rules stay when the agent stops.
@@ -30,18 +30,17 @@ impl VxlanGuard {
         let is_members_only = self.is_members_only;
         while let Some(rules) = self.update().await {
             let mut seen = None;
-            let has_changed = move |core: &Core| {
-                seen.replace(core.revision()) != seen && Rules::of(core, is_members_only) != rules
+            let has_changed = move |it: &Snapshot| {
+                seen.replace(it.revision()) != seen
+                    && Rules::of(it.state(), is_members_only) != rules
             };
-            drop(self.core.wait_until_core(Duration::MAX, has_changed).await);
+            drop(self.core.wait_for_snapshot(Duration::MAX, has_changed).await);
         }
     }
 
     /// Queues the current rules before all later kernel operations. `None` at shutdown.
     pub(crate) async fn update(&self) -> Option<Rules> {
-        let is_members_only = self.is_members_only;
-        let rules = self.core.with_core(move |core, _| Rules::of(core, is_members_only));
-        let rules = rules.await.ok()?;
+        let rules = Rules::of(self.core.snapshot().await.ok()?.state(), self.is_members_only);
         self.overlay.guard_vxlan(rules.senders.clone(), rules.vnis.clone()).await;
         Some(rules)
     }
@@ -56,29 +55,27 @@ pub(crate) struct Rules {
 }
 
 impl Rules {
-    fn of(core: &Core, is_members_only: bool) -> Self {
-        let node = core.node();
-        let senders = match node {
-            Some(node) if is_members_only && node.knows_source_addresses() => {
-                let own = core.identity().map(|identity| identity.node);
-                Senders::Members(addresses(node, |it| !it.state.is_gone() && Some(it.id) != own))
+    fn of(state: Option<&State>, is_members_only: bool) -> Self {
+        let senders = match state {
+            Some(state) if is_members_only && state.knows_source_addresses() => {
+                Senders::Members(addresses(state, |it| !it.state.is_gone() && it.id != state.id()))
             }
-            Some(node) => {
-                let forgotten = addresses(node, |member| member.state == MemberState::Forgotten);
-                Senders::AllExcept(&forgotten - &addresses(node, |member| !member.state.is_gone()))
+            Some(state) => {
+                let forgotten = addresses(state, |member| member.state == MemberState::Forgotten);
+                Senders::AllExcept(&forgotten - &addresses(state, |member| !member.state.is_gone()))
             }
             None if is_members_only => Senders::Members(BTreeSet::new()),
             None => Senders::default(),
         };
         let networks =
-            || node.into_iter().flat_map(|it| it.definitions()).filter(|it| uses_host_vxlan(it));
+            || state.into_iter().flat_map(|it| it.definitions()).filter(|it| uses_host_vxlan(it));
         let vnis = || networks().flat_map(|network| &network.subnets).map(|it| it.vni).collect();
         Self { senders, vnis: networks().next().map(|_| vnis()) }
     }
 }
 
-fn addresses(node: &Node, is_wanted: impl Fn(&Member) -> bool) -> BTreeSet<IpAddr> {
-    let all = node.members().filter(|it| is_wanted(it)).flat_map(|it| node.source_addresses(it));
+fn addresses(state: &State, is_wanted: impl Fn(&Member) -> bool) -> BTreeSet<IpAddr> {
+    let all = state.members().filter(|it| is_wanted(it)).flat_map(|it| state.source_addresses(it));
     // A packet with a mesh address can reach the host's namespace only if that source is forged.
     all.filter(|address| !address.is_unspecified() && !is_mesh_address(*address)).collect()
 }

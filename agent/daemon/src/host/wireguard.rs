@@ -23,8 +23,7 @@ use weft_planner::wireguard::{Encryption, KEYS_MAX, NAMESPACE, PublicKey};
 
 use super::MeshPaths;
 use crate::control::Answer;
-use crate::core::CoreHandle;
-use crate::core::cluster::cluster_encrypts;
+use crate::core::{CoreHandle, quorum};
 use crate::drivers::overlay_driver::OverlayDriver;
 use crate::runtime::errors::no_cluster;
 use crate::runtime::settings::Settings;
@@ -112,7 +111,7 @@ impl WireGuard {
             Some((
                 Encryption { private, port, peers },
                 Topology::of(node),
-                core.settings().advertise.ip(),
+                core.local.settings.advertise.ip(),
             ))
         });
         let Some((encryption, topology, address)) = read.await? else {
@@ -236,7 +235,7 @@ impl WireGuard {
 
     /// Returns whether a new network is encrypted unless its request says otherwise.
     pub(crate) async fn encrypts_by_default(&self) -> Answer<bool> {
-        Ok(self.core.with_core(|core, _| cluster_encrypts(core)).await? || self.settings.encrypted)
+        Ok(self.core.snapshot().await?.cluster_encrypts() || self.settings.encrypted)
     }
 
     /// Tests whether this host can encrypt.
@@ -315,14 +314,8 @@ impl WireGuard {
 
     /// Publishes this host's tunnel ports and WireGuard public key to the cluster.
     pub(crate) async fn publish_tunnel_end(&self) {
-        let (port, encrypted) = (self.settings.vxlan_port, self.settings.wireguard_port);
-        let published = self.core.with_core(move |core, now| {
-            let key = *core.tunnel_keys()?.public.as_bytes();
-            Some(core.node_mut()?.publish_tunnel(port, (key, encrypted), now))
-        });
-        if let Ok(Some(Err(error))) = published.await {
-            tracing::warn!(%error, "cannot publish this host's tunnel endpoint");
-        }
+        // This fails only while the agent stops.
+        drop(self.core.with_core(quorum::publish).await);
     }
 
     /// Schedules an update of the data path's WireGuard peers.

@@ -8,7 +8,7 @@ use ipnetwork::IpNetwork;
 use tokio::sync::Notify;
 use weft_api::control::AgentError;
 use weft_api::{Mac, NetworkId};
-use weft_ipam::{Block, BlockWant, Purpose, Request, ReturnReason, Space, Want};
+use weft_ipam::{Block, BlockWant, Purpose, Request, Space, Want};
 use weft_node::endpoints::{AllocatedBy, Reply};
 use weft_node::{Expired, Node, ReservationRequest};
 
@@ -100,7 +100,6 @@ impl Addresses {
         let (ages, now_s) = ((waiting_s_max, lingering_s_max), now_s());
         let expired = self.core.with_core(move |core, now| {
             let Some(node) = core.node_mut() else { return (Vec::new(), None) };
-            node.reconcile_used_addresses();
             let Expired { given_back, next_s } = node.expire_bookings(ages, now_s, now);
             let is_gone = |network| node.definition(network).is_none();
             (given_back.into_iter().map(|one| (is_gone(one.network), one)).collect(), next_s)
@@ -149,13 +148,7 @@ impl Addresses {
 
     /// Gives a reserved subnet that no network has used back to the default pools.
     pub(crate) async fn return_pool(&self, pool: IpNetwork) -> Answer<()> {
-        self.core
-            .with_node(move |node, now| {
-                node.with_ipam(now, |ipam| {
-                    ipam.return_block(Block::Pool(pool), ReturnReason::Unused, now)
-                });
-            })
-            .await
+        ipam_driver::return_pool(&self.core, pool).await
     }
 
     /// Allocates an address for something other than an endpoint, such as a gateway or an auxiliary
@@ -192,8 +185,8 @@ impl Addresses {
         purpose: fn(IpAddr) -> Purpose,
     ) -> Answer<Vec<IpAddr>> {
         let space = Space::Subnet { network, pool };
-        let held = self.core.with_node(move |node, _| node.ipam().allocations(space)).await?;
-        Ok(held.into_iter().filter(|(ip, one)| *one == purpose(*ip)).map(|(ip, _)| ip).collect())
+        let held = self.core.allocations(vec![space]).await?.into_values().flatten();
+        Ok(held.filter(|(ip, one)| *one == purpose(*ip)).map(|(ip, _)| ip).collect())
     }
 
     /// Releases an address that does not belong to an endpoint, if it is allocated for `purpose`.
@@ -205,10 +198,6 @@ impl Addresses {
         purpose: Purpose,
     ) -> Answer<()> {
         let space = Space::Subnet { network, pool };
-        self.core
-            .with_node(move |node, now| {
-                node.with_ipam(now, |ipam| ipam.release(space, address, &purpose, now));
-            })
-            .await
+        ipam_driver::release(&self.core, (space, address), Some(purpose)).await
     }
 }

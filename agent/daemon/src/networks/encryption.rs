@@ -10,6 +10,7 @@ use weft_api::control::AgentError;
 use weft_api::{Definition, NodeId};
 use weft_collections::SortedSet;
 use weft_node::encryption::{self, Failure, Obstacle, Scope, StartError};
+use weft_node::release::{UNSUPPORTED, UPGRADE_PATH};
 use weft_node::swarm::swarm_network_id;
 use weft_node::{State, tunnel_ends};
 
@@ -36,7 +37,7 @@ pub(crate) async fn encrypt(
         StartError::Busy => AgentError::unavailable(error.to_string()).with_hint("retry later"),
         StartError::Record(error) => record_error(RECORD, &error),
     })?;
-    core.wait_until_node(Duration::MAX, move |node| node.has_encryption_outcome(id)).await?;
+    core.wait_for_snapshot(Duration::MAX, |it| !it.activity.encryptions.contains(&id)).await?;
     let is_all = scope == Scope::All;
     let outcome = core.with_node(move |node, _| {
         match node.take_encryption_outcome(id).ok_or_else(no_cluster)? {
@@ -177,12 +178,10 @@ fn describe(state: &State, member: NodeId, obstacle: &Obstacle) -> (String, Stri
             "start each unreachable node, or remove it with `weft forget`".to_owned(),
         ),
         Obstacle::OldRelease => (
-            format!("node `{host}` runs Weft 0.5.0 or earlier"),
-            "upgrade each older node".to_owned(),
+            format!("node `{host}` runs {UNSUPPORTED}"),
+            format!("upgrade each older node {UPGRADE_PATH}"),
         ),
-        Obstacle::Silent => {
-            (format!("node `{host}` does not respond, or runs an older release"), doctor)
-        }
+        Obstacle::Silent => (format!("node `{host}` does not respond"), doctor),
         Obstacle::MissingRecord => (format!("node `{host}` has not received the change"), doctor),
         Obstacle::OtherMembers => (
             format!("node `{host}` knows other members than this node"),

@@ -25,22 +25,17 @@ pub(crate) async fn name_mode(
     new: Option<NameMode>,
 ) -> Answer<NetworkNames> {
     let definition = definitions.resolve(&network).await?;
-    let switch = core.with_node(move |node, now| {
-        let old = mode::of(node, &definition);
-        if let Some(new) = new {
-            if new == NameMode::Shared {
-                check_sharing(node, (&definition, None), None)?;
-            }
-            let written = node.write(mode::set(node, &definition, new), now);
-            written.map_err(|error| record_error("the network's mode", &error))?;
-        }
-        let shared = shared_names(&node.catalog().network(definition.id)).into_keys().collect();
-        Answer::Ok((
-            old,
-            NetworkNames { network: definition.name, mode: new.unwrap_or(old), shared },
-        ))
+    let own = definition.clone();
+    let switch = core.write_with(move |state| {
+        let is_shared = new == Some(NameMode::Shared);
+        let checked = if is_shared { check_sharing(state, (&own, None), None) } else { Ok(()) };
+        let writes = new.filter(|_| checked.is_ok()).map(|new| mode::set(state, &own, new));
+        (checked.map(|()| mode::of(state, &own)), writes.unwrap_or_default())
     });
-    let (old, names) = switch.await??;
+    let old = switch.await?.map_err(|error| record_error("the network's mode", &error))??;
+    let known = core.state().await?.catalog().network(definition.id);
+    let shared = shared_names(&known).into_keys().collect();
+    let names = NetworkNames { network: definition.name, mode: new.unwrap_or(old), shared };
     if old != names.mode {
         journal.note_network(&names.network, &format!("now has {} names", names.mode));
     }

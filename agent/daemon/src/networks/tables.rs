@@ -19,6 +19,7 @@ use weft_node::State;
 use crate::control::{Answer, ErrorKind, NetworkRef};
 use crate::core::CoreHandle;
 use crate::core::definitions::{Definitions, resolve_in};
+use crate::core::queries::Entries;
 use crate::core::subscriptions::Subscriptions;
 use crate::drivers::registry::Registry;
 use crate::runtime::errors::{no_cluster, table_error};
@@ -66,13 +67,11 @@ impl Tables {
     ) -> Answer<Vec<EntryResource>> {
         let definition = self.definitions.resolve_attached(network).await?;
         let id = definition.id;
-        let entries = self.core.with_node(move |node, _| {
-            let row = |entry: Entry| {
-                (entry_resource(node, &entry), node.container_name(id, &entry.key), entry)
-            };
-            node.walk(id, &table).map(row).collect::<Vec<_>>()
-        });
-        let resources = entries.await?.into_iter().map(|(mut resource, container, entry)| {
+        let entries = self.core.table(id, &table, Entries::Live).await?;
+        let state = self.core.state().await?;
+        let resources = entries.into_iter().map(|entry| {
+            let (mut resource, container) =
+                (entry_resource(&state, &entry), state.container_name(id, &entry.key));
             resource.decoded = self.decoded(&definition, &entry.table, &entry.key, &entry.value);
             if !resource.decoded.is_empty() {
                 resource.decoded.extend(container.map(|name| ("container".to_owned(), name)));
@@ -89,9 +88,9 @@ impl Tables {
         key: String,
     ) -> Answer<EntryResource> {
         let definition = self.definitions.resolve_attached(network).await?;
-        let id = definition.id;
-        let (resource, entry) =
-            self.core.with_node(move |node, _| read(node, id, &table, &key)).await??;
+        let entry = self.core.entry(definition.id, &table, &key).await?;
+        let entry = entry.ok_or_else(|| missing_entry(&table, &key))?;
+        let resource = self.core.read(|state| entry_resource(state, &entry)).await?;
         let decoded = self.decoded(&definition, &entry.table, &entry.key, &entry.value);
         Ok(EntryResource { decoded, ..resource })
     }
@@ -115,7 +114,7 @@ impl Tables {
                 node.spare_network(id, now);
             }
             created.map_err(table_error)?;
-            read(node, id, table, &key).map(|(resource, _)| resource)
+            read(node, id, table, &key)
         };
         self.write(network, table, write).await
     }
@@ -131,7 +130,7 @@ impl Tables {
             let value = bytes_of(&request.value)?;
             node.with_db(now, |db| db.update_entry(id, table, &key, value, now))
                 .map_err(table_error)?;
-            read(node, id, table, &key).map(|(resource, _)| resource)
+            read(node, id, table, &key)
         };
         self.write(network, table, write).await
     }
@@ -332,11 +331,12 @@ fn entry_resource(state: &State, entry: &Entry) -> EntryResource {
     }
 }
 
-fn read(node: &Node, id: NetworkId, table: &str, key: &str) -> Answer<(EntryResource, Entry)> {
-    let entry = node.entry(id, table, key).ok_or_else(|| {
-        AgentError::not_found(format!("entry `{key}` in table `{table}` does not exist"))
-    })?;
-    Ok((entry_resource(node, &entry), entry))
+fn read(node: &Node, id: NetworkId, table: &str, key: &str) -> Answer<EntryResource> {
+    Ok(entry_resource(node, &node.entry(id, table, key).ok_or_else(|| missing_entry(table, key))?))
+}
+
+fn missing_entry(table: &str, key: &str) -> AgentError {
+    AgentError::not_found(format!("entry `{key}` in table `{table}` does not exist"))
 }
 
 fn bytes_of(value: &TableValue) -> Answer<Vec<u8>> {

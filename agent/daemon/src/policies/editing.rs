@@ -9,10 +9,10 @@ use weft_agent_diagnostics::doctor::policy::{Unmatched, describe_gaps};
 use weft_agent_diagnostics::peer_messages::SurveyDepth;
 use weft_api::control::{AgentError, ErrorKind};
 use weft_api::{Definition, NetworkId, Stamp};
+use weft_node::State;
 use weft_node::policies::{self, waiting};
 use weft_node::records::BY_NAME;
 use weft_node::release::{self, UNSUPPORTED};
-use weft_node::{Node, State};
 use weft_policy::{Gaps, POLICIES_MAX, Policy, Review, Site, run_tests};
 
 use super::dependencies::{describe_overlaps, overlapping};
@@ -127,15 +127,15 @@ impl Policies {
             |policy| format!("was applied in {} mode", policy.mode.name()),
         );
         let (own, copy) = ((id, name.to_owned()), (BY_NAME, waiting::key(network, name)));
-        let write = move |node: &mut Node, now| {
+        let edit = move |state: &State| {
             // An engine may have removed the network since the request began.
-            let key = if node.definition(id).is_some() { own } else { copy };
-            let (stamp, writes) = policies::edit(node, (key.0, &key.1), policy.as_deref());
-            node.write(writes, now).map(|()| (key, stamp))
+            let key = if state.definition(id).is_some() { own } else { copy };
+            let (stamp, writes) = policies::edit(state, (key.0, &key.1), policy.as_deref());
+            ((key, stamp), writes)
         };
         let edit = self
             .core
-            .with_node(write)
+            .write_with(edit)
             .await?
             .map_err(|error| record_error(&format!("policy `{name}`"), &error))?;
         let (journal, subject) = (&self.settings.journal, format!("policy {name}"));

@@ -19,6 +19,7 @@ use weft_api::control::{AgentError, Answer};
 use weft_api::{EndpointId, NetworkId, Stamp};
 use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::watch::Changes;
+use weft_node::Observation;
 use weft_node::State;
 use weft_node::endpoints::{EgressProvider, Endpoint};
 use weft_node::policies::{self, Versions, waiting};
@@ -301,7 +302,7 @@ impl Enforcer {
         let tables = networks.iter().map(|(id, network)| (*id, network.table.clone()));
         self.overlay.set_policies(tables.collect()).await;
         if self.overlay.policy_status().await.unavailable.is_some() {
-            self.core.notify_node(|node, now| node.give_up_enforcing(now)).await;
+            self.core.notify(Observation::CannotEnforce).await;
         }
     }
 

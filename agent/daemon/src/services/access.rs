@@ -11,6 +11,7 @@ mod sync;
 
 use std::sync::Arc;
 
+use futures_util::future::select_ok;
 use tokio::sync::Mutex;
 use weft_agent_client::access::{ExposeRequest, ExposureResource, Locality};
 use weft_agent_client::text::listed;
@@ -41,6 +42,8 @@ pub(crate) use own_ports::OwnPorts;
 pub(crate) use sync::AccessSync;
 
 const LOOKUP_TIMEOUTS: Timeouts = Timeouts::from_millis(1500, 1500);
+/// The number of peers that are asked for a service's locality.
+const LOCALITY_SOURCES_MAX: usize = 3;
 
 /// Serves the requests for exposed networks and published services.
 #[derive(Debug)]
@@ -82,13 +85,18 @@ impl HostAccess {
     /// Reads a service's locality on a node of its network, because only those know the labels.
     pub(crate) async fn locality(&self, network: NetworkRef, service: String) -> Answer<Locality> {
         let network = self.definitions.resolve(&network).await?.id;
-        let source = self.core.read(move |state| {
-            let attached = state.attached(network).into_iter().filter_map(|id| state.member(id));
-            let usable = attached.filter(|it| it.state.is_live());
-            usable.map(|it| it.id).min_by_key(|id| *id != state.id()).unwrap_or(state.id())
+        let state = self.core.state().await?;
+        let mut sources = state.attached(network);
+        sources.retain(|id| state.member(*id).is_some_and(|it| it.state.is_live()));
+        if sources.is_empty() || sources.contains(&state.id()) {
+            sources = vec![state.id()];
+        }
+        // A peer may have crashed without being suspect yet.
+        let calls = sources.into_iter().take(LOCALITY_SOURCES_MAX).map(|source| {
+            let call = Call::PrefersLocal(network, service.clone());
+            Box::pin(self.peers.call(source, LOOKUP_TIMEOUTS, call))
         });
-        let call = Call::PrefersLocal(network, service);
-        Ok(Locality { prefer_local: self.peers.call(source.await?, LOOKUP_TIMEOUTS, call).await? })
+        Ok(Locality { prefer_local: select_ok(calls).await?.0 })
     }
 
     pub(crate) async fn set_locality(
@@ -143,10 +151,9 @@ impl HostAccess {
     /// Removes this host's exposure of a network name, and returns whether it had one.
     async fn unexpose_name(&self, name: &str) -> Answer<bool> {
         let network = name.to_owned();
-        let removed = self.core.with_node(move |node, now| {
-            let writes = access::waiting::unexpose(node, &network);
-            let was_exposed = !writes.is_empty();
-            node.write(writes, now).map(|()| was_exposed)
+        let removed = self.core.write_with(move |state| {
+            let writes = access::waiting::unexpose(state, &network);
+            (!writes.is_empty(), writes)
         });
         let is_removed = removed.await?.map_err(|error| record_error("the exposure", &error))?;
         if is_removed {
@@ -234,7 +241,7 @@ impl HostAccess {
     /// Checks that every live node can load the eBPF programs that route replies, and can open
     /// these ports.
     async fn check_members(&self, ports: Vec<PortMapping>) -> Answer<()> {
-        let call = Call::CheckAccess(PortRange::for_peers(&ports));
+        let call = Call::CheckAccess(PortRange::merge(&ports));
         let errors = self.peers.call_all::<()>(call).await?.errors;
         combine(&errors).map_err(|mut error| {
             let more = errors.len().saturating_sub(NODES_LISTED_MAX);

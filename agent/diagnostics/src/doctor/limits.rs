@@ -1,18 +1,13 @@
 //! Checks the use of the cluster-wide limits.
 
 use weft_agent_client::views::{Condition, Finding};
-use weft_node::Node;
 use weft_node::limits::{Resource, Usage};
 
 const WARNING_PERCENT: usize = 80;
 const NEW_CLUSTER: &str = "this number does not shrink; move to a new cluster before the limit";
 
 /// Reports each limit that is nearly reached.
-pub fn of_node(node: &Node) -> Vec<Finding> {
-    checks(&node.usage())
-}
-
-fn checks(usage: &[Usage]) -> Vec<Finding> {
+pub fn checks(usage: &[Usage]) -> Vec<Finding> {
     let high = usage.iter().filter(|it| it.max > 0 && it.used * 100 >= it.max * WARNING_PERCENT);
     let records =
         "remove unused networks and services, and the waiting policies in `weft policy ls`";

@@ -5,11 +5,10 @@ use std::time::Instant;
 use weft_api::{Definition, NetworkId};
 use weft_collections::SharedSort;
 use weft_names::Project;
-use weft_networkdb::RecordError;
-use weft_node::Node;
 use weft_node::State;
 use weft_node::access::declarations::{Declaration, are_current};
 use weft_node::endpoints::Endpoint;
+use weft_node::records::Writes;
 use weft_node::services::scoped::Scope;
 use weft_node::services::single::{self, Labelled, Start};
 
@@ -18,7 +17,7 @@ use super::syntax::{self, Kind};
 use crate::engine::Containers;
 
 /// The declaration of a container whose names are not published yet, in one network.
-struct NewDeclaration {
+pub(super) struct NewDeclaration {
     network: Definition,
     project: Option<Project>,
     names: Vec<String>,
@@ -48,25 +47,19 @@ pub fn new_services(
     missing
 }
 
-/// Stores the owners of the single services that new containers declare.
-///
-/// # Errors
-/// The replicated database refused a record.
-pub fn declare_new_singles(
-    node: &mut Node,
-    containers: &Containers,
-    now: Instant,
-) -> Result<(), RecordError> {
-    let all = new_declarations(node, containers).into_iter();
-    all.filter(|it| it.declaration.is_single).try_for_each(|it| {
-        let service = (it.network.id, it.declaration.service.as_str());
-        let container =
-            Labelled { project: it.project.as_ref(), names: &it.names, networks: &it.networks };
-        node.write(single::declare_by_label(node, service, container, Start::New), now)
-    })
+impl NewDeclaration {
+    /// Returns the writes that store the service's owner, if the service is single.
+    pub(super) fn declare_single(&self, state: &State) -> Writes {
+        if !self.declaration.is_single {
+            return Writes::new();
+        }
+        let Self { network, project, names, networks, declaration } = self;
+        let container = Labelled { project: project.as_ref(), names, networks };
+        single::declare_by_label(state, (network.id, &declaration.service), container, Start::New)
+    }
 }
 
-fn new_declarations(state: &State, containers: &Containers) -> Vec<NewDeclaration> {
+pub(super) fn new_declarations(state: &State, containers: &Containers) -> Vec<NewDeclaration> {
     let mut all = Vec::new();
     let labelled = containers.running().filter(|(it, _)| !it.labels.is_empty() && !it.is_one_off);
     for (container, networks) in labelled.filter(|(it, _)| it.swarm_service.is_none()) {

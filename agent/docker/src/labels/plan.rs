@@ -163,8 +163,9 @@ impl Plan {
             }
         }
         // A project that was only inferred must not take or create a service.
-        let is_inferred =
-            |id| state.endpoints().get(id).is_some_and(projects::is_membership_unknown);
+        let is_inferred = |id| {
+            state.endpoints().get(id).is_some_and(weft_node::migrations::is_membership_unknown)
+        };
         plan.goals.retain(|goal| goal.scope == Scope::Network || !is_inferred(goal.endpoint));
         for (key, declarers) in &assigned {
             if plan.syncing.contains(&key.0) {

@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 use weft_api::EndpointId;
 use weft_api::control::AgentError;
 use weft_collections::{SharedSort, SortedMap};
+use weft_node::State;
 use weft_node::access;
-use weft_node::access::declarations::{self, Declaration, Settings};
+use weft_node::access::declarations::Declaration;
 use weft_node::access::swarm_services::{self, SwarmService};
 use weft_node::endpoints::Endpoint;
-use weft_node::services::ServiceName;
+use weft_node::records::Writes;
 use weft_node::services::single::{self, Labelled, Start};
-use weft_node::{Node, State};
 
 use super::placement::{Place, place};
 use super::reports::{Cause, Noun, Problem, Subject};
@@ -39,23 +39,28 @@ pub(super) struct Reading {
 
 #[derive(Debug, Default)]
 pub(super) struct Reader {
-    /// The agent's start time, in seconds since 1970.
-    pub(super) started_s: u64,
     /// The latest readings, by container name.
     pub(super) readings: SortedMap<String, Reading>,
 }
 
 impl Reader {
-    pub(super) fn read(&mut self, node: &mut Node, containers: Vec<Inspected>, now: Instant) {
+    /// Reads the containers' labels, and returns the declarations of those that are not leaving.
+    pub(super) fn read(
+        &mut self,
+        state: &State,
+        containers: Vec<Inspected>,
+        now: Instant,
+    ) -> Vec<Declared> {
+        let mut all = Vec::new();
         let mut before = std::mem::take(&mut self.readings);
-        let joined = node.endpoints().all().filter(|one| one.sandbox.is_some());
+        let joined = state.endpoints().all().filter(|one| one.sandbox.is_some());
         let id_of = |one: &Endpoint| Some((one.engine.as_ref()?.engine_endpoint.clone(), one.id));
         let joined: SortedMap<_, _> = joined.filter_map(id_of).collect();
-        let services = swarm_services::all(node);
-        let published = access::published(node);
+        let services = swarm_services::all(state);
+        let published = access::published(state);
         for (container, attachments) in containers {
             let last_record = before.get(&container.name).and_then(|it| it.swarm_service.clone());
-            let places = places(node, &joined, &attachments).filter(|_| !container.is_stopping);
+            let places = places(state, &joined, &attachments).filter(|_| !container.is_stopping);
             let endpoints = places.iter().flatten().map(|(endpoint, _)| endpoint.id).collect();
             if let Some(mut last) = before.remove(&container.name)
                 && (places.is_none() || is_smaller(&endpoints, &last.endpoints))
@@ -85,101 +90,56 @@ impl Reader {
                     .with_hint("start the agent on a Swarm manager");
                 subject.problems.push(Problem::of_error(syntax::PUBLISH, Cause::Conflict, error));
             }
-            for id in &endpoints {
-                let declaration = declared.remove(id);
-                let single = declaration.as_ref().filter(|it| it.is_single);
-                subject.problems.extend(declare_single(
-                    node,
-                    *id,
-                    (&container, &endpoints),
-                    single,
-                    now,
-                ));
-                match node.set_declaration(*id, declaration.clone(), now) {
-                    Ok(is_first) => {
-                        let first = declaration.filter(|_| is_first);
-                        if let Some(Err(error)) = self.adopt(node, *id, first, now) {
-                            let text = error.to_string();
-                            subject.problems.push(Problem::new(
-                                syntax::SERVICE,
-                                Cause::Conflict,
-                                text,
-                            ));
-                        }
-                    }
-                    Err(error) => subject.problems.extend(
-                        [syntax::SERVICE, syntax::PUBLISH]
-                            .map(|key| Problem::new(key, Cause::Conflict, error.to_string())),
-                    ),
-                }
-            }
-            self.readings.insert(
-                container.name,
-                Reading { subject, endpoints, swarm_service, leaving_since: None },
-            );
+            let declarations = endpoints.iter().map(|id| (*id, declared.remove(id))).collect();
+            let reading = Reading { subject, endpoints, swarm_service, leaving_since: None };
+            self.readings.insert(container.name.clone(), reading);
+            all.push(Declared { container, endpoints: declarations });
         }
+        all
     }
 
     /// Lists the times from which the labels of leaving containers may move.
     pub(super) fn settled_at(&self) -> impl Iterator<Item = Instant> {
         self.readings.values().filter_map(|one| Some(one.leaving_since? + SETTLE_DELAY))
     }
-
-    /// Release 0.3.0 did not record who created a service. If a container from before the upgrade
-    /// has a label that matches its service, the service follows the labels from now on.
-    fn adopt(
-        &self,
-        node: &mut Node,
-        id: EndpointId,
-        first: Option<Declaration>,
-        now: Instant,
-    ) -> Option<Result<(), weft_networkdb::RecordError>> {
-        let Declaration { service, port, .. } = first.filter(|it| !it.is_task && !it.is_implied)?;
-        let endpoint = node.endpoints().get(id)?;
-        let (network, name) = (endpoint.network, ServiceName { name: service, port });
-        let is_inherited = endpoint.sandbox.as_ref()?.since_s < Some(self.started_s)
-            && node.catalog().network(network).services().iter().any(|one| one.name == name)
-            && declarations::settings(node, network, &name.name).is_none();
-        let settings = is_inherited.then_some(Settings { port, follows_labels: true })?;
-        Some(
-            node.write(
-                declarations::set_settings(node, (network, &name.name), Some(settings)),
-                now,
-            ),
-        )
-    }
 }
 
-/// Declares a running container's service single, unless it already is.
-fn declare_single(
-    node: &mut Node,
-    id: EndpointId,
-    (container, endpoints): (&Details, &BTreeSet<EndpointId>),
-    declaration: Option<&Declaration>,
-    now: Instant,
-) -> Option<Problem> {
-    let (name, endpoint) = (declaration?.service.as_str(), node.endpoints().get(id)?);
-    let (service, names) = ((endpoint.network, name), endpoint.hostnames());
-    let all = endpoints.iter().filter_map(|id| node.endpoints().get(*id));
-    let networks = Vec::from_iter(all.map(|it| it.network));
-    let container =
-        Labelled { project: container.project.as_ref(), names: &names, networks: &networks };
-    let writes = single::declare_by_label(node, service, container, Start::Earlier);
-    if let Err(error) = node.write(writes, now) {
-        return Some(Problem::new(syntax::SINGLE, Cause::Conflict, error.to_string()));
+/// The declarations that a container's endpoints must have.
+pub(super) struct Declared {
+    pub(super) container: Details,
+    pub(super) endpoints: Vec<(EndpointId, Option<Declaration>)>,
+}
+
+impl Declared {
+    /// Returns the writes that declare an endpoint's service single, unless it already is.
+    pub(super) fn declare_single(&self, state: &State, id: EndpointId, service: &str) -> Writes {
+        let Some(endpoint) = state.endpoints().get(id) else { return Writes::new() };
+        let all = self.endpoints.iter().filter_map(|(id, _)| state.endpoints().get(*id));
+        let (names, networks) = (endpoint.hostnames(), Vec::from_iter(all.map(|it| it.network)));
+        let project = self.container.project.as_ref();
+        let container = Labelled { project, names: &names, networks: &networks };
+        single::declare_by_label(state, (endpoint.network, service), container, Start::Earlier)
     }
-    let other = single::blocking_project(node, service, container.project)?;
-    let network = node.network_name(service.0);
-    let error = format!("project `{other}` has `{name}` too, and `{network}` has shared names");
-    let hint = format!(
-        "run `weft network names {network} project`; or if both are one application, remove the \
-         containers that lack its data"
-    );
-    Some(Problem::of_error(
-        syntax::SINGLE,
-        Cause::Conflict,
-        AgentError::conflict(error).with_hint(hint),
-    ))
+
+    /// Reports another project that has the name of an endpoint's single service.
+    pub(super) fn blocked_single(
+        &self,
+        state: &State,
+        id: EndpointId,
+        name: &str,
+    ) -> Option<Problem> {
+        let network = state.endpoints().get(id)?.network;
+        let other =
+            single::blocking_project(state, (network, name), self.container.project.as_ref())?;
+        let network = state.network_name(network);
+        let error = format!("project `{other}` has `{name}` too, and `{network}` has shared names");
+        let hint = format!(
+            "run `weft network names {network} project`; or if both are one application, remove \
+             the containers that lack its data"
+        );
+        let error = AgentError::conflict(error).with_hint(hint);
+        Some(Problem::of_error(syntax::SINGLE, Cause::Conflict, error))
+    }
 }
 
 /// Reports the invalid `deploy.labels` of Swarm services that have no task. One node per network

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use weft_api::EndpointId;
 use weft_collections::SortedMap;
 use weft_names::TASKS;
-use weft_node::Node;
 use weft_node::State;
 use weft_node::access::swarm_services::{SwarmServices, task_names};
-use weft_node::endpoints::{Endpoint, EndpointCommand};
+use weft_node::endpoints::Endpoint;
+use weft_node::labels::EngineLabels;
 
 use super::lookups::Lookups;
 use super::readiness::endpoint_ids;
@@ -29,27 +29,36 @@ const TESTS_MAX: usize = 64;
 #[derive(Debug, Default)]
 pub(crate) struct Aliases(SortedMap<(EndpointId, String), Option<Instant>>);
 
+/// The names and labels that a local task must have.
+#[derive(Debug)]
+pub(crate) struct TaskNames {
+    pub(crate) id: EndpointId,
+    pub(crate) names: Vec<String>,
+    pub(crate) has_new_names: bool,
+    pub(crate) labels: EngineLabels,
+}
+
 impl Aliases {
     pub(crate) fn decide(
         &mut self,
-        node: &mut Node,
+        state: &State,
         inputs: &Inputs<'_>,
         records: &SwarmServices,
         lookups: &mut Lookups,
         plan: &mut Plan,
         now: Instant,
-    ) {
+    ) -> Vec<TaskNames> {
         let (mut earlier, mut running) = (std::mem::take(&mut self.0), 0);
-        let ids = endpoint_ids(node);
+        let (ids, mut all) = (endpoint_ids(state), Vec::new());
         for (service, place) in inputs.engine.containers.tasks() {
-            let task = ids.get(&place.endpoint).and_then(|id| node.endpoints().get(*id));
+            let task = ids.get(&place.endpoint).and_then(|id| state.endpoints().get(*id));
             let Some(task) = task else { continue };
             let Some(sandbox) = &task.sandbox else { continue };
             let mut names = task_names(records, &place.service_id, task, place.names.clone());
             let record = records.get(&(task.network, service.to_owned()));
             let is_published = record.is_some_and(|record| record.id == place.service_id);
             let is_testable = !is_published && !sandbox.serves.is_empty();
-            for alias in is_testable.then(|| possible(node, task, inputs)).into_iter().flatten() {
+            for alias in is_testable.then(|| possible(state, task, inputs)).into_iter().flatten() {
                 let (name, key) = (format!("{TASKS}{alias}"), (task.id, alias));
                 let mut test = earlier.remove(&key).unwrap_or(Some(now));
                 if let Some(since) = test.filter(|at| plan.is_due(*at, now) && running < TESTS_MAX)
@@ -72,11 +81,10 @@ impl Aliases {
                 continue;
             };
             let labels = labels_of(records, task.network, container, place);
-            let (id, has_new_names) = (task.id, names != task.hostnames);
-            if node.set_labels(id, labels) || has_new_names {
-                node.order(id, EndpointCommand::Rename(names), None, now);
-            }
+            let has_new_names = names != task.hostnames;
+            all.push(TaskNames { id: task.id, names, has_new_names, labels });
         }
+        all
     }
 }
 

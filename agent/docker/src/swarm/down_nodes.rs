@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use weft_agent_client::engine::swarm::SwarmNode;
 use weft_api::NodeId;
 use weft_collections::SortedMap;
-use weft_node::{Node, State};
+use weft_node::State;
 
 use super::SwarmIdentity;
 use crate::engine::Snapshot;
@@ -26,22 +26,23 @@ pub(crate) struct DownNodes {
 }
 
 impl DownNodes {
+    /// Returns the members to report.
     pub(crate) fn decide(
         &mut self,
-        node: &mut Node,
+        state: &State,
         engine: &Snapshot,
         plan: &mut Plan,
         now: Instant,
-    ) {
+    ) -> Vec<NodeId> {
         let reported = self.reported.get_or_insert_with(|| {
-            let stored = node.records.swarm_nodes_down(node.id());
-            let members = node.members().filter(|member| stored.contains(&member.id.short()));
+            let stored = state.records.swarm_nodes_down(state.id());
+            let members = state.members().filter(|member| stored.contains(&member.id.short()));
             members.map(|member| (member.id, None)).collect()
         });
         let listed = engine.nodes.get().filter(|_| engine.is_manager() && !engine.is_hanging());
         if let Some(listed) = listed {
             self.unreadable_since = None;
-            let down = down_members(node, listed, &|id| reported.contains_key(&id));
+            let down = down_members(state, listed, &|id| reported.contains_key(&id));
             reported.retain(|id, returned| {
                 down.contains(id) || !plan.is_due(*returned.get_or_insert(now) + RETURN_DELAY, now)
             });
@@ -51,7 +52,7 @@ impl DownNodes {
         {
             reported.clear();
         }
-        node.report_swarm_nodes_down(&Vec::from_iter(reported.keys().copied()), now);
+        reported.keys().copied().collect()
     }
 }
 

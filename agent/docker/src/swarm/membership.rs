@@ -11,7 +11,6 @@ use weft_agent_client::engine::swarm::Membership;
 use weft_api::NodeId;
 use weft_collections::SortedMap;
 use weft_networkdb::MemberState;
-use weft_node::Node;
 use weft_node::State;
 use weft_node::records::{Declaration, EngineRole, EngineStatus};
 
@@ -62,21 +61,30 @@ pub(crate) struct MemberRemovals {
 }
 
 impl MemberRemovals {
-    pub(crate) fn decide(
+    /// Returns this node's new declaration, if the engine's membership has changed it.
+    pub(crate) fn declaration(&mut self, state: &State, engine: &Snapshot) -> Option<Declaration> {
+        let membership = engine.membership.get()?;
+        // The rest of the declaration is read from this record.
+        state.records.tunnel(state.id())?;
+        let wanted;
+        (self.identity, wanted) = declare(state, membership, self.identity.take());
+        (wanted != state.declaration_of(state.id())).then_some(wanted)
+    }
+
+    /// Returns the members that the Swarm has removed, if they differ from the last result.
+    pub(crate) fn removals(
         &mut self,
-        node: &mut Node,
+        state: &State,
         engine: &Snapshot,
         plan: &mut Plan,
         now: Instant,
-    ) {
-        if let Some(membership) = engine.membership.get() {
-            self.identity = declare(node, membership, self.identity.take(), now);
-        }
-        self.follow_departures(node, engine, plan, now);
+    ) -> Option<BTreeSet<NodeId>> {
         let (mut earlier, mut removed) = (std::mem::take(&mut self.failed), BTreeSet::new());
         let own = self.identity.as_ref().filter(|_| engine.is_manager());
-        for member in node.members().filter(|member| member.state == MemberState::Failed) {
-            let Some((own, theirs)) = own.zip(SwarmIdentity::of(node, member.id)) else { continue };
+        for member in state.members().filter(|member| member.state == MemberState::Failed) {
+            let Some((own, theirs)) = own.zip(SwarmIdentity::of(state, member.id)) else {
+                continue;
+            };
             if theirs.swarm != own.swarm {
                 continue;
             }
@@ -94,58 +102,49 @@ impl MemberRemovals {
             }
             self.failed.insert(key, since);
         }
-        if removed != self.reported {
-            node.set_swarm_removals(removed.clone(), now);
-            self.reported = removed;
-        }
+        (std::mem::replace(&mut self.reported, removed.clone()) != removed).then_some(removed)
     }
 
     /// Keeps the declarations from which [`Remnants`] recognises a rebuilt Swarm up to date.
-    fn follow_departures(
+    /// Returns a new one once this node's previous Swarm has survived.
+    pub(crate) fn follow_departures(
         &mut self,
-        node: &mut Node,
+        state: &State,
         engine: &Snapshot,
         plan: &mut Plan,
         now: Instant,
-    ) {
-        let mut declared = node.declaration_of(node.id());
+    ) -> Option<Declaration> {
+        let mut declared = state.declaration_of(state.id());
         // No event announces `docker swarm leave`, for which a new Swarm may be waiting.
         if let Some(own) = &self.identity
             && engine.membership.get().is_some_and(|it| !it.node_id.is_empty())
             && let Some(due) = engine.read_at(Part::Membership).map(|at| at + DEPARTURE_INTERVAL)
-            && let swarm = Remnants::of_swarm(node, &own.swarm)
+            && let swarm = Remnants::of_swarm(state, &own.swarm)
             && (swarm.is_replaced || !swarm.has_live_manager)
             && plan.is_due(due, now)
         {
             plan.steps.push(Step::Refresh(Part::Membership, due));
         }
         let previous = declared.engine.previous_swarm.take();
-        let survives = previous.is_some_and(|id| Remnants::of_swarm(node, &id).has_live_manager);
+        let survives = previous.is_some_and(|id| Remnants::of_swarm(state, &id).has_live_manager);
         self.survives_since = survives.then(|| self.survives_since.unwrap_or(now));
-        if self.survives_since.is_some_and(|since| plan.is_due(since + SURVIVAL_TIME, now)) {
-            node.declare(declared, now);
-        }
+        plan.is_due(self.survives_since? + SURVIVAL_TIME, now).then_some(declared)
     }
 }
 
-/// Updates this node's declaration, and returns the engine's current or last identity.
+/// Returns the engine's current or last identity, and the declaration that this node must have.
 fn declare(
-    node: &mut Node,
+    state: &State,
     membership: &Membership,
     last: Option<SwarmIdentity>,
-    now: Instant,
-) -> Option<SwarmIdentity> {
-    // The rest of the declaration is read from this record.
-    if node.records.tunnel(node.id()).is_none() {
-        return last;
-    }
+) -> (Option<SwarmIdentity>, Declaration) {
     let has_left = membership.node_id.is_empty();
-    let last = last.or_else(|| SwarmIdentity::of(node, node.id()));
+    let last = last.or_else(|| SwarmIdentity::of(state, state.id()));
     let identity = last
         .clone()
         .filter(|last| has_left || last.node == membership.node_id)
-        .or_else(|| identify(node, membership).filter(|_| !has_left));
-    let declared = node.declaration_of(node.id());
+        .or_else(|| identify(state, membership).filter(|_| !has_left));
+    let declared = state.declaration_of(state.id());
     let role = role(membership).or(declared.engine.role);
     let in_swarm = |identity: Option<SwarmIdentity>, role| {
         identity.filter(|_| role != Some(EngineRole::Standalone)).map(|it| it.swarm)
@@ -155,13 +154,9 @@ fn declare(
     let previous_swarm = earlier.into_iter().flatten().find(|it| Some(it) != current.as_ref());
     // `docker swarm leave` usually precedes a host's removal, so the last identity still counts.
     // But a host that runs containers outside the Swarm must survive its next restart.
-    let is_standalone = membership.is_standalone() && node.endpoints().all().next().is_some();
+    let is_standalone = membership.is_standalone() && state.endpoints().all().next().is_some();
     let swarm = identity.as_ref().filter(|_| !is_standalone).map(ToString::to_string);
-    let wanted = Declaration { swarm, engine: EngineStatus { role, previous_swarm }, ..declared };
-    if wanted != declared {
-        node.declare(wanted, now);
-    }
-    identity
+    (identity, Declaration { swarm, engine: EngineStatus { role, previous_swarm }, ..declared })
 }
 
 /// Returns `None` for a locked manager. A starting manager is only listed among the managers.

@@ -13,11 +13,9 @@ use weft_collections::SortedMap;
 use weft_names::TASKS;
 use weft_node::State;
 use weft_node::access::swarm_services::SwarmServices;
-use weft_node::endpoints::EndpointCommand;
-use weft_node::{Node, SERVES_MAX};
 
 use super::lookups::{Answer, Lookups};
-use super::vips::{self, Service};
+use super::vips::{self, IsHeld, Service};
 use crate::engine::{ContainerNetwork, Snapshot};
 use crate::plan::Plan;
 
@@ -92,22 +90,23 @@ pub(crate) struct Readiness {
 }
 
 impl Readiness {
+    /// Returns the tasks that must serve other addresses, with those addresses.
     pub(crate) fn decide(
         &mut self,
-        node: &mut Node,
+        (state, is_held): (&State, &IsHeld<'_>),
         engine: &Snapshot,
         records: &SwarmServices,
         lookups: &mut Lookups,
         plan: &mut Plan,
         now: Instant,
-    ) {
+    ) -> Vec<(EndpointId, Vec<IpAddr>)> {
         let histories = self.histories.get_or_insert_with(|| {
-            let all = node.endpoints().all();
+            let all = state.endpoints().all();
             let idle = all.filter(|it| it.sandbox.as_ref().is_some_and(|it| it.serves.is_empty()));
             idle.map(|endpoint| (endpoint.id, History::Unknown)).collect()
         });
         histories.retain(|id, history| {
-            let Some(endpoint) = node.endpoints().get(*id) else { return false };
+            let Some(endpoint) = state.endpoints().get(*id) else { return false };
             let is_new = endpoint.engine.as_ref().is_some_and(|it| {
                 let places = engine.containers.report(&it.engine_endpoint).unwrap_or_default();
                 engine.containers.was_seen_ready(&it.engine_endpoint)
@@ -115,36 +114,38 @@ impl Readiness {
             });
             *history != History::Unknown || !is_new
         });
-        let tasks = local_tasks(node, engine);
+        let tasks = local_tasks(state, engine);
         self.services.retain(|service, _| tasks.contains_key(service));
         let intervals = [POLL_INTERVAL, FAST_POLL_INTERVAL];
         let is_due = [0, 1].map(|index| {
             self.polled_at[index].take_if(|at| *at + intervals[index] <= now);
             *self.polled_at[index].get_or_insert(now) == now
         });
+        let mut changes = Vec::new();
         for (service, tasks) in tasks {
-            let state = self.services.entry(service.clone());
-            let state = state.or_insert_with(|| ServiceState::new(now));
-            if is_due[0] || (is_due[1] && state.polls_fast(now)) {
-                state.polled_at = now;
+            let memory = self.services.entry(service.clone());
+            let memory = memory.or_insert_with(|| ServiceState::new(now));
+            if is_due[0] || (is_due[1] && memory.polls_fast(now)) {
+                memory.polled_at = now;
             }
-            let backends = state.backends(&service, &tasks, histories, lookups, now);
+            let backends = memory.backends(&service, &tasks, histories, lookups, now);
             let ids: BTreeSet<_> = backends.iter().map(|task| task.id).collect();
             // Withdraw stopping tasks first, without waiting for further queries.
             for task in tasks.iter().filter(|task| !ids.contains(&task.id)) {
-                serve(node, task, Vec::new(), now);
+                changes.extend(serve(task, Vec::new()));
             }
-            if state.read_vips(node, &service, &backends, lookups, now) {
-                let vips = vips::to_serve(&service, &state.vips, records);
+            if memory.read_vips((state, is_held), &service, &backends, lookups, now) {
+                let vips = vips::to_serve(&service, &memory.vips, records);
                 // Without a VIP, a task serves its own address, which marks it as ready.
                 for task in backends {
                     let addresses = if vips.is_empty() { &task.addresses } else { &vips };
-                    serve(node, task, addresses.clone(), now);
+                    changes.extend(serve(task, addresses.clone()));
                 }
             }
-            let index = usize::from(state.polls_fast(now));
+            let index = usize::from(memory.polls_fast(now));
             plan.wake_at(self.polled_at[index].unwrap_or(now) + intervals[index]);
         }
+        changes
     }
 }
 
@@ -222,7 +223,7 @@ impl ServiceState {
     /// Reads the VIPs if they are due. Returns false while the engine's answer is outstanding.
     fn read_vips(
         &mut self,
-        node: &Node,
+        (state, is_held): (&State, &IsHeld<'_>),
         service: &Service,
         backends: &[&Task<'_>],
         lookups: &mut Lookups,
@@ -237,7 +238,7 @@ impl ServiceState {
         }
         let (origin, since) = ((first.sandbox.as_str(), first.place), began.unwrap_or(now));
         let mut resolve = |name: &str| lookups.since(origin, name, since, now);
-        let Some(mut vips) = vips::resolve(node, service, &mut resolve) else {
+        let Some(mut vips) = vips::resolve(state, is_held, service, &mut resolve) else {
             self.reading_since = Some(since);
             return false;
         };
@@ -254,18 +255,15 @@ impl ServiceState {
         }
         if let Some(vips) = vips {
             self.vips = &vips - &self.listed;
-            self.vips.retain(|vip| !node.endpoints().has_address(service.network, *vip));
+            self.vips.retain(|vip| !state.endpoints().has_address(service.network, *vip));
         }
         self.read_for = backends.iter().map(|task| task.id).collect();
         true
     }
 }
 
-fn serve(node: &mut Node, task: &Task<'_>, mut addresses: Vec<IpAddr>, now: Instant) {
-    addresses.truncate(SERVES_MAX);
-    if task.serves != addresses {
-        node.order(task.id, EndpointCommand::Serve(addresses), None, now);
-    }
+fn serve(task: &Task<'_>, addresses: Vec<IpAddr>) -> Option<(EndpointId, Vec<IpAddr>)> {
+    (task.serves != addresses).then_some((task.id, addresses))
 }
 
 /// Indexes the local endpoints by the engine's ids, because `of_engine` is a linear search.

@@ -7,9 +7,11 @@ use std::time::Instant;
 use ipnetwork::IpNetwork;
 use weft_api::NetworkId;
 use weft_collections::{SortedMap, SortedSet};
+use weft_networkdb::RecordError;
+use weft_node::State;
 use weft_node::access::swarm_services::{self, SwarmService, SwarmServices};
+use weft_node::records::Writes;
 use weft_node::swarm::swarm_network_id;
-use weft_node::{Node, State};
 use weft_policy::{Binding, Labels, Publisher};
 
 use crate::engine::{Network, Part, Service, Snapshot, weft_labels};
@@ -39,34 +41,35 @@ pub(crate) struct ServiceRecords {
 }
 
 impl ServiceRecords {
-    /// `stored` has the node's records, before and after the call.
+    /// Updates `stored` to the node's records, and returns the writes of each outdated network.
+    /// Pass their results to [`Self::handle_writes`].
     pub(crate) fn decide(
         &mut self,
-        node: &mut Node,
+        state: &State,
         Inputs { engine, is_node_changed, .. }: &Inputs<'_>,
         stored: &mut SwarmServices,
         plan: &mut Plan,
         now: Instant,
-    ) {
+    ) -> Vec<(NetworkId, Writes)> {
         let is_changed =
-            *is_node_changed && self.source.as_ref().is_none_or(|it| !it.is_current(node));
+            *is_node_changed && self.source.as_ref().is_none_or(|it| !it.is_current(state));
         if is_changed {
-            self.source = Some(swarm_services::Source::of(node));
-            *stored = swarm_services::all(node);
+            self.source = Some(swarm_services::Source::of(state));
+            *stored = swarm_services::all(state);
         }
-        let Some(services) = engine.services.get() else { return };
+        let Some(services) = engine.services.get() else { return Vec::new() };
         let compared = Some((services.clone(), engine.networks.get().cloned()));
         let addresses = |it: &Option<Compared>| {
             it.as_ref().map(|(one, other)| (Arc::as_ptr(one), other.as_ref().map(Arc::as_ptr)))
         };
         if !is_changed && addresses(&compared) == addresses(&self.compared) {
-            return;
+            return Vec::new();
         }
         self.compared = compared;
         if self.known != *stored {
             (self.known, self.changed_at) = (stored.clone(), Some(now));
         }
-        let networks = networks(node, engine);
+        let networks = networks(state, engine);
         let wanted = services.values().flat_map(|service| records(service, &networks));
         let wanted: SwarmServices = wanted.map(|(id, it)| ((id, it.name.clone()), it)).collect();
         // A network without services here may belong to another Swarm in the same cluster.
@@ -86,30 +89,43 @@ impl ServiceRecords {
             let mut ids: SortedSet<_> = both.map(|record| record.id.clone()).collect();
             ids.retain(|id| !engine.has_read_service(id, at));
             if ids.len() > SERVICE_READS_MAX {
-                return plan.steps.push(Step::Refresh(Part::Services, at));
+                plan.steps.push(Step::Refresh(Part::Services, at));
+                return Vec::new();
             } else if !ids.is_empty() {
-                return plan.steps.extend(ids.into_iter().map(|id| Step::RefreshService(id, at)));
+                plan.steps.extend(ids.into_iter().map(|id| Step::RefreshService(id, at)));
+                return Vec::new();
             }
         }
-        for &network in &differing {
+        let replace = |network| {
             let all = wanted.range((network, String::new())..);
             let all = all.take_while(|(key, _)| key.0 == network).map(|(_, it)| it.clone());
-            let writes = swarm_services::replace(node, network, all.collect());
-            if let Err(error) = node.write(writes, now) {
-                let error = format!("network `{}`: {error}", node.network_name(network));
-                if self.refused.replace(error.clone()).is_none_or(|last| last != error) {
-                    tracing::warn!(
-                        error,
-                        "cannot publish the aliases and labels of some Swarm \
-                         services"
-                    );
-                }
+            (network, swarm_services::replace(state, network, all.collect()))
+        };
+        differing.into_iter().map(replace).collect()
+    }
+
+    /// Reads the records again after this node's own writes, and logs the new refusals.
+    pub(crate) fn handle_writes(
+        &mut self,
+        state: &State,
+        results: Vec<(NetworkId, Result<(), RecordError>)>,
+        stored: &mut SwarmServices,
+    ) {
+        if results.is_empty() {
+            return;
+        }
+        for (network, result) in results {
+            let Err(error) = result else { continue };
+            let error = format!("network `{}`: {error}", state.network_name(network));
+            if self.refused.replace(error.clone()).is_none_or(|last| last != error) {
+                tracing::warn!(
+                    error,
+                    "cannot publish the aliases and labels of some Swarm services"
+                );
             }
         }
-        if !differing.is_empty() {
-            *stored = swarm_services::all(node);
-            (self.known, self.source) = (stored.clone(), None);
-        }
+        *stored = swarm_services::all(state);
+        (self.known, self.source) = (stored.clone(), None);
     }
 }
 

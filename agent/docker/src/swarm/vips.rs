@@ -9,10 +9,13 @@ use std::net::IpAddr;
 
 use weft_api::NetworkId;
 use weft_names::service_of_task;
-use weft_node::Node;
+use weft_node::State;
 use weft_node::access::swarm_services::{SwarmService, SwarmServices};
 
 use super::lookups::Answer;
+
+/// Returns whether an endpoint on a live peer has an address.
+pub(crate) type IsHeld<'a> = dyn Fn(NetworkId, IpAddr) -> bool + 'a;
 
 /// A Swarm service in one network.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,27 +28,26 @@ pub(super) struct Service {
 /// Resolves a service's VIPs. Returns `None` while an answer is outstanding, and `Some(None)` if
 /// the engine does not know the name.
 pub(super) fn resolve(
-    node: &Node,
+    state: &State,
+    is_held: &IsHeld<'_>,
     service: &Service,
     lookup: &mut dyn FnMut(&str) -> Option<Answer>,
 ) -> Option<Option<BTreeSet<IpAddr>>> {
     let answer = lookup(&service.name)?.addresses.unwrap_or_default();
     let (network, mut vips) = (service.network, BTreeSet::from_iter(answer));
     let is_shared = vips.len() > 1;
-    let subnets = node.definition(network).map_or(&[][..], |it| &it.subnets);
+    let subnets = state.definition(network).map_or(&[][..], |it| &it.subnets);
     vips.retain(|one| subnets.iter().any(|subnet| subnet.pool.contains(*one)));
     if vips.is_empty() {
         return Some(None);
     }
     // The name of a service without a VIP resolves to its tasks, and another container may have the
     // name as an alias.
-    vips.retain(|one| {
-        !node.endpoints().has_address(network, *one) && node.live_holder(network, *one).is_none()
-    });
+    vips.retain(|one| !state.endpoints().has_address(network, *one) && !is_held(network, *one));
     // If another service has this service's name as an alias, the answer also includes the other
     // service's VIP. Resolve each other service by its own name, and remove its VIP.
     if is_shared && !vips.is_empty() {
-        let catalog = node.catalog().network(network);
+        let catalog = state.catalog().network(network);
         let names = catalog.containers().filter_map(|(_, task)| service_of_task(&task.names));
         let others: BTreeSet<_> = names.filter(|name| *name != service.name).collect();
         let answers: Vec<_> = others.into_iter().map(lookup).collect();

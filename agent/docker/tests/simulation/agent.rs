@@ -14,6 +14,7 @@ use weft_agent_docker::provisioning::{self, ClusterView, Drivers, EngineView};
 use weft_api::NetworkId;
 use weft_ipam::{Request, Space, Want};
 use weft_node::Node;
+use weft_node::Observation;
 use weft_node::access::{self, Published};
 use weft_node::catalog::Catalog;
 use weft_node::endpoints::{End, EndpointCommand};
@@ -130,7 +131,7 @@ impl World {
             exited: BTreeSet::new(),
             snapshot: Snapshot::default(),
             coordinator: Coordinator::default(),
-            labels: Labels::new(0),
+            labels: Labels::default(),
             has_started_follower: false,
             joins_through_swarm: self.planted != Some(Mutation::WaitsForCall),
             has_found_manager: false,
@@ -341,7 +342,8 @@ impl World {
                     .expect("a small record");
             }
             // Every host forwards the published ports.
-            node.forward_into(access::published(node).keys().map(|key| key.0).collect(), now);
+            let networks = access::published(node).keys().map(|key| key.0).collect();
+            node.observe(Observation::Forwarded(networks), now);
             steps
         });
         for goal in &steps.goals {

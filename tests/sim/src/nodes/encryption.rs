@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use rand::RngExt;
+use weft_node::Observation;
 use weft_node::encryption::{CommandId, Failure, Inspection, Obstacle, Scope, Step, Task};
 use weft_planner::names;
 use weft_planner::observed::Observed;
@@ -111,7 +112,7 @@ impl Nodes {
         for inspection in inspections {
             let found =
                 if is_early { Vec::new() } else { self.inspect(host, &inspection, &observed) };
-            self.process_mut(host).node.finish_inspection(&inspection, found, now);
+            self.process_mut(host).node.observe(Observation::Inspected(inspection, found), now);
         }
         self.process_mut(host).encryption.is_task_scheduled = false;
         self.drain(host);

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use weft_api::{Boot, Mac, NodeId};
 use weft_collections::{SortedMap, SortedSet};
+use weft_node::Observation;
 use weft_node::reachability::{Reachability, Targets};
 
 use super::Nodes;
@@ -59,7 +60,7 @@ impl Nodes {
                 prober.handle_reply(probe.id, true, now);
             }
         }
-        self.process_mut(host).node.set_verdicts(&prober.verdicts(now), now);
+        self.process_mut(host).node.observe(Observation::Verdicts(prober.verdicts(now)), now);
         self.drain(host);
     }
 }

@@ -65,7 +65,10 @@ fn a_project_keeps_its_names_while_their_host_is_down_and_until_it_is_removed() 
         let blog: Project = "blog".parse().unwrap();
         let db = ProjectNames { all: ["db".to_owned()].into(), ..ProjectNames::default() };
         let written = nodes.with_node(2, |node, now| {
-            node.write(names::set(node, (Source::Engine(node.id()), &blog), &db), now)
+            node.write(
+                names::set(node, &(Source::Engine(node.id()), blog.clone()), db.clone(), &mut 0),
+                now,
+            )
         });
         written.unwrap();
         nodes.quiet(SETTLE);

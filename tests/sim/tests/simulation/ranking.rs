@@ -8,6 +8,7 @@ use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use weft_api::{EndpointId, NetworkId};
+use weft_node::Observation;
 use weft_node::backend_reports::{Fault, Report};
 use weft_node::endpoints::EndpointCommand;
 use weft_planner::PEER_TABLE;
@@ -89,7 +90,7 @@ impl Cluster {
         };
         let report = Report { fault, last_resort_for };
         self.nodes.with_node(host, |node, now| {
-            node.publish_report(endpoint, report, Some(serves), now);
+            node.observe(Observation::Health(endpoint, report, Some(serves)), now);
         });
     }
 

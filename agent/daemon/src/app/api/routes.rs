@@ -110,7 +110,7 @@ fn cluster(api: &Arc<Handlers>) -> Router<Context> {
         GET "/cluster/invitations" () => found(api.cluster.list_invitations());
         POST "/cluster/invitations" (Body(body)) => created(api.cluster.invite(body));
         DELETE "/cluster/invitations/{id}" (Path(id)) => done(api.cluster.revoke_invitation(id));
-        GET "/cluster/failed" () => found(api.core.with_node(|node, _| failed_nodes::all(node)));
+        GET "/cluster/failed" () => found(failed_nodes::all(&api.core));
         GET "/members" (Query(NoParams {})) => found(api.members());
         GET "/paths" () => found(api.core.read(paths::all));
         GET "/ipam" (Query(NoParams {})) => found(api.cluster.list_ipam());

@@ -18,11 +18,11 @@ use weft_node::mesh::{self, Contact};
 use weft_planner::wireguard::PublicKey;
 
 use super::{Connection, IntroductionError, Mesh, resolve};
-use crate::cluster::{FIRST_KEY, membership_error};
+use crate::cluster::{FIRST_KEY, join_through, membership_error};
 use crate::control::Answer;
+use crate::core;
 use crate::core::gossip::noise::{NoiseError, Secrets};
 use crate::core::mesh::Join;
-use crate::core::{self, Core};
 use crate::runtime::errors::{no_cluster, stopping};
 use crate::runtime::type_erasure::join_all;
 
@@ -102,14 +102,15 @@ impl Mesh {
         let (credentials, seeds) = ((token.cluster, FIRST_KEY, token.key), [responder.address]);
         let (answer, mut admitted) = tokio::sync::oneshot::channel();
         let begun = self.core.with_core(move |core, now| {
-            core.no_membership().map(|()| {
-                core.mesh.join = Some(join);
+            let checked = core.snapshot().check_no_cluster();
+            checked.map(|()| {
+                core.local.mesh.join = Some(join);
                 core.join(credentials, &seeds, answer, now);
             })
         });
         begun.await?.map_err(membership_error)?;
         // Through a forwarded connection, only these addresses lead the member to this host.
-        self.publish_addresses().await;
+        self.read_host_addresses().await;
         let started = SystemTime::now();
         let mut failure = self.introduce(first, false).await.err().map(|it| explain(&it, first));
         if failure.is_none() {
@@ -132,11 +133,8 @@ impl Mesh {
 
     /// Returns whether this node is a mesh node of `cluster`.
     pub(crate) async fn is_member_of(&self, cluster: ClusterId) -> Answer<bool> {
-        let check = move |core: &mut Core, _| {
-            core.identity().is_some_and(|own| own.joined && own.cluster == cluster)
-                && core.state().is_some_and(mesh::is_mesh_node)
-        };
-        self.core.with_core(check).await
+        let snapshot = self.core.snapshot().await?;
+        Ok(snapshot.is_member_of(cluster) && snapshot.state().is_some_and(mesh::is_mesh_node))
     }
 
     /// Reconnects a mesh node through new addresses. Returns `false` if the cluster no longer
@@ -153,7 +151,7 @@ impl Mesh {
             Err(error) => return Err(explain(&error, &destinations)),
         };
         let id = peer.node;
-        if self.core.wait_until_node(TUNNEL_TIMEOUT, move |node| node.is_in_contact(id)).await? {
+        if self.core.wait_until(TUNNEL_TIMEOUT, |state| state.is_in_contact(id)).await? {
             Ok(true)
         } else if self.has_handshake(&peer, started).await {
             Err(membership_error(JoinRefusal::Unreachable(core::mesh::NO_ANSWER.into()).into()))
@@ -203,11 +201,7 @@ impl Mesh {
             }
             sleep(POLL_INTERVAL).await;
         }
-        let (credentials, seeds) = ((token.cluster, FIRST_KEY, token.key), [peer.address]);
-        let joined = self
-            .core
-            .call_later(move |core, answer, now| core.join(credentials, &seeds, answer, now));
-        joined.await.map_err(|_| stopping())?.map_err(membership_error)
+        join_through(&self.core, token, vec![peer.address]).await?.map_err(membership_error)
     }
 
     async fn has_handshake(&self, peer: &Contact, since: SystemTime) -> bool {

@@ -9,7 +9,6 @@ use weft_node::mesh::introduction::{self, Refusal, Reply, Request};
 
 use super::Mesh;
 use crate::control::ErrorKind;
-use crate::core::cluster::cluster_encrypts;
 use crate::core::gossip::noise::{NoiseError, Reader, Writer};
 use crate::core::gossip::streams::Introductions;
 use crate::peer_calls::PeerCalls;
@@ -31,7 +30,7 @@ impl Introductions for Responder {
         let request: Request = introduction::decode(&frame).ok_or(NoiseError::Damaged)?;
         let (key, is_inquiry) = (writer.key(), request.sender.is_none());
         let reply = self.mesh.core.with_core(move |core, now| {
-            let encrypts = cluster_encrypts(core);
+            let encrypts = core.snapshot().cluster_encrypts();
             let reply = core.node_mut()?.handle_introduction(&request, key, now)?;
             Some(Reply { encrypts, ..reply })
         });

@@ -13,8 +13,7 @@ use weft_agent_client::config::SystemHost;
 use weft_api::NodeId;
 use weft_api::mesh::is_global;
 use weft_collections::SortedMap;
-use weft_networkdb::report_rejected_keys;
-use weft_node::Node;
+use weft_node::Observation;
 use weft_node::mesh::endpoints::{self, Destination};
 use weft_node::mesh::schedule::{Attempt, Schedule};
 use weft_node::mesh::{self, CandidateKind};
@@ -25,7 +24,8 @@ use crate::control::Answer;
 use crate::core::gossip::noise::NoiseError;
 use crate::core::gossip::routes::listen_on_ipv6;
 use crate::core::gossip::streams::Listener;
-use crate::core::{self, Core};
+use crate::core::{self, Snapshot};
+use crate::runtime::clock::now_s;
 
 const TICK: Duration = Duration::from_secs(1);
 /// The interval between readings of WireGuard's counters and of the host's addresses.
@@ -40,19 +40,19 @@ const JOIN_ADDRESSES: NodeId = NodeId::from_bytes([0; 16]);
 /// The bytes that each WireGuard peer has sent, and since when that count is unchanged.
 type Counters = SortedMap<PublicKey, (u64, Instant)>;
 
-fn is_active(core: &Core) -> bool {
-    core.state().is_some_and(mesh::is_active)
+fn is_active(snapshot: &Snapshot) -> bool {
+    snapshot.state().is_some_and(mesh::is_active)
 }
 
-fn has_endpoints(core: &Core) -> bool {
-    core.mesh.options.as_ref().is_some_and(|it| !it.node.endpoints.is_empty())
+fn has_endpoints(snapshot: &Snapshot) -> bool {
+    snapshot.local.mesh.options.as_ref().is_some_and(|it| !it.node.endpoints.is_empty())
 }
 
 impl Mesh {
     /// Keeps the gossip port in the tunnel open, and repeats introductions on silent tunnels.
     pub(crate) async fn maintain(self: Arc<Self>) -> Answer<()> {
         loop {
-            self.core.wait_until_core(Duration::MAX, is_active).await?;
+            self.core.wait_for_snapshot(Duration::MAX, is_active).await?;
             self.repair_tunnels().await?;
             self.apply().await;
         }
@@ -72,10 +72,10 @@ impl Mesh {
                     continue;
                 }
             }
-            if !self.core.with_core(|core, _| is_active(core)).await? {
+            if !self.core.read_snapshot(is_active).await? {
                 return Ok(());
             }
-            if !self.core.with_core(|core, _| core::mesh::is_tunnel_port_current(core)).await? {
+            if !self.core.read_snapshot(core::mesh::is_tunnel_port_current).await? {
                 self.apply().await;
             }
             if surveyed.is_none_or(|at| at.elapsed() >= SURVEY_INTERVAL) {
@@ -84,7 +84,7 @@ impl Mesh {
             }
             let idle = counters.iter().filter(|(_, (_, since))| since.elapsed() > IDLE_MAX);
             let idle = Vec::from_iter(idle.map(|(key, _)| *key.as_bytes()));
-            let silent = self.core.with_core(move |core, _| silent_peers(core, &idle)).await?;
+            let silent = self.core.read_snapshot(|it| silent_peers(it, &idle)).await?;
             schedule.set_silent(&Vec::from_iter(silent.keys().copied()), Instant::now());
             while let Some(attempt) = schedule.poll_attempt(Instant::now()) {
                 let destinations = silent.get(&attempt.node).cloned().unwrap_or_default();
@@ -105,13 +105,7 @@ impl Mesh {
             }
             // After a reboot, gossip has no tunnel in which it could see this rejection.
             Err(IntroductionError::Stream(NoiseError::WrongKey)) if node != JOIN_ADDRESSES => {
-                let report = move |own: &mut Node, now| {
-                    let is_member = own.member(node).is_some_and(|it| !it.state.is_gone());
-                    if is_member && !own.is_in_contact(node) {
-                        own.with_db(now, |db| report_rejected_keys(db, node));
-                    }
-                };
-                self.core.notify_node(report).await;
+                self.core.notify(Observation::KeysRejected(node)).await;
                 (node, false)
             }
             Err(error) => {
@@ -121,18 +115,17 @@ impl Mesh {
         }
     }
 
-    /// Adds the uplink's addresses to this node's endpoints.
-    pub(super) async fn publish_addresses(&self) {
-        if let Some(own) = uplink_addresses(self.source()) {
-            let set = move |node: &mut Node, now| node.set_local_addresses(&own, now);
-            self.core.notify_node(set).await;
+    /// Adds the uplink's addresses to this node's endpoints, and passes on the host's subnets.
+    pub(super) async fn read_host_addresses(&self) {
+        let uplink = uplink_addresses(self.source()).map(Observation::UplinkAddresses);
+        for observation in uplink.into_iter().chain(core::mesh::host_subnets()) {
+            self.core.notify(observation).await;
         }
     }
 
     /// Publishes the host's addresses, and reads WireGuard's counters.
     async fn survey(&self, counters: &mut Counters) {
-        self.publish_addresses().await;
-        self.core.notify_node(|node, _| core::mesh::read_subnets(node)).await;
+        self.read_host_addresses().await;
         // The data path reports and repairs a device that cannot be read.
         let Ok(peers) = self.wireguard.overlay.encrypted_peers(BTreeSet::new()).await else {
             return;
@@ -148,14 +141,13 @@ impl Mesh {
     pub(crate) async fn resolve_names(self: Arc<Self>) -> Answer<()> {
         // The first mesh node may dial the address of a name whose WireGuard port is forwarded.
         let is_needed =
-            |core: &Core| core.node().is_some() && (has_endpoints(core) || is_active(core));
+            |it: &Snapshot| it.state().is_some() && (has_endpoints(it) || is_active(it));
         loop {
-            self.core.wait_until_core(Duration::MAX, is_needed).await?;
+            self.core.wait_for_snapshot(Duration::MAX, is_needed).await?;
             let names = self.core.read(endpoints::names).await;
             let mut queries = FuturesUnordered::from_iter(names.into_iter().flatten().map(resolve));
             while let Some((name, found)) = queries.next().await {
-                let set = move |node: &mut Node, _| node.set_resolved(&name, &found);
-                self.core.notify_node(set).await;
+                self.core.notify(Observation::Resolved(name, found)).await;
             }
             sleep(RESOLVE_INTERVAL).await;
         }
@@ -163,22 +155,36 @@ impl Mesh {
 
     /// Accepts IPv6 connections in an IPv4 cluster, while an IPv6-only host may need that.
     pub(crate) async fn accept_ipv6(self: Arc<Self>, listener: Listener) -> Answer<()> {
-        let is_needed =
-            |core: &Core| core.invitations.has_open() || has_endpoints(core) || is_active(core);
+        let is_needed = |it: &Snapshot| {
+            now_s() < it.activity.invited_until_s || has_endpoints(it) || is_active(it)
+        };
         let own = self.wireguard.settings.advertise;
         loop {
             self.core
-                .wait_until_core(Duration::MAX, move |it| own.is_ipv4() && is_needed(it))
+                .wait_for_snapshot(Duration::MAX, move |it| own.is_ipv4() && is_needed(it))
                 .await?;
             let serve = async {
                 let socket = retry_until_open(|| listen_on_ipv6(own.port()), SURVEY_INTERVAL).await;
                 listener.clone().run(socket).await;
                 std::future::pending().await
             };
-            let unneeded = self.core.wait_until_core(Duration::MAX, move |core| !is_needed(core));
+            // An invitation expires without a change of the snapshot.
+            let unneeded = async {
+                loop {
+                    let until_s = self.core.snapshot().await?.activity.invited_until_s;
+                    let left = Some(until_s.saturating_sub(now_s())).filter(|left| *left > 0);
+                    let has_changed =
+                        |it: &Snapshot| !is_needed(it) || it.activity.invited_until_s != until_s;
+                    let timeout = left.map_or(Duration::MAX, Duration::from_secs);
+                    self.core.wait_for_snapshot(timeout, has_changed).await?;
+                    if !self.core.read_snapshot(is_needed).await? {
+                        return Answer::Ok(());
+                    }
+                }
+            };
             tokio::select! {
                 () = serve => {}
-                ended = unneeded => ended.map(drop)?,
+                ended = unneeded => ended?,
             }
         }
     }
@@ -201,22 +207,22 @@ async fn retry_until_open<T>(open: impl Fn() -> std::io::Result<T>, interval: Du
 
 /// Lists the members that need an introduction, with their gossip ports. `idle` has the keys of the
 /// WireGuard peers that send nothing.
-fn silent_peers(core: &Core, idle: &[[u8; 32]]) -> SortedMap<NodeId, Vec<Destination>> {
-    let Some(node) = core.node() else { return SortedMap::new() };
-    if let Some(join) = &core.mesh.join {
+fn silent_peers(snapshot: &Snapshot, idle: &[[u8; 32]]) -> SortedMap<NodeId, Vec<Destination>> {
+    let Some(state) = snapshot.state() else { return SortedMap::new() };
+    if let Some(join) = &snapshot.local.mesh.join {
         return SortedMap::from_iter([(JOIN_ADDRESSES, join.destinations.clone())]);
     }
     let is_silent = |peer: &mesh::MeshPeer| {
         // A relay or indirect probes can keep a peer alive, although its own tunnel is silent.
         let is_public = peer.candidates.iter().any(|it| it.kind == CandidateKind::Public);
-        !node.is_in_contact(peer.node) || (is_public && idle.contains(&peer.key))
+        !state.is_in_contact(peer.node) || (is_public && idle.contains(&peer.key))
     };
-    let mut silent = mesh::peers(node);
+    let mut silent = mesh::peers(state);
     silent.retain(|peer| peer.is_member && is_silent(peer));
     if silent.is_empty() {
         return SortedMap::new();
     }
-    let all = endpoints::destinations(node).into_iter();
+    let all = endpoints::destinations(state).into_iter();
     all.filter(|(id, _)| silent.iter().any(|peer| peer.node == *id)).collect()
 }
 

@@ -81,7 +81,8 @@ impl SharedSecrets {
         self.1.recent()
     }
 
-    fn get(&self) -> Option<Secrets> {
+    /// Returns the credentials for a stream to a peer.
+    pub(crate) fn get(&self) -> Option<Secrets> {
         self.0.borrow().clone()
     }
 

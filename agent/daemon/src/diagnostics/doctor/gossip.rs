@@ -18,10 +18,8 @@ use weft_node::mesh::{is_mesh_member, is_mesh_node};
 
 use super::Doctor;
 use crate::control::Answer;
-use crate::core::cluster::stream_secrets;
 use crate::core::gossip::address_probe::probe;
 use crate::core::gossip::routes::Routes;
-use crate::core::mesh;
 use crate::diagnostics::tunnels::{CONCURRENT_PROBES_MAX, PROBE_TIMEOUT, QUICK_PROBES_MAX};
 use crate::peer_calls::{RequestError, Timeouts};
 use crate::runtime::type_erasure::join_all;
@@ -83,7 +81,7 @@ impl Doctor {
             peers.truncate(QUICK_PROBES_MAX);
         }
         let is_reached = &AtomicBool::new(false);
-        let routes = &self.core.with_core(|core, _| mesh::routes(core)).await?;
+        let routes = &self.core.snapshot().await?.routes;
         let probes = stream::iter(peers).map(|peer| async move {
             let tcp = connects(routes, peer.addr);
             let (tcp, udp) = tokio::join!(tcp, self.answers_datagrams(&peer));
@@ -110,7 +108,7 @@ impl Doctor {
     /// Asks peers over TCP for this node's address. NAT can give a healthy node's connections
     /// another source (ADR 70), so the result counts only if the peer's datagrams do not arrive.
     async fn seen_at(&self) -> Answer<Option<IpAddr>> {
-        let Some(secrets) = self.core.with_core(|core, _| stream_secrets(core)).await? else {
+        let Some(secrets) = self.core.snapshot().await?.secrets.get() else {
             return Ok(None);
         };
         let peers = self.core.read(|state| {

@@ -1,5 +1,7 @@
 //! Observes the Swarm networks that do not work on this mesh node.
 
+use std::time::Instant;
+
 use weft_agent_client::views::Finding;
 use weft_agent_diagnostics::doctor::mesh_workers;
 use weft_collections::SortedSet;
@@ -11,7 +13,7 @@ use crate::docker::swarm_gossip::is_behind_nat;
 
 impl Doctor {
     pub(super) async fn mesh_worker_checks(&self) -> Answer<Vec<Finding>> {
-        let refused = self.core.with_core(|core, now| recently_refused(core, now)).await?;
+        let refused = recently_refused(&self.core.snapshot().await?, Instant::now());
         let mut checks = Vec::from_iter(refused.iter().map(|it| mesh_workers::refused_tasks(it)));
         let Some(plugin) = &self.docker else { return Ok(checks) };
         if !is_behind_nat(&self.core).await? {

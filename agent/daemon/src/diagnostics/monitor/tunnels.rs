@@ -13,7 +13,7 @@ use weft_agent_prober::tunnels::{Path, Peer};
 use weft_api::control::CheckStatus;
 use weft_collections::{SharedSort, SortedMap};
 use weft_networkdb::MemberState;
-use weft_node::Node;
+use weft_node::Observation;
 use weft_node::peers::{Transport, Tunnel, Verdict};
 
 use super::Monitor;
@@ -140,12 +140,7 @@ impl Monitor {
         let passes = match (target.verdict, known) {
             (Verdict::Silent | Verdict::Flapping, _) => return,
             (Verdict::Down, _) => {
-                // NAT may have given the peer a new source address, which the VXLAN filter rejects.
-                let id = target.tunnel.node;
-                let ask = move |node: &mut Node, now| {
-                    node.with_db(now, |db| db.request_stream(id, now));
-                };
-                self.core.notify_node(ask).await;
+                self.core.notify(Observation::TunnelDown(target.tunnel.node)).await;
                 if known == Some((false, false)) {
                     return;
                 }

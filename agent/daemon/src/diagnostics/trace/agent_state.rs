@@ -32,17 +32,20 @@ use weft_agent_diagnostics::trace::{Hops, HostPath, SideReport};
 use weft_agent_prober::tunnels::{Path, Peer, ends};
 use weft_api::control::HopState;
 use weft_api::driver::DriverError;
-use weft_api::{Definition, Mac, NetworkId, NodeId};
+use weft_api::{Definition, Mac, NodeId};
 use weft_collections::SortedMap;
-use weft_node::Node;
+use weft_networkdb::Entry;
+use weft_node::State;
 use weft_node::endpoints::{EgressProvider, Endpoint};
 use weft_planner::mesh::UNMEASURED_MTU;
-use weft_planner::{PEER_TABLE, PeerRecord, names};
+use weft_planner::{PeerRecord, names};
 
 use super::Tracer;
 use super::walk::{self, Destination, EchoIds, HostContext, QUICK, SLOW, Walk, device};
 use crate::control::Answer;
+use crate::core::CoreHandle;
 use crate::core::containers::containers;
+use crate::core::queries::Entries;
 use crate::diagnostics::tunnels::Prober;
 use crate::peer_calls::Timeouts;
 
@@ -102,63 +105,64 @@ fn note_loss(hops: &mut [TraceFinding], loss: Option<Finding>) {
 }
 
 impl Plan {
-    fn of(node: &Node, question: PathRequest) -> Answer<Self> {
-        let endpoint = node.endpoints().get(question.endpoint).cloned();
+    async fn of(core: &CoreHandle, question: PathRequest) -> Answer<Self> {
+        let state = &*core.state().await?;
+        let endpoint = state.endpoints().get(question.endpoint).cloned();
         let endpoint =
             endpoint.ok_or_else(|| AgentError::not_found("the endpoint no longer exists"))?;
-        let definition = node.definition(endpoint.network).cloned();
+        let definition = state.definition(endpoint.network).cloned();
         let definition = definition.ok_or_else(|| AgentError::not_found("no such network"))?;
         if !Definition::is_built_in(&definition.driver) {
             let error = format!("network `{}` uses a third-party driver", definition.name);
             return Err(AgentError::invalid(error));
         }
+        let records = core.peer_records(definition.id, Entries::OfDriver).await?;
         let far = match question.far {
             None => Location::Outside,
-            Some(far) => match node.endpoints().get(far.endpoint) {
+            Some(far) => match state.endpoints().get(far.endpoint) {
                 Some(far) => Location::Here(far.mac),
-                None => Location::Elsewhere(RemoteEndpoint::of(node, endpoint.network, far)?),
+                None => Location::Elsewhere(RemoteEndpoint::of(state, &records, far)?),
             },
         };
-        let host = node.member_name(node.id());
+        let host = state.member_name(state.id());
         let destination = match &far {
             Location::Here(_) => Destination::Network(None),
             Location::Elsewhere(far) => Destination::Network(Some(far.peer.address)),
             Location::Outside => Destination::Outside,
         };
-        let (owners, to, ids) = (mac_owners(node, &definition), question.to, EchoIds::random());
+        let (owners, to, ids) =
+            (mac_owners(state, &definition, &records), question.to, EchoIds::random());
         Ok(Self { walk: Walk { host, endpoint, definition, to, destination, owners, ids }, far })
     }
 }
 
 /// Returns the container that has each MAC in a network.
-fn mac_owners(node: &Node, network: &Definition) -> SortedMap<Mac, String> {
+fn mac_owners(
+    state: &State,
+    network: &Definition,
+    records: &[(Entry, PeerRecord)],
+) -> SortedMap<Mac, String> {
     let describe = |one: ContainerView| {
         (one.endpoint.to_string(), format!("`{}` on `{}`", one.name, one.host))
     };
-    let mut names: SortedMap<_, _> = containers(node, network).into_iter().map(describe).collect();
-    let entries = node.driver_entries(network.id, PEER_TABLE).into_iter();
-    entries
-        .filter_map(|entry| {
-            Some((PeerRecord::decode(&entry.value).ok()?.mac, names.remove(&*entry.key)?))
-        })
-        .collect()
+    let mut names: SortedMap<_, _> = containers(state, network).into_iter().map(describe).collect();
+    records.iter().filter_map(|(entry, it)| Some((it.mac, names.remove(&*entry.key)?))).collect()
 }
 
 impl RemoteEndpoint {
-    pub(super) fn of(node: &Node, network: NetworkId, far: FarEnd) -> Answer<Self> {
+    fn of(state: &State, records: &[(Entry, PeerRecord)], far: FarEnd) -> Answer<Self> {
         let key = far.endpoint.to_string();
-        let entries = node.driver_entries(network, PEER_TABLE);
-        let entry = entries.into_iter().find(|entry| *entry.key == key);
-        let member = node.member(far.node);
+        let record = records.iter().find(|(entry, _)| *entry.key == key);
+        let member = state.member(far.node);
         let member = member.ok_or_else(|| {
             AgentError::not_found("the host of the remote container has left the cluster")
         })?;
         Ok(Self {
             node: far.node,
-            host: node.member_name(far.node),
-            peer: Peer { asker: node.id(), address: member.addr.ip() },
-            record: entry.and_then(|entry| PeerRecord::decode(&entry.value).ok()),
-            port: ends::ports(node).get(&far.node).copied(),
+            host: state.member_name(far.node),
+            peer: Peer { asker: state.id(), address: member.addr.ip() },
+            record: record.map(|(_, record)| record.clone()),
+            port: ends::ports(state).get(&far.node).copied(),
         })
     }
 }
@@ -293,7 +297,7 @@ impl Tracer {
     }
 
     async fn plan(&self, question: PathRequest) -> Answer<(Plan, Result<Kernel, DriverError>)> {
-        let plan = self.core.with_node(move |node, _| Plan::of(node, question)).await??;
+        let plan = Plan::of(&self.core, question).await?;
         let kernel = self.overlay.inspect(plan.walk.endpoint.network).await;
         Ok((plan, kernel))
     }
@@ -393,15 +397,16 @@ impl Tracer {
 
     async fn inspect_host_path(&self, request: HostPathRequest) -> Answer<HostPath> {
         let HostPathRequest { network: id, from, to, address } = request;
-        let known = self.core.with_node(move |node, _| {
-            let network = node.definition(id).filter(|it| Definition::is_built_in(&it.driver))?;
-            let (endpoint, far) = if to.node == node.id() {
-                (Some(node.endpoints().get(to.endpoint)?.clone()), FarEnd { node: from, ..to })
+        let records = self.core.peer_records(id, Entries::OfDriver).await?;
+        let known = self.core.read(move |state| {
+            let network = state.definition(id).filter(|it| Definition::is_built_in(&it.driver))?;
+            let (endpoint, far) = if to.node == state.id() {
+                (Some(state.endpoints().get(to.endpoint)?.clone()), FarEnd { node: from, ..to })
             } else {
                 (None, to)
             };
-            let far = (from != to.node).then(|| RemoteEndpoint::of(node, id, far));
-            Some((node.member_name(node.id()), network.clone(), endpoint, far))
+            let far = (from != to.node).then(|| RemoteEndpoint::of(state, &records, far));
+            Some((state.member_name(state.id()), network.clone(), endpoint, far))
         });
         let unknown = || AgentError::not_found("the container is in no Weft network");
         let (host, network, endpoint, far) = known.await?.ok_or_else(unknown)?;

@@ -86,7 +86,7 @@ impl OwnPerimeter {
     /// Reads the addresses from the kernel.
     pub(crate) async fn read_addresses(&self) -> HostAddresses {
         let mut known = self.addresses.lock().await;
-        let own = self.core.with_core(|core, _| core.node().map(|_| mesh::host_address(core).ip()));
+        let own = self.core.read_snapshot(|it| it.state().map(|_| mesh::host_address(it).ip()));
         match read_addresses(own.await.ok().flatten()).await {
             Ok(addresses) => *known = (addresses, true),
             Err(error) => {

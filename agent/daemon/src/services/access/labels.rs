@@ -12,11 +12,11 @@ use weft_node::access;
 
 use super::HostAccess;
 use crate::control::{Answer, ErrorKind};
-use crate::runtime::clock::{now_s, sleep_until};
+use crate::runtime::clock::sleep_until;
 
 /// Makes services and published ports follow the containers' labels, until the agent stops.
 pub(crate) async fn follow_labels(host: Arc<HostAccess>) -> Answer<()> {
-    let (mut labels, mut snapshots) = (Labels::new(now_s()), host.engine.0.subscribe());
+    let (mut labels, mut snapshots) = (Labels::default(), host.engine.0.subscribe());
     loop {
         let engine = snapshots.borrow_and_update().clone();
         let round = host.core.with_core(move |core, now| {

@@ -14,6 +14,7 @@ use weft_api::control::AgentError;
 use weft_api::{EndpointId, Mac, NetworkId};
 use weft_collections::{SortedMap, SortedSet};
 use weft_datapath::routing::reply_routes::{self, ReplyRoutes};
+use weft_node::Observation;
 use weft_node::endpoints::{Endpoint, PlacedBy};
 use weft_node::{State, access};
 use weft_planner::access::Access;
@@ -272,7 +273,7 @@ impl AccessSync {
             |(last, at): &(_, Instant)| *last == networks && at.elapsed() < POLL_INTERVAL;
         if !state.requested.as_ref().is_some_and(is_current) {
             state.requested = Some((networks.clone(), Instant::now()));
-            self.core.notify_node(move |node, now| node.forward_into(networks, now)).await;
+            self.core.notify(Observation::Forwarded(networks)).await;
         }
         outcome.map_err(crate::runtime::errors::driver_error)
     }

@@ -13,6 +13,7 @@ use weft_agent_docker::engine::{Containers, Outage};
 use weft_api::{EndpointId, NetworkId, NodeId};
 use weft_collections::{SharedSort, SortedMap};
 use weft_names::Project;
+use weft_node::Observation;
 use weft_node::State;
 use weft_node::access::declarations::health_check_ports;
 use weft_node::access::stopping;
@@ -126,7 +127,7 @@ impl HealthChecker {
         let ids: BTreeSet<_> = draining.keys().copied().collect();
         if !known.candidates.is_empty() && known.stopping.as_ref() != Some(&ids) {
             known.stopping = Some(ids.clone());
-            self.core.with_node(move |node, now| node.set_stopping(&ids, now)).await?;
+            self.core.observe(Observation::Stopping(ids)).await?;
         }
         let (mut ours, mut updates) = (Vec::new(), Vec::new());
         for one in known.candidates.values() {
@@ -193,14 +194,16 @@ impl HealthChecker {
     async fn publish(
         &self,
         of: &Candidate,
-        report: Report,
+        mut report: Report,
         serves: Option<Vec<IpAddr>>,
     ) -> Answer<()> {
+        // The node reports a container with more virtual IPs.
+        report.last_resort_for.truncate(SERVES_MAX);
         if report == of.report && serves.as_ref().is_none_or(|serves| *serves == of.published) {
             return Ok(());
         }
         let id = of.endpoint;
-        self.core.with_node(move |node, now| node.publish_report(id, report, serves, now)).await
+        self.core.observe(Observation::Health(id, report, serves)).await
     }
 
     /// Passes the errors to doctor, and logs each new finding.
@@ -367,7 +370,7 @@ impl Candidate {
         if singles.any(|single| !single.is_local) {
             self.services.clear();
         }
-        let all = self.services.iter().flat_map(|(addresses, _)| addresses).take(SERVES_MAX);
+        let all = self.services.iter().flat_map(|(addresses, _)| addresses);
         self.needs_check =
             self.services.iter().any(|(_, port)| port.is_some()) || all.ne(&self.published);
     }
@@ -412,7 +415,6 @@ impl Candidate {
                 }
             }
         }
-        serves.truncate(SERVES_MAX);
         if results.is_empty() {
             *checker = PortChecker::default();
         }

@@ -153,10 +153,9 @@ impl Services {
     /// ports close once its labels no longer request them.
     async fn delete(&self, network: &Definition, name: &str, only: Option<Scope>) -> Answer<()> {
         let (id, own, scope) = (network.id, name.to_owned(), only.clone());
-        let removed = self.core.with_node(move |node, now| {
-            let (held, writes) = scoped::remove_records(node, (id, &own), scope.as_ref());
-            node.write(writes, now).map(|()| held)
-        });
+        let removed = self
+            .core
+            .write_with(move |state| scoped::remove_records(state, (id, &own), scope.as_ref()));
         let held = removed.await?.map_err(|error| record_error("the service", &error))?;
         let mut was_published = false;
         for (of, key) in self.core.read(access::published).await?.keys() {
@@ -219,15 +218,14 @@ impl Services {
         published: Option<Published>,
     ) -> Answer<bool> {
         let key = (network, name.to_ascii_lowercase());
-        let written = self.core.with_node(move |node, now| {
-            let before = access::published(node).remove(&key);
+        let written = self.core.write_with(move |state| {
+            let before = access::published(state).remove(&key);
             let ports = |record: &Option<Published>| record.clone().map(|one| one.publication);
             let has_changed = ports(&before) != ports(&published);
             if before == published {
-                return Ok(false);
+                return (false, Vec::new());
             }
-            let writes = access::set_published(node, (network, &key.1), published);
-            node.write(writes, now).map(|()| has_changed)
+            (has_changed, access::set_published(state, (network, &key.1), published))
         });
         written.await?.map_err(|error| record_error("the service", &error))
     }
@@ -282,9 +280,9 @@ impl Services {
             return Err(AgentError::invalid(error).with_hint("shorten one of the names"));
         }
         let (id, own) = (network.id, (name.to_owned(), scope.clone()));
-        let recorded = self.core.with_node(move |node, now| {
-            let followed = scoped::follow_labels(node, (id, &own.0), &own.1, port);
-            followed.map(|(held, writes)| node.write(writes, now).map(|()| held)).transpose()
+        let recorded = self.core.write_with(move |state| {
+            let (held, writes) = scoped::follow_labels(state, (id, &own.0), &own.1, port).unzip();
+            (held, writes.unwrap_or_default())
         });
         let recorded = recorded.await?.map_err(|error| record_error("the service", &error))?;
         let Some(held) = recorded else { return Ok(()) };

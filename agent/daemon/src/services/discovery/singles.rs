@@ -1,7 +1,5 @@
 //! Declares, moves and ends single services (ADR 94).
 
-use std::time::Instant;
-
 use weft_agent_client::failed_nodes::abridged;
 use weft_agent_client::single::{Moved, Owner, OwnerState};
 use weft_agent_client::views::{ContainerView, Listing};
@@ -12,11 +10,12 @@ use weft_api::control::{AgentError, MemberResource};
 use weft_api::ranking::BackendState;
 use weft_api::{Definition, NetworkId, NodeId};
 use weft_collections::SortedSet;
+use weft_node::State;
 use weft_node::access::declarations;
 use weft_node::catalog::Single;
+use weft_node::records::Writes;
 use weft_node::services::scoped::{Scope, ScopedService};
 use weft_node::services::single;
-use weft_node::{Node, State};
 
 use crate::control::Answer;
 use crate::core::CoreHandle;
@@ -73,23 +72,22 @@ pub(crate) async fn declare(
     written.await?.map_err(|error| record_error("the service", &error))
 }
 
-/// Gives a service to a member, in one network or in all of its project's networks.
+/// Returns the writes that give a service to a member, in one network or in all of its project's
+/// networks.
 pub(crate) fn move_service(
-    node: &mut Node,
+    state: &State,
     (only, name): (Option<NetworkId>, &str),
     to: &MemberResource,
-    now: Instant,
-) -> Answer<Vec<Moved>> {
-    let mut moves = Vec::new();
-    for (network, service) in find(node, only, &name.to_ascii_lowercase())? {
-        let from = (service.owner != Some(to.id)).then(|| owner_of(node, &service));
-        let written = node.write(single::move_to(node, (&network, &service), to.id), now);
-        written.map_err(|error| record_error("the service's owner", &error))?;
+) -> Answer<(Vec<Moved>, Writes)> {
+    let (mut moves, mut writes) = (Vec::new(), Writes::new());
+    for (network, service) in find(state, only, &name.to_ascii_lowercase())? {
+        let from = (service.owner != Some(to.id)).then(|| owner_of(state, &service));
+        writes.extend(single::move_to(state, (&network, &service), to.id));
         let state = if to.state.is_live() { OwnerState::Alive } else { OwnerState::Unreachable };
         let to = Owner { host: Some(to.name.clone()), state };
         moves.push(Moved { name: service.name, network: network.name, from, to });
     }
-    Ok(moves)
+    Ok((moves, writes))
 }
 
 /// Finds the single service that matches a lower-case name, in each of its networks.
@@ -135,27 +133,26 @@ pub(super) async fn end(
     service: Option<ScopedService>,
 ) -> Answer<bool> {
     let (network, name) = (network.clone(), name.to_ascii_lowercase());
-    let ended = core.with_node(move |node, now| {
-        let known = node.catalog().network(network.id);
+    let ended = core.write_with(move |state| {
+        let known = state.catalog().network(network.id);
         let found = match &service {
             Some(service) => known.single(&service.name.name, service.scope.project()),
             None => known.singles().iter().find(|it| it.unique_name() == name),
         };
         let mut named = known.singles().iter().filter(|it| service.is_none() && it.name == name);
         let only_named = || named.next().filter(|_| named.next().is_none());
-        let Some(found) = found.or_else(only_named) else { return Ok(false) };
-        let is_labelled = declarations::of_network(node, network.id).iter().any(|it| {
+        let Some(found) = found.or_else(only_named) else { return (false, Writes::new()) };
+        let is_labelled = declarations::of_network(state, network.id).iter().any(|it| {
             it.declaration.is_single
                 && it.declaration.service == found.name
                 && found.scope.includes(it.project.as_ref())
         });
         let only = Some(&found.scope).filter(|it| **it != Scope::Network);
         if is_labelled {
-            return Ok(true);
+            return (true, Writes::new());
         }
-        let writes = single::end(node, (&network, &found.name), only);
-        let was_single = !writes.is_empty();
-        node.write(writes, now).map(|()| was_single)
+        let writes = single::end(state, (&network, &found.name), only);
+        (!writes.is_empty(), writes)
     });
     ended.await?.map_err(|error| record_error("the service", &error))
 }
