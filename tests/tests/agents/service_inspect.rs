@@ -34,6 +34,31 @@ async fn inspect_shows_the_backends_on_every_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn inspect_works_outside_the_network_while_one_of_its_nodes_has_just_died() {
+    let mut testbed = Testbed::cluster(3).await;
+    testbed.hosts[0].client.create_network(&NetworkCreate::named("blue")).await.unwrap();
+    let _backends =
+        [testbed.attach(0, "blue", "one").await, testbed.attach(1, "blue", "two").await];
+    // The node with the lower id is the first that a peer would ask.
+    let mut ids = Vec::new();
+    for host in &testbed.hosts[..2] {
+        ids.push(host.client.status().await.unwrap().node);
+    }
+    let (dead, name) = if ids[0] < ids[1] { (0, "two") } else { (1, "one") };
+    let create = ["service", "create", name, "--network", "blue", "--prefer-local"];
+    testbed.hosts[1 - dead].weft(&create).done();
+    let inspect = ["service", "inspect", name];
+    eventually("the third node knows the service", async || {
+        testbed.hosts[2].weft(&inspect).stdout.contains("prefers local").then_some(())
+    })
+    .await;
+
+    testbed.hosts[dead].kill();
+    let shown = testbed.hosts[2].weft(&inspect).stdout;
+    assert!(shown.contains("prefers local"), "{shown}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn rm_needs_the_network_only_if_several_have_the_service() {
     let testbed = Testbed::cluster(1).await;
     let weft = |line: &str| testbed.hosts[0].weft(&Vec::from_iter(line.split(' ')));

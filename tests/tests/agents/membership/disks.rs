@@ -62,6 +62,9 @@ mod tier_ci {
         host.stop();
         let file = host.data_dir().join("weft.redb");
         fs::write(&file, "").unwrap();
+        // An installation of an earlier release has none of these files.
+        let markers = ["distrusts-images", "scaled-limits"].map(|name| host.data_dir().join(name));
+        markers.iter().for_each(|marker| fs::remove_file(marker).unwrap());
         // The last round shows that a refused start creates no state file.
         for condition in ["empty", "missing", "missing"] {
             host.start(&[]);
@@ -72,12 +75,14 @@ mod tier_ci {
             }
         }
         pair.connects().await;
+        assert!(!markers.iter().any(|it| it.exists()), "a refused start changes no default");
 
         let consent = host.run_dir().join("discard-networks");
         assert!(host.log().contains(&format!("`touch {}`", consent.display())));
         fs::write(&consent, "").unwrap();
         start(host, &[]).await;
         assert!(!consent.exists(), "the file applies to one start");
+        assert!(markers.iter().all(|it| it.exists()), "a new node has the current defaults");
         eventually("the networks are gone", async || host.kernel().await.is_clean().then_some(()))
             .await;
     }
