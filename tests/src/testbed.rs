@@ -241,10 +241,12 @@ impl Testbed {
         }
     }
 
-    /// Replaces each host's agent with `program`, one after the other.
+    /// Replaces each running agent with `program`, one after the other.
     pub async fn upgrade_to(&mut self, program: &Path) {
         for host in 0..self.hosts.len() {
-            self.replace_agent(host, program).await;
+            if self.hosts[host].runs() {
+                self.replace_agent(host, program).await;
+            }
         }
     }
 
