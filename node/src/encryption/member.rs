@@ -34,7 +34,7 @@ impl Default for Member {
 pub struct Task {
     /// The desired state.
     pub plan: EncryptionPlan,
-    /// Pass the result of each to [`Node::finish_inspection`](crate::Node::finish_inspection).
+    /// Report the result of each as [`Observation::Inspected`](crate::Observation::Inspected).
     pub inspections: Vec<Inspection>,
 }
 
