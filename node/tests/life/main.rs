@@ -1,6 +1,6 @@
 //! Tests of a single node, with a simulated disk and a scripted driver.
 
-mod project_names;
+mod full_records;
 mod swarm_services;
 
 use std::collections::BTreeMap;
@@ -18,9 +18,7 @@ use weft_node::endpoints::{
 use weft_node::labels::EngineLabels;
 use weft_node::migrations::is_membership_unknown;
 use weft_node::projects::COMPOSE_PROJECT;
-use weft_node::{
-    Effect, HOSTNAMES_TABLE, Hostnames, Node, NodeConfig, ReservationRequest, SERVES_MAX,
-};
+use weft_node::{Effect, HOSTNAMES_TABLE, Hostnames, Node, NodeConfig, ReservationRequest};
 use weft_policy::Labels;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -520,24 +518,6 @@ fn a_container_that_release_0_5_has_stored_has_no_known_project_until_the_engine
 
     assert!(is_unknown_with(of_release_0_5));
     assert!(!is_unknown_with(reported), "the engine's report has no project");
-}
-
-#[test]
-fn virtual_ips_that_do_not_fit_into_a_containers_entry_are_reported() {
-    let mut host = Host::new();
-    let (blue, id) = (host.network(), EndpointId::from_bytes([1; 16]));
-    host.ask(|node, call, now| node.make_endpoint(make(&blue, 1), call, now));
-    let mut serve = |count: usize| {
-        let addresses = Vec::from_iter((0..count).map(|last| [10, 1, 1, last as u8].into()));
-        host.node.order(id, EndpointCommand::Serve(addresses), None, host.now);
-        let effects = Vec::from_iter(std::iter::from_fn(|| host.node.poll_effect()));
-        // The health checks compare their results with the stored list.
-        let stored = host.node.endpoints().get(id).unwrap().sandbox.as_ref().unwrap().serves.len();
-        let published = host.node.catalog().container(blue.id, id).unwrap().serves.len();
-        (stored, published, effects.contains(&Effect::Overflow("VirtualIps".to_owned())))
-    };
-    assert_eq!(serve(SERVES_MAX), (SERVES_MAX, SERVES_MAX, false));
-    assert_eq!(serve(SERVES_MAX + 1), (SERVES_MAX + 1, SERVES_MAX, true));
 }
 
 #[test]

@@ -1,10 +1,12 @@
-//! The records of the projects' names.
+//! Values that do not fit into their record or entry.
 
+use weft_api::EndpointId;
 use weft_names::{Project, ProjectNames};
-use weft_node::Effect;
+use weft_node::endpoints::EndpointCommand;
 use weft_node::projects::names::{self, Source};
+use weft_node::{Effect, SERVES_MAX};
 
-use super::Host;
+use super::{Host, make};
 
 #[test]
 fn names_that_do_not_fit_into_their_record_are_reported() {
@@ -29,4 +31,22 @@ fn names_that_do_not_fit_into_their_record_are_reported() {
     assert_eq!(set(1000), (true, false, true));
     assert_eq!(set(1001), (true, false, true), "the further name changes no stored name");
     assert_eq!(set(1001), (false, false, false));
+}
+
+#[test]
+fn virtual_ips_that_do_not_fit_into_a_containers_entry_are_reported() {
+    let mut host = Host::new();
+    let (blue, id) = (host.network(), EndpointId::from_bytes([1; 16]));
+    host.ask(|node, call, now| node.make_endpoint(make(&blue, 1), call, now));
+    let mut serve = |count: usize| {
+        let addresses = Vec::from_iter((0..count).map(|last| [10, 1, 1, last as u8].into()));
+        host.node.order(id, EndpointCommand::Serve(addresses), None, host.now);
+        let effects = Vec::from_iter(std::iter::from_fn(|| host.node.poll_effect()));
+        // The health checks compare their results with the stored list.
+        let stored = host.node.endpoints().get(id).unwrap().sandbox.as_ref().unwrap().serves.len();
+        let published = host.node.catalog().container(blue.id, id).unwrap().serves.len();
+        (stored, published, effects.contains(&Effect::Overflow("VirtualIps".to_owned())))
+    };
+    assert_eq!(serve(SERVES_MAX), (SERVES_MAX, SERVES_MAX, false));
+    assert_eq!(serve(SERVES_MAX + 1), (SERVES_MAX + 1, SERVES_MAX, true));
 }
