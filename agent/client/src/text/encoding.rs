@@ -16,7 +16,7 @@ pub enum Form {
 /// The text of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Decoded {
-    /// The text, without a byte order mark, and with `\n` in place of CRLF.
+    /// The text, without a byte order mark, and with `\n` at the end of each line.
     pub text: String,
     /// The file's encoding.
     pub form: Form,
@@ -37,6 +37,7 @@ pub struct EncodingError {
 /// The bytes are malformed in that encoding, or contain a NUL character.
 pub fn decode(bytes: &[u8]) -> Result<Decoded, EncodingError> {
     let (text, encoding, is_malformed) = UTF_8.decode(bytes);
+    let text = text.replace("\r\n", "\n").replace('\r', "\n");
     let is_invalid = |c| c == '\0' || (is_malformed && c == char::REPLACEMENT_CHARACTER);
     if let Some((before, _)) = text.split_once(is_invalid) {
         return Err(EncodingError { line: before.split('\n').count(), encoding: encoding.name() });
@@ -46,7 +47,7 @@ pub fn decode(bytes: &[u8]) -> Result<Decoded, EncodingError> {
         Some(_) if encoding == UTF_8 => Form::Marked,
         Some(_) => Form::Utf16,
     };
-    Ok(Decoded { text: text.replace("\r\n", "\n"), form })
+    Ok(Decoded { text, form })
 }
 
 #[cfg(test)]
@@ -64,6 +65,7 @@ mod tests {
         let rows = [
             (text.as_bytes().to_vec(), Form::Plain),
             (text.replace('\n', "\r\n").into_bytes(), Form::Plain),
+            (text.replace('\n', "\r").into_bytes(), Form::Plain),
             (marked.as_bytes().to_vec(), Form::Marked),
             (utf16(&marked, u16::to_le_bytes), Form::Utf16),
             (utf16(&marked, u16::to_be_bytes), Form::Utf16),
@@ -77,6 +79,7 @@ mod tests {
     fn an_error_names_the_line_and_the_encoding() {
         for (bytes, line, encoding) in [
             (&b"port = 1\n# f\xfcr Z\xfcrich\n"[..], 2, "UTF-8"),
+            (b"port = 1\r# f\xfcr\r", 2, "UTF-8"),
             (b"\x7fELF\x02\x01\x01\0\0", 1, "UTF-8"),
             (&utf16("port = 1\n", u16::to_le_bytes), 1, "UTF-8"),
             (b"\xff\xfea\0\n\0b", 2, "UTF-16LE"),
