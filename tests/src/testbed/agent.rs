@@ -23,10 +23,12 @@ use super::process::Process;
 use super::program::{self, Ran};
 use super::sandbox::Sandbox;
 use super::world::{Entrance, HostNamespaces};
-use super::{PATIENCE, eventually};
+use super::{PATIENCE, eventually, rule_count};
 
 /// The agent's control socket in its run directory.
 const SOCKET: &str = "weft.sock";
+/// The nftables table that exists while the agent probes the firewall.
+const PROBE_TABLE: &str = "weft-probe";
 /// Lines of an agent's log that a failed test shows.
 const LOG_LINES: usize = 30;
 /// Pause between runs of `weft doctor`, which probes the kernel's features each time.
@@ -299,6 +301,44 @@ impl Host {
     /// The agent is not running.
     pub fn freeze(&mut self) {
         self.process.as_mut().expect("an agent that runs").signal(Signal::SIGSTOP);
+    }
+
+    /// Freezes the agent while it does not probe the firewall. The table of a probe belongs to the
+    /// agent's socket, so `nft` could not load a ruleset that contains it.
+    ///
+    /// # Panics
+    /// The agent is not running, or its probe does not end.
+    pub async fn freeze_between_probes(&mut self) {
+        eventually("the probe of the firewall ends", async || {
+            self.freeze();
+            let is_probing = self.nft("list tables").stdout.contains(PROBE_TABLE);
+            if is_probing {
+                self.thaw();
+            }
+            (!is_probing).then_some(())
+        })
+        .await;
+    }
+
+    /// Returns the output of `nft list ruleset`, at a moment without a probe of the firewall.
+    ///
+    /// # Panics
+    /// `nft` fails, or the probe does not end.
+    pub async fn saved_ruleset(&self) -> String {
+        eventually("the probe of the firewall ends", async || {
+            let listed = self.nft("list ruleset");
+            listed.done();
+            (!listed.stdout.contains(PROBE_TABLE)).then_some(listed.stdout)
+        })
+        .await
+    }
+
+    /// Saves the ruleset, and replaces it with the saved one in one transaction.
+    ///
+    /// # Panics
+    /// `nft` cannot load what it has listed.
+    pub async fn reload_ruleset(&self) {
+        rule_count::load(&self.namespace, &self.saved_ruleset().await);
     }
 
     /// Resumes a frozen agent with SIGCONT.

@@ -59,7 +59,7 @@ fn exchange((client, to, server): Path<'_>) {
     exchanged.unwrap_or_else(|error| panic!("{to}: {error}"));
 }
 
-fn load(host: &Namespace, ruleset: &str) {
+pub(super) fn load(host: &Namespace, ruleset: &str) {
     let file = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(&file, format!("flush ruleset\n{ruleset}\n")).expect("a file");
     nft(host, &["--file", file.path().to_str().expect("a path")]);

@@ -57,6 +57,14 @@ impl Expressions {
         self.transport(TCP).together(&[Field::transport(13, 1)]).mask(&ACK).compare(is, &ACK)
     }
 
+    /// `ct protocol PROTOCOL ct original proto-src PORT`, which also matches an ICMP error about
+    /// the connection. Without the protocol, `nft` prints the port in a form that it cannot load.
+    pub(super) fn original_source_port(self, protocol: u8, port: u16) -> Self {
+        const PROTOCOL: u32 = 10;
+        let of_protocol = self.load_connection(PROTOCOL).compare(Is::Equal, &[protocol]);
+        of_protocol.load_original_port(Side::Source).compare(Is::Equal, &port.to_be_bytes())
+    }
+
     /// Loads `ct original proto-src` or `proto-dst`.
     pub(super) fn load_original_port(self, side: Side) -> Self {
         const SOURCE_PORT: u32 = 11;

@@ -13,7 +13,7 @@ use nix::libc::NETLINK_NETFILTER;
 use tokio::time::{Instant, timeout_at};
 use weft_planner::publish::Protocol;
 
-use super::expression::{Expressions, Field, Is, Meta, Side, Verdict};
+use super::expression::{Expressions, Field, Is, Meta, Side, TCP, UDP, Verdict};
 use super::message::{
     Attributes, Family, HEADER_LEN, NftMessage, Tracked, find, find_number, find_text,
 };
@@ -138,10 +138,7 @@ impl Tracer {
         for (side, address) in ends {
             let has_address = || Expressions::default().address(side, Is::Equal, address.into());
             let probe = || has_address().field(Field::transport(0, 2), &SOURCE_PORT.to_be_bytes());
-            let tracked = || {
-                let port = has_address().load_original_port(Side::Source);
-                port.compare(Is::Equal, &SOURCE_PORT.to_be_bytes())
-            };
+            let tracked = |protocol| has_address().original_source_port(protocol, SOURCE_PORT);
             // Only requests from Docker's gateway bridge continue through source NAT.
             let request = || probe().address(Side::Destination, Is::Equal, address.into());
             let from_docker = request().link(Meta::InName, GATEWAY_BRIDGE);
@@ -150,8 +147,10 @@ impl Tracer {
                 ("input", probe().verdict(Verdict::Drop)),
                 ("postrouting", from_docker.verdict(Verdict::Accept)),
                 ("postrouting", probe().verdict(Verdict::Drop)),
-                ("postrouting", tracked().verdict(Verdict::Drop)),
-                ("masqueraded", tracked().translated_connection().verdict(Verdict::Drop)),
+                ("postrouting", tracked(TCP).verdict(Verdict::Drop)),
+                ("postrouting", tracked(UDP).verdict(Verdict::Drop)),
+                ("masqueraded", tracked(TCP).translated_connection().verdict(Verdict::Drop)),
+                ("masqueraded", tracked(UDP).translated_connection().verdict(Verdict::Drop)),
                 ("unmasqueraded", request().verdict(Verdict::Drop)),
             ] {
                 table.rule(name, "weft probe", expressions);

@@ -83,9 +83,25 @@ async fn a_saved_ruleset_with_a_published_service_loads_again() {
     let client = || udp(&fixture.lan().namespace, "::", 0);
     let server = udp(backend.namespace(), "::", PORT);
     arrives(&client(), &host.addresses(), &server).await;
-    sh(&host.namespace, r#"saved=$(nft list ruleset); echo "flush ruleset; $saved" | nft -f -"#);
+    host.reload_ruleset().await;
     arrives(&client(), &host.addresses(), &server).await;
     backend.reaches(&fixture.lan().addresses()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_rules_of_a_probe_can_be_saved_and_loaded() {
+    let fixture = Fixture::new().await;
+    let host = fixture.host();
+    sh(&host.namespace, DOCKER);
+    let saved = eventually("nft lists the table of a probe", async || {
+        std::thread::scope(|scope| {
+            let doctor = scope.spawn(|| host.doctor());
+            let list = || (!doctor.is_finished()).then(|| host.nft("list table inet weft-probe"));
+            std::iter::from_fn(list).find(|listed| listed.stdout.contains("weft probe"))
+        })
+    })
+    .await;
+    fixture.lan().nft(&saved.stdout).done();
 }
 
 mod tier_long {

@@ -40,8 +40,8 @@ async fn assert_connected(fixture: &Fixture, backend: &Labelled, port: u16) {
 }
 
 /// The nftables rules on each path of a network, and the number of routing rules.
-fn cost(fixture: &mut Fixture, (backend, port): &(Labelled, u16)) -> (Vec<u64>, usize) {
-    fixture.testbed.hosts[0].freeze();
+async fn cost(fixture: &mut Fixture, (backend, port): &(Labelled, u16)) -> (Vec<u64>, usize) {
+    fixture.testbed.hosts[0].freeze_between_probes().await;
     let (host, lan) = (&fixture.host().namespace, &fixture.lan().namespace);
     let paths = [0, 1].map(|family| {
         let (own, outside) =
@@ -93,7 +93,7 @@ async fn fresh_cost() -> (Vec<u64>, usize) {
     let mut fixture = Fixture::new().await;
     sh(&fixture.host().namespace, DROP_POLICY);
     let network = add_network(&fixture, 0).await;
-    cost(&mut fixture, &network)
+    cost(&mut fixture, &network).await
 }
 
 /// Replaces the agent with each program, and adds a network after each replacement.
@@ -126,7 +126,7 @@ async fn replace_under_traffic(mut fixture: Fixture, programs: &[PathBuf]) {
     assert_eq!(sink.count("intruder"), 0);
     assert_eq!(fixture.problems(), [""; 0]);
     // The other release has created this network.
-    let inherited = cost(&mut fixture, &networks[programs.len() - 1]);
+    let inherited = cost(&mut fixture, &networks[programs.len() - 1]).await;
     assert_eq!(inherited, fresh_cost().await, "rules of the other release remain");
 }
 
@@ -153,7 +153,7 @@ mod tier_long {
             "ip rule add priority 5000 table main suppress_prefixlength 0",
         );
         let mut networks = vec![add_network(&fixture, 0).await];
-        let small = cost(&mut fixture, &networks[0]);
+        let small = cost(&mut fixture, &networks[0]).await;
         for number in 1..5 {
             let isolated = number - 1;
             let policy =
@@ -161,6 +161,6 @@ mod tier_long {
             fixture.host().enforce(&policy);
             networks.push(add_network(&fixture, number).await);
         }
-        assert_eq!(cost(&mut fixture, &networks[4]), small);
+        assert_eq!(cost(&mut fixture, &networks[4]).await, small);
     }
 }

@@ -46,11 +46,10 @@ async fn outsider_is_blocked(mut testbed: Testbed) {
     let sender = udp(&testbed.hosts[outsider].namespace, "::", 0);
     let receiver = udp(server.namespace(), "::", PORT);
     never_arrives(&sender, &to, &receiver).await;
-    let reload = "saved=$(nft list ruleset); echo \"flush ruleset; $saved\" | nft --file -";
-    for change in [reload, "nft flush ruleset"] {
-        sh(&testbed.hosts[0].namespace, change);
-        stops(&sender, &to, &receiver).await;
-    }
+    testbed.hosts[0].reload_ruleset().await;
+    stops(&sender, &to, &receiver).await;
+    sh(&testbed.hosts[0].namespace, "nft flush ruleset");
+    stops(&sender, &to, &receiver).await;
 
     // The filter has no gap while the agent is down or starts.
     let mut sink = Sink::on(server.namespace(), PORT + 1);

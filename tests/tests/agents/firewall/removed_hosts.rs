@@ -25,11 +25,12 @@ async fn is_blocked_until_it_joins_again(underlay: Underlay) {
     let forget = async || (host.weft(&["forget", "--force", "h2"]).code == 0).then_some(());
     eventually("the node is forgotten", forget).await;
     stops(&sender, &to, &receiver).await;
-    let reload = "saved=$(nft list ruleset); echo \"flush ruleset; $saved\" | nft --file -";
+    host.reload_ruleset().await;
+    stops(&sender, &to, &receiver).await;
     let flush_set =
         "nft flush set inet weft-guard forgotten4 \\; flush set inet weft-guard forgotten6";
     let dormant = "nft add table inet weft-guard '{ flags dormant; }'";
-    for change in [reload, "nft flush ruleset", flush_set, dormant] {
+    for change in ["nft flush ruleset", flush_set, dormant] {
         sh(&host.namespace, change);
         stops(&sender, &to, &receiver).await;
     }

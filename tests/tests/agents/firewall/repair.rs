@@ -64,7 +64,7 @@ async fn a_saved_ruleset_brings_back_no_table_of_a_removed_network() {
     let fixture = Fixture::new().await;
     let host = fixture.host();
     let saved = fixture.testbed.path("saved.nft").display().to_string();
-    sh(&host.namespace, &format!("nft list ruleset >{saved}"));
+    std::fs::write(&saved, host.saved_ruleset().await).expect("a file");
     for name in ["blue", "green"] {
         host.weft(&["detach", name]).done();
         host.weft(&["network", "rm", name]).done();

@@ -195,7 +195,7 @@ mod tier_long {
         testbed.start_agents(&[]).await;
         let public = &testbed.hosts[0];
         public.weft(&["init"]).done();
-        let state = async || (public.kernel().await.pins, public.nft("list ruleset").stdout);
+        let state = async || (public.kernel().await.pins, public.saved_ruleset().await);
         let before = state().await;
         testbed.invite_and_join(0, 1, &["--mesh"]).done();
         assert_ne!(state().await, before);
