@@ -143,16 +143,29 @@ impl FromStr for Token {
 pub fn may_be_token(word: &OsStr) -> bool {
     let word = word.to_string_lossy();
     let word = text::bare(&word);
-    word.len() > HOST_NAME_MAX
-        && (word.starts_with(&format!("{PREFIX}{VERSION}-"))
-            || invitation::PREFIXES.iter().any(|prefix| word.starts_with(prefix)))
+    word.len() > HOST_NAME_MAX && has_prefix(word)
 }
 
-/// Removes comments, which run from `#` to the end of the line, and paste artefacts.
+/// Removes comments, which run from `#` to the end of the line, paste artefacts, and the lines
+/// before the secret, such as a login banner.
 fn normalise(text: &str) -> String {
-    let text: String = text.lines().filter_map(|line| line.split('#').next()).collect();
-    let text = token_from_json(&text).unwrap_or(text);
-    text.chars().filter(|character| !is_paste_artefact(*character)).collect()
+    let lines = Vec::from_iter(text.lines().filter_map(|line| line.split('#').next()));
+    let bare = |text: &str| text.replace(is_paste_artefact, "");
+    if let Some(token) = token_from_json(&lines.concat()) {
+        return bare(&token);
+    }
+    let lines = Vec::from_iter(lines.into_iter().map(bare));
+    // A banner can start with a host name such as `weft1-a`, but has more than digits.
+    let has_digits =
+        |line: &str| line.split_once('-').is_some_and(|it| it.1.chars().all(char::is_alphanumeric));
+    let first = lines.iter().position(|line| has_prefix(line) && has_digits(line));
+    lines[first.unwrap_or_default()..].concat()
+}
+
+/// Returns whether a text begins like a token or an invitation.
+fn has_prefix(text: &str) -> bool {
+    text.starts_with(&format!("{PREFIX}{VERSION}-"))
+        || invitation::PREFIXES.iter().any(|prefix| text.starts_with(prefix))
 }
 
 /// Extracts the token from the output of `weft token --json` or `weft invite --json`.
@@ -168,7 +181,7 @@ fn token_from_json(text: &str) -> Option<String> {
 
 /// Returns whether a character is an artefact of copying and pasting.
 fn is_paste_artefact(character: char) -> bool {
-    let is_quote = "\"'`\u{2018}\u{2019}\u{201c}\u{201d}\u{ab}\u{bb}".contains(character);
+    let is_quote = ">\"'`\u{2018}\u{2019}\u{201c}\u{201d}\u{ab}\u{bb}".contains(character);
     // Soft hyphen, zero-width characters, directional marks, byte order mark.
     let is_invisible =
         matches!(character, '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}');
@@ -278,6 +291,8 @@ mod tests {
             format!("# from h1\n\n  # weft1-old\n{line}\n{rest} # for h2\n"),
             format!("# from h1\n{{\"token\": \"{text}\"}}"),
             format!("{line}\r\n    {rest}"),
+            format!("> {line}\n> {rest}\n"),
+            format!("weft1-a: welcome!\n\nLast login: never\n{text}\n"),
             format!("{line}\u{200b}{rest}\u{a0}"),
             format!("{{\n  \"token\": \"{text}\",\n  \"seeds\": [\"192.0.2.1:7950\"]\n}}\n"),
         ] {
