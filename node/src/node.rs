@@ -72,8 +72,8 @@ pub struct Node {
     can_enforce: bool,
     voting: Voting,
     encryption: Encryption,
-    /// See [`Self::lend_key`].
-    lent_key: Option<Key>,
+    /// The key and the member of [`Self::lend_key`].
+    lent_key: Option<(Key, NodeId)>,
     /// See [`Self::report_swarm_nodes_down`].
     swarm_nodes_down: Vec<String>,
     readmission: Option<Readmission>,

@@ -1,4 +1,5 @@
-//! Selects the path of each mesh pair: direct, or through a relay (ADR 102).
+//! Probes the WireGuard path to each peer, and measures its MTU (ADR 105). For a mesh pair it also
+//! selects the path: direct, or through a relay (ADR 102).
 //!
 //! The kernel holds the result, as endpoints and routes. This state machine compares it with each
 //! [`Observation`], so an agent restart or a failed [`Change`] needs no special handling. Its
@@ -6,14 +7,17 @@
 //!
 //! After each input, call [`Paths::handle_timeout`], and execute the outputs in order.
 
+mod direct_pair;
 mod mtu;
 mod pair;
 mod path;
 mod relays;
 mod search;
+#[cfg(test)]
+mod tests;
 mod topology;
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
@@ -27,13 +31,22 @@ pub use crate::mesh::endpoints::RelayOffer;
 pub use crate::peers::path_status::{Obstacle, PathStatus, Selected};
 use crate::reachability::{FAST_TUNNELS_MAX, INTERVAL, REPLY_AGE_MAX};
 pub use crate::records::Announcement;
-use pair::{Context, Pair};
+use direct_pair::DirectPair;
+use pair::{Context, IDLE_INTERVAL, Pair};
 use relays::{Reach, Relays};
 use search::Sightings;
 pub use topology::Topology;
 
-/// The interval at which the caller passes an [`Observation`]. WireGuard has no notifications.
+/// The least interval at which the caller passes an [`Observation`]. WireGuard has no
+/// notifications.
 pub const OBSERVE_INTERVAL: Duration = Duration::from_secs(1);
+/// All direct pairs share one probe per second, but each has one in this time. That keeps their
+/// sessions, so a container never waits for a handshake.
+const DIRECT_INTERVAL_MAX: Duration = Duration::from_secs(30);
+/// The most probes that direct pairs send at once, and the pause after them. A longer burst could
+/// overflow a queue, and so lower a measured MTU.
+const BURST_MAX: usize = 32;
+const BURST_PAUSE: Duration = Duration::from_millis(10);
 /// The size of a regular probe, in bytes: the IPv4 and ICMP headers, and the time of sending.
 pub const PROBE_BYTES_MIN: u32 = 20 + 8 + 8;
 /// How often a relay reports a node's new endpoint to it, because a message can be lost.
@@ -74,10 +87,10 @@ pub enum Output {
         /// The change.
         change: Change,
     },
-    /// Pings a path address, with fragmentation forbidden.
+    /// Pings a peer inside WireGuard, with fragmentation forbidden.
     Probe {
-        /// The peer's path address.
-        to: Ipv4Addr,
+        /// The peer's path address or tunnel address.
+        to: IpAddr,
         /// The size of the IP packet, in bytes.
         size: u32,
     },
@@ -90,15 +103,18 @@ pub enum Output {
     },
 }
 
-/// The paths of one node's mesh pairs.
+/// The paths from one node to its peers.
 #[derive(Debug)]
 pub struct Paths {
     own: MeshPeer,
     is_relay: bool,
     relays: Relays,
     pairs: SortedMap<NodeId, Pair>,
-    /// The peer of each path address.
-    owners: SortedMap<Ipv4Addr, NodeId>,
+    direct_pairs: SortedMap<NodeId, DirectPair>,
+    /// The direct pairs send nothing before this time.
+    paused_until: Instant,
+    /// The peer of each probed address.
+    owners: SortedMap<IpAddr, NodeId>,
     /// The MTU of `wg0` in the last observation.
     device_mtu: u32,
     /// The endpoints at which the relays see this node.
@@ -111,11 +127,19 @@ pub struct Paths {
 impl Paths {
     /// Creates the state. It has no outputs until the first observation.
     pub fn new(topology: Topology, now: Instant) -> Self {
-        let (pairs, owners, sightings, reports, outputs) = Default::default();
-        let (own, is_relay, relays, device_mtu) =
-            (topology.own.clone(), false, Relays::default(), 0);
-        let mut paths =
-            Self { own, is_relay, relays, pairs, owners, device_mtu, sightings, reports, outputs };
+        let mut paths = Self {
+            own: topology.own.clone(),
+            is_relay: false,
+            relays: Relays::default(),
+            pairs: SortedMap::new(),
+            direct_pairs: SortedMap::new(),
+            paused_until: now,
+            owners: SortedMap::new(),
+            device_mtu: 0,
+            sightings: Sightings::new(),
+            reports: SortedMap::new(),
+            outputs: Vec::new(),
+        };
         paths.set_topology(topology, now);
         paths
     }
@@ -138,6 +162,39 @@ impl Paths {
             self.pairs.insert(node, pair);
         }
         self.sightings.retain(|relay, _| self.pairs.contains_key(relay));
+        let mut known = std::mem::take(&mut self.direct_pairs);
+        for peer in topology.direct_peers {
+            let node = peer.node;
+            self.owners.insert(peer.address, node);
+            let pair = match known.remove(&node) {
+                Some(pair) => pair.with_peer(&self.own, peer, now),
+                None => DirectPair::new(&self.own, peer, now),
+            };
+            self.direct_pairs.insert(node, pair);
+        }
+    }
+
+    /// Returns this node's tunnel address.
+    pub const fn own_address(&self) -> IpAddr {
+        self.own.address
+    }
+
+    /// Returns the time until the next [`Observation`] is needed.
+    pub fn observe_interval(&self) -> Duration {
+        let is_unobserved = self.direct_pairs.values().any(DirectPair::is_unobserved);
+        if self.pairs.is_empty() && !is_unobserved { IDLE_INTERVAL } else { OBSERVE_INTERVAL }
+    }
+
+    /// Handles a change of this host's addresses or routes.
+    pub fn handle_host_change(&mut self) {
+        self.pairs.values_mut().for_each(Pair::on_host_change);
+    }
+
+    /// Returns a direct pair's status if large packets have passed since `since`. Otherwise it
+    /// starts a test, unless one has started since then.
+    pub fn test(&mut self, peer: NodeId, since: Instant, now: Instant) -> Option<PathStatus> {
+        let pair = self.direct_pairs.get_mut(&peer)?;
+        pair.test(since, now).then(|| pair.status(now))
     }
 
     /// Sets the peers whose backends this host uses. Their paths are probed more often.
@@ -147,7 +204,14 @@ impl Paths {
 
     /// Handles the kernel's state, which must have been read after the last change was applied.
     pub fn handle_observation(&mut self, observation: &Observation, now: Instant) {
-        self.device_mtu = observation.mtu;
+        let has_new_mtu =
+            std::mem::replace(&mut self.device_mtu, observation.mtu) != observation.mtu;
+        for pair in self.direct_pairs.values_mut() {
+            pair.on_observation(observation.peers.get(&pair.key()).copied(), observation.mtu, now);
+            if has_new_mtu {
+                pair.verify(now);
+            }
+        }
         for (node, pair) in &mut self.pairs {
             let before = pair.last_endpoint();
             pair.on_observation(observation.peers.get(&pair.key()).copied(), now);
@@ -162,10 +226,12 @@ impl Paths {
     }
 
     /// Handles the reply to a probe of `size` bytes that was sent `age` ago.
-    pub fn handle_reply(&mut self, from: Ipv4Addr, size: u32, age: Duration, now: Instant) {
-        let node = self.owners.get(&from).filter(|_| age <= REPLY_AGE_MAX);
-        if let Some(pair) = node.and_then(|node| self.pairs.get_mut(node)) {
+    pub fn handle_reply(&mut self, from: IpAddr, size: u32, age: Duration, now: Instant) {
+        let Some(node) = self.owners.get(&from).filter(|_| age <= REPLY_AGE_MAX) else { return };
+        if let Some(pair) = self.pairs.get_mut(node) {
             pair.on_reply(from, size, age, now);
+        } else if let Some(pair) = self.direct_pairs.get_mut(node) {
+            pair.on_reply(size, age, now);
         }
     }
 
@@ -200,18 +266,33 @@ impl Paths {
         let (own, device_mtu) = (&self.own, self.device_mtu);
         let context = Context { own, device_mtu, busy_interval: INTERVAL * factor };
         self.pairs.values_mut().for_each(|pair| pair.advance(context, &mut self.outputs, now));
+        let shared = Duration::from_secs(self.direct_pairs.len() as u64);
+        let interval = shared.clamp(IDLE_INTERVAL, DIRECT_INTERVAL_MAX);
+        let burst_end = self.outputs.len() + BURST_MAX;
+        for pair in self.direct_pairs.values_mut() {
+            if self.outputs.len() >= burst_end {
+                self.paused_until = now + BURST_PAUSE;
+            }
+            if now < self.paused_until {
+                break;
+            }
+            pair.advance((device_mtu, interval), &mut self.outputs, now);
+        }
         std::mem::take(&mut self.outputs)
     }
 
     /// Returns when to call [`Self::handle_timeout`] without another input.
     pub fn poll_timeout(&self, now: Instant) -> Option<Instant> {
-        self.pairs.values().filter_map(|pair| pair.due(now)).min()
+        let direct = self.direct_pairs.values().filter_map(|pair| pair.due(now));
+        let direct = direct.map(|due| due.max(self.paused_until));
+        self.pairs.values().filter_map(|pair| pair.due(now)).chain(direct).min()
     }
 
     /// Returns the state of each pair.
     pub fn statuses(&self, now: Instant) -> SortedMap<NodeId, PathStatus> {
         let own = (&self.own, &self.sightings);
-        self.pairs.iter().map(|(node, pair)| (*node, pair.status(own, now))).collect()
+        let direct = self.direct_pairs.iter().map(|(node, pair)| (*node, pair.status(now)));
+        self.pairs.iter().map(|(node, pair)| (*node, pair.status(own, now))).chain(direct).collect()
     }
 
     /// Returns what this node must publish, if that differs from the topology's record.

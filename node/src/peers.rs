@@ -230,7 +230,7 @@ pub struct PeerTable {
     own: NodeId,
     peers: Shared<SortedMap<NodeId, Peer>>,
     /// The results of path selection, also for introduced peers that are no members yet.
-    mesh_paths: Shared<SortedMap<NodeId, PathStatus>>,
+    statuses: Shared<SortedMap<NodeId, PathStatus>>,
     /// The revision of the member list at the last update.
     members_revision: Option<u64>,
     /// The members whose tunnel records have changed since the last update.
@@ -242,7 +242,7 @@ pub struct PeerTable {
 impl PeerTable {
     pub(crate) fn is_unchanged_since(&self, earlier: &Self) -> bool {
         self.peers.is_unchanged_since(&earlier.peers)
-            && self.mesh_paths.is_unchanged_since(&earlier.mesh_paths)
+            && self.statuses.is_unchanged_since(&earlier.statuses)
     }
 
     pub(crate) fn new(db: &NetworkDb, records: &Records, own: NodeId, now: Instant) -> Self {
@@ -256,13 +256,18 @@ impl PeerTable {
         self.peers.get(&node)
     }
 
-    /// Returns the path to a peer that forms a mesh pair with this node.
-    pub fn mesh_path(&self, node: NodeId) -> Option<&PathStatus> {
-        self.mesh_paths.get(&node)
+    /// Returns the WireGuard path to a peer, while the cluster uses WireGuard.
+    pub fn path_status(&self, node: NodeId) -> Option<&PathStatus> {
+        self.statuses.get(&node)
     }
 
-    pub(crate) fn set_mesh_paths(&mut self, paths: SortedMap<NodeId, PathStatus>) {
-        self.mesh_paths = paths.into();
+    /// Returns the path to a peer that forms a mesh pair with this node.
+    pub fn mesh_path(&self, node: NodeId) -> Option<&PathStatus> {
+        self.path_status(node).filter(|status| status.is_mesh_pair)
+    }
+
+    pub(crate) fn set_path_statuses(&mut self, paths: SortedMap<NodeId, PathStatus>) {
+        self.statuses = paths.into();
     }
 
     /// Like [`Peer::state`]. A node that is not a member yet, or no longer, has no known fault.

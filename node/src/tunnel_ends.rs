@@ -4,10 +4,10 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use weft_api::NodeId;
 use weft_api::mesh::is_mesh_pair;
-use weft_collections::SortedMap;
-use weft_networkdb::{Key, KeyRing, MemberState};
+use weft_api::{Definition, NodeId};
+use weft_collections::{SortedMap, SortedSet};
+use weft_networkdb::{Key, KeyRing, Member, MemberState};
 use weft_planner::wireguard::{Peer, PublicKey, Secret};
 
 use crate::mesh::{self, MeshPeer};
@@ -23,6 +23,53 @@ pub fn ports(state: &State) -> BTreeMap<NodeId, u16> {
 /// Returns the encrypted tunnel endpoint of each host that has published one.
 pub fn encrypted_ends(state: &State) -> BTreeMap<NodeId, EncryptedEnd> {
     state.records.tunnels.iter().filter_map(|(node, it)| Some((*node, it.encrypted?))).collect()
+}
+
+/// Returns whether a network, a mesh node or a command of `weft network encrypt` needs WireGuard.
+pub fn uses_wireguard(state: &State) -> bool {
+    state.definitions().any(Definition::is_encrypted)
+        || mesh::is_active(state)
+        || state.records.encryption_unfinished.iter(state).next().is_some()
+}
+
+/// Returns this node's WireGuard port.
+pub fn own_port(state: &State) -> Option<u16> {
+    state.mesh.settings.as_ref().map(|settings| settings.port)
+}
+
+/// Returns the WireGuard port that a node has published.
+pub fn published_port(state: &State, node: NodeId) -> Option<u16> {
+    state.records.encrypted_end(node).map(|end| end.port)
+}
+
+/// Returns whether a node has announced a WireGuard device, now or earlier.
+pub fn has_announced_device(state: &State, node: NodeId) -> bool {
+    state.records.announced_paths(node).mtu.is_some()
+}
+
+/// Returns whether a node's release holds its device and measures the paths of direct pairs, which
+/// release 0.6.0 does not.
+pub fn measures_paths(state: &State, node: NodeId) -> bool {
+    state.records.extension(node).is_some_and(|it| it.release.is_some())
+}
+
+/// Lists the live peers of direct pairs that must answer inside WireGuard while the cluster uses
+/// it. A peer of release 0.6.0 has a device only for its containers.
+pub fn expected_direct_peers(state: &State) -> Vec<NodeId> {
+    let used = state.definitions().filter(|network| {
+        network.is_encrypted() && state.endpoints().of(network.id).any(|it| it.sandbox.is_some())
+    });
+    let attached: SortedSet<_> = used.flat_map(|network| state.attached(network.id)).collect();
+    let alive = direct_peers(state).filter(|it| it.state == MemberState::Alive).map(|it| it.id);
+    alive.filter(|id| has_announced_device(state, *id) || attached.contains(id)).collect()
+}
+
+/// Lists the members that form a direct pair with this node.
+pub fn direct_peers(state: &State) -> impl Iterator<Item = &Member> {
+    let own = state.member(state.id()).map(|own| own.addr.ip());
+    let is_direct = move |ip| own.is_some_and(|own| !is_mesh_pair(own, ip));
+    let peers = state.members().filter(|it| it.id != state.id() && !it.state.is_gone());
+    peers.filter(move |it| is_direct(it.addr.ip()))
 }
 
 /// Returns the members that support encryption and the introduced peers, by public key, for the

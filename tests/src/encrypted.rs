@@ -2,6 +2,7 @@
 //! with the kernel's device in a guest (`scripts/guest encryption`).
 
 pub mod leaks;
+pub mod paths;
 pub mod sizes;
 pub mod wire;
 

@@ -36,8 +36,8 @@ pub use sources::{Source, Sources};
 
 /// The configuration file that is used without `--config`.
 pub const DEFAULT_FILE: &str = "/etc/weft/weft.toml";
-/// The default port of WireGuard's own tools.
-const WIREGUARD_PORT: u16 = 51820;
+/// The WireGuard port of a new cluster. It is outside the range of ephemeral ports.
+pub const WIREGUARD_PORT: u16 = 7951;
 /// Maximum length of a Unix socket path, in bytes (`sun_path` without its terminating zero).
 const SOCKET_PATH_MAX: usize = 107;
 /// Maximum length of a node name, in bytes.
@@ -106,8 +106,8 @@ pub struct Config {
     pub port: u16,
     /// VXLAN port, UDP.
     pub vxlan_port: u16,
-    /// Port of encrypted tunnels, UDP.
-    pub wireguard_port: u16,
+    /// Port of encrypted tunnels, UDP. `None` leaves the choice to the node (ADR 105).
+    pub wireguard_port: Option<u16>,
     /// Whether networks created on this node are encrypted by default.
     pub encrypted: bool,
     /// Enables the eBPF fast path, which bypasses the bridge and the VXLAN device where possible.
@@ -195,7 +195,7 @@ impl Config {
     fn resolve(layer: Layer, host: &dyn Host) -> Result<Self, ConfigError> {
         let start_up = start_up(&layer)?;
         let pools = Pools::checked(&layer)?;
-        let [port, vxlan_port, wireguard_port] = checked_ports(&layer)?;
+        let (port, vxlan_port, wireguard_port) = checked_ports(&layer)?;
         let addresses = checked_addresses(&layer, host);
         let current = host.current_dir();
         let absolute = |path: PathBuf| current.join(path);
@@ -324,21 +324,19 @@ fn check_socket_paths(
 }
 
 /// Returns the ports of gossip, VXLAN and WireGuard.
-fn checked_ports(layer: &Layer) -> Result<[u16; 3], ConfigError> {
-    let port = checked_port("port", layer.port, DEFAULT_PORT)?;
-    let vxlan_port = checked_port("vxlan_port", layer.vxlan_port, 4789)?;
-    // The default WireGuard port skips the gossip and VXLAN ports. A configuration that uses
-    // 51820 for one of those therefore stays valid.
-    let free = (WIREGUARD_PORT..).find(|free| ![port, vxlan_port].contains(free));
-    let default = free.unwrap_or(WIREGUARD_PORT);
-    let wireguard_port = checked_port("wireguard_port", layer.wireguard_port, default)?;
-    let ports = [("port", port), ("vxlan_port", vxlan_port), ("wireguard_port", wireguard_port)];
-    for (one, other) in [(0, 1), (0, 2), (1, 2)] {
-        if ports[one].1 == ports[other].1 {
-            return Err(ConfigError::SamePorts(ports[one].0, ports[other].0, ports[one].1));
+fn checked_ports(layer: &Layer) -> Result<(u16, u16, Option<u16>), ConfigError> {
+    let port = checked_port("port", layer.port.unwrap_or(DEFAULT_PORT))?;
+    let vxlan_port = checked_port("vxlan_port", layer.vxlan_port.unwrap_or(4789))?;
+    let wireguard_port = layer.wireguard_port.map(|port| checked_port("wireguard_port", port));
+    let wireguard_port = wireguard_port.transpose()?;
+    let mut ports = vec![("port", port), ("vxlan_port", vxlan_port)];
+    ports.extend(wireguard_port.map(|port| ("wireguard_port", port)));
+    for (index, (key, port)) in ports.iter().enumerate() {
+        if let Some((other, _)) = ports[index + 1..].iter().find(|(_, other)| other == port) {
+            return Err(ConfigError::SamePorts(key, other, *port));
         }
     }
-    Ok([port, vxlan_port, wireguard_port])
+    Ok((port, vxlan_port, wireguard_port))
 }
 
 /// Returns the advertised address and the local address.
@@ -358,8 +356,8 @@ fn checked_addresses(layer: &Layer, host: &dyn Host) -> Result<(IpAddr, IpAddr),
     Ok((advertise, local))
 }
 
-fn checked_port(key: &'static str, port: Option<u16>, default: u16) -> Result<u16, ConfigError> {
-    match port.unwrap_or(default) {
+const fn checked_port(key: &'static str, port: u16) -> Result<u16, ConfigError> {
+    match port {
         0 => Err(ConfigError::ZeroPort(key)),
         port => Ok(port),
     }

@@ -69,6 +69,8 @@ pub struct EncryptionStatus {
     /// What encrypts this host's traffic. `None` while the host has no WireGuard device.
     #[serde(default)]
     pub wireguard: Option<WireguardKind>,
+    /// This node's UDP port for WireGuard. `None` if the agent's release does not report it.
+    pub wireguard_port: Option<u16>,
 }
 
 /// An implementation of WireGuard.

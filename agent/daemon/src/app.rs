@@ -45,7 +45,7 @@ use crate::core::catalog::CatalogHandle;
 use crate::core::gossip::streams::{self, SharedSecrets};
 use crate::core::store::Store;
 use crate::core::{Channels, Core, CoreEvent, Inputs, Task};
-use crate::core::{mesh, quorum, release_check, state_guard};
+use crate::core::{mesh, quorum, release_check, state_guard, wireguard_port};
 use crate::diagnostics::MetricsServer;
 use crate::docker::swarm_gossip::SwarmGossipGuard;
 use crate::docker::{Plugin, PluginServer};
@@ -164,6 +164,7 @@ impl App {
             Core::open(settings, store, udp, secrets.clone(), taken, now)
                 .map_err(|error| state_guard::load_failure(error, &config.data_dir))?;
         core.send_from(config.local_address);
+        wireguard_port::configure(&mut core, &config);
         mesh::configure(&mut core, mesh::Options::new(&config, incoming.clone()), start);
         let catalog = core.open_catalog(&config.run_dir, now);
         let planner = Planner::new(Host {
@@ -198,7 +199,6 @@ impl App {
             forget_after_seconds: config.forget_after_seconds,
             has_engine: config.docker.is_some(),
             vxlan_port: config.vxlan_port,
-            wireguard_port: config.wireguard_port,
         };
         quorum::configure(&mut core, declared, journal.clone(), now);
         let own = std::iter::once(&config.socket)
@@ -219,7 +219,7 @@ impl App {
                 local_address: config.local_address,
                 pools: pools::cluster_pools(&config.pools)?,
                 vxlan_port: config.vxlan_port,
-                wireguard_port: config.wireguard_port,
+                reserved_port: core.local.wireguard_port.reserved(),
                 encrypted: config.encrypted,
                 uplink_mtu,
                 data_dir: config.data_dir.clone(),
@@ -435,7 +435,8 @@ async fn start_maintenance(controller: &Controller, catalog: CatalogHandle, task
     tasks.supervise("firewalld", &(), |(), _| crate::host::firewalld::maintain_zone());
     tasks.supervise("uplink", uplink, |this, _| this.monitor());
     tasks.supervise("WireGuard", wireguard, |this, _| this.maintain());
-    tasks.supervise("mesh paths", &wireguard.paths, |this, _| this.run());
+    tasks.supervise("paths", &wireguard.paths, |this, _| this.run());
+    tasks.supervise("host changes", &wireguard.paths, |this, _| this.follow_host());
     gossip::start_mesh(&controller.cluster.mesh, tasks);
     let encryption = cloned!(controller => EncryptionTasks { core, uplink, wireguard, overlay });
     tasks.supervise("encryption", &encryption, |this, _| this.run());

@@ -39,6 +39,7 @@ use crate::runtime::settings::Settings;
 
 pub(crate) mod bootstrap;
 mod both_ways;
+mod delegation;
 mod encryption;
 mod forget;
 mod invitations;
@@ -73,6 +74,8 @@ pub(crate) struct Cluster {
     pub(crate) evicting: tokio::sync::Mutex<()>,
     /// Held while this node joins with an invitation.
     pub(crate) redeeming: tokio::sync::Mutex<()>,
+    /// Held during a join that may yet be undone, so that a repeated one does not report success.
+    pub(crate) testing_join: tokio::sync::Mutex<()>,
 }
 
 impl Cluster {
@@ -87,8 +90,9 @@ impl Cluster {
         self.resource().await
     }
 
+    /// Joins a cluster. Call [`Self::complete_join`] once the node is to stay.
     pub(crate) async fn join(&self, request: JoinRequest) -> Answer<ClusterResource> {
-        let JoinRequest { token, mut seeds, names, mesh: is_requested } = request;
+        let JoinRequest { token, mut seeds, names, mesh: is_requested, .. } = request;
         let mut options = JoinOptions { is_requested, names };
         let credential: Credential = token.reveal().parse().map_err(invalid_credential)?;
         if is_encrypted_cluster(credential.cluster()) {
@@ -157,6 +161,7 @@ impl Cluster {
             return Err(AgentError::invalid("no member address was given")
                 .with_hint("give the address of at least one member"));
         }
+        let mut may_be_behind_nat = true;
         if !self.core.is_member().await {
             let keys = KeyRing::of_token(FIRST_KEY, Key::from_bytes(token.key));
             let secrets = Secrets { cluster: token.cluster, keys };
@@ -165,7 +170,7 @@ impl Cluster {
                     if checked.has_mesh_node {
                         self.require_wireguard("join a cluster with mesh nodes").await?;
                     }
-                    seeds = checked.seeds;
+                    (seeds, may_be_behind_nat) = (checked.seeds, checked.may_be_behind_nat);
                 }
                 Err(one_way) => return Ok(Err(one_way)),
             }
@@ -174,7 +179,7 @@ impl Cluster {
         if let Err(MembershipError::Refused(refusal)) = &joined
             && let Some(reason) = refusal.dial_back_failure()
         {
-            return Ok(Err(OneWay::Inbound { reason: reason.to_owned() }));
+            return Ok(Err(OneWay::Inbound { reason: reason.to_owned(), may_be_behind_nat }));
         }
         joined.map(Ok).map_err(membership_error)
     }

@@ -62,6 +62,7 @@ pub(crate) mod subscriptions;
 #[cfg(test)]
 pub(crate) mod tests;
 pub mod tunnel_keys;
+pub(crate) mod wireguard_port;
 
 pub use handle::{CoreHandle, Stopped};
 pub use operations::Task;
@@ -132,6 +133,7 @@ pub(crate) struct Local {
     /// `None` outside a cluster.
     pub(crate) identity: Option<Identity>,
     pub(crate) mesh: mesh::MeshState,
+    pub(crate) wireguard_port: wireguard_port::WireguardPort,
     /// The alarms for the operator, and how often each was raised.
     pub(crate) alarms: BTreeMap<String, u64>,
     /// The `Node` was replaced, and only a restart of the agent restores its endpoints.
@@ -187,8 +189,8 @@ pub struct Core {
     /// Fallback join addresses for a node that must rejoin because the cluster has removed it. They
     /// are used if the peer that reported the removal does not respond.
     other_seeds: Vec<SocketAddr>,
-    /// The addresses of the last `weft join` on this member, which a readmission uses again.
-    rejoin_seeds: Vec<SocketAddr>,
+    /// The addresses of the last `weft join`, which a readmission uses again.
+    join_seeds: Vec<SocketAddr>,
 
     /// This host's published ports in the state file, before any peer's records have arrived.
     /// `None` if the agent started outside a cluster.
@@ -243,6 +245,7 @@ impl Core {
             settings,
             identity: None,
             mesh: mesh::MeshState::default(),
+            wireguard_port: wireguard_port::WireguardPort::default(),
             alarms: BTreeMap::new(),
             needs_restart: false,
         };
@@ -279,7 +282,7 @@ impl Core {
             peer_message_sender: None,
             joining: None,
             other_seeds: Vec::new(),
-            rejoin_seeds: Vec::new(),
+            join_seeds: Vec::new(),
             restored_ports: None,
             leaving: None,
             counters: BTreeMap::new(),

@@ -20,7 +20,7 @@ use weft_planner::FailedHosts;
 
 use crate::core::{CoreHandle, Revision, Snapshot};
 use crate::drivers::overlay_driver::OverlayDriver;
-use crate::host::MeshPaths;
+use crate::host::TunnelPaths;
 use crate::runtime::settings::Settings;
 
 /// How long after its start an agent may need until it can receive the replies to its probes.
@@ -39,7 +39,7 @@ pub(crate) struct Failover {
     pub(crate) overlay: OverlayDriver,
     pub(crate) settings: Arc<Settings>,
     pub(crate) tunnels: Arc<Tunnels>,
-    pub(crate) paths: Arc<MeshPaths>,
+    pub(crate) paths: Arc<TunnelPaths>,
 }
 
 impl Failover {

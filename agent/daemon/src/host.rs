@@ -10,7 +10,7 @@ mod uplink;
 pub(crate) mod vxlan_guard;
 mod wireguard;
 
-pub(crate) use paths::MeshPaths;
+pub(crate) use paths::TunnelPaths;
 pub(crate) use routing::HostRouting;
 pub(crate) use uplink::Uplink;
 pub(crate) use wireguard::{WireGuard, kernel_release};

@@ -52,7 +52,7 @@ pub(crate) struct AgentArgs {
     /// UDP port for VXLAN [default: 4789]
     #[arg(long, value_name = "PORT")]
     pub(crate) vxlan_port: Option<u16>,
-    /// UDP port for WireGuard, which encrypted networks use [default: 51820]
+    /// UDP port for WireGuard, which encrypted networks use [default: the inviter's, or 7951]
     #[arg(long, value_name = "PORT")]
     pub(crate) wireguard_port: Option<u16>,
     /// Enable the eBPF fast path, which bypasses the bridge and the VXLAN device where possible

@@ -11,8 +11,8 @@ use crate::cli::{Connection, Output};
 /// Creates an invitation with which a new host can join.
 ///
 /// The invitation is a secret until it is used up or expires. It includes this node's address, and
-/// only this node stores it, so this node's agent must be running when the host joins. A key
-/// rotation or an eviction ends all invitations.
+/// only this node stores it, so this node's agent must be running when the host joins. A host
+/// behind NAT leaves both to a public member. A key rotation or an eviction ends all invitations.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 #[command(after_help = "\

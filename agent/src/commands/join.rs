@@ -3,12 +3,13 @@
 use std::io::{self, IsTerminal};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use weft_agent_client::client::Client;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::progress::with_progress;
+use weft_agent_client::runtime_info;
 use weft_agent_client::seed::Seed;
 use weft_agent_client::token::{TokenSource, read_credential};
-use weft_agent_client::{firewall, runtime_info};
 use weft_api::control::{
     ClusterResource, JoinRequest, MemberResource, MemberState, PingRequest, Secret,
 };
@@ -18,6 +19,8 @@ use crate::cli::JoinArgs;
 use crate::commands::{advertised, output, plaintext};
 
 const RESTART_POLL: Duration = Duration::from_millis(50);
+/// `weft doctor` tests the tunnels to all other members.
+const TESTED_PEERS_MAX: usize = 16;
 const USAGE: &str = "pass the output of `weft invite` to `weft join`, or the output of \
                      `weft token` to `weft join ADDR`";
 
@@ -46,8 +49,8 @@ pub(crate) async fn exec(args: JoinArgs) -> Result<(), Failure> {
     let client = args.connection.client();
     let was_member = client.status().await.is_ok_and(|it| it.cluster == Some(token.cluster()));
     let names = args.seeds.iter().filter_map(Seed::name).map(str::to_owned).collect();
-    let request =
-        JoinRequest { token: Secret::new(token.to_text()), seeds, names, mesh: args.mesh };
+    let token = Secret::new(token.to_text());
+    let request = JoinRequest { token, seeds, names, mesh: args.mesh, test_tunnels: true };
     let cluster = with_progress("joining the cluster", client.join(&request)).await?;
     // A node that was locked out restarts its agent. The marker expires, which bounds the wait.
     while runtime_info::is_expected(client.socket()) {
@@ -69,46 +72,36 @@ pub(crate) async fn exec(args: JoinArgs) -> Result<(), Failure> {
     // Ignore a failure to list the members, because the join itself has already succeeded.
     let members = client.members().await.unwrap_or_default();
     members.iter().filter_map(|peer| name_warning(&cluster, peer)).for_each(output::warn);
-    // A mesh node has joined through its tunnel.
-    if !is_mesh_node {
-        check_tunnel(&client).await;
-    }
+    check_tunnels(&client).await;
     Ok(())
 }
 
-/// Warns if a needed VXLAN tunnel does not work. Joining tests only the gossip port.
-pub(super) async fn check_tunnel(client: &Client) {
-    let members = client.members().await.unwrap_or_default();
-    if client.encryption_status().await.is_ok_and(|status| !status.expects_plaintext()) {
-        // A firewall that lists the members would lock out a mesh node whose address changes.
-        if members.iter().any(|member| is_mesh_address(member.address.ip())) {
-            return;
-        }
-        let ports = firewall::allow("the WireGuard port (UDP 51820)");
-        output::say(&format!("encrypted tunnels are tested once containers use them; {ports}"));
+/// Warns about each tunnel to a direct node that does not carry full-size packets. A join needs
+/// only one working tunnel, so that one member's fault cannot keep all new hosts out.
+pub(super) async fn check_tunnels(client: &Client) {
+    let mut members = client.members().await.unwrap_or_default();
+    // A mesh node has joined through its tunnel.
+    if members.iter().any(|member| member.this && is_mesh_address(member.address.ip())) {
         return;
     }
-    let peer = members.iter().find(|member| {
+    members.retain(|member| {
         !member.this && member.state == MemberState::Alive && !is_mesh_address(member.address.ip())
     });
-    let Some(peer) = peer.map(|peer| peer.id.to_string()) else { return };
-    let test = async {
+    let tests = members.iter().take(TESTED_PEERS_MAX).map(async |member| {
         // Ping up to three times, because the peer may not know about this node yet.
         for explain in [false, false, true] {
-            let ping = client.ping(&peer, &PingRequest { size: None, explain }).await.ok()?;
+            let request = PingRequest { size: None, explain };
+            let ping = client.ping(&member.id.to_string(), &request).await.ok()?;
             if ping.time_us.is_some() || explain {
                 return ping.time_us.is_none().then_some(ping);
             }
         }
         None
-    };
-    if let Some(ping) = with_progress("testing the tunnel", test).await {
-        output::say(&format!(
-            "warning: the tunnel to `{}` does not work, so containers cannot reach that host\n\
-             hint: {}; `weft doctor` has the commands",
-            output::printable(&ping.name),
-            firewall::allow(&format!("UDP port {}", ping.address.port()))
-        ));
+    });
+    for ping in with_progress("testing the tunnels", join_all(tests)).await.into_iter().flatten() {
+        let Some((problem, hint)) = ping.problem.zip(ping.hint) else { continue };
+        let name = output::printable(&ping.name);
+        output::say(&format!("warning: the tunnel to `{name}`: {problem}\nhint: {hint}"));
     }
 }
 

@@ -32,7 +32,7 @@ pub(crate) async fn exec(command: SwarmCommand) -> Result<(), Failure> {
             };
             on_node(&args.node, next, set_up).await?;
             plaintext::warn_after_join(&args.node.connection.client()).await;
-            join::check_tunnel(&args.node.connection.client()).await;
+            join::check_tunnels(&args.node.connection.client()).await;
             Ok(())
         }
         SwarmCommand::Adopt(args) => {

@@ -148,7 +148,8 @@ async fn enter_cluster(
         }
         (Some(_), _) => {}
         (None, Some(token)) => {
-            node.join(&Credential::Token(token.clone()), status.advertise.port()).await?
+            // The task repeats a failed join, and each failed test would leave a former member.
+            node.join(&Credential::Token(token.clone()), status.advertise.port(), false).await?
         }
         (None, None) if is_first => node.create_cluster(false).await?,
         (None, None) => return Ok(false),

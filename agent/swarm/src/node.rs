@@ -99,15 +99,21 @@ impl LocalNode {
     }
 
     /// Joins the cluster through the Swarm's other managers. Assumes that their agents use the same
-    /// gossip port, `port`, as this node.
-    pub(crate) async fn join(&self, token: &Credential, port: u16) -> Result<(), Failure> {
+    /// gossip port, `port`, as this node. See [`JoinRequest::test_tunnels`] for the last argument.
+    pub(crate) async fn join(
+        &self,
+        token: &Credential,
+        port: u16,
+        test_tunnels: bool,
+    ) -> Result<(), Failure> {
         let managers = self.engine.host().await?.swarm.other_managers();
         if managers.is_empty() && token.needs_seed() {
             return Err(Failure::failed("the Swarm has no other manager to join through")
                 .with_hint("use the output of `weft invite`, which contains a member's address"));
         }
         let seeds = managers.into_iter().map(|address| SocketAddr::new(address, port)).collect();
-        self.agent.join(&JoinRequest::new(Secret::new(token.to_text()), seeds)).await?;
+        let request = JoinRequest::new(Secret::new(token.to_text()), seeds);
+        self.agent.join(&JoinRequest { test_tunnels, ..request }).await?;
         Ok(())
     }
 }

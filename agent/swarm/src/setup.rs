@@ -60,7 +60,7 @@ pub async fn run(node: &mut LocalNode, config: &Path, entry: Entry) -> Result<()
         }
         (Entry::Join(token), None) => {
             node.step("joining the cluster");
-            node.join(&token, status.advertise.port()).await?;
+            node.join(&token, status.advertise.port(), true).await?;
         }
         (Entry::Join(token), Some(cluster)) if cluster != token.cluster() => {
             return Err(Failure::failed(

@@ -52,12 +52,15 @@ pub struct JoinRequest {
     /// Joins as a mesh node, without testing direct connections first.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub mesh: bool,
+    /// Leaves the cluster again, and fails, if a transport reaches none of the tested members.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub test_tunnels: bool,
 }
 
 impl JoinRequest {
     /// Creates a request that tries direct connections first.
     pub const fn new(token: Secret, seeds: Vec<SocketAddr>) -> Self {
-        Self { token, seeds, names: Vec::new(), mesh: false }
+        Self { token, seeds, names: Vec::new(), mesh: false, test_tunnels: false }
     }
 }
 

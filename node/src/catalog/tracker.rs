@@ -243,8 +243,8 @@ impl Tracker {
         self.advance_udp_flows(db, now);
     }
 
-    pub(crate) fn set_mesh_paths(&mut self, paths: SortedMap<NodeId, PathStatus>) {
-        self.peers.set_mesh_paths(paths);
+    pub(crate) fn set_path_statuses(&mut self, paths: SortedMap<NodeId, PathStatus>) {
+        self.peers.set_path_statuses(paths);
     }
 
     /// Excludes the containers of nodes that have been replaced, or includes them again.

@@ -1,13 +1,14 @@
 //! A member's part in a command: the tasks for its data path, and its reports.
 
 use weft_api::{Definition, NetworkId, NodeId};
-use weft_collections::{SortedMap, SortedSet};
+use weft_collections::SortedMap;
 use weft_planner::EncryptionPlan;
 
 use super::messages::{Message, Obstacle, Report, Request, Scope, Step, hash_of_members};
 use super::records;
 use crate::records::Writes;
 use crate::state::State;
+use crate::tunnel_ends;
 
 /// The most requests that wait for the data path. Further ones are dropped, and repeated.
 const REQUESTS_MAX: usize = 64;
@@ -50,7 +51,7 @@ pub struct Inspection {
     pub networks: Vec<(NetworkId, String)>,
     /// The networks in the command's scope that are still unencrypted.
     pub unencrypted: Vec<Definition>,
-    /// The peers with which this step needs a WireGuard session.
+    /// The peers to which this step needs a measured WireGuard path.
     pub peers: Vec<NodeId>,
 }
 
@@ -156,13 +157,13 @@ fn inspection(state: &State, requester: NodeId, request: &Request) -> Inspection
         named.filter(|it| is_included(it.1)).map(|(id, name)| (id, name.clone())).collect();
     let unencrypted = state.definitions().filter(|it| is_unencrypted_in(scope, it));
     let unencrypted: Vec<Definition> = unencrypted.cloned().collect();
-    let used = unencrypted.iter().filter(|it| state.is_attached(it.id));
     let is_wanted = |peer: &NodeId| match step {
         Step::Connect => *peer > state.id(),
         Step::ConnectBack => *peer < state.id(),
         Step::Check | Step::Start | Step::Switch => false,
     };
-    let peers: SortedSet<_> = used.flat_map(|it| state.attached(it.id)).filter(is_wanted).collect();
-    let (networks, peers) = (networks.into_iter().collect(), peers.into_iter().collect());
+    // A host without containers gets one later. A mesh pair never had an unencrypted tunnel.
+    let peers = tunnel_ends::direct_peers(state).map(|it| it.id).filter(is_wanted).collect();
+    let networks = networks.into_iter().collect();
     Inspection { requester, round, step, networks, unencrypted, peers }
 }

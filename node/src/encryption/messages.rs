@@ -48,10 +48,9 @@ pub enum Step {
     Check,
     /// Creates the WireGuard device.
     Start,
-    /// Gets a session with each peer in the networks that has a higher id. If both ends started a
-    /// handshake at once, WireGuard could discard both and retry only after five seconds.
+    /// Measures the path to each peer that has a higher id.
     Connect,
-    /// Gets a session with each peer that has a lower id, and tests the containers again.
+    /// Measures the path to each peer that has a lower id, and tests the containers again.
     ConnectBack,
     /// Replaces the VXLAN devices, lowers the MTU, and verifies the result in the kernel.
     Switch,
@@ -104,8 +103,12 @@ pub enum Obstacle {
         /// The error.
         error: String,
     },
-    /// The WireGuard handshake with this peer has not completed.
+    /// This peer does not answer inside WireGuard.
     NoSession(NodeId),
+    /// The path to this peer is too narrow for a tunnel over IPv6.
+    NarrowPath(NodeId),
+    /// This peer runs release 0.6.0, which does not adapt to the narrow path.
+    NarrowPathToEarlierRelease(NodeId),
     /// The network with this name is unencrypted on the member, or is being created so.
     Plaintext(String),
     /// The member's kernel could not be read or changed. Holds the error.
@@ -120,6 +123,8 @@ impl Obstacle {
             | Self::OldRelease
             | Self::NoWireguard { .. }
             | Self::Mtu { .. }
+            | Self::NarrowPath(_)
+            | Self::NarrowPathToEarlierRelease(_)
             | Self::Container { .. } => true,
             Self::Silent
             | Self::MissingRecord

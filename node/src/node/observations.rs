@@ -73,7 +73,7 @@ impl Node {
             }
             Observation::TunnelDown(peer) => self.with_db(now, |db| db.request_stream(peer, now)),
             Observation::Paths(announcement) => self.announce_paths(announcement, now),
-            Observation::PathStatuses(statuses) => self.state.tracker.set_mesh_paths(statuses),
+            Observation::PathStatuses(statuses) => self.state.tracker.set_path_statuses(statuses),
             Observation::TunnelReady(peer) => self.greet(&peer, now),
             Observation::KeysRejected(peer) => {
                 let is_member = self.member(peer).is_some_and(|it| !it.state.is_gone());

@@ -47,9 +47,7 @@ impl Node {
         let (state, mut extension) = (&self.state, Extension::new());
         extension.swarm_nodes_down.clone_from(&self.swarm_nodes_down);
         (extension.endpoints, extension.no_relay) = mesh::published(state);
-        if mesh::is_active(state) {
-            extension.paths.clone_from(&state.mesh.announcement);
-        }
+        extension.paths.clone_from(&state.mesh.announcement);
         let boot = state.member(self.id).map(|own| own.boot).unwrap_or_default();
         let end = EncryptedEnd { key, port: encrypted_port, published_at: state.lamport() };
         let declaration = &self.voting.declaration;
@@ -82,7 +80,8 @@ impl Node {
     /// Returns the members that support encryption and the introduced peers, by public key, for the
     /// data path planner. The result has secrets, so the state cannot provide it.
     pub fn encrypted_peers(&self) -> BTreeMap<PublicKey, Peer> {
-        tunnel_ends::encrypted_peers(&self.state, self.db.key_ring(), self.lent_key.as_ref())
+        let lent = self.lent_key.as_ref().map(|(key, _)| key);
+        tunnel_ends::encrypted_peers(&self.state, self.db.key_ring(), lent)
     }
 
     /// Applies the settings for mesh pairs. The next tunnel record has them.
@@ -125,7 +124,7 @@ impl Node {
     /// Derives WireGuard's pre-shared key from an operator's cluster key, and adds the member that
     /// has accepted it at `endpoint`. A locked-out mesh node needs that tunnel to be readmitted.
     pub fn lend_key(&mut self, key: &Key, peer: &Contact, endpoint: SocketAddr, now: Instant) {
-        self.lent_key = Some(key.clone());
+        self.lent_key = Some((key.clone(), peer.node));
         self.add_introduced(peer, self.db.key_ring().primary().1.fingerprint(), now);
         let link = self.state.mesh.links.entry(peer.node).or_default();
         *link = Link { contact: Some(endpoint), epoch: link.epoch + 1 };
@@ -134,6 +133,7 @@ impl Node {
     /// Undoes [`Self::lend_key`].
     pub fn return_key(&mut self) {
         if self.lent_key.take().is_some() {
+            self.validate_introductions();
             self.outputs.push_back(Effect::TunnelEnds);
         }
     }
@@ -236,9 +236,14 @@ impl Node {
     /// Follows the removals, evictions and key retirements that void introductions.
     pub(super) fn validate_introductions(&mut self) {
         let db = &self.db;
+        // An evicted host has only keys that this node has too. So a member that accepts another
+        // key belongs to the cluster, even if it joined after an eviction that this node has never
+        // seen end.
+        let lent = self.lent_key.as_ref().filter(|(key, _)| !db.key_ring().contains(key));
+        let is_inviter = |node| lent.is_some_and(|(_, inviter)| *inviter == node);
         let is_valid = |it: &Introduced| {
             mesh::find_key(db.key_ring(), it.key).is_some()
-                && !db.is_excluded_by_eviction(it.contact.node)
+                && (is_inviter(it.contact.node) || !db.is_excluded_by_eviction(it.contact.node))
                 && !db.standing(it.contact.node).is_some_and(|state| state.is_gone())
         };
         if self.state.mesh.introduced.values().any(|it| it.is_valid != is_valid(it)) {

@@ -1,6 +1,6 @@
 //! Selects the path of one mesh pair.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use weft_api::NodeId;
@@ -19,20 +19,20 @@ use crate::mesh::MeshPeer;
 use crate::reachability::INTERVAL;
 
 /// The interval between the probes of an idle pair's path.
-const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+pub(super) const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// The same for the relays that are not in use.
 const STANDBY_INTERVAL: Duration = Duration::from_secs(30);
 /// The same for a silent path that is needed. It grows to [`IDLE_INTERVAL`] during a long outage.
-const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 /// A pair that sends more bytes per second carries more than probes and gossip.
 const BUSY_RATE_MIN: u128 = 1500;
 /// Between two observations, TCP's first window has more bytes, and checks of the MTU have fewer.
-const TRANSFER_BYTES_MIN: u128 = 8 << 10;
+pub(super) const TRANSFER_BYTES_MIN: u64 = 8 << 10;
 /// For how long a busy pair is probed like one with backends.
 const BUSY_FOR: Duration = Duration::from_secs(10);
 /// The time without any path after which a peer is [`Selected::Unreachable`]. It allows for a
 /// repeated handshake.
-const UNREACHABLE_AFTER: Duration = Duration::from_secs(8);
+pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(8);
 /// A relay that works is replaced only by one that saves a third of the round trip, and this much.
 const GAIN_MIN: Duration = Duration::from_millis(10);
 
@@ -65,6 +65,8 @@ pub(super) struct Pair {
     search: Option<Search>,
     /// The endpoint to set at once, at which an introduction has reached the peer.
     new_contact: Option<SocketAddr>,
+    /// WireGuard may still send from an address that this host has lost.
+    has_stale_source: bool,
     /// The endpoint at which the peer has last answered.
     last_endpoint: Option<SocketAddr>,
     sightings: Sightings,
@@ -83,7 +85,7 @@ impl Pair {
     pub(super) fn new(plan: PairPlan, now: Instant) -> Self {
         let mut pair = Self {
             peer: plan.peer.clone(),
-            direct: Path::new(plan.direct, now),
+            direct: Path::new(plan.direct.into(), now),
             relays: SortedMap::new(),
             device: None,
             relay: None,
@@ -92,6 +94,7 @@ impl Pair {
             kernel: None,
             search: None,
             new_contact: None,
+            has_stale_source: false,
             last_endpoint: None,
             sightings: Sightings::new(),
             ask_at: now,
@@ -106,12 +109,12 @@ impl Pair {
 
     pub(super) fn set_plan(&mut self, PairPlan { peer, direct, relays }: PairPlan, now: Instant) {
         if direct != self.direct.address {
-            self.direct = Path::new(direct, now);
+            self.direct = Path::new(direct.into(), now);
         }
-        self.relays.retain(|id, path| relays.get(id) == Some(&path.address));
+        self.relays.retain(|id, path| relays.get(id).is_some_and(|it| *it == path.address));
         self.sightings.retain(|id, _| relays.contains_key(id));
         for (id, address) in relays {
-            self.relays.entry(id).or_insert_with(|| Path::new(address, now));
+            self.relays.entry(id).or_insert_with(|| Path::new(address.into(), now));
         }
         let before = std::mem::replace(&mut self.peer, peer);
         if before.contact != self.peer.contact {
@@ -130,7 +133,7 @@ impl Pair {
         PublicKey::from_bytes(self.peer.key)
     }
 
-    pub(super) fn addresses(&self) -> impl Iterator<Item = Ipv4Addr> {
+    pub(super) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.paths().map(|path| path.address)
     }
 
@@ -152,7 +155,7 @@ impl Pair {
         }
     }
 
-    pub(super) fn on_reply(&mut self, from: Ipv4Addr, size: u32, age: Duration, now: Instant) {
+    pub(super) fn on_reply(&mut self, from: IpAddr, size: u32, age: Duration, now: Instant) {
         if let Some(path) = self.paths_mut().find(|path| path.address == from) {
             path.on_reply(size, age, now);
         }
@@ -171,7 +174,8 @@ impl Pair {
         }
         // The relay device roams to the relay that the peer uses. Follow it if that relay works.
         let mut relays = self.relays.iter();
-        if let Some((id, path)) = relays.find(|(_, path)| Some(path.address) == observed.relay)
+        if let Some((id, path)) =
+            relays.find(|(_, path)| Some(path.address) == observed.relay.map(IpAddr::V4))
             && path.is_up(now)
             && !path.health.has_missed()
         {
@@ -184,7 +188,7 @@ impl Pair {
         if std::mem::replace(&mut self.was_sending, is_sending) && is_sending {
             self.busy_until = now + BUSY_FOR;
         }
-        if sent >= TRANSFER_BYTES_MIN {
+        if sent >= u128::from(TRANSFER_BYTES_MIN) {
             self.paths_mut().for_each(|path| path.mtu.on_transfer());
         }
         if observed.direct_received_bytes > before.direct_received_bytes {
@@ -225,6 +229,13 @@ impl Pair {
         self.paths_mut().for_each(Path::probe_now);
     }
 
+    /// This host's addresses or routes have changed. The peer learns of a new endpoint only from
+    /// this node's packets.
+    pub(super) fn on_host_change(&mut self) {
+        self.has_stale_source = true;
+        self.verify();
+    }
+
     /// Updates the verdicts and the kernel, and emits the probes that are due.
     pub(super) fn advance(&mut self, context: Context<'_>, out: &mut Vec<Output>, now: Instant) {
         let Some((mut kernel, observed_at)) = self.kernel else { return };
@@ -233,7 +244,7 @@ impl Pair {
         self.select(&kernel, now);
         let changes = self.search(context.own, &kernel, now).into_iter().chain(self.route(&kernel));
         for change in changes {
-            apply(&mut kernel, change);
+            kernel.apply(change);
             out.push(Output::Change { peer: self.peer.node, key: self.key(), change });
         }
         self.kernel = Some((kernel, observed_at));
@@ -288,6 +299,8 @@ impl Pair {
         });
         let answering = self.paths().filter(|path| path.health.answers()).count();
         PathStatus {
+            is_mesh_pair: true,
+            is_narrow: false,
             selected,
             mtu,
             obstacle,
@@ -375,7 +388,9 @@ impl Pair {
                 next = self.search.as_mut().and_then(|search| search.poll(&candidates, now));
             }
         }
-        let endpoint = next.filter(|next| Some(*next) != kernel.endpoint);
+        // Setting an endpoint makes WireGuard select the source address again.
+        let same = kernel.endpoint.filter(|_| std::mem::take(&mut self.has_stale_source));
+        let endpoint = next.filter(|next| Some(*next) != kernel.endpoint).or(same);
         if endpoint.is_some() {
             self.direct.probe_now();
         }
@@ -392,7 +407,10 @@ impl Pair {
 
     /// Returns the changes of the relay device and the route. Both stay while no path answers.
     fn route(&self, kernel: &ObservedPair) -> Vec<Change> {
-        let relay = self.relay_path().map(|path| path.address);
+        let relay = self.relay_path().and_then(|path| match path.address {
+            IpAddr::V4(address) => Some(address),
+            IpAddr::V6(_) => None,
+        });
         let relay = relay.filter(|address| kernel.relay != Some(*address));
         let route = self.device.zip(self.selected_path()).and_then(|(device, path)| {
             let is_set = kernel.route.is_some_and(|route| route.device == device);
@@ -442,14 +460,5 @@ impl Pair {
                 None => Some(searching),
             };
         }
-    }
-}
-
-fn apply(kernel: &mut ObservedPair, change: Change) {
-    match change {
-        Change::Endpoint { to, .. } => kernel.endpoint = Some(to),
-        Change::Keepalive(is_on) => kernel.has_keepalive = is_on,
-        Change::Relay(address) => kernel.relay = Some(address),
-        Change::Route(route) => kernel.route = Some(route),
     }
 }

@@ -1,9 +1,9 @@
 //! One path to a peer: its probes, its health and its MTU.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use super::mtu::MtuSearch;
+use super::mtu::{self, MtuSearch};
 use super::{Output, PROBE_BYTES_MIN};
 use crate::peers::Verdict;
 use crate::reachability::KERNEL_TIMEOUT;
@@ -11,8 +11,8 @@ use crate::reachability::health::Health;
 
 #[derive(Debug)]
 pub(super) struct Path {
-    /// The peer's path address.
-    pub(super) address: Ipv4Addr,
+    /// The peer's path address in a mesh pair, and its tunnel address in a direct pair.
+    pub(super) address: IpAddr,
     pub(super) health: Health,
     pub(super) mtu: MtuSearch,
     /// Between regular probes. `None` while the path is not probed.
@@ -21,7 +21,7 @@ pub(super) struct Path {
 }
 
 impl Path {
-    pub(super) fn new(address: Ipv4Addr, now: Instant) -> Self {
+    pub(super) fn new(address: IpAddr, now: Instant) -> Self {
         let (health, mtu) = (Health::new(None), MtuSearch::new(now));
         Self { address, health, mtu, interval: None, last_probe: None }
     }
@@ -50,8 +50,8 @@ impl Path {
             self.health.assume_round_trip(age);
         }
         self.health.on_reply(age, now);
-        if size > PROBE_BYTES_MIN {
-            self.mtu.on_reply(size);
+        if size >= mtu::SIZE_MIN {
+            self.mtu.on_reply(size, now);
         }
     }
 

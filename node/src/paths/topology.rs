@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use weft_api::NodeId;
-use weft_api::mesh::is_mesh_pair;
+use weft_api::mesh::{is_mesh_address, is_mesh_pair};
 use weft_collections::{SharedSort, SortedMap, SortedSet};
 use weft_planner::mesh::{Layout, PATH_ADDRESSES, Pair};
 use weft_planner::wireguard::PublicKey;
@@ -17,6 +17,8 @@ use crate::state::State;
 pub struct Topology {
     pub(super) own: MeshPeer,
     pub(super) pairs: Vec<PairPlan>,
+    /// The peers that form a direct pair with this node.
+    pub(super) direct_peers: Vec<MeshPeer>,
     pub(super) relays: Relays,
     layout: Layout,
 }
@@ -35,15 +37,18 @@ pub(super) struct PairPlan {
 struct Addresses(SortedMap<(NodeId, Option<NodeId>), Ipv4Addr>);
 
 impl Topology {
-    /// Returns `None` unless the cluster has a mesh node.
+    /// Returns `None` until this node has a WireGuard key.
     pub fn of(state: &State) -> Option<Self> {
-        let own = mesh::is_active(state).then(|| mesh::own(state))??;
-        Some(Self::new(own, &mesh::nodes(state)))
+        Some(Self::new(mesh::own(state)?, &mesh::nodes(state)))
     }
 
     /// `others` has all other nodes, including those that form a direct pair with `own`.
     pub fn new(own: MeshPeer, others: &[MeshPeer]) -> Self {
         let mut all: Vec<_> = others.iter().chain([&own]).collect();
+        if !all.iter().any(|it| is_mesh_address(it.address)) {
+            // Only mesh pairs need relays and path addresses.
+            all.clear();
+        }
         all.shared_sort_by_key(|it| (!it.is_member, it.node));
         let relays = Relays::select(&all);
         let extra: SortedSet<_> = all.iter().flat_map(|it| relays.extra(it)).collect();
@@ -52,6 +57,7 @@ impl Topology {
         let addresses = Addresses::assign(&all, &active);
         let is_relay = active.iter().any(|relay| relay.node == own.node);
         let (mut layout, mut pairs) = (Layout { is_relay, ..Layout::default() }, Vec::new());
+        let mut direct_peers = Vec::new();
         for peer in others {
             let key = PublicKey::from_bytes(peer.key);
             if let Some(address) = addresses.get(peer, Some(&own)) {
@@ -59,6 +65,7 @@ impl Topology {
                 layout.senders.insert(key, address);
             }
             if !is_mesh_pair(own.address, peer.address) {
+                direct_peers.push(peer.clone());
                 continue;
             }
             let mut add_path = |relay: Option<&MeshPeer>| {
@@ -81,7 +88,7 @@ impl Topology {
             layout.pairs.insert(key, Pair { endpoint, epoch: peer.epoch, has_relays });
             pairs.extend(direct.map(|direct| PairPlan { peer: peer.clone(), direct, relays }));
         }
-        Self { own, pairs, relays, layout }
+        Self { own, pairs, direct_peers, relays, layout }
     }
 
     /// Returns the addresses, peers and routes that the kernel needs.

@@ -4,13 +4,17 @@ use std::net::SocketAddr;
 
 use weft_api::NodeId;
 
-/// The state of the paths of one mesh pair.
+/// The state of the WireGuard paths to one peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PathStatus {
+    /// Only a mesh pair has a search and relays.
+    pub is_mesh_pair: bool,
     /// The path that carries the traffic.
     pub selected: Selected,
     /// The largest VXLAN packet that the path carries, in bytes. `None` unless a path answers.
     pub mtu: Option<u32>,
+    /// A direct pair's path carries less than both hosts' devices would.
+    pub is_narrow: bool,
     /// `None` while the direct path is selected.
     pub obstacle: Option<Obstacle>,
     /// The endpoints that the search for a direct path tries.

@@ -136,7 +136,8 @@ pub struct Extension {
     /// The writer does not relay for mesh pairs.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) no_relay: bool,
-    /// Empty unless the cluster has a mesh node (ADR 102).
+    /// Empty until the writer has had a WireGuard device. Release 0.6.0 writes it only while the
+    /// cluster has a mesh node.
     #[serde(skip_serializing_if = "Announcement::is_empty")]
     pub(crate) paths: Announcement,
 }

@@ -37,6 +37,7 @@ use self::flooding::Flooding;
 pub use self::host_access::AccessStatus;
 use self::host_access::HostAccess;
 use self::netfilter::Netfilter;
+pub use self::wireguard_device::WireguardFailure;
 use self::wireguard_source::WireguardSource;
 pub use crate::bpf::desired::DesiredServices;
 use crate::connections::{Connections, HostAndNetwork, ignore_missing_namespace};
@@ -85,8 +86,7 @@ pub struct Executor {
     forwarding: Forwarding,
     wireguard_source: WireguardSource,
     mesh: mesh::Mesh,
-    /// Why `wireguard-go` did not start at the last attempt.
-    wireguard_failure: Option<String>,
+    wireguard_failure: Option<WireguardFailure>,
     counts: peer_counters::Counts,
     precedence: egress::precedence::Precedence,
 }

@@ -1,4 +1,4 @@
-//! The kernel state of mesh pairs in the WireGuard namespace (ADR 102).
+//! The kernel state of the paths to peers in the WireGuard namespace (ADR 102).
 //!
 //! The [`Layout`] follows from the membership. Path selection reads an [`Observation`], and sets
 //! endpoints and routes with [`Change`]s.
@@ -125,15 +125,17 @@ impl PeerRoute {
 pub struct Observation {
     /// The MTU of `wg0`, in bytes.
     pub mtu: u32,
-    /// The mesh pairs.
+    /// The peers of `wg0`.
     pub peers: SortedMap<PublicKey, ObservedPair>,
 }
 
-/// The state of one mesh pair.
+/// The state of one peer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ObservedPair {
     /// The peer's endpoint on `wg0`, which WireGuard updates when the peer roams.
     pub endpoint: Option<SocketAddr>,
+    /// `wg0` has completed a handshake with the peer, however long ago.
+    pub has_handshake: bool,
     /// `wg0` sends keepalives to the peer.
     pub has_keepalive: bool,
     /// The relay device exists, and has the peer.
@@ -148,7 +150,21 @@ pub struct ObservedPair {
     pub sent_bytes: u64,
 }
 
-/// A change of one mesh pair.
+impl ObservedPair {
+    /// Anticipates the result of a change.
+    pub const fn apply(&mut self, change: Change) {
+        match change {
+            Change::Endpoint { to, .. } => self.endpoint = Some(to),
+            Change::Keepalive(is_on) => self.has_keepalive = is_on,
+            Change::Relay(address) => self.relay = Some(address),
+            Change::Route(route) => self.route = Some(route),
+            Change::RemoveRoute => self.route = None,
+            Change::RepeatHandshake => {}
+        }
+    }
+}
+
+/// A change of one peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
     /// Sets the endpoint on `wg0`, unless the peer has roamed away from `observed`.
@@ -164,6 +180,11 @@ pub enum Change {
     Relay(Ipv4Addr),
     /// Replaces the route.
     Route(PeerRoute),
+    /// Removes the route, so that the default route and the device's MTU apply.
+    RemoveRoute,
+    /// Re-creates the peer unless it has completed a handshake. WireGuard would otherwise repeat
+    /// a failed handshake only after five seconds.
+    RepeatHandshake,
 }
 
 impl fmt::Display for Change {
@@ -172,6 +193,8 @@ impl fmt::Display for Change {
             Self::Endpoint { to, .. } => write!(f, "endpoint {to}"),
             Self::Keepalive(true) => f.write_str("keepalives on"),
             Self::Keepalive(false) => f.write_str("keepalives off"),
+            Self::RemoveRoute => f.write_str("default route"),
+            Self::RepeatHandshake => f.write_str("repeated handshake"),
             Self::Relay(address) => write!(f, "relayed endpoint {address}"),
             Self::Route(PeerRoute { device: Device::Direct, mtu }) => {
                 write!(f, "direct route with MTU {mtu}")

@@ -2,7 +2,6 @@
 
 pub(crate) mod encryption;
 mod hosts;
-mod mesh;
 pub(crate) mod presence;
 mod succession;
 mod view;
@@ -106,7 +105,8 @@ pub struct Planner {
     encryption: Option<Encryption>,
     /// The WireGuard device was created.
     has_wireguard: bool,
-    has_mesh: bool,
+    /// The cluster needs the device, even if no local network does.
+    holds_wireguard: bool,
     switch: encryption::Switch,
     /// The host's own address, if peers reach the host at a different address through NAT.
     local: Option<IpAddr>,
@@ -129,7 +129,7 @@ impl Planner {
             counters: Counters::default(),
             encryption: None,
             has_wireguard: false,
-            has_mesh: false,
+            holds_wireguard: false,
             switch: encryption::Switch::default(),
             local: None,
             access: Access::default(),
@@ -226,7 +226,7 @@ impl Planner {
             }
             self.delete_network(id).expect("it is known and has no endpoints");
         }
-        self.set_mesh(false);
+        self.hold_wireguard(false);
     }
 
     /// Keeps a network's namespace and peer entries after its last endpoint leaves, because another

@@ -247,9 +247,10 @@ impl Mesh {
         for output in paths.iter_mut().flat_map(|paths| paths.handle_timeout(now)) {
             match output {
                 Output::Change { key, change, .. } => kernel.change(&key, change),
-                Output::Probe { to, size } => {
+                Output::Probe { to: IpAddr::V4(to), size } => {
                     kernel.send_on_path(to, PathPacket::Ping(now), size, now)
                 }
+                Output::Probe { to, .. } => panic!("{to} is no path address"),
                 Output::Send { to, message } => {
                     kernel.send(to.as_bytes()[0].into(), Payload::Message(message), 150, now);
                 }
@@ -273,7 +274,7 @@ impl Mesh {
                 *wake_at = now;
             }
             (Some(Delivery::Pong { from, size, sent }), Some(paths)) => {
-                paths.handle_reply(from, size, now - sent, now);
+                paths.handle_reply(from.into(), size, now - sent, now);
                 *wake_at = now;
             }
             (Some(_), None) | (None, _) => {}

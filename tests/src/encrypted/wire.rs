@@ -12,8 +12,10 @@ use crate::testbed::tap::{Overheard, Tap};
 use crate::testbed::{Host, Sandbox};
 
 const VXLAN_PORT: u16 = 4789;
-/// The default port of WireGuard.
-pub const WIREGUARD_PORT: u16 = 51820;
+/// The WireGuard port of a new cluster.
+pub const WIREGUARD_PORT: u16 = 7951;
+/// The port of most VPNs, and of a cluster that release 0.6.0 has created.
+pub const VPN_PORT: u16 = 51820;
 /// Length of the VXLAN and Ethernet headers before the inner packet.
 const INNER: usize = 8 + 14;
 /// The payload of a forged packet.
@@ -47,7 +49,8 @@ impl Capture {
     pub fn end(self) -> Captured {
         let (vxlan, others): (Vec<_>, Vec<_>) =
             self.0.end().into_iter().partition(|packet| packet.to.port() == VXLAN_PORT);
-        let encrypted = others.iter().filter(|packet| packet.to.port() == WIREGUARD_PORT).count();
+        let encrypted =
+            others.iter().filter(|it| matches!(it.to.port(), WIREGUARD_PORT | VPN_PORT)).count();
         let vni = &probe::VNI.to_be_bytes()[1..];
         let probes = vxlan.iter().filter(|packet| packet.payload.get(4..7) == Some(vni)).count();
         Captured { plain: vxlan.len() - probes, probes, encrypted, vxlan }

@@ -77,7 +77,7 @@ impl Cut {
             }
             Self::Port(port) => format!("udp dport {port} drop;"),
             Self::Tunnel(host) => {
-                format!("oifname \"{}\" udp dport {{ 4789, 51820 }} drop;", port(host + 1))
+                format!("oifname \"{}\" udp dport {{ 4789, 7951, 51820 }} drop;", port(host + 1))
             }
             Self::Between(one, other) => {
                 let set = format!("{{ \"{}\", \"{}\" }}", port(one + 1), port(other + 1));

@@ -4,6 +4,8 @@ mod access;
 mod failover;
 mod isolation;
 mod members;
+mod paths;
+mod ports;
 mod reports;
 mod userspace;
 
@@ -14,7 +16,9 @@ use weft_api::Definition;
 use weft_api::control::NetworkCreate;
 use weft_planner::op::Origin;
 use weft_tests::encrypted::{leaks, sizes};
-use weft_tests::testbed::{Testbed, Underlay, addresses, kernel_has_wireguard, with_subnets};
+use weft_tests::testbed::{
+    Testbed, Underlay, addresses, eventually, kernel_has_wireguard, with_subnets,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn attach_to_an_encrypted_network_works_or_reports_missing_wireguard() {
@@ -42,7 +46,8 @@ async fn attach_to_an_encrypted_network_works_or_reports_missing_wireguard() {
     attached.refuses(&["modprobe wireguard", "wireguard-go"]);
     one.finds("encryption", "`secret`").await;
     for host in [one, two] {
-        assert!(host.kernel().await.is_clean(), "kernel objects remain on {}", host.name);
+        let is_clean = async || host.kernel().await.is_clean().then_some(());
+        eventually(&format!("{} has no kernel objects", host.name), is_clean).await;
     }
 }
 

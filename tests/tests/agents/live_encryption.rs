@@ -77,10 +77,8 @@ async fn a_running_network_is_encrypted_and_its_connections_survive() {
             (!rules.contains("4789")).then_some(())
         })
         .await;
-        eventually("the host without containers has removed WireGuard", async || {
-            testbed.hosts[2].kernel().await.observed.wireguard.is_none().then_some(())
-        })
-        .await;
+        let idle = testbed.hosts[2].kernel().await;
+        assert!(idle.observed.wireguard.is_some(), "a host without containers holds its device");
     }
 }
 
@@ -363,9 +361,9 @@ mod tier_long {
     async fn a_blocked_port_is_refused_before_any_network_changes() {
         let testbed = Testbed::cluster(2).await;
         let pair = Pair::create(&testbed, "blue", &[]).await;
-        testbed.cut(&[Cut::Port(51820)]);
+        testbed.cut(&[Cut::Port(7951)]);
         let ran = testbed.hosts[0].weft(&["network", "encrypt", "blue"]);
-        ran.refuses(&["nothing has changed", "no WireGuard handshake", "UDP port 51820"]);
+        ran.refuses(&["nothing has changed", "no WireGuard handshake", "UDP port 7951"]);
         assert!(pair.is_readable(&testbed).await);
         testbed.hosts[1].finds_well(UNFINISHED).await;
         testbed.cut(&[]);

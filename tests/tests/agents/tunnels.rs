@@ -210,28 +210,4 @@ mod tier_long {
         }
         testbed.hosts[0].weft(&["ping", "h3"]).done();
     }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn join_warns_if_only_the_gossip_port_is_open() {
-        let mut testbed = Testbed::cluster(1).await;
-        let token = testbed.path("token").display().to_string();
-        testbed.hosts[0].weft(&["token", "-o", &token]).done();
-        for is_blocked in [false, true] {
-            let (seed, new) = (testbed.hosts[0].address().to_string(), testbed.add_host().await);
-            let host = &mut testbed.hosts[new];
-            if is_blocked {
-                let chain = "chain in { type filter hook input priority 0; udp dport 4789 drop; }";
-                host.run("nft", &[&format!("table inet wall {{ {chain}; }}")]);
-            }
-            host.start(&[]);
-            host.answers().await;
-            let joined = host.weft(&["join", "--token-file", &token, &seed]);
-            joined.done();
-            assert_eq!(
-                joined.stderr.contains("allow UDP port 4789 only"),
-                is_blocked,
-                "{joined:?}"
-            );
-        }
-    }
 }

@@ -61,7 +61,6 @@ fn effective_layer(config: &Config, given: Layer) -> Layer {
         local_address: Some(HostAddress::Ip(config.local_address)),
         port: Some(config.port),
         vxlan_port: Some(config.vxlan_port),
-        wireguard_port: Some(config.wireguard_port),
         encrypted: Some(config.encrypted),
         shortcut: Some(config.shortcut),
         metrics: config.metrics.clone(),
@@ -122,7 +121,15 @@ fn node_meanings(config: &Config) -> Vec<(&'static str, String)> {
         ),
         ("port", "gossip: allow UDP and TCP between the nodes".into()),
         ("vxlan_port", "VXLAN: allow UDP between the nodes; must be the same on all nodes".into()),
-        ("wireguard_port", "WireGuard, for encrypted networks: allow UDP between the nodes".into()),
+        (
+            "wireguard_port",
+            if config.wireguard_port.is_some() {
+                "WireGuard: allow UDP between the nodes"
+            } else {
+                "WireGuard: 7951 in a new cluster, otherwise the node's or its inviter's port"
+            }
+            .into(),
+        ),
         (
             "encrypted",
             if config.encrypted {

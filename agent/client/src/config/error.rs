@@ -143,7 +143,7 @@ impl ConfigError {
             }
             Self::Seed(_) => "use the addresses of running nodes",
             Self::ZeroPort(_) | Self::SamePorts(..) => {
-                "remove the setting to use its default: 7950, 4789 or 51820"
+                "remove the setting to use its default: 7950 for gossip, 4789 for VXLAN"
             }
             Self::SocketPath { .. } => "choose a shorter path",
             Self::Families { .. } => {

@@ -36,7 +36,7 @@ use crate::endpoints::dns_state::DnsState;
 use crate::endpoints::docker::{EngineEndpoints, Holds};
 use crate::engine::EngineState;
 use crate::failover::Failover;
-use crate::host::{HostRouting, MeshPaths, Uplink, WireGuard};
+use crate::host::{HostRouting, TunnelPaths, Uplink, WireGuard};
 use crate::networks::Networks;
 use crate::networks::addresses::Addresses;
 use crate::networks::tables::Tables;
@@ -123,20 +123,21 @@ impl Controller {
         let uplink = Arc::new(Uplink::new(core.clone(), settings.clone(), overlay.clone()));
         let routing =
             Arc::new(cloned!(HostRouting { core, definitions; is_outdated: false.into() }));
-        let paths = Arc::new(cloned!(MeshPaths {
+        let paths = Arc::new(cloned!(TunnelPaths {
             core, settings, overlay;
             selection: Default::default(), wake: Default::default()
         }));
         let wireguard = Arc::new(cloned!(WireGuard {
             core, settings, overlay, paths;
             support: Default::default(), peers_changed: Default::default(),
-            updating: Default::default()
+            lacks_device: Default::default()
         }));
         let mesh = Arc::new(cloned!(Mesh { core, wireguard; }));
         let cluster = Arc::new(cloned!(Cluster {
             core, settings, overlay, definitions, wireguard, mesh;
             accept_plaintext: false.into(),
-            started: now, evicting: Default::default(), redeeming: Default::default()
+            started: now, evicting: Default::default(), redeeming: Default::default(),
+            testing_join: Default::default()
         }));
         let networks = Arc::new(cloned!(Networks {
             core, settings, third_party, definitions, uplink, routing, wireguard;
@@ -253,14 +254,14 @@ impl Controller {
             peers: peers.clone(), waiters: Default::default()
         }));
         let tunnels = Tunnels::new(self.settings.local_address, self.settings.vxlan_port)
-            .with_reserved_port(self.settings.wireguard_port);
+            .with_reserved_port(self.settings.reserved_port);
         let tunnels = Arc::new(tunnels.with_pins(self.settings.run_dir.join("netns")));
         let failover = Arc::new(cloned!(self => Failover {
             core, overlay, settings;
             tunnels: tunnels.clone(), paths: self.wireguard.paths.clone()
         }));
         let prober = Arc::new(cloned!(self => Prober {
-            core, overlay, uplink, cluster, networks;
+            core, overlay, uplink, cluster, wireguard;
             peers: peers.clone(), tunnels,
             started_at: UNIX_EPOCH.elapsed().unwrap_or_default()
         }));
@@ -274,7 +275,7 @@ impl Controller {
         }));
         let engine = docker.as_ref().map(|plugin| plugin.engine.clone());
         let doctor = Arc::new(cloned!(self => Doctor {
-            core, settings, overlay, dns, engine, definitions, uplink, wireguard, cluster, networks,
+            core, settings, overlay, dns, engine, definitions, uplink, cluster, networks,
             services, failures, own_ports;
             new_ports: Default::default(),
             docker: docker.clone(), peers: peers.clone(), prober: prober.clone(),

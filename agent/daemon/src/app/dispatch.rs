@@ -91,11 +91,13 @@ impl EventRouter {
             }
             CoreEvent::Defined(_) => {
                 self.definitions.notify_changed();
+                self.wireguard.wake();
                 // The search order depends on whether a network is encrypted.
                 self.dns.changed.notify_one();
             }
             CoreEvent::Deleted(network) => {
                 self.deleted(network).await;
+                self.wireguard.wake();
                 self.definitions.notify_changed();
             }
             CoreEvent::Member(event) => {

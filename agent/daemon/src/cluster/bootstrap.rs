@@ -150,5 +150,9 @@ async fn join_at_start(
     }
     let token = Secret::new(credential.map_err(invalid_credential)?.0.to_text());
     let names = seeds.iter().filter_map(|seed| seed.name()).map(str::to_owned).collect();
-    cluster.join(JoinRequest { token, seeds: addresses, names, mesh: false }).await
+    // No operator waits for this join, and each repetition would leave a former member behind.
+    // So doctor reports a tunnel that does not work.
+    let joined = cluster.join(JoinRequest { names, ..JoinRequest::new(token, addresses) }).await?;
+    cluster.complete_join();
+    Ok(joined)
 }

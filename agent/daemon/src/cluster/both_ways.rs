@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 use weft_agent_client::encryption::{is_encrypted_cluster, is_public};
 use weft_api::ClusterId;
 use weft_api::control::AgentError;
-use weft_api::mesh::is_mesh_address;
+use weft_api::mesh::{is_global, is_mesh_address};
 use weft_networkdb::{JoinRefusal, ProbeReply};
 use weft_node::release::{self, UNSUPPORTED, UPGRADE_PATH};
 
@@ -41,7 +41,7 @@ pub(crate) enum OneWay {
     /// Only mesh nodes have answered, and they admit no direct node.
     MeshSeed { name: String },
     /// The seed does not reach this node's advertised address. `reason` is the seed's text.
-    Inbound { reason: String },
+    Inbound { reason: String, may_be_behind_nat: bool },
 }
 
 impl OneWay {
@@ -76,7 +76,7 @@ impl OneWay {
                 "cannot join: `{name}` is a mesh node, and so admits only mesh nodes"
             ))
             .with_hint("add the address of a direct node to `weft join`"),
-            Self::Inbound { reason } => AgentError::unavailable(reason).with_hint(
+            Self::Inbound { reason, .. } => AgentError::unavailable(reason).with_hint(
                 "in this host's firewall, open the gossip port (TCP and UDP) only to the addresses \
                  that `weft members --addresses` prints on a member; behind NAT, forward Weft's \
                  ports to this host and set `advertise` and `local_address`, or else use a VPN \
@@ -102,6 +102,8 @@ pub(super) struct CheckedSeeds {
     /// The seeds that may receive this node's hello.
     pub(super) seeds: Vec<SocketAddr>,
     pub(super) has_mesh_node: bool,
+    /// False if the seeds see this host's own address, so that only a firewall can block them.
+    pub(super) may_be_behind_nat: bool,
 }
 
 /// Checks that this host reaches the members at their advertised addresses.
@@ -145,10 +147,16 @@ pub(super) async fn check_seeds(
             }
             (None, Some(reason)) => Err(membership_error(JoinRefusal::Unreachable(reason).into())),
             // Every seed has refused the probe at once. The handshake reports the exact reason.
-            (None, None) => Ok(Ok(CheckedSeeds { seeds, has_mesh_node: false })),
+            (None, None) => {
+                Ok(Ok(CheckedSeeds { seeds, has_mesh_node: false, may_be_behind_nat: true }))
+            }
         };
     }
     let has_mesh_node = answered.iter().any(|(_, reply)| reply.has_mesh_node);
+    let may_be_behind_nat = answered.iter().any(|(seed, reply)| {
+        reply.source.is_none_or(|seen| seen.to_canonical() != source)
+            || is_behind_ipv6_router(source, seed.ip())
+    });
     let (mesh, direct): (Vec<_>, Vec<_>) =
         answered.into_iter().partition(|(_, reply)| is_mesh_address(reply.advertised.ip()));
     let Some((first, ProbeReply { private_peers, .. })) = direct.first().cloned() else {
@@ -158,8 +166,17 @@ pub(super) async fn check_seeds(
     let checks =
         direct.into_iter().map(|(seed, reply)| dial_advertised(source, seed, reply, secrets));
     let peers = dial_private_peers(source, first, private_peers, secrets);
-    Ok(tokio::try_join!(try_join_all(checks), peers)
-        .map(|(seeds, ())| CheckedSeeds { seeds, has_mesh_node }))
+    Ok(tokio::try_join!(try_join_all(checks), peers).map(|(seeds, ())| CheckedSeeds {
+        seeds,
+        has_mesh_node,
+        may_be_behind_nat,
+    }))
+}
+
+/// Most homes have global IPv6 addresses, behind a router that accepts only replies, as NAT does.
+fn is_behind_ipv6_router(own: IpAddr, seed: IpAddr) -> bool {
+    let (IpAddr::V6(own_v6), IpAddr::V6(seed)) = (own, seed) else { return false };
+    is_global(own) && own_v6.segments()[..4] != seed.segments()[..4]
 }
 
 /// Fails if one of the `peers` does not answer, although `seed` still reaches it.

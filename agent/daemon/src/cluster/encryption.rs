@@ -29,6 +29,7 @@ impl Cluster {
     pub(crate) async fn encryption_status(&self) -> Answer<EncryptionStatus> {
         let by_default = self.wireguard.encrypts_by_default().await?;
         let wireguard = self.wireguard.implementation().await?;
+        let wireguard_port = Some(self.wireguard.port().await?);
         let accept_plaintext = self.accept_plaintext.load(Ordering::Relaxed);
         let status = self.core.read(move |state| {
             let networks = state.definitions().filter(|one| one.driver == Definition::OVERLAY);
@@ -40,6 +41,7 @@ impl Cluster {
                 public_address: members.map(|one| one.addr.ip()).filter(|ip| is_public(*ip)).min(),
                 accept_plaintext,
                 wireguard,
+                wireguard_port,
                 encrypted_names: encryption::required_names(state).map(str::to_owned).collect(),
                 unfinished: encryption::unfinished(state).iter().map(request_of).collect(),
             }

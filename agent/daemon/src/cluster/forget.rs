@@ -15,11 +15,12 @@ use weft_api::control::{
 use weft_networkdb::{Eviction, EvictionStep, Member, Outcome, ProposalError};
 use weft_node::{Node, State};
 
-use super::Cluster;
 use super::keys::reach;
+use super::{Cluster, relay_check};
 use crate::control::{Answer, ErrorKind, resolve};
 use crate::core::quorum;
 use crate::networks::requests;
+use crate::peer_calls::PeerCalls;
 use crate::runtime::errors::{Names, listed};
 
 const FORCE: &str = "\
@@ -35,7 +36,20 @@ const FAILURE_TIMEOUT: Duration = Duration::from_secs(60);
 impl Cluster {
     /// Permanently removes members from the cluster (`weft forget`), and returns them. It is not an
     /// error to name a member that has already left or been removed.
-    pub(crate) async fn forget(&self, request: ForgetRequest) -> Answer<Vec<MemberResource>> {
+    pub(crate) async fn forget(
+        &self,
+        request: ForgetRequest,
+        peers: &PeerCalls,
+    ) -> Answer<Vec<MemberResource>> {
+        if !request.force {
+            // A relay's kernel forwards while its agent is down.
+            let victims = named(&request.nodes, &self.members().await?)?;
+            relay_check::check_removal(&self.core, peers, &victims).await?;
+        }
+        self.remove(request).await
+    }
+
+    async fn remove(&self, request: ForgetRequest) -> Answer<Vec<MemberResource>> {
         let members = self.members().await?;
         let victims = named(&request.nodes, &members)?;
         if !self.core.with_node(|node, _| node.ipam().knows_owners()).await? {
@@ -67,12 +81,16 @@ impl Cluster {
 
     /// Evicts nodes. Returns the evicted nodes, and the unreachable nodes that lost access because
     /// they did not receive the new cluster key.
-    pub(crate) async fn evict(&self, request: ForgetRequest) -> Answer<Vec<MemberResource>> {
+    pub(crate) async fn evict(
+        &self,
+        request: ForgetRequest,
+        peers: &PeerCalls,
+    ) -> Answer<Vec<MemberResource>> {
         let _exclusive = self.evicting.try_lock().map_err(|_| {
             AgentError::conflict("an eviction is already running on this node")
                 .with_hint("wait for that eviction; `weft doctor` shows whether it is finished")
         })?;
-        let (plan, excluded) = self.prepare_eviction(&request).await?;
+        let (plan, excluded) = self.prepare_eviction(&request, peers).await?;
         self.run_eviction(&plan, request.force).await.map_err(|error| {
             let ids: Vec<String> = plan.evicted().iter().map(|node| node.short()).collect();
             error.with_context("the eviction is not finished").with_hint(format!(
@@ -91,6 +109,7 @@ impl Cluster {
     async fn prepare_eviction(
         &self,
         request: &ForgetRequest,
+        peers: &PeerCalls,
     ) -> Answer<(Eviction, BTreeSet<NodeId>)> {
         if request.nodes.is_empty() {
             return Err(AgentError::invalid("no node was specified").with_hint("name at least one"));
@@ -107,6 +126,7 @@ impl Cluster {
             check_safety(&plan, &members)?;
             let evicted = plan.evicted().clone();
             self.core.read(move |state| check_voters(state, &evicted)).await??;
+            relay_check::check_removal(&self.core, peers, plan.evicted()).await?;
         }
         self.eviction_step(&plan, EvictionStep::Prepare).await.map_err(|error| {
             error.with_hint(
@@ -154,7 +174,7 @@ impl Cluster {
         let (deadline, mut backoff) = (Instant::now() + FAILURE_TIMEOUT, BACKOFF);
         loop {
             let nodes = nodes.iter().map(ToString::to_string).collect();
-            match self.forget(ForgetRequest { nodes, force }).await {
+            match self.remove(ForgetRequest { nodes, force }).await {
                 Err(error) if error.kind() == ErrorKind::Conflict && Instant::now() < deadline => {
                     backoff.wait().await;
                 }
@@ -333,8 +353,9 @@ fn check_safety(plan: &Eviction, members: &[MemberResource]) -> Answer<()> {
     if !absent.is_empty() {
         let error = format!("unreachable nodes would be locked out: {}", absent.join(", "));
         return Err(AgentError::forbidden(error).with_hint(
-            "start the unreachable nodes first; or add --force, and later run `weft join` with a \
-             new token on each of them",
+            "start the unreachable nodes first; or add --force, and run `weft join` with a new \
+             invitation on each of them; until then, their encrypted traffic stops within three \
+             minutes",
         ));
     }
     if evicted.len() >= others.len() {

@@ -128,11 +128,16 @@ impl Cluster {
             }
         }
         let key = key?;
-        self.join_with_token(Token { cluster, key: *key.as_bytes() }, seeds, options).await?;
-        if let Err(error) = fs::remove_dir_all(&directory) {
+        self.join_with_token(Token { cluster, key: *key.as_bytes() }, seeds, options).await
+    }
+
+    /// Ends a join. Until then, this host can repeat it with the same invitation.
+    pub(crate) fn complete_join(&self) {
+        if let Err(error) = fs::remove_dir_all(self.settings.data_dir.join(NONCES))
+            && error.kind() != io::ErrorKind::NotFound
+        {
             tracing::warn!(%error, "cannot remove the nonce of a completed join");
         }
-        Ok(())
     }
 
     fn record_invitation(&self, id: InvitationId, text: &str) {

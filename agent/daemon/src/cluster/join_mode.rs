@@ -6,9 +6,13 @@ use weft_agent_client::token::{Credential, Token};
 use weft_api::control::AgentError;
 
 use super::Cluster;
+use super::both_ways::OneWay;
 use super::mesh::{JoinOptions, Offer};
 use crate::control::Answer;
 use crate::core::Snapshot;
+
+const MESH_HINT: &str =
+    "`weft join --mesh` needs no open port on this host, which then uses only encrypted networks";
 
 impl Cluster {
     /// Returns whether this is a mesh node that has reached its cluster with its own keys, and so
@@ -44,12 +48,19 @@ impl Cluster {
             return self.accept(&token, self.mesh.inquire(&token, &seeds, options).await?).await;
         }
         let Err(one_way) = self.try_join(&token, seeds.clone()).await? else { return Ok(()) };
+        // A mesh node stays one after its firewall has opened, so that must be the user's choice.
+        let is_firewall = matches!(one_way, OneWay::Inbound { may_be_behind_nat: false, .. });
         let error = one_way.into_error(token.cluster);
         if self.core.is_member().await {
             return Err(error);
         }
         match self.mesh.inquire(&token, &seeds, options).await {
-            Ok(offer) if offer.is_encrypted() => self.accept(&token, offer).await,
+            Ok(offer) if offer.is_encrypted() && !is_firewall => self.accept(&token, offer).await,
+            Ok(_) if is_firewall => {
+                let hint =
+                    format!("{}; or, {MESH_HINT}", error.hint.as_deref().unwrap_or_default());
+                Err(error.with_hint(hint))
+            }
             Ok(_) => Err(suggest_mesh(error)),
             // Without an offer, only the remedies for a direct node remain.
             Err(_) => Err(error),
@@ -63,10 +74,6 @@ impl Cluster {
 }
 
 fn suggest_mesh(error: AgentError) -> AgentError {
-    let hint = format!(
-        "`weft join --mesh` needs no open port on this host, which then uses only encrypted \
-         networks; otherwise, {}",
-        error.hint.as_deref().unwrap_or_default()
-    );
+    let hint = format!("{MESH_HINT}; otherwise, {}", error.hint.as_deref().unwrap_or_default());
     error.with_hint(hint)
 }

@@ -9,10 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::select_ok;
+use weft_agent_client::config::SystemHost;
+use weft_api::NodeId;
 use weft_networkdb::Fingerprint;
 use weft_node::Observation;
 use weft_node::mesh::Contact;
-use weft_node::mesh::endpoints::Destination;
+use weft_node::mesh::endpoints::{self, Destination};
 use weft_node::mesh::introduction::{self, Refusal, Reply, Request};
 
 use crate::core::gossip::noise::{NoiseError, Purpose, Reader, Secrets, Writer, within};
@@ -57,14 +59,14 @@ struct Connection {
 impl Connection {
     /// Dials all destinations at once, and returns the first that accepts the key.
     async fn open(
-        source: IpAddr,
+        source: Option<IpAddr>,
         destinations: &[Destination],
         secrets: &Secrets,
     ) -> Result<Self, NoiseError> {
         if destinations.is_empty() {
             return Err(NoiseError::Io(std::io::ErrorKind::AddrNotAvailable.into()));
         }
-        let (routes, refusal) = (Routes::of_host(Some(source)), std::sync::OnceLock::new());
+        let (routes, refusal) = (Routes::of_host(source), std::sync::OnceLock::new());
         let dials = destinations.iter().take(DESTINATIONS_MAX).map(|dialled| {
             let (routes, refusal) = (&routes, &refusal);
             Box::pin(async move {
@@ -97,8 +99,13 @@ impl Connection {
 }
 
 impl Mesh {
-    fn source(&self) -> IpAddr {
+    fn own_address(&self) -> IpAddr {
         self.wireguard.settings.local_address
+    }
+
+    /// Returns the source of introductions. A host that has moved to another uplink has none.
+    fn source(&self) -> Option<IpAddr> {
+        Some(self.own_address()).filter(|own| !SystemHost::lacks_address(*own))
     }
 
     /// Configures WireGuard for the current peers, and opens the gossip port in its namespace.
@@ -110,6 +117,17 @@ impl Mesh {
         {
             tracing::warn!(%error, "cannot open the gossip port in the WireGuard namespace");
         }
+    }
+
+    /// Returns the first of these peers that accepts a connection outside the tunnel, as a new host
+    /// needs.
+    pub(crate) async fn first_open(&self, peers: &[NodeId]) -> Option<NodeId> {
+        let snapshot = self.core.snapshot().await.ok().filter(|_| !peers.is_empty())?;
+        let mut known = endpoints::destinations(snapshot.state()?);
+        known.retain(|(node, _)| peers.contains(node));
+        let all = Vec::from_iter(known.iter().flat_map(|(_, all)| all).cloned());
+        let open = Connection::open(self.source(), &all, &snapshot.secrets.get()?).await.ok()?;
+        known.into_iter().find(|(_, all)| all.contains(&open.dialled)).map(|(node, _)| node)
     }
 
     /// Introduces this node to the first destination that answers, and returns the node there.

@@ -12,7 +12,7 @@ use weft_networkdb::{JoinRefusal, Key, KeyRing, MemberState, NetworkDb, RolledBa
 use weft_node::State;
 use weft_node::{Effect, Node, NodeConfig, access};
 
-use super::{Core, CoreEvent, Settings, mesh, quorum};
+use super::{Core, CoreEvent, Settings, mesh, quorum, wireguard_port};
 use crate::core::gossip::noise::Secrets;
 use crate::core::identity::{self, Identity};
 use crate::core::invitations::Ledger;
@@ -161,6 +161,7 @@ impl Core {
         now: Instant,
     ) -> Result<(), MembershipError> {
         self.snapshot().check_no_cluster()?;
+        wireguard_port::start_with(self, None);
         let identity = Identity::found_with(is_encrypted).context("cannot get random bytes")?;
         self.writes.push(identity.to_write());
         self.start_node(identity, now)?;
@@ -192,6 +193,11 @@ impl Core {
         match begun {
             Ok(()) => {
                 self.joining = Some(answer);
+                self.join_seeds = seeds.to_vec();
+                // A mesh node needs its port for the join, and so has asked for the inviter's.
+                if self.local.mesh.join.is_none() {
+                    wireguard_port::await_inviter(self);
+                }
                 if let Some(node) = &mut self.node {
                     node.with_db(now, |db| db.join(seeds, now));
                 }
@@ -211,7 +217,7 @@ impl Core {
     ) {
         let Some(node) = &mut self.node else { return };
         self.joining = Some(answer);
-        self.rejoin_seeds = seeds.to_vec();
+        self.join_seeds = seeds.to_vec();
         node.with_db(now, |db| {
             db.readmit(key, now);
             db.join(seeds, now);
@@ -328,6 +334,7 @@ impl Core {
     pub(super) fn left(&mut self) {
         tracing::info!("left the cluster");
         self.end_membership();
+        wireguard_port::start_with(self, None);
         if let Some(answer) = self.leaving.take() {
             self.deferred.push(Box::new(move || drop(answer.send(Ok(())))));
         }
@@ -412,7 +419,7 @@ pub(super) fn report_failed_dial_back(core: &mut Core) {
     {
         let text =
             format!("was refused as a direct node, because its address is unreachable: {cause}");
-        // In such a cluster, the host goes on to join as a mesh node.
+        // In such a cluster, a host behind NAT goes on to join as a mesh node.
         let severity =
             if core.snapshot().cluster_encrypts() { Severity::Info } else { Severity::Warning };
         core.journal.record((severity, Topic::Member), None, &name, &text);

@@ -45,8 +45,10 @@ pub(crate) struct Options {
     pub(crate) host_address: SocketAddr,
     /// The setting `mesh`.
     pub(crate) is_requested: bool,
-    /// The node's settings, without the key.
-    pub(crate) node: mesh::Settings,
+    /// The setting `endpoints`: each host, with its public WireGuard port if that differs.
+    pub(crate) endpoints: Vec<(String, Option<u16>)>,
+    /// The setting `relay`.
+    relays: bool,
     /// The path of the WireGuard namespace.
     pub(crate) namespace: PathBuf,
     pub(crate) incoming: mpsc::Sender<Incoming>,
@@ -54,23 +56,13 @@ pub(crate) struct Options {
 
 impl Options {
     pub(crate) fn new(config: &Config, incoming: mpsc::Sender<Incoming>) -> Self {
-        let endpoint = |(host, port): (String, Option<u16>)| Endpoint {
-            origin: endpoints::Origin::Configured,
-            host,
-            port: port.unwrap_or(config.wireguard_port),
-            gossip_port: config.port,
-        };
         // The configuration has validated the entries.
         let entries = config.endpoints.iter().flat_map(|entry| parse_endpoint(entry));
         Self {
             host_address: config.advertise_addr(),
             is_requested: config.mesh,
-            node: mesh::Settings {
-                port: config.wireguard_port,
-                endpoints: entries.map(endpoint).collect(),
-                no_relay: !config.relay,
-                ..mesh::Settings::default()
-            },
+            endpoints: entries.collect(),
+            relays: config.relay,
             namespace: config.run_dir.join("netns").join(NAMESPACE),
             incoming,
         }
@@ -187,7 +179,19 @@ pub(super) fn declare(core: &mut Core) {
     else {
         return;
     };
-    node.configure_mesh(mesh::Settings { key: *keys.public.as_bytes(), ..options.node.clone() });
+    let own_port = core.local.wireguard_port.number;
+    let endpoint = |(host, port): &(String, Option<u16>)| Endpoint {
+        origin: endpoints::Origin::Configured,
+        host: host.clone(),
+        port: port.unwrap_or(own_port),
+        gossip_port: options.host_address.port(),
+    };
+    node.configure_mesh(mesh::Settings {
+        key: *keys.public.as_bytes(),
+        port: own_port,
+        endpoints: options.endpoints.iter().map(endpoint).collect(),
+        no_relay: !options.relays,
+    });
     if mesh::is_mesh_node(node) {
         host_subnets().into_iter().for_each(|subnets| node.observe(subnets, Instant::now()));
         let value = Some(options.host_address.to_string().into_bytes());

@@ -85,7 +85,6 @@ pub(crate) struct Declared {
     /// Without the Docker plugin, nothing would keep a stored Swarm identity up to date.
     pub(crate) has_engine: bool,
     pub(crate) vxlan_port: u16,
-    pub(crate) wireguard_port: u16,
 }
 
 /// Applies the settings to the current and all later memberships.
@@ -109,7 +108,7 @@ pub(super) fn declare(core: &mut Core, now: Instant) {
 pub(crate) fn publish(core: &mut Core, now: Instant) {
     if let (Some(node), Some(own), Some(keys)) = (&mut core.node, core.declared, &core.tunnel_keys)
     {
-        let encrypted = (*keys.public.as_bytes(), own.wireguard_port);
+        let encrypted = (*keys.public.as_bytes(), core.local.wireguard_port.number);
         if let Err(error) = node.publish_tunnel(own.vxlan_port, encrypted, now) {
             tracing::warn!(%error, "cannot publish this host's tunnel endpoint");
         }

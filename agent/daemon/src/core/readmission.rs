@@ -43,7 +43,7 @@ fn start(core: &mut Core, key: Key, now: Instant) -> anyhow::Result<()> {
     drop_node(core);
     core.use_keys(config.keys.clone());
     let stored = load_records(&core.store)?;
-    core.node = Some(Node::for_readmission(config, stored, &core.rejoin_seeds, now)?);
+    core.node = Some(Node::for_readmission(config, stored, &core.join_seeds, now)?);
     Ok(())
 }
 

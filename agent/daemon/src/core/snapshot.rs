@@ -107,6 +107,11 @@ impl Snapshot {
         self.identity().is_some_and(|own| is_encrypted_cluster(own.cluster))
             || self.state().is_some_and(weft_node::encryption::is_default)
     }
+
+    /// Returns whether every member needs a WireGuard device, even without containers.
+    pub(crate) fn uses_wireguard(&self) -> bool {
+        self.cluster_encrypts() || self.state().is_some_and(weft_node::tunnel_ends::uses_wireguard)
+    }
 }
 
 impl Core {

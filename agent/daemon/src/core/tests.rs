@@ -102,7 +102,7 @@ impl Fixture {
             local_address: local,
             pools: pools(),
             vxlan_port: 1,
-            wireguard_port: 2,
+            reserved_port: 2,
             encrypted: false,
             uplink_mtu: 1_500,
             data_dir: directory.to_owned(),

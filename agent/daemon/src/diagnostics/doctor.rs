@@ -54,8 +54,8 @@ use crate::docker::Plugin;
 use crate::drivers::overlay_driver::OverlayDriver;
 use crate::endpoints::dns_state::DnsState;
 use crate::engine::EngineState;
+use crate::host::Uplink;
 use crate::host::startup::{Membership, next_start_failure};
-use crate::host::{Uplink, WireGuard};
 use crate::networks::Networks;
 use crate::peer_calls::{PeerCalls, Timeouts};
 use crate::policies::Surveys;
@@ -85,7 +85,6 @@ pub(crate) struct Doctor {
     pub(crate) engine: EngineState,
     pub(crate) definitions: Arc<Definitions>,
     pub(crate) uplink: Arc<Uplink>,
-    pub(crate) wireguard: Arc<WireGuard>,
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) networks: Arc<Networks>,
     pub(crate) services: Arc<Services>,
@@ -110,8 +109,9 @@ impl Doctor {
         }
         checks.push(self.pins());
         let address = self.settings.local_address;
-        checks
-            .extend(SystemHost::lacks_address(address).then(|| membership::lost_address(address)));
+        checks.extend(
+            self.prober.has_lost_address().await.then(|| membership::lost_address(address)),
+        );
         let (name, advertise) = (self.settings.name.clone(), self.settings.advertise);
         let membership = Membership { name, address: advertise };
         let membership = self.core.is_member().await.then_some(membership);
@@ -215,19 +215,14 @@ impl Doctor {
         if !SystemHost::lacks_address(self.settings.local_address) {
             let (gossip, tunnels) = tokio::join!(
                 self.gossip_checks(depth),
-                self.prober.tunnel_checks(
-                    &members,
-                    &networks,
-                    self.monitor.failing_tunnels(),
-                    depth
-                )
+                self.prober.tunnel_checks(&members, self.monitor.failing_tunnels(), depth)
             );
             let gossip = gossip?;
             seen_at = gossip.seen_at;
             checks.extend([gossip.checks, tunnels?].concat());
         }
-        checks.extend(self.wireguard.checks(&networks, depth).await);
-        for check in self.monitor.avoided_tunnels().await {
+        let encrypted = self.prober.encrypted_checks(&networks, depth).await?;
+        for check in encrypted.into_iter().chain(self.monitor.avoided_tunnels().await) {
             if checks.iter().all(|other| !other.is_same_check(&check)) {
                 checks.push(check);
             }
@@ -397,7 +392,8 @@ impl Doctor {
         let refused = refused.map(|name| format!("the devices of `{name}` cannot be created"));
         status.error = status.error.or(refused);
         let (own, new) = (self.own_ports, locked(&self.new_ports).clone());
-        let closed = self.core.read(move |state| closed_ports(state, own, &new)).await?;
+        let closed =
+            self.core.read(move |state| closed_ports(state, own.in_cluster(state), &new)).await?;
         Ok([doctor::access::checks(&status, is_used && closed.is_empty()), closed].concat())
     }
 }

@@ -1,35 +1,36 @@
 //! Sends the probes that explain a tunnel's faults, for `weft doctor`, trace and `weft ping`.
 
-use std::net::SocketAddr;
+mod join_test;
+mod ping;
+
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, timeout, timeout_at};
-use weft_agent_client::views::{Condition, Finding, PathKind, PathView};
+use weft_agent_client::config::SystemHost;
+use weft_agent_client::views::{Code, Condition, Finding, PathView};
 use weft_agent_diagnostics::doctor::tunnels::{self, Outcome, PeerProbe, ProbeSettings};
-use weft_agent_diagnostics::doctor::{encryption, paths, rejected_senders};
+use weft_agent_diagnostics::doctor::{paths, rejected_senders};
 use weft_agent_diagnostics::peer_messages::{Call, DoctorDepth};
 use weft_agent_prober::tunnels::{Path, Peer, Tunnels, ends};
-use weft_api::control::{
-    AgentError, CheckStatus, MemberResource, MemberState, NetworkResource, PingRequest,
-    PingResource,
-};
+use weft_api::control::{CheckStatus, MemberResource, MemberState, NetworkResource};
 use weft_api::mesh::is_mesh_pair;
 use weft_api::{Definition, NodeId};
 use weft_collections::{SharedSort, SortedMap};
 use weft_datapath::kernel::connection::Connection;
 use weft_datapath::kernel::namespace::Namespace;
 use weft_datapath::routing::uplink::{self, Queue};
-use weft_planner::mesh::{RELAY_PORT, UNMEASURED_MTU};
+use weft_node::paths::PathStatus;
+use weft_node::{State, mesh};
+use weft_planner::mesh::UNMEASURED_MTU;
 
 use crate::cluster::Cluster;
 use crate::control::{Answer, ErrorKind, resolve};
 use crate::core::CoreHandle;
 use crate::drivers::overlay_driver::OverlayDriver;
 use crate::failover::START_GRACE;
-use crate::host::Uplink;
-use crate::networks::Networks;
+use crate::host::{Uplink, WireGuard};
 use crate::peer_calls::{PeerCalls, Timeouts};
 
 /// Maximum number of peers probed concurrently: about 100 kB in flight with full-size packets.
@@ -37,10 +38,10 @@ pub(super) const CONCURRENT_PROBES_MAX: usize = 64;
 /// The number of peers that each node probes for `weft doctor --cluster`. For its remaining peers,
 /// a node reports the results of its background checks.
 pub(super) const QUICK_PROBES_MAX: usize = 12;
-/// Maximum probe size in bytes. It leaves room for the encapsulation.
-const SIZE_MAX: u32 = 65_000;
 /// Time limit for the doctor's probes. Peers that were not probed by then are reported.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(6);
+/// Long enough to measure a narrow path.
+const MEASUREMENT_TIMEOUT: Duration = Duration::from_millis(1200);
 const STATUS_TIMEOUTS: Timeouts = Timeouts::from_millis(800, 800);
 
 /// Tests tunnels on request.
@@ -50,7 +51,7 @@ pub(crate) struct Prober {
     pub(crate) overlay: OverlayDriver,
     pub(crate) uplink: Arc<Uplink>,
     pub(crate) cluster: Arc<Cluster>,
-    pub(crate) networks: Arc<Networks>,
+    pub(crate) wireguard: Arc<WireGuard>,
     pub(crate) peers: Arc<PeerCalls>,
     pub(crate) tunnels: Arc<Tunnels>,
     /// The agent's start time, since the Unix epoch.
@@ -58,12 +59,49 @@ pub(crate) struct Prober {
 }
 
 impl Prober {
-    /// Returns the packet size of a full-size tunnel probe: the largest of the networks' `mtus`.
-    /// An encrypted network has a smaller MTU, but the encryption overhead makes its packets
-    /// equally large on the wire.
-    pub(super) fn full_size(&self, mtus: impl Iterator<Item = Option<u32>>) -> u32 {
-        let largest = self.uplink.largest_mtu(Definition::OVERLAY);
-        mtus.map(|mtu| mtu.unwrap_or(largest).min(largest)).max().unwrap_or(largest)
+    /// Returns the size of a full-size probe: the largest MTU among the networks of a driver.
+    pub(super) fn full_size(&self, state: &State, driver: &str) -> u32 {
+        let largest = self.uplink.largest_mtu(driver);
+        let networks = state.definitions().filter(|network| network.driver == driver);
+        networks.map(|it| it.mtu.unwrap_or(largest).min(largest)).max().unwrap_or(largest)
+    }
+
+    /// Returns whether a network needs the VXLAN port, or the first one will.
+    async fn uses_vxlan(&self) -> Answer<bool> {
+        let snapshot = self.core.snapshot().await?;
+        let mut networks = snapshot.state().into_iter().flat_map(|state| state.definitions());
+        let is_encrypted = snapshot.cluster_encrypts()
+            || snapshot.state().is_some_and(|it| it.definitions().any(Definition::is_encrypted));
+        Ok(networks.any(|network| network.driver == Definition::OVERLAY) || !is_encrypted)
+    }
+
+    /// Tests the encrypted tunnels, and reports a full transmit queue that explains a failure.
+    pub(super) async fn encrypted_checks(
+        &self,
+        networks: &[NetworkResource],
+        depth: DoctorDepth,
+    ) -> Answer<Vec<Finding>> {
+        let before = self.uplink_queue().await;
+        let mut checks = self.wireguard.checks(networks, depth).await?;
+        if checks.iter().any(|check| check.code == Some(Code::TunnelHandshakeFailed)) {
+            let (settings, queue) =
+                (self.probe_settings(0).await, [before, self.uplink_queue().await]);
+            if let Some((detail, hint)) = tunnels::congestion(&settings, Outcome::Late, queue) {
+                checks.insert(0, Finding::fail(Condition::UplinkCongested, detail, hint));
+            }
+        }
+        Ok(checks)
+    }
+
+    /// Returns whether the host lacks an address that its tunnels need. A mesh node's paths can use
+    /// any other.
+    pub(super) async fn has_lost_address(&self) -> bool {
+        let has_path = |state: &State| {
+            let mut paths = state.members().filter_map(|it| state.peers().mesh_path(it.id));
+            mesh::is_mesh_node(state) && paths.any(PathStatus::has_path)
+        };
+        SystemHost::lacks_address(self.wireguard.settings.local_address)
+            && self.core.read(has_path).await != Ok(true)
     }
 
     pub(super) async fn probe_settings(&self, size: u32) -> ProbeSettings {
@@ -76,18 +114,19 @@ impl Prober {
     pub(super) async fn tunnel_checks(
         &self,
         members: &[MemberResource],
-        networks: &[NetworkResource],
         mut known: SortedMap<NodeId, Finding>,
         depth: DoctorDepth,
     ) -> Answer<Vec<Finding>> {
-        let settings =
-            self.probe_settings(self.full_size(networks.iter().map(|network| network.mtu))).await;
+        if !self.uses_vxlan().await? {
+            return Ok(vec![tunnels::unneeded(self.tunnels.port())]);
+        }
+        let size = self.full_size(&*self.core.state().await?, Definition::OVERLAY);
+        let settings = self.probe_settings(size).await;
         if let Some(why) = self.receiver_error().await {
             return Ok(vec![tunnels::broken(&why)]);
         }
         let (asker, ports) = self.core.read(|state| (state.id(), ends::ports(state))).await?;
         let deadline = Instant::now() + PROBE_TIMEOUT;
-        let size = settings.size;
         let mut alive = members.to_vec();
         let own = members.iter().find(|member| member.this).map(|own| own.address.ip());
         alive.retain(|member| !member.this && member.state == MemberState::Alive);
@@ -117,7 +156,7 @@ impl Prober {
                 (PeerProbe { id: member.id, name: member.name, outcome }, lossy)
             }
         });
-        let (mut tried, mut lossy): (Vec<PeerProbe>, Vec<Option<Finding>>) =
+        let (mut tried, lossy): (Vec<PeerProbe>, Vec<Option<Finding>>) =
             explored.buffer_unordered(CONCURRENT_PROBES_MAX).unzip().await;
         if tried.iter().any(|tried| matches!(tried.outcome, Outcome::Path(Path::Blocked(_)))) {
             // Drop the results for peers that failed during the probes. Another check reports
@@ -127,17 +166,6 @@ impl Prober {
                 now.iter().any(|m| m.id == tried.id && m.state == MemberState::Alive)
             };
             tried.retain(is_there);
-        }
-        let is_network_type_known =
-            !networks.is_empty() || self.cluster.encryption_status().await?.by_default;
-        if is_network_type_known && networks.iter().all(encryption::is_encrypted) {
-            // All networks are encrypted and none uses the VXLAN port, so do not report that the
-            // port is blocked.
-            tried.retain(|tried| !matches!(tried.outcome, Outcome::Path(Path::Blocked(_))));
-            lossy.clear();
-            if tried.is_empty() {
-                return Ok(vec![tunnels::unneeded(settings.port)]);
-            }
         }
         tried.shared_sort_by(|one, other| one.name.cmp(&other.name));
         let mut checks = tunnels::judge(&settings, &tried);
@@ -242,86 +270,21 @@ impl Prober {
         read.await.unwrap_or_default()
     }
 
-    /// Sends one probe to a peer and waits for the reply.
-    pub(crate) async fn ping(&self, member: &str, request: PingRequest) -> Answer<PingResource> {
-        let member = find_member(&self.cluster, member).await?;
-        if member.this {
-            let error = format!("`{}` is this node, so there is no tunnel to it", member.name);
-            return Err(AgentError::invalid(error).with_hint("`weft members` lists the peers"));
+    /// Measures the largest packet that a container can expect to reach a peer through WireGuard.
+    pub(super) async fn path_mtu(&self, peer: NodeId) -> Option<u32> {
+        let state = self.core.state().await.ok()?;
+        if let Some(status) = state.peers().mesh_path(peer) {
+            return Some(paths::container_mtu(&state, peer, status).unwrap_or(UNMEASURED_MTU));
         }
-        if let Some(path) = self.mesh_path(member.id).await {
-            return self.ping_mesh_peer(member, &path, request).await;
-        }
-        if let Some(why) = self.receiver_error().await {
-            let error = format!("this node cannot receive probes: {why}");
-            return Err(AgentError::unavailable(error).with_hint("run `weft doctor` for details"));
-        }
-        let (asker, ports) = self.core.read(|state| (state.id(), ends::ports(state))).await?;
-        let size = match request.size {
-            Some(size) => size,
-            None => {
-                let networks = self.networks.list(Default::default()).await?;
-                self.full_size(networks.iter().map(|network| network.mtu))
-            }
-        };
-        check_size(size)?;
-        let peer = Peer { asker, address: member.address.ip() };
-        let mut ping = PingResource {
-            node: member.id,
-            name: member.name.clone(),
-            address: SocketAddr::new(peer.address, self.tunnels.port()),
-            size,
-            time_us: None,
-            problem: None,
-            hint: None,
-        };
-        let time = if request.explain {
-            let deadline = Instant::now() + PROBE_TIMEOUT;
-            let port = ports.get(&member.id).copied();
-            let outcome = self.try_path(member.id, peer, port, size, deadline).await;
-            let tried = PeerProbe { id: member.id, name: member.name, outcome };
-            (ping.problem, ping.hint) = tunnels::explain(&self.probe_settings(size).await, &tried);
-            if let Outcome::Path(Path::Whole(time)) = tried.outcome { Some(time) } else { None }
-        } else {
-            self.tunnels.ask(peer, size as usize).await.ok()
-        };
-        ping.time_us = time.and_then(|time| u64::try_from(time.as_micros()).ok());
-        Ok(ping)
+        let now = std::time::Instant::now();
+        let measured = self.wireguard.paths.test(&[peer], now, MEASUREMENT_TIMEOUT).await;
+        paths::container_mtu(&state, peer, measured.get(&peer)?)
     }
 
     /// Returns the path to a member, if it forms a mesh pair with this node.
     pub(super) async fn mesh_path(&self, peer: NodeId) -> Option<PathView> {
         self.core.read(move |state| paths::of(state, peer)).await.ok()?
     }
-
-    /// Pings through WireGuard, because a mesh pair has no other tunnel.
-    async fn ping_mesh_peer(
-        &self,
-        MemberResource { id, name, address, .. }: MemberResource,
-        path: &PathView,
-        request: PingRequest,
-    ) -> Answer<PingResource> {
-        let size = request.size.or(path.mtu).unwrap_or(UNMEASURED_MTU);
-        check_size(size)?;
-        let time = self.tunnels.ping_encrypted(address.ip(), size).await.map_err(|error| {
-            AgentError::unavailable(format!("cannot ping through WireGuard: {error:#}"))
-                .with_hint("run `weft doctor` for details")
-        })?;
-        let is_cut = matches!(path.kind, PathKind::None | PathKind::Pending);
-        let explains = request.explain && time.is_none() && is_cut;
-        let (problem, hint) = explains.then(|| paths::no_path(&name, path)).unzip();
-        let time_us = time.and_then(|time| u64::try_from(time.as_micros()).ok());
-        let address = path.endpoint.unwrap_or(SocketAddr::new(address.ip(), RELAY_PORT));
-        Ok(PingResource { node: id, name, address, size, time_us, problem, hint })
-    }
-}
-
-fn check_size(size: u32) -> Answer<()> {
-    if size <= SIZE_MAX {
-        return Ok(());
-    }
-    let error = format!("a probe of {size} bytes does not fit in an IP packet");
-    Err(AgentError::invalid(error).with_hint(format!("use a size of at most {SIZE_MAX}")))
 }
 
 /// Finds a member that has not left, by name, id or id prefix, or a live one by address.

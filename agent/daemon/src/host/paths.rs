@@ -1,57 +1,71 @@
-//! Runs path selection: sends its probes and messages, and applies its changes (ADR 102).
+//! Runs path selection: sends its probes and messages, and applies its changes (ADR 102 and 105).
 
 use std::future::pending;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
-use tokio::time::sleep_until;
+use tokio::time::{sleep, sleep_until};
 use weft_agent_client::views::Topic;
 use weft_agent_diagnostics::doctor::paths::event;
 use weft_agent_diagnostics::peer_messages::PeerMessage;
 use weft_agent_prober::paths::{PathProber, Reply};
 use weft_api::NodeId;
+use weft_api::control::AgentError;
+use weft_api::mesh::is_mesh_address;
 use weft_collections::{SortedMap, SortedSet};
+use weft_datapath::watch::Changes;
 use weft_node::Observation;
-use weft_node::paths::{Message, OBSERVE_INTERVAL, Output, PathStatus, Paths, Topology};
+use weft_node::paths::{Message, Output, PathStatus, Paths, Topology};
 
-use crate::core::CoreHandle;
+use crate::control::Answer;
+use crate::core::{CoreHandle, Snapshot};
 use crate::drivers::overlay_driver::OverlayDriver;
 use crate::runtime::locks::locked;
 use crate::runtime::settings::Settings;
 
+/// The interval at which a test reads its results.
+const TEST_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The least time between two reactions to the host's changes, which come in bursts.
+const HOST_CHANGE_INTERVAL: Duration = Duration::from_millis(200);
+
 type Statuses = SortedMap<NodeId, PathStatus>;
 
-/// The paths of this node's mesh pairs.
+/// The WireGuard paths from this node to its peers.
 #[derive(Debug)]
-pub(crate) struct MeshPaths {
+pub(crate) struct TunnelPaths {
     pub(crate) core: CoreHandle,
     pub(crate) settings: Arc<Settings>,
     pub(crate) overlay: OverlayDriver,
-    /// `None` unless the cluster has a mesh node.
+    /// `None` unless the host has a device for the cluster.
     pub(crate) selection: Mutex<Option<Selection>>,
     pub(crate) wake: Notify,
 }
 
 #[derive(Debug)]
 pub(crate) struct Selection {
+    topology: Topology,
     paths: Paths,
     observe_at: Instant,
 }
 
-impl MeshPaths {
+impl TunnelPaths {
     /// Call it once the kernel has the topology's layout.
     pub(crate) fn set_topology(&self, topology: Option<Topology>) {
         let (mut selection, now) = (locked(&self.selection), Instant::now());
+        // Most updates change nothing, and an observation reads every peer.
+        if selection.as_ref().map(|it| &it.topology) == topology.as_ref() {
+            return;
+        }
         *selection = topology.map(|topology| {
             let paths = match selection.take() {
                 Some(Selection { mut paths, .. }) => {
-                    paths.set_topology(topology, now);
+                    paths.set_topology(topology.clone(), now);
                     paths
                 }
-                None => Paths::new(topology, now),
+                None => Paths::new(topology.clone(), now),
             };
-            Selection { paths, observe_at: now }
+            Selection { topology, paths, observe_at: now }
         });
         self.wake.notify_one();
     }
@@ -66,6 +80,45 @@ impl MeshPaths {
         self.wake.notify_one();
     }
 
+    /// Measures the paths of direct pairs, unless they were measured after `since`. Returns those
+    /// that have carried large packets within `timeout`.
+    pub(crate) async fn test(
+        &self,
+        peers: &[NodeId],
+        since: Instant,
+        timeout: Duration,
+    ) -> Statuses {
+        let (deadline, mut measured) = (Instant::now() + timeout, Statuses::new());
+        loop {
+            self.with_selection(|it, now| {
+                let test = |peer: &NodeId| Some((*peer, it.paths.test(*peer, since, now)?));
+                measured.extend(peers.iter().filter_map(test));
+            });
+            if measured.len() == peers.len() || Instant::now() >= deadline {
+                return measured;
+            }
+            self.wake.notify_one();
+            sleep(TEST_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Follows the addresses and routes of a mesh node's host, until the core stops.
+    pub(crate) async fn follow_host(self: Arc<Self>) -> Answer<()> {
+        let is_mesh_node = |it: &Snapshot| is_mesh_address(it.local.settings.advertise.ip());
+        loop {
+            self.core.wait_for_snapshot(Duration::MAX, is_mesh_node).await?;
+            let mut changes =
+                Changes::listen().map_err(|error| AgentError::internal(error.to_string()))?;
+            // The first round covers a change while no agent ran.
+            while self.core.read_snapshot(is_mesh_node).await? {
+                self.with_selection(|it, _| it.paths.handle_host_change());
+                self.wake.notify_one();
+                sleep(HOST_CHANGE_INTERVAL).await;
+                changes.next().await;
+            }
+        }
+    }
+
     /// Runs until cancelled.
     pub(crate) async fn run(self: Arc<Self>) {
         let (mut prober, mut published) = (None, Statuses::new());
@@ -73,7 +126,7 @@ impl MeshPaths {
             let observes = self.with_selection(|it, now| {
                 let is_due = it.observe_at <= now;
                 if is_due {
-                    it.observe_at = now + OBSERVE_INTERVAL;
+                    it.observe_at = now + it.paths.observe_interval();
                 }
                 is_due
             });
@@ -122,10 +175,12 @@ impl MeshPaths {
             Ok(observed) => {
                 self.with_selection(|it, now| it.paths.handle_observation(&observed, now));
             }
-            Err(error) => tracing::debug!(%error, "cannot read the paths to mesh nodes"),
+            Err(error) => tracing::debug!(%error, "cannot read the paths to the peers"),
         }
-        let prober = PathProber::update(prober, &self.settings.run_dir.join("netns"));
-        prober.inspect_err(|error| tracing::debug!(%error, "cannot probe mesh paths")).ok()
+        let pins = self.settings.run_dir.join("netns");
+        let prober =
+            PathProber::update(prober, &pins, self.with_selection(|it, _| it.paths.own_address())?);
+        prober.inspect_err(|error| tracing::debug!(%error, "cannot probe the paths")).ok()
     }
 
     /// Passes the replies, and executes the outputs. Returns whether the kernel has changed.
@@ -175,10 +230,12 @@ impl MeshPaths {
         }
         let before = std::mem::replace(published, statuses.clone());
         let events = self.core.read(|state| {
-            let events = statuses.iter().filter_map(|(id, status)| {
-                let before = before.get(id).map(|before| before.selected);
-                Some((state.member_name(*id), event(state, *id, before, status)?))
-            });
+            // The tunnel monitor reports the outages of direct pairs.
+            let events =
+                statuses.iter().filter(|it| it.1.is_mesh_pair).filter_map(|(id, status)| {
+                    let before = before.get(id).map(|before| before.selected);
+                    Some((state.member_name(*id), event(state, *id, before, status)?))
+                });
             Vec::from_iter(events)
         });
         let events = events.await.unwrap_or_default();

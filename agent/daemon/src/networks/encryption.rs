@@ -211,6 +211,18 @@ fn describe(state: &State, member: NodeId, obstacle: &Obstacle) -> (String, Stri
                 ),
             )
         }
+        Obstacle::NarrowPath(peer) => (
+            format!(
+                "the path from `{host}` to `{}` is too narrow for an encrypted tunnel over IPv6",
+                state.member_name(*peer)
+            ),
+            "raise the MTU of the links between the hosts, or let them pass fragments".to_owned(),
+        ),
+        Obstacle::NarrowPathToEarlierRelease(peer) => {
+            let peer = state.member_name(*peer);
+            let cause = format!("`{peer}` cannot adapt to its narrow path to `{host}`");
+            (cause, format!("upgrade `{peer}`"))
+        }
         Obstacle::Plaintext(network) => {
             (format!("node `{host}` has not switched network `{network}` to WireGuard"), doctor)
         }

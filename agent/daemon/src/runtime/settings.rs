@@ -15,8 +15,8 @@ pub struct Settings {
     pub pools: weft_ipam::ClusterPools,
     /// UDP port of the tunnels.
     pub vxlan_port: u16,
-    /// UDP port of encrypted tunnels.
-    pub wireguard_port: u16,
+    /// The UDP port that the agent's own sockets leave to WireGuard.
+    pub reserved_port: u16,
     /// Whether networks created on this node are encrypted by default.
     pub encrypted: bool,
     /// MTU at start-up of the interface that holds the advertised address, in bytes.

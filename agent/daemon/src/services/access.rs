@@ -232,7 +232,8 @@ impl HostAccess {
     /// Checks that this node can open these ports.
     pub(crate) async fn check_own(&self, ranges: Vec<PortRange>) -> Answer<()> {
         let ports = PortRange::expand(&ranges);
-        ports.iter().try_for_each(|port| self.sync.own_ports.check(port))?;
+        let own_ports = self.sync.own_ports.in_cluster(&*self.core.state().await?);
+        ports.iter().try_for_each(|port| own_ports.check(port))?;
         self.sync.overlay.check_access(ports.clone()).await?;
         self.sync.note_check(&ports);
         Ok(())

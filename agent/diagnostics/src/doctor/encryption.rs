@@ -59,11 +59,12 @@ pub fn remedy(obstacle: Obstacle, release: &str) -> String {
 }
 
 /// Reports whether this host can join encrypted networks, given the test result `tried`. A failed
-/// test is a problem only if an encrypted network exists.
+/// test is a problem only if the cluster uses WireGuard.
 pub fn host_support(
     tried: Result<(), Unsupported>,
     release: &str,
     networks: &[NetworkResource],
+    is_used: bool,
 ) -> Finding {
     let encrypted = networks.iter().filter(|network| is_encrypted(network));
     let encrypted: Vec<&str> = encrypted.map(|network| network.name.as_str()).collect();
@@ -72,19 +73,22 @@ pub fn host_support(
             Condition::EncryptionOk,
             format!("works; {} networks are encrypted", encrypted.len()),
         ),
-        Err(error) if encrypted.is_empty() => {
+        Err(error) if !is_used => {
             Finding::ok(Condition::EncryptionUnneeded, format!("{error}; no network is encrypted"))
         }
         Err(error) => {
-            let detail =
-                format!("no container here can join `{}`: {error}", encrypted.join("`, `"));
+            let detail = if encrypted.is_empty() {
+                format!("this host has no encrypted tunnels: {error}")
+            } else {
+                format!("no container here can join `{}`: {error}", encrypted.join("`, `"))
+            };
             Finding::fail(Condition::EncryptionUnavailable, detail, remedy(error.obstacle, release))
                 .with_error(&error.text)
         }
     }
 }
 
-/// Reports a failed WireGuard handshake with a peer that shares an encrypted network.
+/// Reports a peer that does not answer inside WireGuard.
 pub fn no_keys(member: &str, port: u16) -> Finding {
     Finding::fail(
         Condition::TunnelHandshakeFailed(member),

@@ -1,4 +1,4 @@
-//! Describes the paths of mesh pairs (ADR 102). A relayed pair is healthy.
+//! Describes the WireGuard paths to peers (ADR 102 and 105). A relayed or narrow path is healthy.
 
 use std::net::IpAddr;
 
@@ -6,11 +6,13 @@ use weft_agent_client::failed_nodes::abridged;
 use weft_agent_client::views::{
     Condition, Finding, HopKind, PathKind, PathReason, PathView, Severity, TraceCode, TraceFinding,
 };
-use weft_api::NodeId;
 use weft_api::control::{HopState, MemberState};
-use weft_node::State;
+use weft_api::{Definition, NodeId};
 use weft_node::paths::{Obstacle, PathStatus, Selected};
+use weft_node::{State, tunnel_ends};
 use weft_planner::mtu;
+
+use super::encryption::no_keys;
 
 /// The least MTU of an IPv6 link, in bytes (RFC 8200).
 const IPV6_MTU_MIN: u32 = 1280;
@@ -25,6 +27,13 @@ pub fn of(state: &State, peer: NodeId) -> Option<PathView> {
     view(state, peer, state.peers().mesh_path(peer)?)
 }
 
+/// Returns the largest packet that a container can expect to reach a peer through WireGuard, if the
+/// path was measured.
+pub fn container_mtu(state: &State, peer: NodeId, status: &PathStatus) -> Option<u32> {
+    let path = view(state, peer, status)?;
+    path.mtu_needed.or(path.mtu)
+}
+
 fn view(state: &State, peer: NodeId, status: &PathStatus) -> Option<PathView> {
     let member = state.member(peer).filter(|member| !member.state.is_gone())?;
     let (kind, endpoint, relay) = match status.selected {
@@ -37,28 +46,33 @@ fn view(state: &State, peer: NodeId, status: &PathStatus) -> Option<PathView> {
         .obstacle
         .map(|it| explain(it, status, [&state.member_name(state.id()), &member.name]))
         .unzip();
-    let mtu = status.mtu.map(|it| it.saturating_sub(mtu::overhead(member.addr.ip(), false)));
+    let encrypted = state.definitions().filter(|network| network.is_encrypted());
     Some(PathView {
         node: peer,
         kind,
         endpoint,
         relay,
-        mtu,
-        mtu_needed: mtu.and_then(|mtu| mtu_needed(state, member.addr.ip(), mtu)),
+        mtu: inner_mtu(member.addr.ip(), status),
+        mtu_needed: mtu_needed(member.addr.ip(), status, encrypted),
         reason,
         detail,
         relays: status.relays.iter().map(|relay| state.member_name(*relay)).collect(),
     })
 }
 
+fn inner_mtu(peer: IpAddr, status: &PathStatus) -> Option<u32> {
+    Some(status.mtu?.saturating_sub(mtu::overhead(peer, false)))
+}
+
 /// The kernel fragments VXLAN packets only over IPv4. Over IPv6, neither the tunnel's MTU nor that
 /// of containers' IPv6 packets can fall below IPv6's minimum.
-fn mtu_needed(state: &State, peer: IpAddr, mtu: u32) -> Option<u32> {
-    if peer.is_ipv4() || mtu >= IPV6_MTU_MIN {
-        return None;
-    }
-    let mut encrypted = state.definitions().filter(|network| network.is_encrypted());
-    let has_ipv6 = encrypted.any(|network| network.subnets.iter().any(|it| it.pool.is_ipv6()));
+fn mtu_needed<'a>(
+    peer: IpAddr,
+    status: &PathStatus,
+    mut networks: impl Iterator<Item = &'a Definition>,
+) -> Option<u32> {
+    let mtu = inner_mtu(peer, status).filter(|mtu| peer.is_ipv6() && *mtu < IPV6_MTU_MIN)?;
+    let has_ipv6 = networks.any(|network| network.subnets.iter().any(|it| it.pool.is_ipv6()));
     let needed = if has_ipv6 { IPV6_MTU_MIN } else { IPV6_MTU_MIN - mtu::ENCAPSULATION_V6 };
     (mtu < needed).then_some(needed)
 }
@@ -137,7 +151,66 @@ fn too_narrow(peer: &str, path: &PathView, needed: u32) -> Finding {
     Finding::fail(Condition::PathMtuTooSmall(peer), detail, hint)
 }
 
-/// Reports each member without a usable path, and lists the other paths.
+/// Why a narrow path between direct nodes loses packets, although its route has the measured MTU.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Shortfall {
+    /// The peer runs release 0.6.0, which sets no such route.
+    EarlierRelease,
+    /// A tunnel over IPv6 needs this MTU.
+    BelowMinimum(u32),
+    /// A tunnel over IPv6 loses the packets that cause no ICMP error, such as fragments.
+    Fragments,
+}
+
+/// Returns why a direct pair's path would lose packets of these encrypted networks.
+pub fn shortfall<'a>(
+    state: &State,
+    peer: NodeId,
+    status: &PathStatus,
+    networks: impl Iterator<Item = &'a Definition>,
+) -> Option<Shortfall> {
+    let address = state.member(peer)?.addr.ip();
+    let mtu = inner_mtu(address, status).filter(|_| status.is_narrow)?;
+    let larger = Vec::from_iter(networks.filter(|it| it.mtu.is_none_or(|own| own > mtu)));
+    if larger.is_empty() {
+        None
+    } else if let Some(needed) = mtu_needed(address, status, larger.into_iter()) {
+        Some(Shortfall::BelowMinimum(needed))
+    } else if !tunnel_ends::measures_paths(state, peer) {
+        Some(Shortfall::EarlierRelease)
+    } else {
+        address.is_ipv6().then_some(Shortfall::Fragments)
+    }
+}
+
+/// Reports the test of a direct pair's path. `measured` is `None` if no large packet has passed.
+pub fn direct_check(state: &State, peer: NodeId, measured: Option<&PathStatus>) -> Option<Finding> {
+    let name = &state.member(peer)?.name;
+    let Some(status) = measured else {
+        return Some(no_keys(name, tunnel_ends::published_port(state, peer)?));
+    };
+    let (path, condition) = (view(state, peer, status)?, Condition::PathMtuTooSmall(name));
+    let (description, mtu) = (describe(&path), path.mtu?);
+    let encrypted = state.definitions().filter(|network| network.is_encrypted());
+    Some(match shortfall(state, peer, status, encrypted) {
+        None => Finding::ok(Condition::PathWorks(name), description),
+        Some(Shortfall::BelowMinimum(needed)) => too_narrow(name, &path, needed),
+        Some(Shortfall::EarlierRelease) => Finding::fail(
+            condition,
+            format!("{description}; the peer's larger packets are lost, because it runs 0.6.0"),
+            format!("upgrade `{name}`"),
+        ),
+        Some(Shortfall::Fragments) => Finding::warn(
+            condition,
+            format!("{description}; over IPv6, larger multicast packets and fragments are lost"),
+            format!(
+                "raise the MTU of the links between the hosts, or use networks with `--mtu {mtu}`"
+            ),
+        ),
+    })
+}
+
+/// Reports each mesh pair without a usable path, and lists the other mesh pairs' paths.
 pub fn checks(state: &State) -> Vec<Finding> {
     let check = |path: &PathView| {
         let member = state.member(path.node)?;

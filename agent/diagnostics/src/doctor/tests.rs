@@ -270,11 +270,17 @@ fn missing_wireguard_fails_only_with_encrypted_networks() {
     };
     let release = "6.1.0-18-amd64";
     let lacks = || Err(NetlinkError::NoWireguard.into());
-    assert_eq!(host_support(lacks(), release, slice::from_ref(&plain)).status, CheckStatus::Ok);
-    let check = host_support(lacks(), release, &[plain.clone(), secret.clone()]);
+    assert_eq!(
+        host_support(lacks(), release, slice::from_ref(&plain), false).status,
+        CheckStatus::Ok
+    );
+    let check = host_support(lacks(), release, &[plain.clone(), secret.clone()], true);
     assert!(check.status == CheckStatus::Fail && check.detail.contains("`secret`"), "{check:?}");
     assert!(check.hint.unwrap().contains("modprobe wireguard"));
-    assert_eq!(host_support(Ok(()), release, slice::from_ref(&secret)).status, CheckStatus::Ok);
+    assert_eq!(
+        host_support(Ok(()), release, slice::from_ref(&secret), true).status,
+        CheckStatus::Ok
+    );
 
     assert!(remedy(Obstacle::Kernel, "5.4.0-150-generic").contains("boot a newer kernel"));
     assert!(remedy(Obstacle::Port, release).contains("`wireguard_port`"));

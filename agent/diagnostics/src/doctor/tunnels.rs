@@ -52,7 +52,7 @@ pub fn broken(why: &str) -> Finding {
     Finding::warn(Condition::TunnelsNotProbed, "not probed", hint).because(why)
 }
 
-/// Reports that the VXLAN port is blocked, but that no network needs it.
+/// Reports that no network needs the VXLAN port.
 pub fn unneeded(port: u16) -> Finding {
     let detail = format!("all networks are encrypted, and none needs UDP port {port}");
     Finding::ok(Condition::TunnelsUnneeded, detail)
@@ -176,7 +176,8 @@ fn narrow(peer: &str, settings: &ProbeSettings, passes: usize, in_pieces: bool) 
         .map(|underlay| passes + weft_planner::mtu::overhead(underlay, false) as usize);
     let hint = format!(
         "raise the path's MTU, or lower the MTU of `{uplink}` to {v4} ({v6} on an IPv6 underlay) \
-         on each host where it is higher; new networks can use `--mtu {passes}`"
+         on each host where it is higher; new unencrypted networks can use `--mtu {passes}`, and \
+         encrypted networks adapt to the path"
     );
     let condition = Condition::TunnelMtuTooSmall(peer);
     let mut finding = Finding::new(condition, status, format!("{passing}: {rest}"), Some(hint));

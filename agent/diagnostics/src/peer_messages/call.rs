@@ -4,6 +4,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
+use weft_agent_client::invitations::InviteRequest;
 use weft_agent_client::policy::FlowQuery;
 use weft_agent_client::views::{Destination, Protocol, TraceFinding};
 use weft_api::{EndpointId, NetworkId, NodeId, Stamp};
@@ -93,6 +94,13 @@ pub enum Call {
     /// Lists the peers that the receiver reaches only through this relay. The response is a
     /// `Vec<String>` of their names.
     ReachedOnlyThrough(weft_api::NodeId),
+    /// Creates an invitation for a sender that new hosts cannot reach. The response is an
+    /// `InviteResponse`.
+    Invite(InviteRequest),
+    /// Lists the receiver's invitations. The response is a `Vec<InvitationResource>`.
+    Invitations,
+    /// Revokes the receiver's invitation that has this id or id prefix. The response is empty.
+    RevokeInvitation(String),
 }
 
 /// The creation or deletion of a network with `--docker`.

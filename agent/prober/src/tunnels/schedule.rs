@@ -46,7 +46,7 @@ impl EncryptedProber {
 
     fn send(&self, to: IpAddr, id: u64, length: usize) -> io::Result<()> {
         let mut request = vec![0; length.max(ECHO_BYTES)];
-        request[0] = if to.is_ipv4() { 8 } else { 128 };
+        request[0] = socket::echo_request_type(to);
         request[8..ECHO_BYTES].copy_from_slice(&id.to_be_bytes());
         let to = SocketAddr::new(to, 0).into();
         socket2::SockRef::from(&self.socket).send_to(&request, &to).map(drop)

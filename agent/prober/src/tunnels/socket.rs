@@ -90,13 +90,25 @@ pub(super) fn frames(
 }
 
 /// Opens a ping socket for the family of `peer`. The kernel adds the checksum to requests, and
-/// delivers only their replies.
+/// delivers only their replies. Requests are never fragmented, and ignore the routes' MTUs.
 pub(crate) fn pings(namespace: &Namespace, peer: IpAddr) -> anyhow::Result<tokio::net::UdpSocket> {
     let group = nix::unistd::getegid();
     let groups = format!("{group} {group}");
     sysctl::write_all(namespace, &[("ipv4/ping_group_range".to_owned(), &groups)])?;
     let protocol = if peer.is_ipv4() { Protocol::ICMPV4 } else { Protocol::ICMPV6 };
-    open_in(namespace, (Domain::for_address((peer, 0).into()), Type::DGRAM, protocol))
+    let socket =
+        open_in(namespace, (Domain::for_address((peer, 0).into()), Type::DGRAM, protocol))?;
+    match peer {
+        IpAddr::V4(_) => set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::PROBE),
+        IpAddr::V6(_) => set_ipv6_mtu_discover(&socket, Ipv6PathMtuDiscovery::PROBE),
+    }
+    .context("forbid fragments")?;
+    Ok(socket)
+}
+
+/// Returns the ICMP type of a ping to `peer`.
+pub(crate) const fn echo_request_type(peer: IpAddr) -> u8 {
+    if peer.is_ipv4() { 8 } else { 128 }
 }
 
 fn open_in(

@@ -1,4 +1,4 @@
-//! Keeps the kernel state of mesh pairs.
+//! Keeps the kernel state of the paths to peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -23,7 +23,7 @@ pub(super) struct Mesh {
     /// The endpoints in the last observation of `wg0`. A replaced device starts with them, because
     /// peers behind NAT would keep using their old sessions for 15 s.
     endpoints: SortedMap<PublicKey, SocketAddr>,
-    /// The planned device, if the layout is not empty.
+    /// The planned device.
     pub(super) device: Option<Wireguard>,
     /// The namespace may have the relay's counters.
     is_counting: bool,
@@ -38,13 +38,16 @@ impl Mesh {
         device: &Wireguard,
         moved: &BTreeSet<PublicKey>,
     ) -> Result<(), NetlinkError> {
-        self.device = (!self.layout.is_empty()).then(|| device.clone());
+        let had_device = self.device.replace(device.clone()).is_some();
         let reset = mesh::reset_peers(place, &std::mem::take(&mut self.resets)).await;
         let mut layout = self.layout.clone();
         for (key, pair) in &mut layout.pairs {
             pair.endpoint = self.endpoints.get(key).copied().or(pair.endpoint);
         }
-        wireguard::ensure(host, place, device, (moved, &layout)).await?;
+        // Path selection starts the first device's handshakes, in an order that peers agree on.
+        if wireguard::ensure(host, place, device, (moved, &layout)).await? && had_device {
+            wireguard::greet_direct_peers(place, device)?;
+        }
         let ensured = mesh::ensure(place, device, &self.layout).await;
         self.count_forwarded(&place.namespace).await;
         ensured.and(reset)
@@ -64,7 +67,7 @@ impl Mesh {
 
     /// Repairs the layout. Call it while `wg0` is intact.
     pub(super) async fn verify(&self, connections: &mut Connections) {
-        let Some(device) = &self.device else { return };
+        let Some(device) = self.device.as_ref().filter(|_| !self.layout.is_empty()) else { return };
         let repaired = async {
             let Some(place) = connections.wireguard().await? else { return Ok(()) };
             wireguard::ensure_path_addresses(place, &self.layout).await?;
@@ -91,7 +94,7 @@ impl Executor {
         before != self.mesh.layout
     }
 
-    /// Reads the state of the mesh pairs.
+    /// Reads the state of the paths to the peers.
     ///
     /// # Errors
     /// When the kernel query fails.
@@ -100,9 +103,10 @@ impl Executor {
         let Some(place) = place.filter(|_| self.mesh.device.is_some()) else {
             return Ok(Observation::default());
         };
-        let observed = mesh::observe(place, &self.mesh.layout).await;
+        let observed = mesh::observe(place).await;
         let observed = observed.inspect_err(|error| self.connections.reset_after(error))?;
-        let endpoints = observed.peers.iter().filter_map(|(key, it)| Some((*key, it.endpoint?)));
+        let pairs = self.mesh.layout.pairs.keys();
+        let endpoints = pairs.filter_map(|key| Some((*key, observed.peers.get(key)?.endpoint?)));
         self.mesh.endpoints.extend(endpoints);
         Ok(observed)
     }
@@ -112,7 +116,7 @@ impl Executor {
     /// # Errors
     /// When the kernel query fails.
     pub async fn relayed_peers(&mut self) -> Result<BTreeMap<PublicKey, PeerState>, NetlinkError> {
-        match self.connections.wireguard().await?.filter(|_| self.mesh.device.is_some()) {
+        match self.connections.wireguard().await?.filter(|_| !self.mesh.layout.is_empty()) {
             Some(place) => wireguard::peers_of(place, RELAY_DEVICE).await,
             None => Ok(BTreeMap::new()),
         }
@@ -130,7 +134,7 @@ impl Executor {
         Ok(senders.filter_map(|(key, ip)| Some((*key, *counted.get(&IpAddr::V4(*ip))?))).collect())
     }
 
-    /// Changes the endpoints and routes of mesh pairs.
+    /// Changes the endpoints and routes of peers.
     ///
     /// # Errors
     /// When the kernel refuses a change.

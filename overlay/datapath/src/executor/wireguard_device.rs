@@ -10,6 +10,24 @@ use crate::kernel::error::NetlinkError;
 use crate::kernel::namespace;
 use crate::kernel::wireguard::{self, PeerState};
 
+/// Why the host lacks the planned WireGuard device.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum WireguardFailure {
+    /// `wireguard-go` cannot run. Holds the error.
+    Unusable(String),
+    /// Another program has this UDP port.
+    PortTaken(u16),
+}
+
+impl WireguardFailure {
+    fn of(error: &NetlinkError) -> Option<Self> {
+        if let NetlinkError::WireguardPortTaken(port) = error {
+            return Some(Self::PortTaken(*port));
+        }
+        error.is_wireguard_go_unusable().then(|| Self::Unusable(error.to_string()))
+    }
+}
+
 impl Executor {
     pub(super) async fn ensure_wireguard(
         &mut self,
@@ -27,14 +45,13 @@ impl Executor {
         if matches!(ensured, Err(NetlinkError::NoWireguard)) {
             drop(self.remove_wireguard().await);
         }
-        let unusable = ensured.as_ref().err().filter(|error| error.is_wireguard_go_unusable());
-        self.wireguard_failure = unusable.map(ToString::to_string);
+        self.wireguard_failure = ensured.as_ref().err().and_then(WireguardFailure::of);
         ensured
     }
 
-    /// Why `wireguard-go` is not running, if it is needed and failed to start.
-    pub fn wireguard_failure(&self) -> Option<&str> {
-        self.wireguard_failure.as_deref()
+    /// Why the last attempt to set up the device has failed, if the host is the cause.
+    pub const fn wireguard_failure(&self) -> Option<&WireguardFailure> {
+        self.wireguard_failure.as_ref()
     }
 
     /// Removes the WireGuard device and its namespace. The device is deleted first to free its UDP

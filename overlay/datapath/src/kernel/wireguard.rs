@@ -84,13 +84,13 @@ pub(crate) fn make_place(path: &Path) -> Result<(), NetlinkError> {
 
 /// Creates or updates the device: `ip link add wg0 netns weft-wireguard type wireguard`, then
 /// inside `wg set wg0 ...; ip address add VTEP dev wg0; ip link set wg0 up; ip route add default
-/// dev wg0`.
+/// dev wg0`. Returns whether the device is new.
 pub(crate) async fn ensure(
     host: &Namespace,
     place: &mut Place,
     wanted: &Wireguard,
     (moved, layout): (&BTreeSet<PublicKey>, &Layout),
-) -> Result<(), NetlinkError> {
+) -> Result<bool, NetlinkError> {
     let Wireguard { vtep, mtu, encryption } = wanted;
     let (device, is_new) = device::ensure(host, place, DEVICE, *mtu).await?;
     let mut configurator = Configurator::open(&place.namespace, &device).await?;
@@ -101,13 +101,14 @@ pub(crate) async fn ensure(
     let up = link::set_up(&mut place.connection, &device.name).await;
     up.map_err(|error| port_taken(error, encryption.port))?;
     route::replace(&mut place.connection, &default_route(index, *vtep)).await?;
-    if is_new {
-        // Trigger new handshakes, because peers still use the previous device's session keys.
-        // Keepalives do that for mesh pairs.
-        let peers = encryption.peers.values().map(|peer| peer.vtep);
-        probe(&place.namespace, peers.filter(|peer| !is_mesh_pair(*vtep, *peer)))?;
-    }
-    Ok(())
+    Ok(is_new)
+}
+
+/// Starts the handshakes of a device that replaces another, whose sessions the peers still use.
+/// Keepalives do that for mesh pairs.
+pub(crate) fn greet_direct_peers(place: &Place, device: &Wireguard) -> Result<(), NetlinkError> {
+    let peers = device.encryption.peers.values().map(|peer| peer.vtep);
+    probe(&place.namespace, peers.filter(|peer| !is_mesh_pair(device.vtep, *peer)))
 }
 
 fn port_taken(error: NetlinkError, port: u16) -> NetlinkError {

@@ -109,6 +109,15 @@ impl Planner {
         ops.extend(network.joined().filter_map(|(id, ..)| network.ensure_endpoint(id)));
     }
 
+    /// Sets whether to have the WireGuard device even without a local encrypted network.
+    pub fn hold_wireguard(&mut self, holds: bool) {
+        self.holds_wireguard = holds;
+        if holds {
+            self.start_wireguard();
+        }
+        self.release_wireguard();
+    }
+
     fn start_wireguard(&mut self) {
         if !std::mem::replace(&mut self.has_wireguard, true) {
             self.ops.extend(self.ensure_wireguard(BTreeSet::new()));
@@ -122,7 +131,7 @@ impl Planner {
 
     /// Removes the WireGuard device if nothing needs it.
     pub(super) fn release_wireguard(&mut self) {
-        let is_needed = self.has_mesh
+        let is_needed = self.holds_wireguard
             || self.switch.plan.is_preparing
             || self.networks.values().any(|it| it.encrypted);
         if !is_needed && std::mem::take(&mut self.has_wireguard) {

@@ -108,14 +108,8 @@ impl Kernel {
 
     pub(super) fn change(&mut self, key: &PublicKey, change: Change) {
         let state = &mut self.peers.get_mut(&host_of(key)).expect("a mesh pair").state;
-        match change {
-            Change::Endpoint { observed, to } if observed == state.endpoint => {
-                state.endpoint = Some(to);
-            }
-            Change::Endpoint { .. } => {}
-            Change::Keepalive(is_on) => state.has_keepalive = is_on,
-            Change::Relay(address) => state.relay = Some(address),
-            Change::Route(route) => state.route = Some(route),
+        if !matches!(change, Change::Endpoint { observed, .. } if observed != state.endpoint) {
+            state.apply(change);
         }
     }
 

@@ -15,7 +15,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
-use weft_tests::encrypted::{leaks, sizes};
+use weft_tests::encrypted::{leaks, paths, sizes};
 
 /// How long traffic runs without agents if `--long` is given. It exceeds the 120 seconds after
 /// which WireGuard renews its session keys.
@@ -33,6 +33,8 @@ async fn main() -> ExitCode {
         ("leaks", leaks::no_plaintext_leaves_or_arrives(downtime).boxed_local()),
         ("mtu", sizes::full_packets_are_not_fragmented().boxed_local()),
         ("peers", sizes::a_thousand_peers_are_set().boxed_local()),
+        ("join", paths::a_join_tests_the_tunnel().boxed_local()),
+        ("narrow", paths::transfers_cross_a_narrow_path().boxed_local()),
         ("live", live::a_running_network_is_encrypted_although_agents_are_killed().boxed_local()),
         ("rotation", sessions::peer_stays_routable_during_key_rotation().boxed_local()),
     ];

@@ -55,7 +55,7 @@ async fn invalid_requests_are_refused() {
     weft(host, &format!("{PUBLISH} -p 8080:81")).refuses(&["the same host port"]);
     weft(host, &format!("{PUBLISH} --ip 192.0.2.1")).refuses(&["not in a subnet of `blue`"]);
     for (port, purpose) in
-        [("51820:80/udp", "WireGuard"), ("4789:80/udp", "VXLAN"), ("7950:80", "gossip")]
+        [("7951:80/udp", "WireGuard"), ("4789:80/udp", "VXLAN"), ("7950:80", "gossip")]
     {
         weft(host, &format!("{PUBLISH} -p {port}")).refuses(&[&format!("Weft's {purpose} port")]);
     }

@@ -59,8 +59,8 @@ mod tier_long {
         .await;
         testbed.hosts[0].start(&[]);
         testbed.settled().await;
+        testbed.hosts[0].finds("tunnels", "not probed").await;
         let scenario = Scenario::on(testbed, "--encrypted", "").await;
-        scenario.testbed.hosts[0].finds("tunnels", "not probed").await;
         let rule = format!("udp dport {WIREGUARD_PORT} drop");
         let chain = format!("chain in {{ type filter hook input priority 0; {rule}; }}");
         scenario.testbed.hosts[2].run("nft", &[&format!("table inet wall {{ {chain}; }}")]);

@@ -4,6 +4,7 @@ use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
 use weft_datapath::kernel::namespace::{Namespace, run_in};
+use weft_planner::op::Origin;
 use weft_tests::encrypted::{PLAIN, Pair, SECRET, SECRET_SUBNET, cluster};
 use weft_tests::testbed::lookup::{Client, SERVER};
 use weft_tests::testbed::tap::Tap;
@@ -105,7 +106,9 @@ mod tier_long {
         app.reaches(&[db]).await;
         host.detach("last").await;
         eventually("the host has removed the encrypted network", async || {
-            host.kernel().await.observed.wireguard.is_none().then_some(())
+            let namespaces = host.kernel().await.observed.namespaces;
+            let mut devices = namespaces.values().flat_map(|there| there.vxlans.values());
+            devices.all(|device| device.shape.origin == Origin::Host).then_some(())
         })
         .await;
         assert_no_leak("after the last detach").await;

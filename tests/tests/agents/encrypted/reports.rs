@@ -26,7 +26,7 @@ mod tier_ci {
         // and its `weft doctor` reports the tunnel to the peer.
         testbed.cut(&[Cut::Port(WIREGUARD_PORT)]);
         let (_late, _) = testbed.attach(2, SECRET, "late").await;
-        testbed.hosts[2].finds("encrypted tunnel h1", "UDP port 51820").await;
+        testbed.hosts[2].finds("encrypted tunnel h1", "UDP port 7951").await;
         testbed.cut(&[]);
         testbed.hosts[2].finds_well("encrypted tunnel h1").await;
         testbed.hosts[2].detach("late").await;

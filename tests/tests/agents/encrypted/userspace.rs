@@ -10,7 +10,7 @@ use std::process::Command;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use weft_api::control::{CheckStatus, LeaveRequest};
-use weft_tests::encrypted::wire::{Capture, WIREGUARD_PORT};
+use weft_tests::encrypted::wire::{Capture, VPN_PORT, WIREGUARD_PORT};
 use weft_tests::encrypted::{PLAIN, Pair, SECRET, cluster, create_networks};
 use weft_tests::testbed::{
     Host, Release, Testbed, Underlay, bind_in, eventually, kernel_has_wireguard,
@@ -20,7 +20,6 @@ use weft_tests::testbed::{
 async fn connect(testbed: &Testbed) -> Option<Pair> {
     let host = &testbed.hosts[0];
     let status = || host.weft(&["status", "--json"]).json::<Value>();
-    assert_eq!(status()["encryption"]["wireguard"], Value::Null);
     let pair = Pair::attach(testbed, SECRET).await;
     pair.talk().await;
     let has_module = kernel_has_wireguard();
@@ -60,7 +59,9 @@ async fn the_process_outlives_the_agent_and_ends_when_the_node_leaves() {
     host.detach("secret-near").await;
     host.client.leave(&LeaveRequest::default()).await.expect("a leave");
     process_exits(host).await;
-    assert!(!socket.exists() && host.kernel().await.is_clean());
+    // The agent removes these after the process has exited.
+    let is_clean = async || (!socket.exists() && host.kernel().await.is_clean()).then_some(());
+    eventually("the socket and the namespace are removed", is_clean).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -118,7 +119,7 @@ async fn nothing_leaks_while_the_process_is_gone_and_the_agent_restarts_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_remains_if_the_process_and_the_containers_ended_while_the_agent_was_down() {
+async fn nothing_remains_if_the_process_and_the_network_ended_while_the_agent_was_down() {
     let mut testbed = cluster(2).await;
     let Some(pair) = connect(&testbed).await else { return };
     let host = &mut testbed.hosts[0];
@@ -126,6 +127,11 @@ async fn nothing_remains_if_the_process_and_the_containers_ended_while_the_agent
     host.detach("secret-near").await;
     host.stop();
     host.signal_wireguard_go(Signal::SIGKILL);
+    let other = &testbed.hosts[1];
+    other.detach("secret-far").await;
+    let is_removed = async || (other.weft(&["network", "rm", SECRET]).code == 0).then_some(());
+    eventually("the network is removed", is_removed).await;
+    let host = &mut testbed.hosts[0];
     host.start(&[]);
     host.answers().await;
     let is_clean = async || (host.kernel().await.pins.is_empty() && !socket.exists()).then_some(());
@@ -135,41 +141,63 @@ async fn nothing_remains_if_the_process_and_the_containers_ended_while_the_agent
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_attach_names_a_port_that_is_in_use() {
-    let testbed = cluster(1).await;
+    let testbed = Testbed::cluster(1).await;
     let (host, sandbox) = (&testbed.hosts[0], testbed.sandbox("web"));
     let other = bind_in(&host.namespace, || UdpSocket::bind(("0.0.0.0", WIREGUARD_PORT)));
+    create_networks(&testbed).await;
     let attach = || host.weft(&["attach", SECRET, "--netns", sandbox.text(), "--name", "web"]);
-    attach().refuses(&["UDP port 51820", "wireguard_port"]);
-    host.finds("encryption", "UDP port 51820").await;
+    attach().refuses(&["UDP port 7951", "wireguard_port"]);
+    host.finds("encryption", "UDP port 7951").await;
     drop(other);
     attach().done();
     host.finds_well("encryption").await;
 }
 
-/// WireGuard's default port is in the kernel's range of ephemeral ports.
+/// The port of a cluster that release 0.6.0 has created is in the range of ephemeral ports.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_agents_own_sockets_leave_the_port_free() {
     const PROBER_SOCKETS: usize = 8;
-    let mut testbed = cluster(1).await;
+    let mut testbed = Testbed::cluster(1).await;
     let (sandbox, host) = (testbed.sandbox("web"), &mut testbed.hosts[0]);
     let set_range = |host: &Host, first: u16, last: u16| {
         host.run("sysctl", &["-qw", &format!("net.ipv4.ip_local_port_range={first} {last}")]);
     };
-    set_range(host, WIREGUARD_PORT, WIREGUARD_PORT + 9);
+    set_range(host, VPN_PORT, VPN_PORT + 9);
     // Eight random ports out of ten include WireGuard's port in four of five starts.
     for _ in 0..4 {
         host.stop();
-        host.start(&[]);
+        host.start(&["--wireguard-port", &VPN_PORT.to_string()]);
         host.answers().await;
         eventually("the prober has opened its sockets on other ports", async || {
-            let filter = format!("sport > :{WIREGUARD_PORT}");
+            let filter = format!("sport > :{VPN_PORT}");
             let listed = host.run_agent(Command::new("ss").args(["-Huan", &filter]));
             (listed.stdout.lines().count() >= PROBER_SOCKETS).then_some(())
         })
         .await;
     }
     set_range(host, 32_768, 50_999);
+    host.weft(&["network", "create", SECRET, "--encrypted"]).done();
     host.weft(&["attach", SECRET, "--netns", sandbox.text(), "--name", "web"]).done();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_program_is_found_under_the_name_that_older_packages_give_it() {
+    let mut testbed = Testbed::new(Underlay::V4).await;
+    let (directory, path) = (testbed.path("bin"), std::env::var_os("PATH").expect("a search path"));
+    let mut programs = std::env::split_paths(&path).map(|it| it.join("wireguard-go"));
+    let program = programs.find(|it| it.exists()).expect("`wireguard-go` is installed");
+    fs::create_dir(&directory).expect("a directory");
+    std::os::unix::fs::symlink(program, directory.join("wireguard")).expect("a link");
+    testbed.add_host().await;
+    testbed.add_host().await;
+    testbed.hosts[0].set_variable("PATH", &directory);
+    testbed.found(&[]).await;
+    create_networks(&testbed).await;
+    Pair::attach(&testbed, SECRET).await.talk().await;
+    testbed.hosts[0].detach("secret-near").await;
+    testbed.hosts[0].client.leave(&LeaveRequest::default()).await.expect("a leave");
+    let is_clean = async || testbed.hosts[0].kernel().await.is_clean().then_some(());
+    eventually("the device is removed", is_clean).await;
 }
 
 mod tier_ci {

@@ -11,7 +11,7 @@ use weft_tests::testbed::{
 
 use super::fixture::sh;
 
-const PORT: u16 = 51820;
+const PORT: u16 = 7951;
 /// Accepts gossip, and otherwise only replies.
 const REPLIES_ONLY: &str = "table inet wall { chain input {
     type filter hook input priority 0; policy drop

@@ -49,7 +49,7 @@ mod tier_ci {
         let initiation = future_initiation(&keys(&testbed.hosts[1]), &keys(&testbed.hosts[0]));
         let socket = bind_in(&testbed.hosts[1].namespace, || UdpSocket::bind("0.0.0.0:0"));
         socket.set_read_timeout(Some(PATIENCE)).unwrap();
-        socket.send_to(&initiation, SocketAddr::new(internet.public_address(0), 51820)).unwrap();
+        socket.send_to(&initiation, SocketAddr::new(internet.public_address(0), 7951)).unwrap();
         assert_eq!(socket.recv(&mut [0; 1500]).expect("a response"), RESPONSE_BYTES);
         // The peer must not be able to start the handshake itself.
         drop(socket);

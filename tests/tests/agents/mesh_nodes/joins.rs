@@ -83,7 +83,7 @@ mod tier_ci {
         let (mut testbed, internet) = Internet::build(&[Site::public(), home()]).await;
         found(&mut testbed).await;
         internet.set_faults(&[Fault::BlockUdp(1)]);
-        let endpoint = format!("{}:51820", internet.public_address(0));
+        let endpoint = format!("{}:7951", internet.public_address(0));
         testbed.invite_and_join(0, 1, &["--mesh"]).refuses(&[&endpoint, "UDP"]);
         assert_eq!(testbed.hosts[0].client.members().await.unwrap().len(), 1);
         assert_eq!(testbed.hosts[1].client.status().await.unwrap().cluster, None);
@@ -108,6 +108,23 @@ mod tier_ci {
         for host in &testbed.hosts {
             has_silent_doctor(host).await;
         }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_host_behind_nat_invites_a_host_at_another_site() {
+        let (mut testbed, _internet) =
+            Internet::build(&[Site::public(), home(), home().lan(2)]).await;
+        found(&mut testbed).await;
+        testbed.invite_and_join(0, 1, &["--mesh"]).done();
+        let at_home = &testbed.hosts[1];
+        let unused: serde_json::Value = at_home.weft(&["invite", "--json"]).json();
+        let id = unused["id"].as_str().expect("an id");
+        assert!(at_home.weft(&["invite", "ls"]).stdout.contains(id));
+        at_home.weft(&["invite", "rm", id]).done();
+        assert!(!testbed.hosts[0].weft(&["invite", "ls"]).stdout.contains(id));
+
+        testbed.invite_and_join(1, 2, &[]).done();
+        connect(&testbed, [1, 2], "web").await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -207,7 +224,7 @@ mod tier_long {
     async fn a_forwarded_port_with_another_number_is_used() {
         let (mut testbed, mut internet) = Internet::build(&[home(), home().lan(2)]).await;
         internet.forward_port(0, 7950, 7950);
-        internet.forward_port(0, 4000, 51820);
+        internet.forward_port(0, 4000, 7951);
         internet.set_name("a.example", &[internet.public_address(0)]);
         set(&mut testbed.hosts[0], "endpoints", "a.example:4000");
         found(&mut testbed).await;

@@ -128,7 +128,7 @@ mod tier_long {
         let (mut testbed, internet) = Internet::build(&sites).await;
         internet.set_faults(&[Fault::Between(1, 2), Fault::Mtu(2, 1440)]);
         form(&mut testbed).await;
-        has_path(&testbed.hosts[0], "h3", ("mtu", 1274)).await;
+        has_path(&testbed.hosts[0], "h3", ("mtu", 1290)).await;
         testbed.hosts[1].finds("path h3", "needs MTU 1280").await;
         let ends = Ends::new(&testbed, [1, 2], "web").await;
         let trace = testbed.hosts[1].weft(&["trace", "web-1-2-a", &ends.addresses[1].to_string()]);

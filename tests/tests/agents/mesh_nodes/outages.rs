@@ -30,7 +30,26 @@ mod tier_ci {
 }
 
 mod tier_long {
+    use std::net::UdpSocket;
+
+    use weft_tests::encrypted::wire::WIREGUARD_PORT;
+    use weft_tests::testbed::bind_in;
+
     use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn doctor_names_the_port_that_another_program_has_taken_from_a_mesh_node() {
+        let (mut testbed, _internet) = cluster(&[Site::public(), home()]).await;
+        let host = &mut testbed.hosts[1];
+        host.power_off();
+        let other = bind_in(&host.namespace, || UdpSocket::bind(("0.0.0.0", WIREGUARD_PORT)));
+        start(host).await;
+        host.finds("encryption", "UDP port 7951").await;
+        drop(other);
+        testbed.settled().await;
+        connect(&testbed, [0, 1], "web").await;
+        testbed.hosts[1].finds_well("encryption").await;
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_rebooted_mesh_node_reports_that_its_keys_were_removed() {
@@ -87,7 +106,7 @@ mod tier_long {
     async fn a_mesh_node_keeps_its_address_when_its_lan_address_changes() {
         let (testbed, _internet) = cluster(&[Site::public(), home()]).await;
         let ([one, other], host) = (connect(&testbed, [0, 1], "web").await, &testbed.hosts[1]);
-        let before = advertised(host).await;
+        let (before, pings) = (advertised(host).await, one.sandbox.stream_to(other.address));
         for command in [
             "-4 address flush dev eth0",
             "address add 192.168.1.50/24 dev eth0",
@@ -99,6 +118,10 @@ mod tier_long {
         eventually("the agent uses the new address", has_restarted).await;
         testbed.settled().await;
         assert_eq!(advertised(host).await, before);
+        // Only the public host's container sends, so its host must learn the new endpoint.
+        one.sandbox.reaches(&[other.address]).await;
+        eprintln!("pings during the change: {:?}", pings.end().await);
+        assert!(!host.log().contains("introduced on a silent tunnel"), "a timer found the change");
         other.exchanges_with(&one).await;
     }
 

@@ -89,7 +89,7 @@ mod tier_ci {
         let site = Site::behind(Nat::PortPreserving);
         let (testbed, internet) = cluster(&[Site::public(), site, site]).await;
         let [one, other] = connect(&testbed, [1, 2], "web").await;
-        let endpoint = format!("{}:51820", internet.public_address(2));
+        let endpoint = format!("{}:7951", internet.public_address(2));
         has_path(&testbed.hosts[1], "h3", ("endpoint", endpoint)).await;
         has_path(&testbed.hosts[2], "h2", ("kind", "direct")).await;
         // The containers still have the relayed path's MTU in their route caches.
@@ -134,7 +134,7 @@ mod tier_long {
             link::remove(&mut Connection::open(&namespace).await.unwrap(), &device).await.unwrap();
             one.exchanges_with(&other).await;
             let first = host.nft("list set ip watch first").stdout;
-            let expected = format!("{} . 51820", internet.public_address(peer));
+            let expected = format!("{} . 7951", internet.public_address(peer));
             assert!(first.contains(&expected), "{}: {first}", host.name);
         }
     }

@@ -1,8 +1,9 @@
 //! `weft forget` and `weft evict` are as final for a mesh node as for any other.
 
-use weft_tests::testbed::{Fault, Site, eventually};
+use weft_tests::testbed::{Fault, Internet, Site, eventually};
 
-use super::fixture::{cluster, connect, home, is_mesh_node, node_id, sees_failed, start};
+use super::fixture::{cluster, connect, found, home, is_mesh_node, node_id, sees_failed, start};
+use super::paths::has_path;
 
 mod tier_ci {
     use super::*;
@@ -35,7 +36,38 @@ mod tier_ci {
 }
 
 mod tier_long {
+    use weft_tests::encrypted::wire::WIREGUARD_PORT;
+    use weft_tests::testbed::GOSSIP_PORT;
+
     use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_only_relay_is_evicted_only_by_force_and_an_invitation_repairs_the_cluster() {
+        let (mut testbed, mut internet) =
+            Internet::build(&[Site::public(), home(), home(), Site::public()]).await;
+        found(&mut testbed).await;
+        for host in [1, 2] {
+            testbed.invite_and_join(0, host, &["--mesh"]).done();
+        }
+        let [one, other] = connect(&testbed, [1, 2], "web").await;
+        has_path(&testbed.hosts[1], "h3", ("relay", "h1")).await;
+        let (coordinator, id) = (&testbed.hosts[1], node_id(&testbed.hosts[2]).await);
+        let refused = coordinator.weft(&["evict", "h1"]);
+        refused.refuses(&["only working relay between `h2` and `h3`", "add a public host"]);
+        one.exchanges_with(&other).await;
+
+        // The first attempt disconnects the relay, so the other site never sees the eviction end.
+        coordinator.weft(&["evict", "h1", "--force"]);
+        sees_failed(coordinator, id).await;
+        coordinator.weft(&["evict", "h1", "--force"]).done();
+        for port in [GOSSIP_PORT, WIREGUARD_PORT] {
+            internet.forward_port(1, port, port);
+        }
+        testbed.invite_and_join(1, 3, &["--mesh", &internet.public_address(1).to_string()]).done();
+        testbed.invite_and_join(3, 2, &[]).done();
+        assert_eq!(node_id(&testbed.hosts[2]).await, id);
+        other.exchanges_with(&one).await;
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_forgotten_mesh_node_joins_again_as_a_new_node() {

@@ -278,7 +278,7 @@ mod tier_long {
     async fn a_label_does_not_take_wefts_unused_wireguard_port() {
         let docker = Docker::cluster(1).await;
         docker.engines[0].create_network("edge", &[]);
-        docker.engines[0].run(&["--network=edge", "-lweft.publish=51820:80/udp"]);
+        docker.engines[0].run(&["--network=edge", "-lweft.publish=7951:80/udp"]);
         docker.testbed.hosts[0].finds("label", "Weft's WireGuard port").await;
     }
 }

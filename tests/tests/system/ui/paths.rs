@@ -21,10 +21,10 @@ mod tier_long {
         browser.open(&page.address());
         browser.shows("3 hosts");
         visit(&mut browser, "hosts");
-        browser.shows(&format!("direct {}:51820", internet.public_address(0)));
+        browser.shows(&format!("direct {}:7951", internet.public_address(0)));
         browser.shows("relay h1");
 
         internet.set_faults(&[Fault::Down(0)]);
-        browser.shows(&format!("no reply from {}:51820", internet.public_address(0)));
+        browser.shows(&format!("no reply from {}:7951", internet.public_address(0)));
     }
 }

@@ -44,6 +44,9 @@ impl Handler for Handlers {
             Call::ReachedOnlyThrough(relay) => {
                 json(self.core.read(move |state| reached_only_through(state, relay)).await)
             }
+            Call::Invite(request) => json(self.cluster.invite(request).await),
+            Call::Invitations => json(self.cluster.list_invitations().await),
+            Call::RevokeInvitation(id) => json(self.cluster.revoke_invitation(id).await),
             Call::Containers(network) => json(self.listings.attached_containers(network).await),
             Call::Connections => json(self.doctor.outcomes.connections().await),
             Call::Doctor(depth) => json(self.doctor.diagnose(depth).await),
@@ -72,7 +75,7 @@ impl Handler for Handlers {
             }
             Call::SharedEndpoints(name) => json(local_endpoints(&self.tracer, &name).await),
             Call::CheckWireguard => {
-                let error = self.wireguard.support_error().await;
+                let error = self.wireguard.prepare().await.err();
                 json(error.map_or(Ok(()), |error| Err(AgentError::forbidden(error.text))))
             }
             Call::CheckAccess(ports) => json(self.access.check_own(ports).await),

@@ -87,13 +87,13 @@ fn cluster(api: &Arc<Handlers>) -> Router<Context> {
         POST "/cluster/init" (Body(body))
             => created(api.run(|it| async move { it.cluster.init(body).await }));
         POST "/cluster/join" (Body(body))
-            => created(api.run(|it| async move { it.cluster.join(body).await }));
+            => created(api.run(|it| async move { it.prober.join(body).await }));
         POST "/cluster/leave" (Body(body))
             => done(api.run(|it| async move { it.cluster.leave(body, &it.peers).await }));
         POST "/cluster/forget" (Body(body))
-            => found(api.run(|it| async move { it.cluster.forget(body).await }));
+            => found(api.run(|it| async move { it.cluster.forget(body, &it.peers).await }));
         POST "/cluster/evict" (Body(body))
-            => found(api.run(|it| async move { it.cluster.evict(body).await }));
+            => found(api.run(|it| async move { it.cluster.evict(body, &it.peers).await }));
         GET "/cluster/keys" (Query(NoParams {})) => found(api.cluster.list_keys());
         POST "/cluster/keys" (Body(body))
             => found(api.run(|it| async move { it.cluster.rotate_key(body).await }));
@@ -107,9 +107,11 @@ fn cluster(api: &Arc<Handlers>) -> Router<Context> {
             }));
         GET "/cluster/quorum" () => found(api.cluster.quorum_status());
         POST "/cluster/quorum" () => found(api.cluster.enable_quorum());
-        GET "/cluster/invitations" () => found(api.cluster.list_invitations());
-        POST "/cluster/invitations" (Body(body)) => created(api.cluster.invite(body));
-        DELETE "/cluster/invitations/{id}" (Path(id)) => done(api.cluster.revoke_invitation(id));
+        GET "/cluster/invitations" () => found(api.cluster.list_invitations_anywhere(&api.peers));
+        POST "/cluster/invitations" (Body(body))
+            => created(api.cluster.invite_anywhere(body, &api.peers));
+        DELETE "/cluster/invitations/{id}" (Path(id))
+            => done(api.cluster.revoke_anywhere(id, &api.peers));
         GET "/cluster/failed" () => found(failed_nodes::all(&api.core));
         GET "/members" (Query(NoParams {})) => found(api.members());
         GET "/paths" () => found(api.core.read(paths::all));

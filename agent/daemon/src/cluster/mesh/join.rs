@@ -100,10 +100,12 @@ impl Mesh {
         let join =
             Join { family: Family::of(responder.address.ip()), destinations: first.to_vec() };
         let (credentials, seeds) = ((token.cluster, FIRST_KEY, token.key), [responder.address]);
+        let inviters_port = responder.port;
         let (answer, mut admitted) = tokio::sync::oneshot::channel();
         let begun = self.core.with_core(move |core, now| {
             let checked = core.snapshot().check_no_cluster();
             checked.map(|()| {
+                core::wireguard_port::start_with(core, Some(inviters_port));
                 core.local.mesh.join = Some(join);
                 core.join(credentials, &seeds, answer, now);
             })
@@ -237,10 +239,11 @@ fn no_tunnel(endpoint: SocketAddr) -> AgentError {
             "cannot join as a mesh node: the member behind the forwarded port does not reach \
              WireGuard on this host",
         )
-        .with_hint(
-            "allow WireGuard's UDP port (51820) in this host's firewall; if the host's public \
-             address is not on its interface, set `endpoints`",
-        );
+        .with_hint(format!(
+            "allow UDP port {} in this host's firewall, or its `wireguard_port` if that is \
+                 set; if the host's public address is not on its interface, set `endpoints`",
+            endpoint.port()
+        ));
     }
     AgentError::unavailable(format!(
         "cannot join as a mesh node: the member accepts TCP, but WireGuard at `{endpoint}` (UDP) \
@@ -271,7 +274,7 @@ fn explain(error: &IntroductionError, destinations: &[Destination]) -> AgentErro
         IntroductionError::Stream(error) => {
             AgentError::unavailable(text(&format!("cannot reach {at}: {error}"))).with_hint(
                 "give `weft join` the public address of a member that accepts Weft's TCP port \
-                 (7950) and WireGuard's UDP port (51820) from this host",
+                 (7950) and WireGuard's UDP port (7951 by default) from this host",
             )
         }
         IntroductionError::Refused(Refusal::Unsupported(members)) => {

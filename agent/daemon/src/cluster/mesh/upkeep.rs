@@ -45,7 +45,7 @@ fn is_active(snapshot: &Snapshot) -> bool {
 }
 
 fn has_endpoints(snapshot: &Snapshot) -> bool {
-    snapshot.local.mesh.options.as_ref().is_some_and(|it| !it.node.endpoints.is_empty())
+    snapshot.local.mesh.options.as_ref().is_some_and(|it| !it.endpoints.is_empty())
 }
 
 impl Mesh {
@@ -117,7 +117,7 @@ impl Mesh {
 
     /// Adds the uplink's addresses to this node's endpoints, and passes on the host's subnets.
     pub(super) async fn read_host_addresses(&self) {
-        let uplink = uplink_addresses(self.source()).map(Observation::UplinkAddresses);
+        let uplink = uplink_addresses(self.own_address()).map(Observation::UplinkAddresses);
         for observation in uplink.into_iter().chain(core::mesh::host_subnets()) {
             self.core.notify(observation).await;
         }

@@ -10,6 +10,7 @@ use weft_agent_diagnostics::doctor::encryption::no_keys;
 use weft_agent_diagnostics::doctor::paths;
 use weft_agent_diagnostics::doctor::tunnels::{self, Outcome, PeerProbe};
 use weft_agent_prober::tunnels::{Path, Peer};
+use weft_api::Definition;
 use weft_api::control::CheckStatus;
 use weft_collections::{SharedSort, SortedMap};
 use weft_networkdb::MemberState;
@@ -124,13 +125,12 @@ impl Monitor {
                 let (name, path) = (member.name.clone(), paths::of(state, id));
                 Some(Target { tunnel, name, peer, port, verdict, path })
             });
-            let mtus: Vec<_> = state.definitions().map(|one| one.mtu).collect();
-            (targets.collect::<Vec<_>>(), mtus)
+            (targets.collect::<Vec<_>>(), self.prober.full_size(state, Definition::OVERLAY))
         });
-        let (targets, mtus) = read.await?;
+        let (targets, size) = read.await?;
         let tunnels: BTreeSet<_> = targets.iter().map(|target| target.tunnel).collect();
         locked(&self.results.tunnels).retain(|tunnel, _| tunnels.contains(tunnel));
-        Ok((targets, self.prober.full_size(mtus.into_iter())))
+        Ok((targets, size))
     }
 
     async fn check_tunnel(&self, target: &Target, size: u32, is_full_size: bool) {

@@ -9,7 +9,6 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
-use weft_agent_client::config::SystemHost;
 use weft_agent_client::views::{
     Finding, HopKind, Port, Protocol, SubjectKind, TraceCode, TraceFinding,
 };
@@ -37,7 +36,6 @@ use weft_collections::SortedMap;
 use weft_networkdb::Entry;
 use weft_node::State;
 use weft_node::endpoints::{EgressProvider, Endpoint};
-use weft_planner::mesh::UNMEASURED_MTU;
 use weft_planner::{PeerRecord, names};
 
 use super::Tracer;
@@ -203,19 +201,16 @@ impl Tracer {
         if let Err(error) = &kernel {
             tracing::debug!(%error, "cannot read the kernel state for a trace");
         }
-        // Containers learn a mesh path's lower MTU from ICMP, so larger packets are no fault.
-        let path_mtu = if let Location::Elsewhere(far) = &plan.far {
-            self.prober
-                .mesh_path(far.node)
-                .await
-                .map(|path| path.mtu_needed.or(path.mtu).unwrap_or(UNMEASURED_MTU))
-        } else {
-            None
+        // Containers learn an encrypted path's lower MTU from ICMP, so larger packets are no fault.
+        let is_encrypted = plan.walk.definition.is_encrypted();
+        let path_mtu = match &plan.far {
+            Location::Elsewhere(far) if is_encrypted => self.prober.path_mtu(far.node).await,
+            Location::Elsewhere(_) | Location::Here(_) | Location::Outside => None,
         };
         let context = HostContext {
             run_dir: &self.settings.run_dir,
             size: self.size_of(&plan.walk.definition).min(path_mtu.unwrap_or(u32::MAX)),
-            is_mesh_pair: path_mtu.is_some(),
+            has_path_mtu: path_mtu.is_some(),
             kernel: kernel.ok(),
             pace: if question.again { SLOW } else { QUICK },
         };
@@ -246,7 +241,8 @@ impl Tracer {
             Box::pin(explain(self, &plan.walk, &mut side)).await?;
         }
         let own = self.settings.local_address;
-        let is_lost = matches!(plan.far, Location::Elsewhere(_)) && SystemHost::lacks_address(own);
+        let is_lost =
+            matches!(plan.far, Location::Elsewhere(_)) && self.prober.has_lost_address().await;
         let hops = Hops::on(&plan.walk.host);
         if is_lost {
             let (code, check) = (TraceCode::UplinkAddressLost, lost_address(own));
@@ -256,7 +252,7 @@ impl Tracer {
         }
         let received_nothing =
             decrypted_bytes.is_some() && decrypted_bytes == self.decrypted_bytes(&plan).await;
-        Ok(SideReport { deaf_at: received_nothing.then_some(self.settings.wireguard_port), ..side })
+        Ok(SideReport { deaf_at: received_nothing.then_some(self.wireguard.port().await?), ..side })
     }
 
     /// Returns the problem if the unencrypted tunnel to a host loses some of its flows.
@@ -413,7 +409,7 @@ impl Tracer {
         let kernel = self.overlay.inspect(id).await.ok();
         let far = far.transpose()?;
         let remote = far.as_ref();
-        let tunnel = async { Some(self.full_size_tunnel(&network, remote?, address).await) };
+        let tunnel = async { Some(self.tunnel_to(&network, remote?, Some(&address)).await) };
         let (far, loss) = tokio::join!(tunnel, self.flow_loss(&network, remote));
         let is_narrow = far.as_ref().is_some_and(|far| is_narrow(&far.underlay));
         let mut hops = judge(&HostObservation {
@@ -438,29 +434,6 @@ impl Tracer {
             hops.retain(|hop| hop.hop != HopKind::Container);
         }
         Ok(HostPath { hops, is_narrow })
-    }
-
-    /// A WireGuard handshake is small, so an encrypted network also gets an unencrypted probe of
-    /// the same size on the wire. Only a size limit counts, because the VXLAN port may be closed. A
-    /// mesh pair measures its MTU itself.
-    async fn full_size_tunnel(
-        &self,
-        network: &Definition,
-        far: &RemoteEndpoint,
-        address: IpAddr,
-    ) -> Elsewhere {
-        let mut tunnel = self.tunnel_to(network, far, Some(&address)).await;
-        if matches!(tunnel.underlay, Underlay::Encrypted { agreed: true, .. })
-            && self.prober.mesh_path(far.node).await.is_none()
-        {
-            let largest = |driver: &str| self.uplink.largest_mtu(driver);
-            let overhead = largest(Definition::OVERLAY).saturating_sub(largest(&network.driver));
-            let plain = self.probe_tunnel(far, self.size_of(network) + overhead).await;
-            if is_narrow(&plain) {
-                tunnel.underlay = plain;
-            }
-        }
-        tunnel
     }
 }
 

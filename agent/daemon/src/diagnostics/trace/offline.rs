@@ -222,7 +222,7 @@ impl OfflineTracer {
         let context = HostContext {
             run_dir: &self.run_dir,
             size: there.vxlans.values().map(|device| device.shape.mtu).min().unwrap_or(u32::MAX),
-            is_mesh_pair: false,
+            has_path_mtu: false,
             kernel: Some(Kernel { there, amiss: Vec::new(), is_unattended: true }),
             pace: SLOW,
         };

@@ -82,8 +82,8 @@ pub(super) struct HostContext<'a> {
     pub(super) run_dir: &'a Path,
     /// The MTU of the network's containers.
     pub(super) size: u32,
-    /// The container may still have the MTU of a mesh pair's earlier path in its route cache.
-    pub(super) is_mesh_pair: bool,
+    /// The container may still have the earlier MTU of an encrypted path in its route cache.
+    pub(super) has_path_mtu: bool,
     pub(super) kernel: Option<Kernel>,
     pub(super) pace: PingTiming,
 }
@@ -236,7 +236,7 @@ impl Walk {
         let (pace, id) = (context.pace, self.ids.single);
         let size = match (inside, self.destination) {
             (ContainerState::Interface(interface), Destination::Network(_)) => {
-                let learned = self.to.iter().filter(|_| context.is_mesh_pair);
+                let learned = self.to.iter().filter(|_| context.has_path_mtu);
                 let learned = learned.filter_map(|to| path_mtu(namespace?, *to));
                 learned.chain([interface.mtu, context.size]).min()
             }

@@ -330,7 +330,13 @@ impl OverlayTask {
         };
         planned.shared_sort_by_key(|done| looks(&done.then));
         for done in planned {
-            let failure = failures.iter().find(|(index, _)| done.operations.contains(index));
+            // A running container keeps its endpoint, and has traffic again once the port is free.
+            let is_restore = self.restoring.is_some()
+                || matches!(done.then, Completion::Join { undo: Undo::Later, .. });
+            let failure = failures.iter().find(|(index, error)| {
+                done.operations.contains(index)
+                    && !(is_restore && matches!(error, NetlinkError::WireguardPortTaken(_)))
+            });
             self.answer(done.then, failure.map(|(_, error)| error)).await;
         }
     }
@@ -486,9 +492,10 @@ impl OverlayTask {
         }
         self.is_access_outdated |= operations.iter().any(changes_links);
         let failures = self.executor.apply_planned(&self.planner, operations).await;
-        // Missing WireGuard support is returned to the requester, but does not count as a failed
-        // kernel operation in the status.
-        let refused = failures.iter().filter(|(_, e)| !e.lacks_wireguard());
+        // A host that cannot run WireGuard has its own check, which ends with the fault.
+        let refused = failures.iter().filter(|(_, error)| {
+            !error.lacks_wireguard() && !matches!(error, NetlinkError::WireguardPortTaken(_))
+        });
         self.status.failed_operations += refused.clone().count() as u64;
         if let Some((_, error)) = refused.clone().next_back() {
             self.status.last_failure = Some(error.to_string());

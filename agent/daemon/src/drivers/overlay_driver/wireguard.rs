@@ -1,10 +1,11 @@
-//! The overlay driver's calls for WireGuard: peers, mesh paths and `weft network encrypt`.
+//! The overlay driver's calls for WireGuard: peers, paths and `weft network encrypt`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weft_api::driver::DriverError;
 use weft_api::{Definition, EndpointId, NetworkId};
+use weft_datapath::executor::WireguardFailure;
 use weft_datapath::kernel::error::NetlinkError;
 use weft_datapath::kernel::wireguard::PeerState;
 use weft_planner::mesh::{Change, Layout, Observation};
@@ -15,21 +16,31 @@ use super::task::netlink_error;
 use super::{OverlayDriver, OverlayTask, stopping};
 
 impl OverlayDriver {
-    /// Sets this node's keys and the members that have keys, with the layout if the cluster has a
-    /// mesh node. Returns once the kernel has both.
+    /// Sets this node's keys and the members that have keys. With a layout, the host has the device
+    /// even without an encrypted network. Returns once the kernel has changed.
     pub(crate) async fn set_tunnels(
         &self,
         (address, encryption): (IpAddr, Encryption),
         layout: Option<Layout>,
     ) -> Result<(), DriverError> {
         self.plan(move |task| {
-            let has_mesh = layout.is_some();
+            let holds = layout.is_some();
             let is_changed = task.executor.set_mesh_layout(layout.unwrap_or_default());
             task.planner.set_address(address);
             task.planner.set_encryption(encryption);
-            if is_changed || has_mesh != task.planner.has_mesh() {
-                task.planner.set_mesh(has_mesh);
+            if is_changed {
+                task.planner.retry_wireguard();
             }
+            task.planner.hold_wireguard(holds);
+            Ok(())
+        })
+        .await
+    }
+
+    /// Removes the device, unless an encrypted network needs it.
+    pub(crate) async fn release_wireguard(&self) -> Result<(), DriverError> {
+        self.plan(|task| {
+            task.planner.hold_wireguard(false);
             Ok(())
         })
         .await
@@ -75,9 +86,9 @@ impl OverlayDriver {
         peers.await?.map_err(|error| netlink_error(&error).into())
     }
 
-    /// Why `wireguard-go` is not running, if it is needed and failed to start.
-    pub(crate) async fn wireguard_failure(&self) -> Option<String> {
-        self.call(|task| task.executor.wireguard_failure().map(str::to_owned)).await.flatten()
+    /// Why the host lacks the planned device, if the host is the cause.
+    pub(crate) async fn wireguard_failure(&self) -> Option<WireguardFailure> {
+        self.call(|task| task.executor.wireguard_failure().cloned()).await.flatten()
     }
 
     /// Applies a plan, and returns once the kernel has changed.

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use weft_api::access::PortMapping;
 use weft_api::control::AgentError;
+use weft_node::{State, tunnel_ends};
 
 use crate::control::Answer;
 use crate::runtime::settings::Settings;
@@ -13,14 +14,20 @@ use crate::runtime::settings::Settings;
 pub(crate) struct OwnPorts {
     gossip: u16,
     vxlan: u16,
-    wireguard: u16,
+    /// `None` until [`Self::in_cluster`].
+    wireguard: Option<u16>,
     pub(crate) metrics: Option<SocketAddr>,
 }
 
 impl OwnPorts {
     pub(crate) const fn new(settings: &Settings) -> Self {
-        let (vxlan, wireguard) = (settings.vxlan_port, settings.wireguard_port);
+        let (vxlan, wireguard) = (settings.vxlan_port, None);
         Self { gossip: settings.advertise.port(), vxlan, wireguard, metrics: None }
+    }
+
+    /// Adds the WireGuard port, which depends on the cluster.
+    pub(crate) fn in_cluster(self, state: &State) -> Self {
+        Self { wireguard: tunnel_ends::own_port(state), ..self }
     }
 
     /// Fails if Weft needs the host port of a mapping.
@@ -34,7 +41,7 @@ impl OwnPorts {
         let (purpose, setting) = match is_udp {
             _ if port == self.gossip => ("gossip", "port"),
             true if port == self.vxlan => ("VXLAN", "vxlan_port"),
-            true if port == self.wireguard => ("WireGuard", "wireguard_port"),
+            true if Some(port) == self.wireguard => ("WireGuard", "wireguard_port"),
             false if is_metrics => ("metrics", "metrics"),
             true | false => return Ok(()),
         };
@@ -50,7 +57,7 @@ mod tests {
     #[test]
     fn the_metrics_port_is_reserved_only_on_its_address() {
         let metrics = "127.0.0.1:9464".parse().ok();
-        let own = OwnPorts { gossip: 7950, vxlan: 4789, wireguard: 51820, metrics };
+        let own = OwnPorts { gossip: 7950, vxlan: 4789, wireguard: Some(7951), metrics };
         let all = ["9464:80", "127.0.0.1:9464:80", "192.0.2.1:9464:80", "9464:80/udp"];
         let is_free = all.map(|mapping| own.check(&mapping.parse().unwrap()).is_ok());
         assert_eq!(is_free, [false, false, true, true]);

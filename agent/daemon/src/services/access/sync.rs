@@ -252,14 +252,18 @@ impl AccessSync {
         if let Ok(Err(error)) = self.core.write(reconcile).await {
             tracing::warn!(%error, "cannot update this host's exposed networks");
         }
-        let read = |state: &State| (access::desired(state), access::Source::of(state));
+        let read = |state: &State| {
+            let (mut desired, own_ports) =
+                (access::desired(state), self.own_ports.in_cluster(state));
+            for service in desired.networks.values_mut().flat_map(|it| it.published.values_mut()) {
+                service.publication.ports.retain(|port| own_ports.check(port).is_ok());
+            }
+            (desired, access::Source::of(state))
+        };
         let (desired, source) =
             self.core.read_snapshot(move |snapshot| snapshot.state().map(read)).await?.unzip();
         let mut desired = desired.unwrap_or_default();
         state.source = source.map(|source| (source, Instant::now()));
-        for service in desired.networks.values_mut().flat_map(|it| it.published.values_mut()) {
-            service.publication.ports.retain(|port| self.own_ports.check(port).is_ok());
-        }
         self.omit_waiting_ports(&mut desired, &mut state).await?;
         state.mark_replacements(&mut desired, Instant::now());
         let mut outcome = Ok(());

@@ -1,4 +1,4 @@
-//! The path addresses, the routes and the relay device of mesh pairs (ADR 102).
+//! The routes to peers, and the path addresses and the relay device of mesh pairs (ADR 102).
 //!
 //! The relay device's UDP socket is inside the namespace, so its packets leave through `wg0`. The
 //! namespace still has no link on which plaintext could leave.
@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use ipnetwork::{IpNetwork, Ipv4Network};
+use weft_api::mesh::is_mesh_pair;
 use weft_collections::{SortedMap, SortedSet};
 use weft_planner::mesh::{
     Change, Device, KEEPALIVE_S, Layout, Observation, ObservedPair, PATH_ADDRESSES, PeerRoute,
@@ -74,7 +75,7 @@ pub(crate) async fn ensure(
     let loopback = link::get(&mut place.connection, LOOPBACK).await?;
     if !loopback.up && layout.is_empty() {
         // The namespace has never had a layout.
-        return Ok(());
+        return ensure_routes(place, wanted, layout).await;
     }
     if !loopback.up {
         link::set_up(&mut place.connection, LOOPBACK).await?;
@@ -144,7 +145,8 @@ async fn ensure_relay_device(
     if link.up { Ok(()) } else { link::set_up(&mut place.connection, &link.name).await }
 }
 
-/// A new peer gets a direct route whose MTU fits every path.
+/// The new peer of a mesh pair gets a direct route whose MTU fits every path. The peer of a direct
+/// pair keeps its route, which exists only for a narrow path.
 async fn ensure_routes(
     place: &mut Place,
     wanted: &Wireguard,
@@ -171,6 +173,9 @@ async fn ensure_routes(
         let mtu = PeerRoute::new(peer.vtep, Device::Direct, UNMEASURED_MTU.min(wanted.mtu)).mtu;
         routes.push(selected.unwrap_or(peer_route(wanted, peer.vtep, link, mtu)));
     }
+    let direct = wanted.encryption.peers.values().filter(|it| !is_mesh_pair(wanted.vtep, it.vtep));
+    let narrow = direct.filter_map(|peer| present.get(&IpNetwork::from(peer.vtep)));
+    routes.extend(narrow.filter(|route| route.link == link));
     for route in routes {
         if present.remove(&route.to) != Some(route) {
             route::replace_on_link(&mut place.connection, &route).await?;
@@ -186,19 +191,17 @@ fn peer_route(own: &Wireguard, peer: IpAddr, link: u32, mtu: u32) -> LinkRoute {
     LinkRoute { to: peer.into(), link, source: Some(own.vtep), mtu: Some(mtu) }
 }
 
-/// Reads the state of the layout's pairs.
-pub(crate) async fn observe(
-    place: &mut Place,
-    layout: &Layout,
-) -> Result<Observation, NetlinkError> {
-    let Some(direct) = OpenDevice::open(place, DEVICE).await? else {
+/// Reads the state of the peers.
+pub(crate) async fn observe(place: &mut Place) -> Result<Observation, NetlinkError> {
+    // A device stays down while another program has its port.
+    let Some(direct) = OpenDevice::open(place, DEVICE).await?.filter(|it| it.link.up) else {
         return Ok(Observation::default());
     };
     let relayed = OpenDevice::open(place, RELAY_DEVICE).await?;
     let routes = route::list_static(&mut place.connection).await?;
     let routes: SortedMap<_, _> = routes.into_iter().map(|it| (it.to, it)).collect();
-    let pair = |key: &PublicKey| {
-        let (peer, inner) = (direct.peer(key)?, relayed.as_ref().and_then(|it| it.peer(key)));
+    let pair = |(key, peer): (&PublicKey, &ConfiguredPeer)| {
+        let inner = relayed.as_ref().and_then(|it| it.peer(key));
         let route = routes.get(&IpNetwork::from(peer.vtep())).and_then(|route| {
             let is_direct = route.link == direct.link.index;
             let device = if is_direct { Device::Direct } else { Device::Relayed };
@@ -210,6 +213,7 @@ pub(crate) async fn observe(
         });
         let observed = ObservedPair {
             endpoint: peer.endpoint,
+            has_handshake: peer.last_handshake.is_some(),
             has_keepalive: peer.keepalive_s > 0,
             can_be_relayed: inner.is_some(),
             relay,
@@ -217,9 +221,10 @@ pub(crate) async fn observe(
             direct_received_bytes: peer.received_bytes,
             sent_bytes: peer.sent_bytes + inner.map_or(0, |inner| inner.sent_bytes),
         };
-        Some((*key, observed))
+        (*key, observed)
     };
-    Ok(Observation { mtu: direct.link.mtu, peers: layout.pairs.keys().filter_map(pair).collect() })
+    let peers = direct.configured.peers.iter().map(pair).collect();
+    Ok(Observation { mtu: direct.link.mtu, peers })
 }
 
 /// Applies the changes of path selection. It never adds a peer, so a late change cannot undo a
@@ -232,6 +237,7 @@ pub(crate) async fn change(
     let Some(mut direct) = OpenDevice::open(place, DEVICE).await? else { return Ok(()) };
     let mut relayed = OpenDevice::open(place, RELAY_DEVICE).await?;
     let (mut of_direct, mut of_relayed, mut routes) = (Vec::new(), Vec::new(), Vec::new());
+    let mut removed_routes = Vec::new();
     for (key, change) in changes {
         let Some(peer) = direct.peer(key) else { continue };
         let inner = relayed.as_ref().filter(|device| device.peer(key).is_some());
@@ -254,6 +260,15 @@ pub(crate) async fn change(
                 let device = if device == Device::Direct { Some(&direct) } else { inner };
                 routes.extend(device.map(|it| peer_route(wanted, peer.vtep(), it.link.index, mtu)));
             }
+            Change::RemoveRoute => {
+                let (to, link) = (peer.vtep().into(), direct.link.index);
+                removed_routes.push(LinkRoute { to, link, source: None, mtu: None }.entry());
+            }
+            Change::RepeatHandshake if peer.last_handshake.is_none() => {
+                (update.endpoint, update.allowed) = (peer.endpoint, Some(peer.allowed.clone()));
+                of_direct.extend([PeerChange::Remove(*key), PeerChange::Set(update)]);
+            }
+            Change::RepeatHandshake => {}
         }
     }
     direct.configurator.change(of_direct).await?;
@@ -262,6 +277,9 @@ pub(crate) async fn change(
     }
     for route in routes {
         route::replace_on_link(&mut place.connection, &route).await?;
+    }
+    for route in removed_routes {
+        route::remove(&mut place.connection, &route).await?;
     }
     Ok(())
 }

@@ -23,6 +23,8 @@ use crate::kernel::link::{self, Link};
 use crate::kernel::namespace::{self, Namespace};
 
 const PROGRAM: &str = "wireguard-go";
+/// The program's name in the package `wireguard-go` of Debian 11 and Ubuntu 22.04.
+const FORMER_NAME: &str = "wireguard";
 /// The program creates its control socket here, and has no option for another directory.
 const SOCKETS: &str = "/var/run/wireguard";
 const TUN: &str = "/dev/net/tun";
@@ -173,8 +175,13 @@ impl Process {
 
 /// The program, without the agent's environment, which can contain a join token.
 fn command() -> Command {
-    let mut command = Command::new(PROGRAM);
-    command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+    let path = std::env::var_os("PATH");
+    let is_installed = |name: &&str| {
+        path.iter().flat_map(std::env::split_paths).any(|directory| directory.join(name).is_file())
+    };
+    let name = [PROGRAM, FORMER_NAME].into_iter().find(is_installed);
+    let mut command = Command::new(name.unwrap_or(PROGRAM));
+    command.env_clear().envs(path.map(|path| ("PATH", path)));
     command.current_dir("/").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     command
 }

@@ -12,7 +12,7 @@ use weft_datapath::kernel::connection::response_count;
 use weft_datapath::kernel::namespace::is_pinned;
 use weft_datapath::watch::{Changes, Notification};
 use weft_planner::op::KernelOp;
-use weft_planner::{Drift, SyncState, names, wireguard};
+use weft_planner::{Drift, Kind, SyncState, names, wireguard};
 
 use super::schedule::Scan;
 use super::{GracePeriod, OverlayTask, Sandbox, inode};
@@ -82,7 +82,9 @@ impl OverlayTask {
         }
         let compared = self.planner.without_unrestored(&observed, &self.unrestored);
         let repair = self.planner.reconcile_without(&compared, self.sync_state, &unreachable);
-        for (kind, drift) in &repair.drift {
+        // No other program has changed a device that this host could not set up.
+        let retried = self.executor.wireguard_failure().map(|_| Kind::Wireguard);
+        for (kind, drift) in repair.drift.iter().filter(|(kind, _)| Some(**kind) != retried) {
             let ((kind, objects), Drift { missing, wrong, stray }) = (kind_names(*kind), *drift);
             tracing::warn!(kind, missing, wrong, stray, "drift repaired");
             // Rate-limit the journal events, because another program may make the same change
