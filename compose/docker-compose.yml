@@ -13,7 +13,10 @@ x-host: &host
   cap_drop: [ALL]
 
 x-node: &node
-  image: ${WEFT_IMAGE:-weft:latest}
+  # Weft's image with `wireguard-go`. If the kernel has WireGuard, Weft's own image is enough, and
+  # the agent needs no device.
+  image: ${WEFT_NODE_IMAGE:-weft-node:latest}
+  devices: [/dev/net/tun]
   # `weft attach --pid` takes PIDs of the host.
   pid: host
   cap_drop: [ALL]

@@ -8,6 +8,7 @@ set -euo pipefail
 COMPOSE_DIRECTORY=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 export COMPOSE_PROJECT_NAME=${COMPOSE_PROJECT_NAME:-weft}
 export WEFT_IMAGE=${WEFT_IMAGE:-weft:latest}
+export WEFT_NODE_IMAGE=${WEFT_NODE_IMAGE:-weft-node:latest}
 export WEFT_BUSYBOX_IMAGE=${WEFT_BUSYBOX_IMAGE:-weft-busybox:latest}
 export WEFT_COMPOSE_RUN=${WEFT_COMPOSE_RUN:-/run/weft-compose}
 # The timeout of every wait, in seconds. Deliberately generous.
@@ -99,19 +100,19 @@ all_alive() {
   done
 }
 
-# attach LETTER SERVICE: attaches a workload to the network by its PID.
+# attach LETTER SERVICE [NETWORK]: attaches a workload by its PID, on INTERFACE if that is set.
 attach() {
   local id pid
   id=$(container "$2")
   pid=$(docker inspect --format '{{.State.Pid}}' "$id")
-  weft_on "$1" attach "$NETWORK" --pid "$pid" --name "$2" >/dev/null
+  weft_on "$1" attach "${3:-$NETWORK}" --pid "$pid" --name "$2" --ifname "${INTERFACE:-eth0}" >/dev/null
 }
 
-# address SERVICE: prints the address of a workload.
+# address SERVICE: prints the address of a workload, on INTERFACE if that is set.
 address() {
   local id
   id=$(container "$1")
-  docker exec "$id" ip -4 -o address show dev eth0 | awk '{ sub("/.*", "", $4); print $4 }'
+  docker exec "$id" ip -4 -o address show dev "${INTERFACE:-eth0}" | awk '{ sub("/.*", "", $4); print $4 }'
 }
 
 # answered FROM ADDRESS...: prints how many of the addresses reply to a ping from workload FROM.

@@ -85,7 +85,7 @@ pub(crate) use value::KeyValue;
 const EXAMPLES: &str = "\
 Examples:
   Connect Docker's containers on this host and on the host h2:
-    weft init                    # on public addresses, add --encrypted
+    weft init
     weft invite | ssh h2 weft join
     weft network create demo --docker
     docker run -d --name hello --network demo busybox httpd -f

@@ -16,7 +16,9 @@ pub use self::member::{Inspection, Task};
 pub(crate) use self::messages::Message;
 pub use self::messages::{Obstacle, Scope, Step};
 pub(crate) use self::records::is_violated_by;
-pub use self::records::{is_default, is_required, required_names, unfinished};
+pub use self::records::{
+    decline, is_declined, is_default, is_required, required_names, unfinished,
+};
 
 /// The meaning of the unencrypted driver in a request for a new network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -221,6 +221,8 @@ schema! {
     encryption_required, EncryptionRequired = b'E': String => bool, Cluster;
     /// The names of the unfinished `weft network encrypt` commands, or the empty name for `--all`.
     encryption_unfinished, EncryptionUnfinished = b'U': String => bool, Cluster;
+    /// Under the empty name, the operator's choice of an unencrypted cluster (ADR 106).
+    plaintext_chosen, PlaintextChosen = b'C': String => bool, Cluster;
 }
 
 impl Records {

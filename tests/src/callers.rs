@@ -24,7 +24,7 @@ pub async fn plugins(hosts: usize, scope: &str, config: &str) -> (Testbed, Vec<C
     for host in &mut testbed.hosts {
         host.answers().await;
     }
-    testbed.hosts[0].client.init(&Default::default()).await.expect("init");
+    testbed.hosts[0].client.init(&crate::testbed::unencrypted()).await.expect("init");
     for host in 1..hosts {
         testbed.join(host).await;
     }

@@ -174,13 +174,13 @@ impl Testbed {
         self.path("weft.toml").display().to_string()
     }
 
-    /// Starts all agents with the extra arguments `more`, and forms a cluster.
+    /// Starts all agents with the extra arguments `more`, and forms an [`unencrypted`] cluster.
     ///
     /// # Panics
     /// The cluster does not form.
     pub async fn found(&mut self, more: &[&str]) {
         self.start_agents(more).await;
-        self.hosts[0].client.init(&InitRequest::default()).await.expect("init");
+        self.hosts[0].client.init(&unencrypted()).await.expect("init");
         for host in 1..self.hosts.len() {
             self.join(host).await;
         }
@@ -291,6 +291,11 @@ impl Testbed {
         let endpoint = self.hosts[host].attach(network, name, &sandbox).await;
         (sandbox, endpoint)
     }
+}
+
+/// Returns the request for a cluster whose networks are unencrypted unless they ask otherwise.
+pub fn unencrypted() -> InitRequest {
+    InitRequest { encrypted: Some(false), ..InitRequest::default() }
 }
 
 impl Drop for Testbed {

@@ -90,6 +90,8 @@ pub struct Docker {
 /// The agent's validated configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
+    /// The configuration file, which need not exist.
+    pub file: PathBuf,
     /// Directory for persistent state.
     pub data_dir: PathBuf,
     /// Directory for files that do not survive a reboot: sockets and pinned namespaces.
@@ -108,8 +110,9 @@ pub struct Config {
     pub vxlan_port: u16,
     /// Port of encrypted tunnels, UDP. `None` leaves the choice to the node (ADR 105).
     pub wireguard_port: Option<u16>,
-    /// Whether networks created on this node are encrypted by default.
-    pub encrypted: bool,
+    /// The operator's choice for a cluster that this node creates. `true` also encrypts the
+    /// networks that this node creates in any other cluster.
+    pub encrypted: Option<bool>,
     /// Enables the eBPF fast path, which bypasses the bridge and the VXLAN device where possible.
     pub shortcut: bool,
     /// Where Prometheus metrics are served, if enabled.
@@ -139,7 +142,7 @@ pub struct Config {
     pub forget_after_seconds: Option<u32>,
     /// Accept VXLAN packets for Weft's networks only from members.
     pub vxlan_members_only: bool,
-    /// Do not warn about unencrypted networks on public addresses.
+    /// Opts out of encryption, unless [`Self::encrypted`] asks for it.
     pub accept_plaintext: bool,
     /// The minimum time between a health check's connections to an invisible listener.
     pub health_connect_interval: Duration,
@@ -228,6 +231,7 @@ impl Config {
         // Invalid settings are reported first, because the agent waits for a missing address.
         let (advertise, local_address) = addresses?;
         Ok(Self {
+            file: DEFAULT_FILE.into(),
             data_dir: absolute(layer.data_dir.unwrap_or_else(|| "/var/lib/weft".into())),
             run_dir,
             socket,
@@ -237,7 +241,7 @@ impl Config {
             port,
             vxlan_port,
             wireguard_port,
-            encrypted: layer.encrypted.unwrap_or(false),
+            encrypted: layer.encrypted,
             shortcut: layer.shortcut.unwrap_or(true),
             metrics,
             log_format: layer.log_format.unwrap_or_default(),

@@ -23,7 +23,7 @@ pub fn encrypted_cluster_id(random: ClusterId) -> ClusterId {
     ClusterId::from_bytes(bytes)
 }
 
-/// Returns whether `weft init --encrypted` created the cluster.
+/// Returns whether the cluster has encrypted by default since its creation.
 pub fn is_encrypted_cluster(cluster: ClusterId) -> bool {
     cluster.as_bytes().ends_with(ID_SUFFIX)
 }
@@ -58,8 +58,11 @@ pub struct EncryptionStatus {
     pub unencrypted_networks: Vec<String>,
     /// The lowest public address that a member advertises.
     pub public_address: Option<IpAddr>,
-    /// Whether this node's operator has accepted the risk of unencrypted networks.
+    /// This node's setting of that name.
     pub accept_plaintext: bool,
+    /// Whether each unencrypted network is an operator's choice, and not an earlier default.
+    #[serde(default)]
+    pub plaintext_chosen: bool,
     /// The names that `weft network encrypt` has encrypted, whether or not a network has them.
     #[serde(default)]
     pub encrypted_names: Vec<String>,
@@ -129,9 +132,9 @@ impl EncryptionStatus {
     }
 
     /// Describes the risk of `traffic`, which is unencrypted. Returns `None` if all addresses are
-    /// private, or if the operator has accepted the risk.
+    /// private, or if the operator has chosen plaintext.
     pub fn risk(&self, traffic: &str) -> Option<String> {
-        let address = self.public_address.filter(|_| !self.accept_plaintext)?;
+        let address = self.public_address.filter(|_| !self.plaintext_chosen)?;
         Some(format!(
             "{traffic} is unencrypted and uses the public address {address}, so others can read or \
              forge it"
@@ -178,7 +181,7 @@ mod tests {
         assert_eq!(private.risk("traffic"), None);
         let public = EncryptionStatus { public_address: Some([11, 0, 0, 1].into()), ..private };
         assert!(public.risk("traffic").unwrap().contains("11.0.0.1"));
-        assert_eq!(EncryptionStatus { accept_plaintext: true, ..public }.risk("traffic"), None);
+        assert_eq!(EncryptionStatus { plaintext_chosen: true, ..public }.risk("traffic"), None);
     }
 
     #[test]

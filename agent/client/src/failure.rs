@@ -1,5 +1,7 @@
 //! The error type of commands: one message, one hint and one exit code.
 
+use weft_api::control::ErrorCode;
+
 use crate::client::ClientError;
 
 /// Why a command failed. Nothing else is printed about the failure.
@@ -16,6 +18,8 @@ pub struct Failure {
 enum FailureKind {
     /// The operation failed: exit code 1.
     Operation,
+    /// The agent refused the operation: exit code 1.
+    Refused(ErrorCode),
     /// The usage or configuration is invalid: exit code 2.
     Usage,
     /// The program that reads standard output closed the pipe. This is not an error: exit code 0.
@@ -54,11 +58,16 @@ impl Failure {
         self.hint.as_deref()
     }
 
+    /// Returns whether the agent refused the operation with this code.
+    pub fn is_refusal(&self, code: ErrorCode) -> bool {
+        self.kind == FailureKind::Refused(code)
+    }
+
     /// Returns the exit code.
     pub const fn code(&self) -> u8 {
         match self.kind {
             FailureKind::BrokenPipe => 0,
-            FailureKind::Operation => 1,
+            FailureKind::Operation | FailureKind::Refused(_) => 1,
             FailureKind::Usage => 2,
         }
     }
@@ -87,7 +96,11 @@ fn abbreviate(line: &str) -> String {
 
 impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Self {
-        Self { hint: error.hint(), ..Self::failed(error.to_string()) }
+        let kind = match &error {
+            ClientError::Refused(refusal) => FailureKind::Refused(refusal.code),
+            ClientError::Socket { .. } | ClientError::Broken { .. } => FailureKind::Operation,
+        };
+        Self { message: error.to_string(), hint: error.hint(), kind }
     }
 }
 

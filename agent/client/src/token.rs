@@ -155,10 +155,10 @@ fn normalise(text: &str) -> String {
         return bare(&token);
     }
     let lines = Vec::from_iter(lines.into_iter().map(bare));
-    // A banner can start with a host name such as `weft1-a`, but has more than digits.
-    let has_digits =
+    // A banner can start with a host name such as `weft1-a`, but has punctuation or spaces too.
+    let is_one_word =
         |line: &str| line.split_once('-').is_some_and(|it| it.1.chars().all(char::is_alphanumeric));
-    let first = lines.iter().position(|line| has_prefix(line) && has_digits(line));
+    let first = lines.iter().position(|line| has_prefix(line) && is_one_word(line));
     lines[first.unwrap_or_default()..].concat()
 }
 

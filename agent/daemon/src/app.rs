@@ -12,7 +12,6 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, TryFutureExt};
@@ -221,6 +220,7 @@ impl App {
                 vxlan_port: config.vxlan_port,
                 reserved_port: core.local.wireguard_port.reserved(),
                 encrypted: config.encrypted,
+                accept_plaintext: config.accept_plaintext,
                 uplink_mtu,
                 data_dir: config.data_dir.clone(),
                 run_dir: config.run_dir.clone(),
@@ -238,7 +238,6 @@ impl App {
         if let Some(MetricsAt::Address(at)) = &config.metrics {
             controller.own_ports.metrics = Some(*at);
         }
-        controller.cluster.accept_plaintext.store(config.accept_plaintext, Ordering::Relaxed);
         controller.accept_firewall_blocks = config.accept_firewall_blocks;
         controller.enforcer.inherit(&catalog).await;
         let trust = migrations::image_trust(config.trust_image_labels, &config.data_dir);
@@ -341,6 +340,7 @@ impl App {
             tasks.background.supervise("seeds", cluster, redial);
         }
         tasks.background.once("start-up", |stop| start_up(cluster.clone(), found, stop));
+        wireguard_port::store_for_rollback(&controller.core, &config.file).await;
         self.readiness.ready();
         tracing::info!(name = config.name, "agent ready");
         let note = |text| {
@@ -359,6 +359,7 @@ impl App {
         tracing::info!("agent stopping");
         note("is stopping");
         controller.enforcer.save().await;
+        wireguard_port::store_for_rollback(&controller.core, &config.file).await;
         runtime_info::set_restart_marker(&config.socket);
         tasks.shut_down().await?;
         anyhow::ensure!(!needs_restart, "this node was readmitted, so its agent must start again");

@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
@@ -66,8 +65,6 @@ pub(crate) struct Cluster {
     pub(crate) definitions: Arc<Definitions>,
     pub(crate) wireguard: Arc<WireGuard>,
     pub(crate) mesh: Arc<mesh::Mesh>,
-    /// Whether unencrypted networks on public addresses cause no warning.
-    pub(crate) accept_plaintext: AtomicBool,
     /// The agent's start time.
     pub(crate) started: Instant,
     /// Held while this node coordinates an eviction.
@@ -80,10 +77,11 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub(crate) async fn init(&self, request: InitRequest) -> Answer<ClusterResource> {
-        let is_encrypted = request.encrypted;
+        let is_encrypted = request.encrypted.unwrap_or(!self.settings.declines_encryption());
         let pools = merge_pools(&self.settings.pools, &request)?;
         if is_encrypted {
-            self.require_wireguard("create an encrypted cluster").await?;
+            let required = self.require_wireguard("create an encrypted cluster").await;
+            required.map_err(encryption::offer_opt_out)?;
         }
         let created = self.core.with_core(move |core, now| core.init(&pools, is_encrypted, now));
         created.await?.map_err(membership_error)?;

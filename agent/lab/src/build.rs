@@ -38,10 +38,10 @@ pub(super) struct Lab {
 impl Lab {
     /// Creates the whole test cluster.
     pub(super) async fn build(plan: Plan, options: Options) -> Result<Self, Failure> {
-        let Options { weft, progress, .. } = options;
+        let Options { encrypted, weft, progress, .. } = options;
         let mut lab = Self { plan, hosts: Vec::new(), endpoints: Vec::new(), weft, progress };
         lab.start_hosts().await?;
-        lab.make_cluster().await?;
+        lab.make_cluster(encrypted).await?;
         lab.make_networks().await?;
         lab.attach_endpoints().await?;
         Ok(lab)
@@ -63,10 +63,10 @@ impl Lab {
         Ok(())
     }
 
-    async fn make_cluster(&self) -> Result<(), Failure> {
+    async fn make_cluster(&self, encrypted: Option<bool>) -> Result<(), Failure> {
         let Some((first, others)) = self.hosts.split_first() else { return Ok(()) };
         let step = self.progress.step("Form the cluster").of(self.hosts.len());
-        first.client.init(&InitRequest::default()).await?;
+        first.client.init(&InitRequest { encrypted, ..InitRequest::default() }).await?;
         step.tick();
         let token = first.client.token().await?.token;
         let seeds = vec![SocketAddr::new(first.plan.address.ip(), GOSSIP_PORT)];

@@ -42,6 +42,8 @@ use weft_agent_client::failure::Failure;
 pub struct Options {
     /// The test cluster's size.
     pub size: Size,
+    /// Whether the networks are encrypted. `None` selects the default of `weft init`.
+    pub encrypted: Option<bool>,
     /// The program that is started as `weft agent`.
     pub weft: PathBuf,
     /// How progress is shown.

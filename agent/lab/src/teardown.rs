@@ -15,6 +15,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use weft_collections::SortedSet;
 use weft_datapath::kernel::namespace::Namespace;
+use weft_datapath::kernel::wireguard;
+use weft_planner::wireguard::NAMESPACE;
 
 /// Timeout for killed processes to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,7 +35,15 @@ pub(super) fn clear(directory: &Path) -> Vec<String> {
         .map(|namespace| namespace.inode())
         .collect();
     errors.extend(kill_processes(&inodes));
+    // Linux 5.10 can deadlock if a WireGuard namespace ends before the VXLAN devices that send from
+    // it (docs/design/kernel-objects.md), so these stay open until the others are unmounted.
+    let pins = mounts_below(&directory).into_iter().filter(|path| path.ends_with(NAMESPACE));
+    let tunnels: Vec<Namespace> = pins.filter_map(|path| Namespace::open(path).ok()).collect();
     errors.extend(unmount_all(&directory));
+    for socket in tunnels.into_iter().map(|namespace| wireguard::process_socket(&namespace)) {
+        // The socket exists only if `wireguard-go` has served the device.
+        drop(fs::remove_file(socket));
+    }
     if let Err(error) = fs::remove_dir_all(&directory)
         && error.kind() != io::ErrorKind::NotFound
     {

@@ -2,14 +2,13 @@
 //! real agents.
 
 use std::fs;
-use std::path::PathBuf;
 
 use weft_agent_diagnostics::ping;
 
 use super::*;
 
 fn options(weft: &str) -> Options {
-    Options { size: Size::default(), weft: PathBuf::from(weft), progress: Progress::Quiet }
+    Options { size: Size::default(), encrypted: None, weft: weft.into(), progress: Progress::Quiet }
 }
 
 fn name(what: &str) -> Name {

@@ -19,7 +19,7 @@ use crate::cli::{Connection, Output};
 #[command(after_help = "\
 Examples:
   weft init
-  weft init --encrypted                   # for hosts with public addresses
+  weft init --encrypted=false             # only if you trust the network between the hosts
   weft init --default4 172.20.0.0/14 --default4-prefix 24
   weft init --default6 fd12:3456:789a::/48")]
 pub(crate) struct InitArgs {
@@ -45,9 +45,9 @@ pub(crate) struct InitArgs {
     /// Last VXLAN network identifier of the cluster's range [default: 16777215]
     #[arg(long, value_name = "VNI")]
     pub(crate) vni_last: Option<u32>,
-    /// Encrypt new networks by default, on all nodes; each node needs WireGuard
-    #[arg(long)]
-    pub(crate) encrypted: bool,
+    /// Encrypt the cluster's networks, which needs WireGuard on each node [default: true]
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) encrypted: Option<bool>,
 }
 
 /// Prints the join token.

@@ -55,9 +55,9 @@ pub(crate) struct CniInstallArgs {
     /// Network to attach containers to; created when the first container is attached
     #[arg(long, default_value = "weft", value_parser = cni_name, value_name = "NAME")]
     pub(crate) network: String,
-    /// Encrypt the network's traffic between hosts
-    #[arg(long)]
-    pub(crate) encrypted: bool,
+    /// Encrypt the network's traffic between hosts [default: the cluster's choice]
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) encrypted: Option<bool>,
     /// Overwrite an existing configuration, and files that do not belong to Weft
     #[arg(long)]
     pub(crate) force: bool,

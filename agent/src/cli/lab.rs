@@ -7,8 +7,8 @@ use weft_agent_lab::DEFAULT_NAME;
 
 /// Runs a multi-host test cluster in network namespaces on this machine.
 ///
-/// Each simulated host is a network namespace that runs a real agent. The lab needs root, but no
-/// other programs. It changes nothing on this machine outside the namespaces that it creates.
+/// Each simulated host is a network namespace that runs a real agent. The lab needs root, and
+/// `wireguard-go` if the kernel has no WireGuard. It leaves nothing behind on this machine.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -46,6 +46,9 @@ pub(crate) struct LabShape {
     /// Connect the hosts to each other over IPv6
     #[arg(long)]
     pub(crate) underlay_ipv6: bool,
+    /// Encrypt the networks [default: true]
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) encrypted: Option<bool>,
     /// Binary to run as the agents [default: this binary]
     #[arg(long, value_name = "PROGRAM", value_hint = clap::ValueHint::ExecutablePath)]
     pub(crate) weft_bin: Option<PathBuf>,

@@ -61,9 +61,10 @@ pub(crate) struct SwarmSetupArgs {
     /// Create the Weft cluster, unless this node is in one
     #[arg(long, conflicts_with = "token_file")]
     pub(crate) init: bool,
-    /// With --init, encrypt new networks by default
-    #[arg(long, requires = "init", conflicts_with = "token_file")]
-    pub(crate) encrypted: bool,
+    /// With --init, encrypt the cluster's networks [default: true]
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(requires = "init", conflicts_with = "token_file")]
+    pub(crate) encrypted: Option<bool>,
     /// Join with the invitation or join token in this file; `-` for standard input
     #[arg(long, value_parser = path(), value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
@@ -128,6 +129,9 @@ pub(crate) struct SwarmDeployArgs {
     pub(crate) node: SwarmNodeArgs,
     /// Weft's image, in a registry that all nodes can reach
     pub(crate) image: String,
+    /// Encrypt the networks of a new cluster; sets WEFT_ENCRYPTED [default: true]
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) encrypted: Option<bool>,
 }
 
 /// Runs as a task of the service that `deploy` creates.

@@ -185,9 +185,10 @@ fn lab_defaults_match_the_demo() {
     let LabCommand::Run(run) = LabArgs::from_arg_matches(&matches).unwrap().command else {
         panic!("not run");
     };
-    let LabShape { nodes, networks, endpoints, ipv6, underlay_ipv6, weft_bin } = run.shape;
+    let LabShape { nodes, networks, endpoints, ipv6, underlay_ipv6, encrypted, weft_bin } =
+        run.shape;
     assert_eq!((nodes, networks, endpoints), (3, 2, 2));
-    assert!(ipv6 && !underlay_ipv6 && weft_bin.is_none());
+    assert!(ipv6 && !underlay_ipv6 && encrypted.is_none() && weft_bin.is_none());
 }
 
 #[test]

@@ -33,7 +33,7 @@ async fn install_for_kubernetes(
     let mut network = NetworkCreate::named(args.network.clone());
     network.subnets = subnets.iter().copied().map(SubnetRequest::of).collect();
     network.options.insert(RESOLVER.to_owned(), "false".to_owned());
-    network.options.extend(args.encrypted.then(|| ("encrypted".to_owned(), "true".to_owned())));
+    network.options.extend(args.encrypted.map(|it| ("encrypted".to_owned(), it.to_string())));
     let client = args.connection.client();
     let set_up = async {
         client.ensure_network(&network).await?;

@@ -1,11 +1,12 @@
 //! `weft init`.
 
 use weft_agent_client::docker_networks::serves_docker;
+use weft_agent_client::encryption::is_encrypted_cluster;
 use weft_agent_client::failure::Failure;
 use weft_api::control::InitRequest;
 
 use crate::cli::InitArgs;
-use crate::commands::{advertised, output, plaintext};
+use crate::commands::{advertised, output};
 
 /// Creates a cluster, and prints its id and instructions for joining.
 pub(crate) async fn exec(args: InitArgs) -> Result<(), Failure> {
@@ -20,13 +21,13 @@ pub(crate) async fn exec(args: InitArgs) -> Result<(), Failure> {
     };
     let client = args.connection.client();
     let cluster = client.init(&request).await?;
-    plaintext::warn_after_init(&client).await;
     if args.output.json {
         return output::json(&cluster);
     }
     output::line(&cluster.id.to_string())?;
+    let kind = if is_encrypted_cluster(cluster.id) { "encrypted" } else { "unencrypted" };
     output::say(&format!(
-        "`{}` is the first member of a new cluster. To add a node:\n  \
+        "`{}` is the first member of a new, {kind} cluster. To add a node:\n  \
          weft invite | ssh NEW-HOST weft join",
         cluster.name
     ));

@@ -91,16 +91,19 @@ pub(super) async fn check_tunnels(client: &Client) {
         // Ping up to three times, because the peer may not know about this node yet.
         for explain in [false, false, true] {
             let request = PingRequest { size: None, explain };
-            let ping = client.ping(&member.id.to_string(), &request).await.ok()?;
-            if ping.time_us.is_some() || explain {
-                return ping.time_us.is_none().then_some(ping);
+            let (problem, hint) = match client.ping(&member.id.to_string(), &request).await {
+                Ok(ping) if ping.time_us.is_some() => return None,
+                Ok(ping) => (ping.problem, ping.hint),
+                Err(error) => (Some(format!("cannot test it: {error}")), error.hint()),
+            };
+            if explain {
+                return Some((output::printable(&member.name), problem?, hint?));
             }
         }
         None
     });
-    for ping in with_progress("testing the tunnels", join_all(tests)).await.into_iter().flatten() {
-        let Some((problem, hint)) = ping.problem.zip(ping.hint) else { continue };
-        let name = output::printable(&ping.name);
+    let failed = with_progress("testing the tunnels", join_all(tests)).await;
+    for (name, problem, hint) in failed.into_iter().flatten() {
         output::say(&format!("warning: the tunnel to `{name}`: {problem}\nhint: {hint}"));
     }
 }

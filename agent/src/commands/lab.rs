@@ -46,7 +46,8 @@ fn options(shape: LabShape) -> Result<Options, Failure> {
         inside: if shape.ipv6 { Inside::Dual } else { Inside::V4 },
         underlay: if shape.underlay_ipv6 { Underlay::V6 } else { Underlay::V4 },
     };
-    Ok(Options { size, weft: program(shape.weft_bin)?, progress: Progress::for_stderr() })
+    let (encrypted, weft) = (shape.encrypted, program(shape.weft_bin)?);
+    Ok(Options { size, encrypted, weft, progress: Progress::for_stderr() })
 }
 
 /// Returns the binary to run as the agents: `given`, or else the current executable.

@@ -95,6 +95,11 @@ async fn create(args: NetworkCreateArgs) -> Result<(), Failure> {
             network.name
         ));
     }
+    if network.driver == Definition::OVERLAY
+        && network_options::encryption_of(&request.options) == Ok(None)
+    {
+        plaintext::warn_of_network(&client, &network.name).await;
+    }
     warn_of_surprises(&client, &network).await;
     if Definition::is_built_in(&request.driver) {
         let unread = |(key, value): &(&String, &String)| {
@@ -119,14 +124,10 @@ async fn create(args: NetworkCreateArgs) -> Result<(), Failure> {
     report_creation(&network, engines)
 }
 
-/// Prints a warning if the new network is exposed on public addresses, if this host cannot use it,
-/// if Docker lacks it, if it lacks IPv6 egress, or if its name differs from another network's name
-/// only in case.
+/// Prints a warning if this host cannot use the new network, if Docker lacks it, if it lacks IPv6
+/// egress, or if its name differs from another network's name only in case.
 async fn warn_of_surprises(client: &Client, network: &NetworkResource) {
     let name = &network.name;
-    if network.driver == Definition::OVERLAY {
-        plaintext::warn_of_network(client, name).await;
-    }
     if network.driver == Definition::ENCRYPTED_OVERLAY
         && let Ok(status) = client.attachment_status(Some(name)).await
         && !status.ready

@@ -1,4 +1,4 @@
-//! The warning that an unencrypted network would use public addresses.
+//! The warning that an earlier release's default leaves a network on public addresses unencrypted.
 
 use weft_agent_client::client::Client;
 use weft_agent_client::encryption::{ACCEPT_HINT, EncryptRequest};
@@ -7,11 +7,6 @@ use weft_agent_client::failed_nodes::abridged;
 use crate::commands::output;
 
 const TRAFFIC: &str = "container traffic between hosts";
-
-/// Warns on the only node of a new cluster.
-pub(super) async fn warn_after_init(client: &Client) {
-    warn(client, TRAFFIC, &EncryptRequest::All).await;
-}
 
 /// Warns on a node of an existing cluster.
 pub(super) async fn warn_after_join(client: &Client) {

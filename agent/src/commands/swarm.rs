@@ -44,8 +44,10 @@ pub(crate) async fn exec(command: SwarmCommand) -> Result<(), Failure> {
             on_node(&args.node, done, async |node| migration::run(node, &args.config).await).await
         }
         SwarmCommand::Deploy(args) => {
-            on_node(&args.node, READY, async |node| deployment::deploy(node, &args.image).await)
-                .await?;
+            let deploy = async |node: &mut LocalNode| {
+                deployment::deploy(node, &args.image, args.encrypted).await
+            };
+            on_node(&args.node, READY, deploy).await?;
             plaintext::warn_after_join(&args.node.connection.client()).await;
             Ok(())
         }
@@ -88,7 +90,7 @@ async fn adopt(node: &mut LocalNode, args: &SwarmAdoptArgs) -> Result<(), Failur
 
 fn entry(args: &SwarmSetupArgs) -> Result<Entry, Failure> {
     if args.token_file.is_none() {
-        let init = Entry::Init { is_encrypted: args.encrypted };
+        let init = Entry::Init { encrypted: args.encrypted };
         return Ok(if args.init { init } else { Entry::Member });
     }
     let (token, warning) = read_credential(&TokenSource::given(args.token_file.clone()))?;

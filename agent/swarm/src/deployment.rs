@@ -6,7 +6,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use weft_agent_client::client::segment;
 use weft_agent_client::config::Layer;
 use weft_agent_client::engine::swarm::{items, text};
@@ -21,6 +21,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How many tasks may fail on one node before the command gives up.
 const FAILURES_MAX: usize = 3;
+/// How long to wait for a failed task's log, which another node may have.
+const LOG_TIMEOUT: Duration = Duration::from_secs(5);
 /// Environment variables that are specific to one node, so `weft swarm deploy` refuses to set them
 /// for all nodes.
 const PER_NODE: [&str; 6] = [
@@ -47,11 +49,17 @@ pub(crate) fn settings() -> Vec<(String, String)> {
 }
 
 /// Creates or updates the global Swarm service that installs Weft, and waits until every node runs
-/// this image.
-pub async fn deploy(node: &mut LocalNode, image: &str) -> Result<(), Failure> {
+/// this image. `encrypted` overrides the variable `WEFT_ENCRYPTED`.
+pub async fn deploy(
+    node: &mut LocalNode,
+    image: &str,
+    encrypted: Option<bool>,
+) -> Result<(), Failure> {
     node.require_manager()?;
     Layer::from_env(|name| std::env::var_os(name))?;
-    if let Some((name, _)) = settings().iter().find(|(name, _)| PER_NODE.contains(&name.as_str())) {
+    let mut settings = settings();
+    settings.extend(encrypted.map(|it| ("WEFT_ENCRYPTED".to_owned(), it.to_string())));
+    if let Some((name, _)) = settings.iter().find(|(name, _)| PER_NODE.contains(&name.as_str())) {
         return Err(Failure::usage(format!("`{name}` cannot be set for all nodes")).with_hint(
             "omit this setting: each node gets its name, its address and the addresses to join \
              from the Swarm",
@@ -68,12 +76,12 @@ pub async fn deploy(node: &mut LocalNode, image: &str) -> Result<(), Failure> {
         None => {
             node.step(format!("creating the service `{}`", service::NAME));
             let mut spec = json!({"Name": service::NAME, "Labels": {service::LABEL: "true"}});
-            configure(&mut spec, &image, &first.id);
+            configure(&mut spec, &image, &first.id, &settings);
             node.engine.send("/services/create", &spec).await?;
         }
         Some(mut service) => {
             let before = service.fingerprint();
-            configure(&mut service.spec, &image, &first.id);
+            configure(&mut service.spec, &image, &first.id, &settings);
             if service.fingerprint() != before || service.is_paused {
                 node.step(format!("updating the service `{}`", service::NAME));
                 service.update(&node.engine).await?;
@@ -143,7 +151,7 @@ fn task_arguments(more: &[&str]) -> Value {
 
 /// Sets the fields of the service specification that `weft swarm deploy` manages. The join token's
 /// secret and the settings of earlier deployments are kept.
-fn configure(spec: &mut Value, image: &str, first_node: &str) {
+fn configure(spec: &mut Value, image: &str, first_node: &str, settings: &[(String, String)]) {
     spec["Mode"] = json!({"Global": {}});
     spec["UpdateConfig"] =
         json!({"Parallelism": 1, "FailureAction": "pause", "Monitor": SECOND_NS});
@@ -160,8 +168,8 @@ fn configure(spec: &mut Value, image: &str, first_node: &str) {
     }
     container["Image"] = image.into();
     let mut environment: Vec<String> = items(&container["Env"]).map(text).collect();
-    for (name, value) in settings() {
-        environment.retain(|old| old.split('=').next() != Some(&name));
+    for (name, value) in settings {
+        environment.retain(|old| old.split('=').next() != Some(name));
         environment.push(format!("{name}={value}"));
     }
     environment.sort();
@@ -194,6 +202,14 @@ async fn task_ids(node: &LocalNode) -> Result<BTreeSet<String>, Failure> {
     Ok(tasks(node).await?.iter().map(|task| text(&task["ID"])).collect())
 }
 
+/// Returns Swarm's error for a failed task, and the task's own error and hint if it has a log.
+async fn cause_of_failure(node: &LocalNode, task: &Value) -> String {
+    let (id, error) = (text(&task["ID"]), text(&task["Status"]["Err"]));
+    let log = timeout(LOG_TIMEOUT, node.engine.task_errors(&id, 2)).await;
+    let log = log.ok().and_then(Result::ok).unwrap_or_default();
+    log.lines().fold(error, |all, line| format!("{all}\n  | {line}"))
+}
+
 /// Waits until every available node has a task in `state` that matches the service's current
 /// specification. Failures of the tasks listed in `earlier` do not count.
 async fn await_rollout(node: &LocalNode, earlier: &BTreeSet<String>, state: &str) -> Outcome {
@@ -212,12 +228,13 @@ async fn await_rollout(node: &LocalNode, earlier: &BTreeSet<String>, state: &str
         for one in nodes {
             let its = || current.iter().filter(|task| task["NodeID"] == one.id);
             let failed = its().filter(|task| !earlier.contains(&text(&task["ID"])));
-            let failed: Vec<_> = failed.filter_map(|task| task["Status"]["Err"].as_str()).collect();
+            let failed: Vec<_> = failed.filter(|task| task["Status"]["Err"].is_string()).collect();
             if has_token && its().any(|task| task["Status"]["State"] == state) {
                 continue;
             }
             if failed.len() >= FAILURES_MAX {
-                let error = format!("the task on node `{}` keeps failing: {}", one.name, failed[0]);
+                let cause = cause_of_failure(node, failed[0]).await;
+                let error = format!("the task on node `{}` keeps failing: {cause}", one.name);
                 return Err(Failure::failed(error).with_hint(hint));
             }
             waiting.push(one.name);

@@ -13,9 +13,10 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 use weft_agent_client::client::DEFAULT_SOCKET;
+use weft_agent_client::config::Layer;
 use weft_agent_client::failure::Failure;
 use weft_agent_client::token::{Credential, Token, TokenSource, read_token};
-use weft_api::control::{ClusterState, LeaveRequest};
+use weft_api::control::{ClusterState, ErrorCode, LeaveRequest};
 
 use crate::node::LocalNode;
 use crate::{agent_plugin, deployment, relay, token_secret};
@@ -61,6 +62,13 @@ pub async fn run(node: &mut LocalNode, first_node: Option<&str>) -> Result<(), F
             if is_ready { refresh_token(node, token.as_ref()).await } else { Ok(()) }
         };
         let failure = round.await.err();
+        // Only an operator can help, and `weft swarm deploy` reports a task that has failed.
+        let codes = [ErrorCode::WireguardMissing, ErrorCode::WireguardPortInUse];
+        if let Some(failure) = &failure
+            && codes.into_iter().any(|code| failure.is_refusal(code))
+        {
+            return Err(failure.clone());
+        }
         if let Some(new) = failure.as_ref().filter(|_| failure != last_failure) {
             node.show_progress(&new.report());
         }
@@ -151,7 +159,10 @@ async fn enter_cluster(
             // The task repeats a failed join, and each failed test would leave a former member.
             node.join(&Credential::Token(token.clone()), status.advertise.port(), false).await?
         }
-        (None, None) if is_first => node.create_cluster(false).await?,
+        // An agent from the package does not get the service's settings.
+        (None, None) if is_first => {
+            node.create_cluster(Layer::from_env(|name| std::env::var_os(name))?.encrypted).await?
+        }
         (None, None) => return Ok(false),
     }
     Ok(true)

@@ -86,7 +86,7 @@ impl LocalNode {
 
     /// Creates the Weft cluster on a Swarm manager. Fails if another ready node already runs Weft's
     /// plugin, because the Swarm then already has a cluster.
-    pub(crate) async fn create_cluster(&mut self, is_encrypted: bool) -> Result<(), Failure> {
+    pub(crate) async fn create_cluster(&mut self, encrypted: Option<bool>) -> Result<(), Failure> {
         let nodes = self.engine.swarm_nodes().await?;
         let mut others = nodes.iter().filter(|other| other.id != self.host.swarm.node_id);
         if let Some(other) = others.find(|other| other.is_ready && other.has_plugin) {
@@ -94,7 +94,7 @@ impl LocalNode {
                 .with_hint("join its cluster with `weft swarm setup --token-file FILE`"));
         }
         self.step("creating the cluster");
-        self.agent.init(&InitRequest { encrypted: is_encrypted, ..InitRequest::default() }).await?;
+        self.agent.init(&InitRequest { encrypted, ..InitRequest::default() }).await?;
         Ok(())
     }
 

@@ -21,8 +21,8 @@ const SOCKET_TIMEOUT: Duration = Duration::from_secs(10);
 pub enum Entry {
     /// The node creates the cluster.
     Init {
-        /// Whether the cluster encrypts new networks by default.
-        is_encrypted: bool,
+        /// Whether the cluster encrypts its networks. `None` leaves that to the agent.
+        encrypted: Option<bool>,
     },
     /// The node joins the cluster through an invitation's issuer or the Swarm's managers.
     Join(Credential),
@@ -53,10 +53,14 @@ pub async fn run(node: &mut LocalNode, config: &Path, entry: Entry) -> Result<()
         }
     }
     match (entry, status.cluster) {
-        (Entry::Init { is_encrypted }, None) => node.create_cluster(is_encrypted).await?,
-        (Entry::Init { is_encrypted: true }, Some(cluster)) if !is_encrypted_cluster(cluster) => {
-            return Err(Failure::failed("this node's cluster was created without --encrypted")
+        (Entry::Init { encrypted }, None) => node.create_cluster(encrypted).await?,
+        (Entry::Init { encrypted: Some(true) }, Some(id)) if !is_encrypted_cluster(id) => {
+            return Err(Failure::failed("this node's cluster was created without encryption")
                 .with_hint("run `weft network encrypt --all`, then omit --encrypted here"));
+        }
+        (Entry::Init { encrypted: Some(false) }, Some(id)) if is_encrypted_cluster(id) => {
+            return Err(Failure::failed("this node's cluster was created with encryption")
+                .with_hint("omit --encrypted here, and exempt networks with `encrypted=false`"));
         }
         (Entry::Join(token), None) => {
             node.step("joining the cluster");

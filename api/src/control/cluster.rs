@@ -33,9 +33,9 @@ pub struct InitRequest {
     /// The last VNI that the cluster may assign to networks, inclusive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vni_last: Option<u32>,
-    /// Makes encryption the default of the cluster's networks.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub encrypted: bool,
+    /// Whether the cluster encrypts its networks. It does unless the agent's settings opt out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encrypted: Option<bool>,
 }
 
 /// `POST /cluster/join`.

@@ -23,6 +23,16 @@ pub fn is_default(state: &State) -> bool {
     is_committed(state, &Scope::All)
 }
 
+/// Returns whether the cluster was created with encryption turned off.
+pub fn is_declined(state: &State) -> bool {
+    state.records.plaintext_chosen.get(&Scope::All.key().to_owned()).is_some()
+}
+
+/// Records that an unencrypted cluster is the operator's choice.
+pub fn decline(state: &State) -> RecordWrite {
+    state.records.plaintext_chosen.put(&Scope::All.key().to_owned(), Some(&true))
+}
+
 /// Returns whether a network is unencrypted although its name requires encryption.
 pub(crate) fn is_violated_by(state: &State, network: &Definition) -> bool {
     network.driver == Definition::OVERLAY && is_required(state, &network.name)

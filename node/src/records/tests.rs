@@ -73,6 +73,7 @@ fn the_tables_keep_their_released_keys_and_values() {
     assert_stored(|it| &it.swarm_label_hashes, &(NETWORK, 9), &[network, b"V", &[9]], "[]");
     assert_stored(|it| &it.encryption_required, &name(), &[by_name, b"Edb"], "true");
     assert_stored(|it| &it.encryption_unfinished, &String::new(), &[by_name, b"U"], "true");
+    assert_stored(|it| &it.plaintext_chosen, &String::new(), &[by_name, b"C"], "true");
 }
 
 #[test]

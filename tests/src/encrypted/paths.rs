@@ -23,7 +23,7 @@ pub async fn founder_among(underlay: Underlay, hosts: usize) -> Testbed {
         testbed.add_host().await;
     }
     testbed.start_agents(&[]).await;
-    testbed.hosts[0].weft(&["init", "--encrypted"]).done();
+    testbed.hosts[0].weft(&["init"]).done();
     testbed
 }
 

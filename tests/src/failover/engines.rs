@@ -300,7 +300,7 @@ async fn swarm() -> Docker {
         docker.start_packaged_agent(host).await;
         docker.create_relay(host);
     }
-    docker.weft_swarm(MANAGER, &["setup", "--init"]).done();
+    docker.weft_swarm(MANAGER, &["setup", "--init", "--encrypted=false"]).done();
     let token = docker.testbed.path("token").display().to_string();
     docker.testbed.hosts[MANAGER].weft(&["token", "-o", &token]).done();
     on_each_host(&docker, |host, _| {

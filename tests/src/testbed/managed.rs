@@ -61,6 +61,8 @@ impl Docker {
         let address = format!("WEFT_ADVERTISE={}", self.testbed.hosts[host].address());
         let name = format!("WEFT_NAME={}", engine.name);
         let mut set = vec!["plugin", "set", PLUGIN, &address, &name];
+        // The plugin has no `wireguard-go`, and this machine's kernel may have no WireGuard.
+        set.push("WEFT_ENCRYPTED=false");
         // Plugins do not inherit the environment.
         if !crate::testbed::router::has_fast_path() {
             set.push("WEFT_SHORTCUT=false");

@@ -174,7 +174,7 @@ async fn encryption_and_mesh_paths_keep_their_json_fields() {
         (Internet::build(&sites).await, Fields::of("mesh"));
     testbed.start_agents(&[]).await;
     let host = &testbed.hosts[0];
-    weft(host, "init");
+    weft(host, "init --encrypted=false");
     weft(host, "network create blue");
     fields.run(host, "network encrypt blue", &[]);
     testbed.invite_and_join(0, 1, &["--mesh"]).done();

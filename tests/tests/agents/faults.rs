@@ -509,7 +509,7 @@ mod tier_long {
         config(3600);
         callers::start(&mut testbed, 0, "local");
         testbed.hosts[0].answers().await;
-        testbed.hosts[0].client.init(&Default::default()).await.expect("init");
+        testbed.hosts[0].client.init(&weft_tests::testbed::unencrypted()).await.expect("init");
         testbed.settled().await;
         let caller = Caller::new(callers::socket(&testbed, 0));
         let network = callers::engine_id(1);

@@ -168,7 +168,7 @@ mod tier_long {
         for host in &mut testbed.hosts {
             host.answers().await;
         }
-        testbed.hosts[0].client.init(&Default::default()).await.expect("init");
+        testbed.hosts[0].client.init(&weft_tests::testbed::unencrypted()).await.expect("init");
         testbed.join(1).await;
         testbed.settled().await;
         testbed.hosts[0].finds("tunnel h2", "VXLAN port 4790, and this node 4789").await;

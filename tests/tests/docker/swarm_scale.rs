@@ -53,7 +53,7 @@ impl Swarm {
             fs::write(host.data_dir().with_file_name("weft.toml"), CONFIG).expect("a file");
         }
         docker.start_packaged_agent(0).await;
-        docker.weft_swarm(0, &["setup", "--init"]).done();
+        docker.weft_swarm(0, &["setup", "--init", "--encrypted=false"]).done();
         let token = docker.testbed.path("token").display().to_string();
         docker.testbed.hosts[0].weft(&["token", "-o", &token]).done();
         for host in [1, 2] {

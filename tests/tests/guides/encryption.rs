@@ -36,7 +36,12 @@ fn assert_output(machines: &Machines, block: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_running_cluster_is_encrypted() {
     let machines = Machines::boot_with_agents(2, "28").await;
-    create_cluster(&machines);
+    for machine in 0..2 {
+        run(&machines, machine, "systemctl daemon-reload; systemctl start weft");
+    }
+    let [init] = blocks(GUIDE, "Opt out", "sh");
+    let [cluster] = blocks("docs/guides/install.md", "Create the cluster", "sh");
+    paste(&machines, 0, &cluster.replace("weft init\n", &init));
     let [install] = blocks(GUIDE, "Hosts without the kernel module", "sh");
     (0..2).for_each(|machine| drop(run(&machines, machine, &install)));
     let [create] = blocks(GUIDE, "Encrypt a new network", "sh");
@@ -64,12 +69,7 @@ async fn a_running_cluster_is_encrypted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_cluster_encrypts_by_default() {
     let machines = Machines::boot_with_agents(2, "28").await;
-    for machine in 0..2 {
-        run(&machines, machine, "systemctl daemon-reload; systemctl start weft");
-    }
-    let [init] = blocks(GUIDE, "Encrypt a new cluster", "sh");
-    let [cluster] = blocks("docs/guides/install.md", "Create the cluster", "sh");
-    paste(&machines, 0, &cluster.replace("weft init\n", &init));
+    create_cluster(&machines);
     let [create, _, _] = blocks(DOCKER_GUIDE, "Create a network", "sh");
     run(&machines, 0, &create);
     serve(&machines, "blue");

@@ -26,7 +26,7 @@ async fn hosts_behind_nat_are_connected_over_nebula() {
         )
         .join(", ")
     };
-    let (tcp, udp) = (rules("tcp", &[7950]), rules("udp", &[7950, 4789]));
+    let (tcp, udp) = (rules("tcp", &[7950]), rules("udp", &[7950, 7951]));
     machines.sh(PUBLIC, "nebula-cert ca -name test").done();
     for machine in ALL {
         let own = address(machine);
@@ -77,7 +77,7 @@ async fn follow_the_guide(mut machines: Machines) {
         let run = format!("docker run -d --restart always --network blue --name web{machine}");
         machines.sh(machine, &format!("{run} busybox httpd -f -h /bin")).done();
         let mtu = format!("docker exec web{machine} cat /sys/class/net/eth0/mtu");
-        assert_eq!(machines.sh(machine, &mtu).line(), "1250");
+        assert_eq!(machines.sh(machine, &mtu).line(), "1190");
     }
     all_pairs_transfer(&machines, "after the setup").await;
     for machine in ALL {

@@ -175,7 +175,7 @@ async fn scraped_metrics_are_accurate_and_pass_promtool() {
     let page = scrape(one);
     assert_eq!(value(&page, r#"weft_node_state{state="none"}"#), 1.0);
     promtool(&["check", "metrics"], Path::new("/"), &page);
-    one.client.init(&Default::default()).await.expect("init");
+    one.client.init(&weft_tests::testbed::unencrypted()).await.expect("init");
     testbed.join(1).await;
     testbed.join(2).await;
     testbed.settled().await;

@@ -61,7 +61,7 @@ fn effective_layer(config: &Config, given: Layer) -> Layer {
         local_address: Some(HostAddress::Ip(config.local_address)),
         port: Some(config.port),
         vxlan_port: Some(config.vxlan_port),
-        encrypted: Some(config.encrypted),
+        encrypted: config.encrypted,
         shortcut: Some(config.shortcut),
         metrics: config.metrics.clone(),
         log_format: Some(config.log_format),
@@ -132,10 +132,10 @@ fn node_meanings(config: &Config) -> Vec<(&'static str, String)> {
         ),
         (
             "encrypted",
-            if config.encrypted {
-                "networks created on this node are encrypted by default"
-            } else {
-                "networks created on this node have the cluster's default (`weft init --encrypted`)"
+            match config.encrypted {
+                Some(true) => "networks created on this node are encrypted, in any cluster",
+                None if !config.accept_plaintext => "a cluster that this node creates is encrypted",
+                Some(false) | None => "a cluster that this node creates is unencrypted",
             }
             .into(),
         ),
@@ -282,8 +282,11 @@ fn data_path_meanings(config: &Config) -> Vec<(&'static str, String)> {
     };
     let senders =
         if config.vxlan_members_only { "only from members" } else { "from all but removed hosts" };
-    let effect = if config.accept_plaintext { "no" } else { "a" };
-    let plaintext = format!("unencrypted networks on public addresses cause {effect} warning");
+    let plaintext = if config.accept_plaintext {
+        "opts out of encryption, unless `encrypted` is true"
+    } else {
+        "does not opt out of encryption"
+    };
     let health = "health checks connect this often to a port without a visible listener";
     let reports = if config.observe_connections { "reports" } else { "does not report" };
     let verb = if config.accept_firewall_blocks { "accepts" } else { "fails for" };
@@ -301,7 +304,7 @@ fn data_path_meanings(config: &Config) -> Vec<(&'static str, String)> {
         ("trust_image_labels", images.into()),
         ("forget_after_seconds", removal.into()),
         ("vxlan_members_only", format!("VXLAN packets are accepted {senders}")),
-        ("accept_plaintext", plaintext),
+        ("accept_plaintext", plaintext.into()),
         ("health_connect_interval_ms", health.into()),
         ("observe_connections", format!("`weft doctor` {reports} failing connections and lookups")),
         ("accept_firewall_blocks", blocks),

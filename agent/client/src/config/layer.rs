@@ -94,7 +94,7 @@ layer! {
     vxlan_port: u16 = parse, "a port";
     /// WireGuard's port.
     wireguard_port: u16 = parse, "a port";
-    /// Encrypt networks created on this node by default.
+    /// Whether a cluster that this node creates is encrypted. `true` also applies to networks.
     encrypted: bool = switch, "true or false";
     /// Enable the eBPF fast path.
     shortcut: bool = switch, "true or false";
@@ -156,7 +156,7 @@ layer! {
         "a number of seconds from 10 to 4294967295, or a duration such as 15m";
     /// Accept VXLAN packets for Weft's networks only from members.
     vxlan_members_only: bool = switch, "true or false";
-    /// Do not warn about unencrypted networks on public addresses.
+    /// Opt out of encryption, unless `encrypted` asks for it.
     accept_plaintext: bool = switch, "true or false";
     /// The minimum time between a health check's connections to an invisible listener.
     health_connect_interval_ms: u32 = duration_between::<1, 500, 3_600_000>,

@@ -78,7 +78,7 @@ impl Sources {
     /// # Errors
     /// [`ConfigError`], which names the invalid key.
     pub fn config(&self, host: &dyn Host) -> Result<Config, ConfigError> {
-        Config::resolve(self.merged(), host).map_err(|error| {
+        let config = Config::resolve(self.merged(), host).map_err(|error| {
             match self.from_file.name_line.clone() {
                 Some((path, line))
                     if matches!(error, ConfigError::Name { .. })
@@ -88,7 +88,8 @@ impl Sources {
                 }
                 _ => error,
             }
-        })
+        })?;
+        Ok(Config { file: self.file.clone().unwrap_or(config.file), ..config })
     }
 
     /// Merges the sources by precedence.

@@ -92,6 +92,7 @@ fn the_example_shows_the_defaults() {
     layer.forget_after_seconds = None;
     layer.endpoints = None;
     layer.wireguard_port = None;
+    layer.encrypted = None;
     assert_eq!(Config::resolve(layer, &FixedHost).unwrap(), defaults);
 }
 
@@ -110,7 +111,7 @@ fn the_defaults_are_those_of_the_design() {
     assert_eq!(config.data_dir, Path::new("/var/lib/weft"));
     assert_eq!(config.socket, Path::new("/run/weft/weft.sock"));
     assert_eq!(config.advertise_addr(), "192.0.2.1:7950".parse().unwrap());
-    assert_eq!((config.vxlan_port, config.wireguard_port, config.encrypted), (4789, None, false));
+    assert_eq!((config.vxlan_port, config.wireguard_port, config.encrypted), (4789, None, None));
     assert_eq!(config.start_up, StartUp::Wait);
     assert_eq!(config.rest, Duration::from_secs(60));
     assert_eq!(config.pools.default4.to_string(), "10.64.0.0/12");

@@ -1,4 +1,4 @@
-//! Examines the containers of an engine's running Swarm tasks, for `weft swarm adopt`.
+//! Examines a Swarm's tasks: their containers, and their logs.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -50,5 +50,21 @@ impl Engine {
             all.push(task);
         }
         Ok(all)
+    }
+
+    /// Returns the last lines that a task without a terminal has written to standard error.
+    pub async fn task_errors(&self, task: &str, lines: usize) -> Result<String, EngineError> {
+        let path = format!("/tasks/{}/logs?stderr=true&tail={lines}", segment(task));
+        let log = self.collect(self.get(&path).await?).await?.into_body();
+        let (mut rest, mut text) = (&log[..], Vec::new());
+        // Each frame starts with its stream, three zeros and its length.
+        while let Some((&[_, _, _, _, length @ ..], frames)) = rest.split_first_chunk::<8>()
+            && let Some((frame, later)) =
+                frames.split_at_checked(u32::from_be_bytes(length) as usize)
+        {
+            text.extend_from_slice(frame);
+            rest = later;
+        }
+        Ok(String::from_utf8_lossy(&text).into_owned())
     }
 }

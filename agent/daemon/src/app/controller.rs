@@ -135,7 +135,6 @@ impl Controller {
         let mesh = Arc::new(cloned!(Mesh { core, wireguard; }));
         let cluster = Arc::new(cloned!(Cluster {
             core, settings, overlay, definitions, wireguard, mesh;
-            accept_plaintext: false.into(),
             started: now, evicting: Default::default(), redeeming: Default::default(),
             testing_join: Default::default()
         }));

@@ -10,7 +10,7 @@ use weft_api::Space;
 use weft_ipam::ClusterPools;
 use weft_networkdb::{JoinRefusal, Key, KeyRing, MemberState, NetworkDb, RolledBackBy};
 use weft_node::State;
-use weft_node::{Effect, Node, NodeConfig, access};
+use weft_node::{Effect, Node, NodeConfig, access, encryption};
 
 use super::{Core, CoreEvent, Settings, mesh, quorum, wireguard_port};
 use crate::core::gossip::noise::Secrets;
@@ -168,6 +168,10 @@ impl Core {
         if let Some(node) = &mut self.node {
             node.found_cluster(pools, now);
             node.enable_quorum(now).context("cannot enable the quorum")?;
+            if !is_encrypted {
+                let choice = vec![encryption::decline(node)];
+                node.write(choice, now).context("cannot store the choice of plaintext")?;
+            }
         }
         Ok(())
     }

@@ -101,8 +101,8 @@ impl Snapshot {
         self.is_member_of(cluster) && !self.is_in_transit() && self.state().is_some_and(is_useful)
     }
 
-    /// Returns whether `weft init --encrypted` or `weft network encrypt --all` has made encryption
-    /// the cluster's default.
+    /// Returns whether `weft init` or `weft network encrypt --all` has made encryption the
+    /// cluster's default.
     pub(crate) fn cluster_encrypts(&self) -> bool {
         self.identity().is_some_and(|own| is_encrypted_cluster(own.cluster))
             || self.state().is_some_and(weft_node::encryption::is_default)

@@ -3,12 +3,13 @@
 mod vpn;
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::time::Instant;
 
-use weft_agent_client::config::{Config, WIREGUARD_PORT};
+use weft_agent_client::config::{Config, Layer, WIREGUARD_PORT, defaults};
 use weft_node::{State, tunnel_ends};
 
-use super::{Core, mesh, quorum};
+use super::{Core, CoreHandle, mesh, quorum};
 
 /// An operator sets a lower port to pass one site's firewall. Other hosts' servers may need it.
 const FOLLOWED_MIN: u16 = 1024;
@@ -137,6 +138,20 @@ pub(crate) fn yield_to_vpn(core: &mut Core, has_device: impl Fn() -> bool, now: 
 /// a container, whose configuration is out of sight.
 pub(crate) fn awaits_vpn(port: WireguardPort, state: &State) -> bool {
     port.origin == Origin::Published && port.may_be_the_vpns(state) && vpn::may_yet_start()
+}
+
+/// Makes the port a setting if the host's VPN needs 51820. Release 0.6.0 reads only the setting, so
+/// a rollback would otherwise take the VPN's port, or remove the containers' interfaces.
+pub(crate) async fn store_for_rollback(core: &CoreHandle, config: &Path) {
+    let Ok(snapshot) = core.snapshot().await else { return };
+    let WireguardPort { number, origin, .. } = snapshot.local.wireguard_port;
+    let is_chosen = !matches!(origin, Origin::Configured | Origin::Provisional);
+    if is_chosen && number != vpn::PORT && snapshot.uses_wireguard() && vpn::needs(vpn::PORT) {
+        let setting = Layer { wireguard_port: Some(number), ..Layer::default() };
+        if let Err(error) = defaults::update(config, setting) {
+            tracing::warn!(%error, "set `wireguard_port = {number}` before a rollback");
+        }
+    }
 }
 
 #[cfg(test)]

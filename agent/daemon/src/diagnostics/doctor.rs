@@ -177,11 +177,10 @@ impl Doctor {
     async fn cluster_checks(&self, depth: DoctorDepth) -> Answer<Vec<Finding>> {
         if !self.core.is_member().await {
             let hint = crate::runtime::errors::ENTER_CLUSTER;
-            return Ok(vec![Finding::warn(
-                Condition::NotInCluster,
-                "this node is not in a cluster",
-                hint,
-            )]);
+            let mut checks =
+                vec![Finding::warn(Condition::NotInCluster, "this node is not in a cluster", hint)];
+            checks.extend(self.cluster.wireguard.check_before_join(depth).await);
+            return Ok(checks);
         }
         let networks = self.networks.list(ListFilter::default()).await?;
         self.uplink.refresh().await;

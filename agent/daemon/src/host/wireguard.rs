@@ -270,7 +270,7 @@ impl WireGuard {
 
     /// Returns whether a new network is encrypted unless its request says otherwise.
     pub(crate) async fn encrypts_by_default(&self) -> Answer<bool> {
-        Ok(self.core.snapshot().await?.cluster_encrypts() || self.settings.encrypted)
+        Ok(self.core.snapshot().await?.cluster_encrypts() || self.settings.encrypted == Some(true))
     }
 
     /// Tests whether this host can encrypt.
@@ -328,6 +328,14 @@ impl WireGuard {
                 error
             }
         }
+    }
+
+    /// Checks that a host outside a cluster could create or join one with default settings.
+    pub(crate) async fn check_before_join(&self, depth: DoctorDepth) -> Option<Finding> {
+        if depth == DoctorDepth::Quick || self.settings.declines_encryption() {
+            return None;
+        }
+        Some(rules::before_join(&self.try_encryption().await.err()?, &kernel_release()))
     }
 
     /// Checks that this host supports encryption, and that large packets reach each peer.

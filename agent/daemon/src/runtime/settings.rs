@@ -17,8 +17,10 @@ pub struct Settings {
     pub vxlan_port: u16,
     /// The UDP port that the agent's own sockets leave to WireGuard.
     pub reserved_port: u16,
-    /// Whether networks created on this node are encrypted by default.
-    pub encrypted: bool,
+    /// The setting `encrypted`.
+    pub encrypted: Option<bool>,
+    /// The setting `accept_plaintext`.
+    pub accept_plaintext: bool,
     /// MTU at start-up of the interface that holds the advertised address, in bytes.
     pub uplink_mtu: u32,
     /// The directory for durable state.
@@ -33,4 +35,11 @@ pub struct Settings {
     pub docker: Option<weft_agent_client::config::Docker>,
     /// The event journal.
     pub journal: crate::runtime::journal::Journal,
+}
+
+impl Settings {
+    /// Returns whether the operator has opted out of encryption on this node.
+    pub(crate) fn declines_encryption(&self) -> bool {
+        self.encrypted.map_or(self.accept_plaintext, |is_encrypted| !is_encrypted)
+    }
 }

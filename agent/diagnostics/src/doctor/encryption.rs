@@ -11,6 +11,10 @@ use weft_datapath::kernel::error::NetlinkError;
 /// The first release of Linux that has WireGuard.
 const WIREGUARD_SINCE: (u32, u32) = (5, 6);
 
+/// The last remedy of a host that cannot create an encrypted cluster.
+pub const OPT_OUT_HINT: &str = "for an unencrypted cluster, use `--encrypted=false` or the \
+    setting `encrypted = false`";
+
 /// The cause of a failed test of WireGuard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Obstacle {
@@ -88,6 +92,17 @@ pub fn host_support(
     }
 }
 
+/// Reports a host that is not in a cluster yet, and cannot encrypt. It may be about to join an
+/// unencrypted cluster, so this is only a warning.
+pub fn before_join(error: &Unsupported, release: &str) -> Finding {
+    Finding::warn(
+        Condition::EncryptionUnavailable,
+        format!("this host cannot create or join an encrypted cluster: {error}"),
+        format!("{}; {OPT_OUT_HINT}", remedy(error.obstacle, release)),
+    )
+    .with_error(&error.text)
+}
+
 /// Reports a peer that does not answer inside WireGuard.
 pub fn no_keys(member: &str, port: u16) -> Finding {
     Finding::fail(
@@ -118,7 +133,7 @@ pub fn ignored_encryption(networks: &[NetworkResource]) -> Vec<Finding> {
     checks.collect()
 }
 
-/// Reports unencrypted networks in a cluster with public addresses.
+/// Reports networks on public addresses that an earlier release's default has left unencrypted.
 pub fn plaintext(status: &EncryptionStatus) -> Option<Finding> {
     let names = status.unencrypted_networks.iter().map(|name| format!("`{name}`"));
     let names = Some(names.collect::<Vec<_>>()).filter(|names| !names.is_empty())?;

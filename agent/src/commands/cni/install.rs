@@ -265,8 +265,8 @@ fn configuration(
     let mut list: Value = serde_json::from_str(TEMPLATE).expect("the template is JSON");
     list["name"] = args.network.clone().into();
     list["plugins"][0]["network"] = args.network.clone().into();
-    if args.encrypted {
-        list["plugins"][0]["encrypted"] = true.into();
+    if let Some(is_encrypted) = args.encrypted {
+        list["plugins"][0]["encrypted"] = is_encrypted.into();
     }
     if socket != Path::new(DEFAULT_SOCKET) {
         list["plugins"][0]["socket"] = socket.to_string_lossy().into();
@@ -358,7 +358,7 @@ mod tests {
             bin_dir: vec![directory.join("bin")],
             conf_dir: directory.join("net.d"),
             network: "pods".to_owned(),
-            encrypted: false,
+            encrypted: None,
             force: false,
             nomad: false,
             kubernetes: false,
@@ -427,7 +427,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let bin_dirs = [directory.path().to_owned()];
         let list = |bin_dirs: &[PathBuf]| {
-            let args = CniInstallArgs { encrypted: true, ..args(Path::new("/")) };
+            let args = CniInstallArgs { encrypted: Some(true), ..args(Path::new("/")) };
             let list = configuration(&args, Runtime::Any, Path::new(DEFAULT_SOCKET), bin_dirs);
             assert_eq!(list["plugins"][0]["encrypted"], true);
             cni::libcni::conf_list_from_bytes(list.to_string().as_bytes()).unwrap()

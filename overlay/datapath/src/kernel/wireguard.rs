@@ -16,7 +16,7 @@ mod uapi;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind::AddrInUse;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use ipnetwork::IpNetwork;
@@ -38,6 +38,11 @@ use super::{address, link, sysctl};
 /// The destination port of the empty datagrams that trigger handshakes. Nothing listens on this
 /// port.
 const DISCARD_PORT: u16 = 9;
+
+/// Returns the control socket that a killed `wireguard-go` of this namespace leaves behind.
+pub fn process_socket(namespace: &Namespace) -> PathBuf {
+    process::Process::of(namespace, DEVICE).socket()
+}
 
 /// The WireGuard namespace, and a netlink socket in it.
 #[derive(Debug)]

@@ -38,7 +38,8 @@ impl Fixtures {
     pub(crate) async fn make(&self, nodes: u32) -> anyhow::Result<Fixture> {
         let number = self.made.fetch_add(1, Ordering::Relaxed);
         let size = Size { nodes, networks: 1, endpoints: 1, inside: Inside::V4, ..Size::default() };
-        let options = Options { size, weft: self.weft.clone(), progress: Progress::Quiet };
+        let weft = self.weft.clone();
+        let options = Options { size, encrypted: Some(false), weft, progress: Progress::Quiet };
         let standing = weft_agent_lab::up(&name(number)?, options).await?;
         let clients = standing.hosts.iter().map(|host| Client::new(&host.socket)).collect();
         Ok(Fixture { standing, clients })

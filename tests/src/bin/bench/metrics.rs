@@ -8,7 +8,7 @@ use anyhow::Context;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::runtime::Runtime;
 use weft_agent_lab::Quantiles;
-use weft_api::control::{EndpointCreate, InitRequest};
+use weft_api::control::EndpointCreate;
 use weft_datapath::kernel::namespace::run_in;
 use weft_tests::testbed::{Host, Testbed, Underlay, with_subnets};
 
@@ -39,7 +39,7 @@ async fn on_one_host() -> anyhow::Result<Vec<Row>> {
     let host = &mut testbed.hosts[number];
     host.start(&[]);
     host.answers().await;
-    host.client.init(&InitRequest::default()).await?;
+    host.client.init(&weft_tests::testbed::unencrypted()).await?;
     host.client.create_network(&with_subnets("bench", &["10.131.0.0/16"])).await?;
     let request = EndpointCreate {
         name: None,

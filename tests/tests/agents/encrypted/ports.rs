@@ -63,7 +63,7 @@ async fn a_start_with_a_port_that_is_in_use_keeps_the_containers_device() {
 
 mod tier_ci {
     use weft_api::control::CheckStatus;
-    use weft_tests::testbed::Cut;
+    use weft_tests::testbed::{Cut, Release};
 
     use super::*;
 
@@ -119,6 +119,19 @@ mod tier_ci {
         holds(&testbed.hosts[0], WIREGUARD_PORT).await;
         let bound = run_in(&testbed.hosts[0].namespace, || UdpSocket::bind(("0.0.0.0", VPN_PORT)));
         bound.expect("the namespace").expect("the VPN's port is free");
+        pair.talk().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_rollback_leaves_the_port_to_the_hosts_vpn() {
+        let (release, mut testbed) = (Release::Last.binary(), cluster(2).await);
+        let pair = Pair::attach(&testbed, SECRET).await;
+        pair.talk().await;
+        let _vpn = start_vpn(&testbed.hosts[0]);
+        let pings = pair.near.0.stream_to(pair.far()[0]);
+        testbed.replace_agent(0, &release).await;
+        pings.lost_nothing().await;
+        let _later = testbed.attach(0, SECRET, "later").await;
         pair.talk().await;
     }
 }

@@ -26,7 +26,7 @@ impl Fixture {
         testbed.add_host().await;
         weft_tests::callers::start(&mut testbed, 0, "local");
         testbed.hosts[0].answers().await;
-        testbed.hosts[0].client.init(&Default::default()).await.expect("init");
+        testbed.hosts[0].client.init(&weft_tests::testbed::unencrypted()).await.expect("init");
         let (host, neighbour) = (&testbed.hosts[0], &testbed.hosts[1]);
         // Under socket activation, the socket exists before the engine has started.
         std::fs::create_dir_all(testbed.path("h1/docker")).expect("a directory");

@@ -15,7 +15,7 @@ const CLOUD: Site = Site::behind(Nat::OneToOne);
 async fn with_founder(sites: &[Site]) -> (Testbed, Internet) {
     let (mut testbed, internet) = Internet::build(sites).await;
     testbed.start_agents(&[]).await;
-    testbed.hosts[0].weft(&["init"]).done();
+    testbed.hosts[0].weft(&["init", "--encrypted=false"]).done();
     (testbed, internet)
 }
 

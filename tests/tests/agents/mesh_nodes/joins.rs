@@ -44,7 +44,7 @@ async fn an_unencrypted_cluster_admits_a_mesh_node_only_on_request() {
     let (mut testbed, _internet) = Internet::build(&[Site::public(), home()]).await;
     testbed.start_agents(&[]).await;
     let [public, at_home] = &testbed.hosts[..] else { panic!("two hosts") };
-    public.weft(&["init"]).done();
+    public.weft(&["init", "--encrypted=false"]).done();
     public.weft(&["network", "create", "plain"]).done();
     testbed.invite_and_join(0, 1, &[]).refuses(&["weft join --mesh"]);
 
@@ -211,7 +211,7 @@ mod tier_long {
         let (mut testbed, _internet) = Internet::build(&[Site::public(), home()]).await;
         testbed.start_agents(&[]).await;
         let public = &testbed.hosts[0];
-        public.weft(&["init"]).done();
+        public.weft(&["init", "--encrypted=false"]).done();
         let state = async || (public.kernel().await.pins, public.saved_ruleset().await);
         let before = state().await;
         testbed.invite_and_join(0, 1, &["--mesh"]).done();
@@ -259,7 +259,7 @@ mod tier_long {
         }
         testbed.hosts[1].hide_wireguard_go();
         testbed.start_agents(&[]).await;
-        testbed.hosts[0].weft(&["init"]).done();
+        testbed.hosts[0].weft(&["init", "--encrypted=false"]).done();
         testbed.invite_and_join(0, 1, &[]).done();
         let joined = testbed.invite_and_join(0, 2, &["--mesh"]);
         if kernel_has_wireguard() {
@@ -277,7 +277,7 @@ mod tier_long {
         }
         testbed.hosts[2].hide_wireguard_go();
         testbed.start_agents(&[]).await;
-        testbed.hosts[0].weft(&["init"]).done();
+        testbed.hosts[0].weft(&["init", "--encrypted=false"]).done();
         testbed.invite_and_join(0, 1, &["--mesh"]).done();
         let joined = testbed.invite_and_join(0, 2, &[]);
         if kernel_has_wireguard() {

@@ -54,7 +54,7 @@ impl Cluster {
             host.run("ip", &["route", "add", "blackhole", "0.0.0.0/8"]);
         }
         cluster.testbed.start_agents(&[]).await;
-        cluster.testbed.hosts[0].weft(&["init", "--encrypted"]).done();
+        cluster.testbed.hosts[0].weft(&["init"]).done();
         cluster.testbed.hosts[0].weft(&["network", "create", NETWORK]).done();
         for (host, join) in (1..).zip(&plan.joins) {
             cluster.begin(&format!("the join of h{}", host + 1));

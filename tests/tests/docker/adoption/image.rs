@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use weft_tests::testbed::{Docker, Ran, Role, eventually, eventually_within};
+use weft_tests::testbed::{Docker, Ran, Role, eventually, eventually_within, kernel_has_wireguard};
 
 use super::stack::{self, Client, NETWORK};
 
@@ -35,7 +35,11 @@ mod tier_long {
         let refused = docker.engines[0]
             .docker(&[&per_node[..], &[&image, "swarm", "deploy", &image]].concat());
         refused.fails(2, "`WEFT_INIT` cannot be set for all nodes");
-        from_image(&docker, &image, &["deploy", &image]).done();
+        if !kernel_has_wireguard() {
+            let remedies = ["modprobe wireguard", "--encrypted=false"];
+            from_image(&docker, &image, &["deploy", &image]).refuses(&remedies);
+        }
+        from_image(&docker, &image, &["deploy", &image, "--encrypted=false"]).done();
         let repeated = from_image(&docker, &image, &["deploy", &image, "--json"]).json::<Value>();
         assert_eq!(repeated, json!({"steps": []}));
         let options =

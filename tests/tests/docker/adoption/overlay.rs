@@ -23,7 +23,7 @@ pub(crate) async fn swarm(nodes: usize) -> Docker {
 pub(super) async fn set_up(docker: &mut Docker, host: usize) {
     docker.start_packaged_agent(host).await;
     if host == 0 {
-        return docker.weft_swarm(0, &["setup", "--init"]).done();
+        return docker.weft_swarm(0, &["setup", "--init", "--encrypted=false"]).done();
     }
     let file = docker.testbed.path("invitation").display().to_string();
     docker.testbed.hosts[0].weft(&["invite", "-o", &file]).done();

@@ -232,7 +232,7 @@ mod tier_long {
         for host in 0..2 {
             docker.start_packaged_agent(host).await;
         }
-        docker.weft_swarm(0, &["setup", "--init"]).done();
+        docker.weft_swarm(0, &["setup", "--init", "--encrypted=false"]).done();
         let (file, hosts) = (token_file(&docker, "invite"), &docker.testbed.hosts);
         hosts[1].weft(&["join", "--mesh", "--token-file", &file]).done();
         docker.weft_swarm(1, &["setup"]).done();

@@ -73,7 +73,12 @@ impl Site {
             "nft 'table ip wall {{ chain in {{ type filter hook input priority 0; \
              ip saddr {SECOND_ADDRESS} drop; }}; }}'"
         );
-        self.sh(PEER, &format!("{firewall}; systemctl start weft; weft init; weft token -o token"));
+        self.sh(
+            PEER,
+            &format!(
+                "{firewall}; systemctl start weft; weft init --encrypted=false; weft token -o token"
+            ),
+        );
         self.machines.copy("token", PEER, HOST);
         let peer = self.host(PEER).address();
         self.sh(HOST, &format!("systemctl start weft; weft join --token-file token {peer}"));

@@ -23,9 +23,7 @@ mod tier_long {
     #[tokio::test(flavor = "multi_thread")]
     async fn the_process_outlives_the_unit_returns_with_a_container_and_ends_at_a_purge() {
         let machines = Machines::boot_with_agents(2, "26").await;
-        machines
-            .sh(UNIT, "systemctl start weft; weft init --encrypted; weft token -o token")
-            .done();
+        machines.sh(UNIT, "systemctl start weft; weft init; weft token -o token").done();
         machines.copy("token", UNIT, CONTAINER);
         machines.sh(CONTAINER, RUN_AGENT).done();
         succeeds(&machines, CONTAINER, "weft status").await;

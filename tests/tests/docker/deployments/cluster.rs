@@ -202,7 +202,7 @@ async fn swarm(model: &Model) -> Docker {
         for host in 0..HOSTS {
             docker.start_packaged_agent(host).await;
         }
-        docker.weft_swarm(0, &["setup", "--init"]).done();
+        docker.weft_swarm(0, &["setup", "--init", "--encrypted=false"]).done();
         let token = docker.testbed.path("token").display().to_string();
         docker.testbed.hosts[0].weft(&["token", "-o", &token]).done();
         let set_up = |host| docker.weft_swarm(host, &["setup", "--token-file", &token]).done();

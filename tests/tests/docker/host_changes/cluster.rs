@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use weft_api::NodeId;
-use weft_api::control::{ClusterState, InitRequest, MemberState};
+use weft_api::control::{ClusterState, MemberState};
 use weft_tests::testbed::{Docker, Host, eventually};
 
 use super::endpoints::Endpoint;
@@ -76,7 +76,12 @@ impl Cluster {
         };
         cluster.configure_lan();
         cluster.start_agent(FOUNDER).await;
-        cluster.host(FOUNDER).client.init(&InitRequest::default()).await.expect("a cluster");
+        cluster
+            .host(FOUNDER)
+            .client
+            .init(&weft_tests::testbed::unencrypted())
+            .await
+            .expect("a cluster");
         let token = cluster.docker.testbed.path("token").display().to_string();
         cluster.host(FOUNDER).weft(&["token", "-o", &token]).done();
         for host in (0..HOSTS).filter(|host| *host != FOUNDER) {

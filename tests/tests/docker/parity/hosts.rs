@@ -63,7 +63,7 @@ impl Site {
             let advertise = format!("echo \"advertise = '{address}'\" >>/etc/weft/weft.toml");
             site.sh(machine, &format!("{advertise}; systemctl start weft docker")).done();
         }
-        site.sh(HOST, "weft init; weft token -o token").done();
+        site.sh(HOST, "weft init --encrypted=false; weft token -o token").done();
         site.sh(HOST, "network plain 60; server bridge plain 60.10 -p 8060:80").done();
         site.machines.copy("token", HOST, PEER);
         site.sh(PEER, "weft join --token-file token $HOST").done();

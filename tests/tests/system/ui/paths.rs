@@ -10,7 +10,7 @@ mod tier_long {
         let home = Site::behind(Nat::Symmetric);
         let (mut testbed, internet) = Internet::build(&[Site::public(), home, home]).await;
         testbed.start_agents(&[]).await;
-        testbed.hosts[0].weft(&["init", "--encrypted"]).done();
+        testbed.hosts[0].weft(&["init"]).done();
         for host in [1, 2] {
             testbed.invite_and_join(0, host, &[]).done();
         }

@@ -20,7 +20,8 @@ const DIRECTORIES: [&str; 3] =
 pub(super) fn needs(port: u16) -> bool {
     // A configuration that cannot be read may have the port.
     let is_listed = |directory: &str| is_configured(Path::new(directory), port).unwrap_or(true);
-    is_taken(port) || DIRECTORIES.into_iter().any(is_listed)
+    // The files come first, because the test holds the port for a moment.
+    DIRECTORIES.into_iter().any(is_listed) || is_taken(port)
 }
 
 pub(super) fn may_yet_start() -> bool {

@@ -84,7 +84,7 @@ impl Process {
         &self.name
     }
 
-    fn socket(&self) -> PathBuf {
+    pub(super) fn socket(&self) -> PathBuf {
         Path::new(SOCKETS).join(format!("{}.sock", self.name))
     }
 

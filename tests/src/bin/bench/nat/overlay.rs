@@ -53,7 +53,7 @@ impl Overlay {
 
     async fn start_weft(&mut self) {
         self.testbed.start_agents(&[]).await;
-        self.testbed.hosts[0].weft(&["init", "--encrypted"]).done();
+        self.testbed.hosts[0].weft(&["init"]).done();
         self.testbed.hosts[0].weft(&["network", "create", "blue"]).done();
         for host in 1..self.testbed.hosts.len() {
             let begin = Instant::now();

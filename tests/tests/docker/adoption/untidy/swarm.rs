@@ -39,7 +39,7 @@ impl Swarm {
         }
         let address = docker.testbed.hosts[0].address();
         cli(&docker, 0, &format!("swarm init --advertise-addr {address}"));
-        docker.weft_swarm(0, &["setup", "--init"]).done();
+        docker.weft_swarm(0, &["setup", "--init", "--encrypted=false"]).done();
         for host in 1..nodes {
             let role = if host < layout.managers { Role::Manager } else { Role::Worker };
             docker.join_swarm(host, role);
