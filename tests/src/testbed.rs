@@ -180,7 +180,10 @@ impl Testbed {
     /// The cluster does not form.
     pub async fn found(&mut self, more: &[&str]) {
         self.start_agents(more).await;
-        self.hosts[0].client.init(&unencrypted()).await.expect("init");
+        let founder = &self.hosts[0];
+        let request =
+            if founder.runs_release().await { InitRequest::default() } else { unencrypted() };
+        founder.client.init(&request).await.expect("init");
         for host in 1..self.hosts.len() {
             self.join(host).await;
         }

@@ -36,6 +36,8 @@ pub use sources::{Source, Sources};
 
 /// The configuration file that is used without `--config`.
 pub const DEFAULT_FILE: &str = "/etc/weft/weft.toml";
+/// The default of `data_dir`.
+const DATA_DIR: &str = "/var/lib/weft";
 /// The WireGuard port of a new cluster. It is outside the range of ephemeral ports.
 pub const WIREGUARD_PORT: u16 = 7951;
 /// Maximum length of a Unix socket path, in bytes (`sun_path` without its terminating zero).
@@ -90,7 +92,7 @@ pub struct Docker {
 /// The agent's validated configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// The configuration file, which need not exist.
+    /// The configuration file, which need not exist. Write only beside [`Self::own_file`].
     pub file: PathBuf,
     /// Directory for persistent state.
     pub data_dir: PathBuf,
@@ -194,6 +196,13 @@ impl Config {
         Sources::read(file, flags, env)?.config(host)
     }
 
+    /// Returns the configuration file, unless it belongs to the host's installed agent and this
+    /// agent has another state.
+    pub fn own_file(&self) -> Option<&Path> {
+        let is_own = self.file != Path::new(DEFAULT_FILE) || self.data_dir == Path::new(DATA_DIR);
+        is_own.then_some(&self.file)
+    }
+
     /// Fills in defaults for unset keys, and validates the result.
     fn resolve(layer: Layer, host: &dyn Host) -> Result<Self, ConfigError> {
         let start_up = start_up(&layer)?;
@@ -232,7 +241,7 @@ impl Config {
         let (advertise, local_address) = addresses?;
         Ok(Self {
             file: DEFAULT_FILE.into(),
-            data_dir: absolute(layer.data_dir.unwrap_or_else(|| "/var/lib/weft".into())),
+            data_dir: absolute(layer.data_dir.unwrap_or_else(|| DATA_DIR.into())),
             run_dir,
             socket,
             name,

@@ -282,6 +282,7 @@ impl App {
     /// The state could not be written to disk, or a task ended that cannot be restarted.
     pub async fn run(self, stop: CancellationToken) -> anyhow::Result<()> {
         let (config, controller) = (self.config, self.controller);
+        let own_file = config.own_file().map(ToOwned::to_owned);
         let plugin = self.docker.as_ref().map(|(_, plugin)| plugin.clone());
         let api = controller.new_handlers(plugin);
         let Controller { events, operations, cluster, .. } = &controller;
@@ -340,7 +341,7 @@ impl App {
             tasks.background.supervise("seeds", cluster, redial);
         }
         tasks.background.once("start-up", |stop| start_up(cluster.clone(), found, stop));
-        wireguard_port::store_for_rollback(&controller.core, &config.file).await;
+        wireguard_port::store_for_rollback(&controller.core, own_file.as_deref()).await;
         self.readiness.ready();
         tracing::info!(name = config.name, "agent ready");
         let note = |text| {
@@ -359,7 +360,7 @@ impl App {
         tracing::info!("agent stopping");
         note("is stopping");
         controller.enforcer.save().await;
-        wireguard_port::store_for_rollback(&controller.core, &config.file).await;
+        wireguard_port::store_for_rollback(&controller.core, own_file.as_deref()).await;
         runtime_info::set_restart_marker(&config.socket);
         tasks.shut_down().await?;
         anyhow::ensure!(!needs_restart, "this node was readmitted, so its agent must start again");

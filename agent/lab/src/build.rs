@@ -40,21 +40,21 @@ impl Lab {
     pub(super) async fn build(plan: Plan, options: Options) -> Result<Self, Failure> {
         let Options { encrypted, weft, progress, .. } = options;
         let mut lab = Self { plan, hosts: Vec::new(), endpoints: Vec::new(), weft, progress };
-        lab.start_hosts().await?;
-        lab.make_cluster(encrypted).await?;
+        lab.start_hosts(encrypted).await?;
+        lab.make_cluster().await?;
         lab.make_networks().await?;
         lab.attach_endpoints().await?;
         Ok(lab)
     }
 
-    async fn start_hosts(&mut self) -> Result<(), Failure> {
+    async fn start_hosts(&mut self, encrypted: Option<bool>) -> Result<(), Failure> {
         let step = self.progress.step("Create the underlay");
         let namespaces = topology::create_underlay(&self.plan).await?;
         step.done(format!("{} hosts on one bridge", namespaces.len()));
         let step = self.progress.step("Start the agents").of(namespaces.len());
         let (step_ref, weft) = (&step, self.weft.as_path());
         let starts = self.plan.hosts.iter().zip(namespaces).map(|(plan, namespace)| async move {
-            let host = Host::start(plan.clone(), namespace, weft).await;
+            let host = Host::start(plan.clone(), namespace, weft, encrypted).await;
             step_ref.tick();
             host
         });
@@ -63,10 +63,10 @@ impl Lab {
         Ok(())
     }
 
-    async fn make_cluster(&self, encrypted: Option<bool>) -> Result<(), Failure> {
+    async fn make_cluster(&self) -> Result<(), Failure> {
         let Some((first, others)) = self.hosts.split_first() else { return Ok(()) };
         let step = self.progress.step("Form the cluster").of(self.hosts.len());
-        first.client.init(&InitRequest { encrypted, ..InitRequest::default() }).await?;
+        first.client.init(&InitRequest::default()).await?;
         step.tick();
         let token = first.client.token().await?.token;
         let seeds = vec![SocketAddr::new(first.plan.address.ip(), GOSSIP_PORT)];

@@ -21,6 +21,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Number of log lines that an error includes.
 const LOG_LINES: usize = 5;
+const CONFIG: &str = "weft.toml";
 
 /// A host with its agent.
 #[derive(Debug)]
@@ -37,7 +38,11 @@ impl Host {
         plan: HostPlan,
         namespace: Namespace,
         weft: &Path,
+        encrypted: Option<bool>,
     ) -> Result<Self, Failure> {
+        configure(&plan, encrypted).map_err(|error| {
+            Failure::failed(format!("cannot configure the agent of `{}`: {error}", plan.name))
+        })?;
         let process = spawn(&plan, &namespace, weft)?;
         let client = Client::new(&plan.socket);
         let mut host = Self { plan, client, namespace, process };
@@ -98,14 +103,21 @@ fn spawn(plan: &HostPlan, namespace: &Namespace, weft: &Path) -> Result<Child, F
     run_in(namespace, || command.spawn()).map_err(explain)?.map_err(failed)
 }
 
-fn prepare(plan: &HostPlan, weft: &Path) -> io::Result<Command> {
-    let run = plan.socket.parent().unwrap_or(Path::new("."));
-    for directory in [run, &plan.data] {
+fn run_directory(plan: &HostPlan) -> &Path {
+    plan.socket.parent().unwrap_or(Path::new("."))
+}
+
+/// Creates the directories, and a file that keeps the agent from reading the machine's settings.
+fn configure(plan: &HostPlan, encrypted: Option<bool>) -> io::Result<()> {
+    for directory in [run_directory(plan), &plan.data] {
         fs::create_dir_all(directory)?;
     }
-    // An empty file keeps the agent from reading the machine's own configuration.
-    let config = plan.log.with_file_name("weft.toml");
-    fs::write(&config, "")?;
+    let settings = encrypted.map(|it| format!("encrypted = {it}\n")).unwrap_or_default();
+    fs::write(plan.log.with_file_name(CONFIG), settings)
+}
+
+fn prepare(plan: &HostPlan, weft: &Path) -> io::Result<Command> {
+    let (run, config) = (run_directory(plan), plan.log.with_file_name(CONFIG));
     let log = File::options().create(true).append(true).open(&plan.log)?;
     let mut command = Command::new(weft);
     let ours = |name: &std::ffi::OsStr| name.to_string_lossy().starts_with("WEFT_");

@@ -41,7 +41,7 @@ Examples:
   weft network create blue               # for CNI, podman and `weft attach`
   weft network create green --ipv6 --internal
   weft network create red --subnet 10.9.0.0/16 --gateway 10.9.0.1 --ip-range 10.9.128.0/17
-  weft network create both --subnet 10.8.0.0/24 --subnet fd00:8::/64 --mtu 1400")]
+  weft network create both --subnet 10.8.0.0/24 --subnet fd00:8::/64 --mtu 1300")]
 pub(crate) struct NetworkCreateArgs {
     #[command(flatten)]
     pub(crate) connection: Connection,

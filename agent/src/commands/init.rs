@@ -20,6 +20,7 @@ pub(crate) async fn exec(args: InitArgs) -> Result<(), Failure> {
         encrypted: args.encrypted,
     };
     let client = args.connection.client();
+    client.require_this_release().await?;
     let cluster = client.init(&request).await?;
     if args.output.json {
         return output::json(&cluster);

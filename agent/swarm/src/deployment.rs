@@ -33,6 +33,7 @@ const PER_NODE: [&str; 6] = [
     "WEFT_LOCAL_ADDRESS",
     "WEFT_NAME",
 ];
+const ENCRYPTED: &str = "WEFT_ENCRYPTED";
 const SECOND_NS: u64 = 1_000_000_000;
 
 /// Returns this process's `WEFT_*` environment variables that configure an agent.
@@ -58,7 +59,7 @@ pub async fn deploy(
     node.require_manager()?;
     Layer::from_env(|name| std::env::var_os(name))?;
     let mut settings = settings();
-    settings.extend(encrypted.map(|it| ("WEFT_ENCRYPTED".to_owned(), it.to_string())));
+    settings.extend(encrypted.map(|it| (ENCRYPTED.to_owned(), it.to_string())));
     if let Some((name, _)) = settings.iter().find(|(name, _)| PER_NODE.contains(&name.as_str())) {
         return Err(Failure::usage(format!("`{name}` cannot be set for all nodes")).with_hint(
             "omit this setting: each node gets its name, its address and the addresses to join \
@@ -80,8 +81,18 @@ pub async fn deploy(
             node.engine.send("/services/create", &spec).await?;
         }
         Some(mut service) => {
-            let before = service.fingerprint();
+            let (before, chosen) = (service.fingerprint(), encryption_setting(service.container()));
             configure(&mut service.spec, &image, &first.id, &settings);
+            let has_cluster = !service.container()["Secrets"].is_null();
+            if encrypted.is_some()
+                && has_cluster
+                && encryption_setting(service.container()) != chosen
+            {
+                let hint =
+                    "omit the flag; to encrypt the cluster, run `weft network encrypt --all`";
+                let error = "--encrypted cannot change a cluster that already exists";
+                return Err(Failure::usage(error).with_hint(hint));
+            }
             if service.fingerprint() != before || service.is_paused {
                 node.step(format!("updating the service `{}`", service::NAME));
                 service.update(&node.engine).await?;
@@ -91,6 +102,10 @@ pub async fn deploy(
     await_rollout(node, &earlier, "running").await?;
     warn_of_skipped(node, "install Weft on a skipped manager before it becomes the Swarm leader")
         .await
+}
+
+fn encryption_setting(container: &Value) -> Option<String> {
+    items(&container["Env"]).map(text).find(|it| it.split('=').next() == Some(ENCRYPTED))
 }
 
 async fn warn_of_skipped(node: &LocalNode, advice: &str) -> Result<(), Failure> {

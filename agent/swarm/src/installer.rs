@@ -161,7 +161,9 @@ async fn enter_cluster(
         }
         // An agent from the package does not get the service's settings.
         (None, None) if is_first => {
-            node.create_cluster(Layer::from_env(|name| std::env::var_os(name))?.encrypted).await?
+            let settings = Layer::from_env(|name| std::env::var_os(name))?;
+            let opt_out = (settings.accept_plaintext == Some(true)).then_some(false);
+            node.create_cluster(settings.encrypted.or(opt_out)).await?
         }
         (None, None) => return Ok(false),
     }

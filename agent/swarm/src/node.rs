@@ -93,6 +93,7 @@ impl LocalNode {
             return Err(Failure::failed(format!("node `{}` already runs Weft", other.name))
                 .with_hint("join its cluster with `weft swarm setup --token-file FILE`"));
         }
+        self.agent.require_this_release().await?;
         self.step("creating the cluster");
         self.agent.init(&InitRequest { encrypted, ..InitRequest::default() }).await?;
         Ok(())

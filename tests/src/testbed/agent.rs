@@ -186,6 +186,12 @@ impl Host {
         self.weft = weft.to_owned();
     }
 
+    /// Whether the running agent is an earlier release, which has no opt-out and does not encrypt.
+    pub async fn runs_release(&self) -> bool {
+        self.client.status().await.expect("a running agent");
+        self.client.require_this_release().await.is_err()
+    }
+
     /// The `weft` binary that this host runs.
     pub(super) fn binary(&self) -> &Path {
         &self.weft

@@ -259,6 +259,9 @@ mod tier_ci {
         let (release, mut testbed) = (Release::Last.binary(), public_host().await);
         testbed.hosts[0].install(&release);
         start_public(&mut testbed, "").await;
+        testbed.hosts[0].install(&weft_binary());
+        testbed.hosts[0].weft(&["init"]).refuses(&["another release's agent"]);
+        testbed.hosts[0].install(&release);
         testbed.hosts[0].weft(&["init"]).done();
         testbed.hosts[0].install(&weft_binary());
         start_public(&mut testbed, "").await;

@@ -222,6 +222,8 @@ async fn packages_upgrade_and_downgrade_host_by_host_and_purge_cleanly() {
         // The operator's edits are preserved.
         let configure = "echo 'log = \"debug\"' >>/etc/weft/weft.toml";
         machine.systemd.run(&["sh", "-c", configure]).done();
+        // The upgrade guide's step before a rollback.
+        machine.systemd.sh("echo 'wireguard_port = 7951' >>/etc/weft/weft.toml").done();
     }
     let (pings, calls) = cluster.start_workload().await;
     let version = || last.systemd.run(&["/usr/bin/weft", "--version"]).line();

@@ -29,7 +29,7 @@ impl OtherRelease {
     pub const HINT: &str = "after an upgrade, run `systemctl restart weft`; if the agent runs in a \
                             Docker plugin, install the same release of the plugin and of `weft`";
 
-    fn of(response: &HeaderMap) -> Option<Self> {
+    pub(super) fn of(response: &HeaderMap) -> Option<Self> {
         let version = response.get(HEADER).and_then(|value| value.to_str().ok());
         (version != Some(VERSION)).then(|| Self(version.map(str::to_owned)))
     }

@@ -11,7 +11,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use weft_api::control::{AgentError, ListFilter};
 
-use crate::client::{Called, Client, ClientError, WatchStream, release};
+use crate::client::release::{self, OtherRelease};
+use crate::client::{Called, Client, ClientError, WatchStream};
+use crate::failure::Failure;
 use crate::http::{self, Connection, HttpError};
 use crate::progress::{REQUEST_PROGRESS, with_progress};
 
@@ -102,6 +104,16 @@ impl Client {
     ) -> Called<WatchStream<T>> {
         let response = self.with_timeout(self.request(Method::GET, target, Bytes::new())).await?;
         Ok(WatchStream::new(self.socket().to_owned(), response.into_body()))
+    }
+
+    /// Refuses an agent of another release, whose default for a new cluster may be plaintext.
+    pub async fn require_this_release(&self) -> Result<(), Failure> {
+        let status = self.request(Method::GET, Target::new("/status"), Bytes::new());
+        match OtherRelease::of(self.with_timeout(status).await?.headers()) {
+            None => Ok(()),
+            Some(_) => Err(Failure::failed("cannot create a cluster with another release's agent")
+                .with_hint(OtherRelease::HINT)),
+        }
     }
 
     /// The future is boxed, so that it is compiled here and not in each calling crate.

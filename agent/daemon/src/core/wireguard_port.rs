@@ -142,8 +142,8 @@ pub(crate) fn awaits_vpn(port: WireguardPort, state: &State) -> bool {
 
 /// Makes the port a setting if the host's VPN needs 51820. Release 0.6.0 reads only the setting, so
 /// a rollback would otherwise take the VPN's port, or remove the containers' interfaces.
-pub(crate) async fn store_for_rollback(core: &CoreHandle, config: &Path) {
-    let Ok(snapshot) = core.snapshot().await else { return };
+pub(crate) async fn store_for_rollback(core: &CoreHandle, config: Option<&Path>) {
+    let (Some(config), Ok(snapshot)) = (config, core.snapshot().await) else { return };
     let WireguardPort { number, origin, .. } = snapshot.local.wireguard_port;
     let is_chosen = !matches!(origin, Origin::Configured | Origin::Provisional);
     if is_chosen && number != vpn::PORT && snapshot.uses_wireguard() && vpn::needs(vpn::PORT) {

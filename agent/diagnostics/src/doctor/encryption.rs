@@ -49,7 +49,8 @@ pub fn remedy(obstacle: Obstacle, release: &str) -> String {
     }
     let mut parts = release.split(['.', '-']).map_while(|part| part.parse::<u32>().ok());
     let version = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
-    let fallback = "or install `wireguard-go`, which is slower and needs `/dev/net/tun`";
+    let fallback = "or install `wireguard-go`, which is slower, needs `/dev/net/tun`, and is of \
+                    no use to Weft's image or plugin";
     if version < WIREGUARD_SINCE {
         return format!(
             "WireGuard needs Linux 5.6, and this is {release}: boot a newer kernel, {fallback}"

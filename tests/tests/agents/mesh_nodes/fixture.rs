@@ -20,7 +20,7 @@ pub(super) fn home() -> Site {
 /// Starts the agents, and creates an encrypted cluster with one network on the first host.
 pub(super) async fn found(testbed: &mut Testbed) {
     testbed.start_agents(&[]).await;
-    testbed.hosts[0].weft(&["init"]).done();
+    testbed.hosts[0].weft(&["init", "--encrypted"]).done();
     testbed.hosts[0].weft(&["network", "create", NETWORK]).done();
 }
 

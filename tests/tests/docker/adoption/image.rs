@@ -40,6 +40,7 @@ mod tier_long {
             from_image(&docker, &image, &["deploy", &image]).refuses(&remedies);
         }
         from_image(&docker, &image, &["deploy", &image, "--encrypted=false"]).done();
+        from_image(&docker, &image, &["deploy", &image, "--encrypted"]).fails(2, "already exists");
         let repeated = from_image(&docker, &image, &["deploy", &image, "--json"]).json::<Value>();
         assert_eq!(repeated, json!({"steps": []}));
         let options =

@@ -98,7 +98,11 @@ impl Cluster {
         let settings = ["--dispatcher-heartbeat=3s", "--task-history-limit=1"];
         let init = ["swarm", "init", "--advertise-addr", &address];
         self.manager().docker(&[&init[..], &settings].concat()).done();
-        self.docker.weft_swarm(MANAGER, &["setup", "--init", "--encrypted=false"]).done();
+        let mut setup = vec!["setup", "--init"];
+        if !self.runtime.block_on(self.host(MANAGER).runs_release()) {
+            setup.push("--encrypted=false");
+        }
+        self.docker.weft_swarm(MANAGER, &setup).done();
         let token = self.docker.testbed.path("token").display().to_string();
         self.host(MANAGER).weft(&["token", "-o", &token]).done();
         for host in (0..HOSTS).filter(|host| *host != MANAGER) {
