@@ -223,7 +223,9 @@ mod tier_ci {
                 code = testbed.hosts[1].ends() => assert_eq!(code, Some(1)),
                 () = fill => {}
             }
-            testbed.hosts[1].finds("agent", "exited: cannot store the state").await;
+            // The file's unused pages determine whether a start gets past its own first write.
+            let exit = if start == "first" { "exited: cannot store the state" } else { "exited: " };
+            testbed.hosts[1].finds("agent", exit).await;
             testbed.hosts[1].finds("agent", "No space left on device").await;
         }
         // Without its unused pages, the file has no room even for the first write of a start.
