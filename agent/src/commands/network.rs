@@ -95,10 +95,11 @@ async fn create(args: NetworkCreateArgs) -> Result<(), Failure> {
             network.name
         ));
     }
-    if network.driver == Definition::OVERLAY
-        && network_options::encryption_of(&request.options) == Ok(None)
-    {
-        plaintext::warn_of_network(&client, &network.name).await;
+    if network.driver == Definition::OVERLAY {
+        match network_options::encryption_of(&request.options) {
+            Ok(Some(false)) => plaintext::name_the_port(&client).await,
+            Ok(_) | Err(_) => plaintext::warn_of_network(&client, &network.name).await,
+        }
     }
     warn_of_surprises(&client, &network).await;
     if Definition::is_built_in(&request.driver) {

@@ -1,4 +1,4 @@
-//! The warning that an earlier release's default leaves a network on public addresses unencrypted.
+//! What commands say about unencrypted networks.
 
 use weft_agent_client::client::Client;
 use weft_agent_client::encryption::{ACCEPT_HINT, EncryptRequest};
@@ -25,6 +25,16 @@ pub(super) async fn warn_of_network(client: &Client, name: &str) {
     warn(client, &format!("the traffic of `{name}`"), &request).await;
 }
 
+/// Names the port that an unencrypted network needs, which an encrypted cluster may not have open.
+pub(super) async fn name_the_port(client: &Client) {
+    if client.encryption_status().await.is_ok_and(|status| status.by_default) {
+        output::say(
+            "an unencrypted network needs the VXLAN port, by default UDP 4789, on all hosts",
+        );
+    }
+}
+
+/// Warns if an earlier release's default leaves traffic on public addresses unencrypted.
 async fn warn(client: &Client, traffic: &str, remedy: &EncryptRequest) {
     // The command has already succeeded, so a failure to read the status is ignored.
     if let Ok(status) = client.encryption_status().await

@@ -168,7 +168,8 @@ impl Operations {
                 .await??;
             // The policies must be in force before the network has its first device.
             self.enforcer.update().await;
-            self.overlay.make_network(definition).await.map_err(driver_error)?;
+            let made = self.overlay.make_network(definition).await;
+            made.map_err(|error| with_encryption_hint(error.into()))?;
             vec![PEER_TABLE.to_owned()]
         } else {
             self.third_party.create_network(&definition).await?

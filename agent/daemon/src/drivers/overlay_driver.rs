@@ -205,9 +205,16 @@ impl OverlayDriver {
     /// Adds a network to the driver's desired state.
     ///
     /// # Errors
-    /// The network is rejected, for example because it already exists.
-    pub async fn make_network(&self, definition: Box<Definition>) -> Result<(), DriverError> {
-        self.plan(move |task| task.planner.create_network(&definition)).await
+    /// The network is rejected, or the devices through which this host forwards into it cannot be
+    /// created. The call can then be repeated.
+    pub(crate) async fn make_network(&self, network: Box<Definition>) -> Result<(), OverlayError> {
+        self.request(|answer| {
+            Request::Plan(Box::new(move |task| match task.planner.create_network(&network) {
+                Ok(()) => Some(Completion::MakeNetwork(network.id, answer)),
+                Err(error) => refuse(plan_error(error), answer),
+            }))
+        })
+        .await
     }
 
     /// Removes a network that has no endpoints.

@@ -416,7 +416,7 @@ fn check_matches(known: &Definition, request: &NetworkCreate) -> Result<(), &'st
     let holds = |holds: bool, what| if holds { Ok(()) } else { Err(what) };
     let same = |asked: &str, default: &str, is: &str| asked == default || asked == is;
     let encryption = network_options::encryption_of(&request.options).ok().flatten();
-    holds(encryption != Some(false) || !known.is_encrypted(), "driver")?;
+    holds(encryption != Some(false) || !known.is_encrypted(), "`encrypted` setting")?;
     holds(same(&request.driver, &left_out.driver, &known.driver), "driver")?;
     holds(same(&request.ipam, &left_out.ipam, &known.ipam), "IPAM driver")?;
     holds(!request.internal || known.internal, "`internal` setting")?;

@@ -14,7 +14,8 @@ pub fn checks(status: &AccessStatus, is_used: bool) -> Vec<Finding> {
             Finding::fail(
                 Condition::HostAccessFailed,
                 format!("exposed networks and published services do not work here: {error}"),
-                "they need eBPF and nftables; the agent retries every few seconds",
+                "they need eBPF, nftables and, for an encrypted network, WireGuard; the agent \
+                 retries every few seconds",
             )
             .with_error(error),
         );

@@ -110,8 +110,9 @@ pub fn no_keys(member: &str, port: u16) -> Finding {
         Condition::TunnelHandshakeFailed(member),
         format!("the WireGuard handshake fails: no reply from the peer's UDP port {port}"),
         format!(
-            "on both hosts and in the cloud's security groups, {}; if the port is open, check \
-             whether either host's clock was set back",
+            "on both hosts and in the cloud's security groups, {}; if the port is open, run \
+             `weft doctor` on the peer, which may lack WireGuard, and check whether either host's \
+             clock was set back",
             firewall::allow(&format!("UDP port {port}"))
         ),
     )

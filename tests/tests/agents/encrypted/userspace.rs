@@ -65,6 +65,35 @@ async fn the_process_outlives_the_agent_and_ends_when_the_node_leaves() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_host_that_publishes_a_port_recovers_once_it_has_the_program() {
+    let mut testbed = Testbed::new(Underlay::V4).await;
+    for _ in 0..2 {
+        testbed.add_host().await;
+    }
+    let programs = testbed.path("programs");
+    fs::create_dir(&programs).expect("a directory");
+    testbed.hosts[1].set_variable("PATH", &programs);
+    testbed.found(&[]).await;
+    create_networks(&testbed).await;
+    let [first, host] = &testbed.hosts[..] else { panic!("two hosts") };
+    let _web = testbed.attach(0, SECRET, "web").await;
+    first.weft(&["service", "create", "web", "--network", SECRET, "--publish", "8080:80"]).done();
+    if !kernel_has_wireguard() {
+        host.finds("host-access", "cannot be created").await;
+        let sandbox = testbed.sandbox("refused");
+        let path = sandbox.namespace().path().to_str().expect("a path");
+        host.weft(&["attach", SECRET, "--netns", path]).refuses(&["no WireGuard"]);
+        let installed = ["/usr/bin/wireguard-go", "/usr/bin/wireguard"].map(Path::new);
+        let installed = installed.into_iter().find(|it| it.exists()).expect("`wireguard-go`");
+        std::os::unix::fs::symlink(installed, programs.join("wireguard-go")).expect("a link");
+    }
+    host.finds_well("host-access").await;
+    connect(&testbed).await;
+    let repairs = host.doctor().checks.into_iter().find(|it| it.check == "repairs");
+    assert_eq!(repairs.expect("the check").status, CheckStatus::Ok);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn keys_are_only_on_a_socket_for_root() {
     let mut testbed = Testbed::new(Underlay::V4).await;
     for _ in 0..2 {

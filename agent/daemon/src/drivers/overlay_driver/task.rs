@@ -137,6 +137,8 @@ pub(super) enum Completion {
         endpoint: EndpointId,
         answer: Reply<()>,
     },
+    /// Adds a network, and removes it again on failure.
+    MakeNetwork(NetworkId, Reply<()>),
     /// Inspects a network after all other requests are complete.
     Inspect(NetworkId, Reply<Kernel>),
     /// A join that is rolled back if one of its operations fails.
@@ -350,6 +352,17 @@ impl OverlayTask {
             }
             Completion::Inspect(network, reply) => {
                 drop(reply.send(self.inspect(network).await.map_err(Into::into)));
+            }
+            Completion::MakeNetwork(network, answer) => {
+                if outcome.is_err() && self.planner.delete_network(network).is_ok() {
+                    // As for `Undo::Later`: containers that are not restored yet need the devices.
+                    let operations = self.take_operations();
+                    if self.restoring.is_none() && self.unrestored.iter().all(|it| it.0 != network)
+                    {
+                        drop(self.apply(operations).await);
+                    }
+                }
+                drop(answer.send(outcome));
             }
             Completion::Publish { network, endpoint, answer } => {
                 if outcome.is_err() {

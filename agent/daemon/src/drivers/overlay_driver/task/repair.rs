@@ -82,30 +82,10 @@ impl OverlayTask {
         }
         let compared = self.planner.without_unrestored(&observed, &self.unrestored);
         let repair = self.planner.reconcile_without(&compared, self.sync_state, &unreachable);
-        // No other program has changed a device that this host could not set up.
-        let retried = self.executor.wireguard_failure().map(|_| Kind::Wireguard);
-        for (kind, drift) in repair.drift.iter().filter(|(kind, _)| Some(**kind) != retried) {
-            let ((kind, objects), Drift { missing, wrong, stray }) = (kind_names(*kind), *drift);
-            tracing::warn!(kind, missing, wrong, stray, "drift repaired");
-            // Rate-limit the journal events, because another program may make the same change
-            // repeatedly.
-            let noted = self.repairs_noted.get(kind);
-            if noted.is_none_or(|noted| noted.elapsed() >= REPAIRS_NOTED_EVERY) {
-                let text =
-                    format!("were repaired: {missing} missing, {wrong} wrong, {stray} orphaned");
-                let severity = if missing + wrong > 0 { Severity::Warning } else { Severity::Info };
-                self.journal.record((severity, Topic::Repair), None, objects, &text);
-                self.repairs_noted.insert(kind, Instant::now());
-            }
-            if drift.missing > 0 || drift.wrong > 0 {
-                self.status.repaired_at = Some(Instant::now());
-            }
-            let parts =
-                [("missing", drift.missing), ("wrong", drift.wrong), ("stray", drift.stray)];
-            for (part, count) in parts.into_iter().filter(|(_, count)| *count > 0) {
-                *self.status.repairs.entry(format!("{kind}_{part}")).or_default() += count;
-            }
+        for (kind, drift) in repair.drift.iter().filter(|(kind, _)| **kind != Kind::Wireguard) {
+            self.note_repair(*kind, *drift);
         }
+        let had_failed = self.executor.wireguard_failure().is_some();
         let mut operations = self.executor.restore_rules(&observed, repair.ops).await;
         // A scan omits a lost or broken device, whose namespace and process would then remain.
         if observed.wireguard.is_none()
@@ -114,13 +94,39 @@ impl OverlayTask {
         {
             operations.push(KernelOp::RemoveWireguard);
         }
-        let failed = !self.apply(operations).await.is_empty();
+        let failures = self.apply(operations).await;
+        // No other program has changed a device that this host cannot set up.
+        let is_retry = had_failed || failures.iter().any(|(_, error)| error.lacks_wireguard());
+        if let Some(drift) = repair.drift.get(&Kind::Wireguard).filter(|_| !is_retry) {
+            self.note_repair(Kind::Wireguard, *drift);
+        }
         self.allow_multihoming().await;
         self.executor.sync_access(&self.planner, true).await;
         self.filter_engine_links(Trigger::Scan).await;
         self.note_conflicts();
         tracing::debug!(netlink_messages = response_count() - responses, "scan complete");
-        Scan { took, networks: observed.namespaces.len() as u32, failed }
+        Scan { took, networks: observed.namespaces.len() as u32, failed: !failures.is_empty() }
+    }
+
+    fn note_repair(&mut self, kind: Kind, drift: Drift) {
+        let ((kind, objects), Drift { missing, wrong, stray }) = (kind_names(kind), drift);
+        tracing::warn!(kind, missing, wrong, stray, "drift repaired");
+        // Rate-limit the journal events, because another program may make the same change
+        // repeatedly.
+        let noted = self.repairs_noted.get(kind);
+        if noted.is_none_or(|noted| noted.elapsed() >= REPAIRS_NOTED_EVERY) {
+            let text = format!("were repaired: {missing} missing, {wrong} wrong, {stray} orphaned");
+            let severity = if missing + wrong > 0 { Severity::Warning } else { Severity::Info };
+            self.journal.record((severity, Topic::Repair), None, objects, &text);
+            self.repairs_noted.insert(kind, Instant::now());
+        }
+        if drift.missing > 0 || drift.wrong > 0 {
+            self.status.repaired_at = Some(Instant::now());
+        }
+        let parts = [("missing", drift.missing), ("wrong", drift.wrong), ("stray", drift.stray)];
+        for (part, count) in parts.into_iter().filter(|(_, count)| *count > 0) {
+            *self.status.repairs.entry(format!("{kind}_{part}")).or_default() += count;
+        }
     }
 
     pub(super) async fn filter_engine_links(&mut self, trigger: Trigger) {
