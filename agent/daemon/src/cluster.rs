@@ -55,6 +55,8 @@ use mesh::JoinOptions;
 const FIRST_KEY: u8 = 1;
 /// A little longer than the node repeats its proposal.
 const ENABLE_TIMEOUT: Duration = Duration::from_secs(6);
+/// How long a leave waits for the removal of the data path, which a third-party driver can delay.
+const CLEAR_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// This node's membership, and the operations on the cluster's members and keys.
 #[derive(Debug)]
@@ -216,11 +218,17 @@ impl Cluster {
         for id in endpoints {
             requests::command(&self.core, id, EndpointCommand::End(End::Always)).await?;
         }
+        let cleared = self.overlay.cleared.notified();
         self.core
             .call_later(|core, answer, now| core.leave(answer, now))
             .await
             .map_err(|_| stopping())?
-            .map_err(membership_error)
+            .map_err(membership_error)?;
+        // The operator may stop the agent next, before its queue has removed the WireGuard device.
+        drop(tokio::time::timeout(CLEAR_TIMEOUT, cleared).await);
+        // Outside a cluster this fails, after it has undone any update that was in progress.
+        drop(self.wireguard.update_peers().await);
+        Ok(())
     }
 
     pub(crate) async fn join_token(&self) -> Answer<TokenResponse> {

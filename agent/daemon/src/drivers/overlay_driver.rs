@@ -76,6 +76,8 @@ pub struct OverlayDriver {
     network_type: &'static str,
     /// Signals that a change of a peer table is queued. Later requests see its effect.
     pub(crate) peer_changes: Arc<Notify>,
+    /// Signals that [`Self::clear`] has ended.
+    pub(crate) cleared: Arc<Notify>,
 }
 
 impl OverlayDriver {
@@ -88,7 +90,12 @@ impl OverlayDriver {
     ) -> (Self, OverlayTask) {
         let (requests, receiver) = mpsc::channel(REQUESTS_QUEUED_MAX);
         (
-            Self { requests, network_type: NETWORK_TYPE, peer_changes: Arc::default() },
+            Self {
+                requests,
+                network_type: NETWORK_TYPE,
+                peer_changes: Arc::default(),
+                cleared: Arc::default(),
+            },
             OverlayTask::new(planner, executor, receiver, reconcile_every, vanished),
         )
     }
@@ -350,6 +357,7 @@ impl OverlayDriver {
         if let Err(error) = self.plan(clear).await {
             tracing::warn!(%error, "cannot remove all network state from the kernel");
         }
+        self.cleared.notify_waiters();
     }
 
     /// Changes the desired state, and returns when the resulting kernel operations are applied.

@@ -58,10 +58,9 @@ async fn the_process_outlives_the_agent_and_ends_when_the_node_leaves() {
     }
     host.detach("secret-near").await;
     host.client.leave(&LeaveRequest::default()).await.expect("a leave");
+    host.kill();
     process_exits(host).await;
-    // The agent removes these after the process has exited.
-    let is_clean = async || (!socket.exists() && host.kernel().await.is_clean()).then_some(());
-    eventually("the socket and the namespace are removed", is_clean).await;
+    assert!(!socket.exists() && host.kernel().await.is_clean());
 }
 
 #[tokio::test(flavor = "multi_thread")]
