@@ -91,8 +91,8 @@ mod tier_long {
     async fn swarm() -> Docker {
         let mut docker = Docker::without_weft(2).await;
         docker.join_swarm(1, Role::Worker);
-        for host in 0..2 {
-            docker.testbed.hosts[host].set_variable("WEFT_ENCRYPTED", "false".as_ref());
+        for host in &mut docker.testbed.hosts {
+            host.set_variable("WEFT_ENCRYPTED", "false".as_ref());
         }
         crate::adoption::package::set_up(&mut docker).await;
         docker
