@@ -7,7 +7,9 @@ use hyper::Method;
 use serde::{Deserialize, Serialize};
 use weft_api::ClusterId;
 
+use crate::client::release::OtherRelease;
 use crate::client::{Called, Client, Target};
+use crate::failure::Failure;
 
 /// The last bytes of an encrypted cluster's id. A random id has them with probability 2^-48.
 const ID_SUFFIX: &[u8] = b"crypto";
@@ -143,6 +145,15 @@ impl EncryptionStatus {
 }
 
 impl Client {
+    /// Refuses an agent of another release, whose default for a new cluster may be plaintext.
+    pub async fn require_this_release(&self) -> Result<(), Failure> {
+        match self.other_release().await? {
+            None => Ok(()),
+            Some(_) => Err(Failure::failed("cannot create a cluster with another release's agent")
+                .with_hint(OtherRelease::HINT)),
+        }
+    }
+
     /// Encrypts running networks, and returns once no member can send or accept their plaintext.
     pub async fn encrypt(&self, request: &EncryptRequest) -> Called<Encrypted> {
         self.send(Method::POST, Target::new("/cluster/encryption"), request).await

@@ -13,7 +13,6 @@ use weft_api::control::{AgentError, ListFilter};
 
 use crate::client::release::{self, OtherRelease};
 use crate::client::{Called, Client, ClientError, WatchStream};
-use crate::failure::Failure;
 use crate::http::{self, Connection, HttpError};
 use crate::progress::{REQUEST_PROGRESS, with_progress};
 
@@ -106,14 +105,10 @@ impl Client {
         Ok(WatchStream::new(self.socket().to_owned(), response.into_body()))
     }
 
-    /// Refuses an agent of another release, whose default for a new cluster may be plaintext.
-    pub async fn require_this_release(&self) -> Result<(), Failure> {
+    /// Returns the agent's release, if it is not this program's.
+    pub(crate) async fn other_release(&self) -> Called<Option<OtherRelease>> {
         let status = self.request(Method::GET, Target::new("/status"), Bytes::new());
-        match OtherRelease::of(self.with_timeout(status).await?.headers()) {
-            None => Ok(()),
-            Some(_) => Err(Failure::failed("cannot create a cluster with another release's agent")
-                .with_hint(OtherRelease::HINT)),
-        }
+        Ok(OtherRelease::of(self.with_timeout(status).await?.headers()))
     }
 
     /// The future is boxed, so that it is compiled here and not in each calling crate.
