@@ -76,6 +76,11 @@ members() {
     python3 -c 'import json,sys; print(sum(m["state"] == sys.argv[1] for m in json.load(sys.stdin)))' "$2"
 }
 
+# field KEY...: prints the value at this path of the JSON on standard input.
+field() {
+  python3 -c 'import functools,json,sys; print(functools.reduce(dict.__getitem__, sys.argv[1:], json.load(sys.stdin)))' "$@"
+}
+
 # sees LETTER COUNT STATE: succeeds if a node reports COUNT members in STATE.
 sees() { [[ $(members "$1" "$3" 2>/dev/null) == "$2" ]]; }
 
